@@ -127,7 +127,7 @@ pub struct Scan<E>(Box<WriteContent<E>>);
 impl<E> Scan<E> {
     /// Creates it from a function that writes the content, without the records of the node. Equal
     /// content must give equal bytes, and different content different ones. The bytes are only
-    /// hashed. The writer fails if the node no longer needs them.
+    /// hashed. The writer fails if the node no longer needs them, also in `flush`.
     pub fn new(write: impl FnOnce(&mut dyn io::Write) -> Result<(), E> + Send + 'static) -> Self {
         Self(Box::new(write))
     }

@@ -409,7 +409,8 @@ impl Write for ContentHasher<'_> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        // This fails if the scan is cancelled.
+        self.write(&[]).map(drop)
     }
 }
 

@@ -12,7 +12,7 @@ use rusqlite::{Connection, ErrorCode};
 
 use crate::command::Rejection;
 use crate::failure::shorten;
-use crate::schema::{MIGRATIONS, OWN_PREFIX};
+use crate::schema::{self, OWN_PREFIX};
 
 /// SQLite reports its progress after this many steps.
 pub(crate) const STEPS_PER_REPORT: u16 = 1000;
@@ -206,9 +206,8 @@ impl State {
 
 fn check_read(action: AuthAction<'_>) -> Result<(), &'static str> {
     match action {
-        AuthAction::Read { table_name, .. }
-            if table_name.starts_with(OWN_PREFIX) && table_name != MIGRATIONS =>
-        {
+        // The name may be spelled as in the query.
+        AuthAction::Read { table_name, .. } if schema::is_private(table_name) => {
             Err("this table belongs to the node")
         }
         AuthAction::Function {

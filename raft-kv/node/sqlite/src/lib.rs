@@ -1,3 +1,5 @@
+//! SQLite, replicated with Raft. [`Sqlite`] is where a program starts.
+//!
 #![doc = include_str!("../README.md")]
 
 // What programs use.

@@ -8,7 +8,7 @@ use rusqlite::{Connection, OptionalExtension, Result, StatementStatus};
 
 pub(crate) const OWN_PREFIX: &str = "raft_sqlite_";
 /// The only table of ours that belongs to the content.
-pub(crate) const MIGRATIONS: &str = "raft_sqlite_migrations";
+const MIGRATIONS: &str = "raft_sqlite_migrations";
 
 const TABLES: &str = "
     BEGIN;
@@ -27,6 +27,12 @@ const TABLES: &str = "
 
 pub(crate) fn create(connection: &Connection) -> Result<()> {
     connection.execute_batch(TABLES)
+}
+
+/// Whether a table is ours, and no part of the content.
+pub(crate) fn is_private(table: &str) -> bool {
+    let table = table.to_ascii_lowercase();
+    table.starts_with(OWN_PREFIX) && table != MIGRATIONS
 }
 
 pub(crate) fn run_cached(connection: &Connection, sql: &str) -> Result<()> {
@@ -118,6 +124,6 @@ pub(crate) fn content_tables(connection: &Connection) -> Result<Vec<String>> {
     let names = select.query_map([], |row| row.get(0))?;
 
     let mut names = names.collect::<Result<Vec<String>>>()?;
-    names.retain(|name| !name.starts_with(OWN_PREFIX) || name == MIGRATIONS);
+    names.retain(|name| !is_private(name));
     Ok(names)
 }

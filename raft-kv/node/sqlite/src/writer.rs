@@ -384,6 +384,9 @@ impl Writer {
         let changes_before = self.connection.total_changes();
         let run = || collect_rows(statement, params, &mut progress.output_bytes_left);
         let effect = self.guard.watch(steps_left, run)?;
+        let repeats = statement.get_status(StatementStatus::RePrepare);
+        debug_assert_eq!(repeats, 0, "the steps of preparing again were counted");
+
         let Some(mut effect) = effect.map_err(Abort::of_statement)? else {
             let why = "the result is larger than 2 MiB; return fewer rows, or use `query`";
             return Err(Rejection::Limit(why.into()).into());

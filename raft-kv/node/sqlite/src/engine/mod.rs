@@ -12,6 +12,9 @@ use crate::wal::{Files, MAIN_FILE};
 use crate::writer::Writer;
 use crate::{scan, schema};
 
+#[cfg(test)]
+mod tests;
+
 /// The fields are dropped in this order, see [`Files`].
 pub(crate) struct Engine {
     writer: Writer,

@@ -1,0 +1,280 @@
+//! What a cluster does not let a test choose: the borders of batches, the time, and the moment of
+//! an image.
+#![allow(clippy::unwrap_used, reason = "a test may fail so")]
+
+use std::cell::Cell;
+use std::fs;
+
+use rusqlite::ffi;
+use rusqlite::functions::Context;
+use tempfile::{TempDir, tempdir};
+
+use super::*;
+use crate::Statement;
+use crate::command::{Output, Rejection, Value, Work};
+use crate::functions::error_with_code;
+
+const WAL_FILE: &str = "data.sqlite-wal";
+
+fn command(sql: &str) -> Command {
+    Command {
+        work: Work::Transaction(vec![Statement::new(sql, ()).bind().unwrap()]),
+        now_ms: 1_700_000_000_123,
+        seed: [7; 16],
+        steps_max: 100_000,
+    }
+}
+
+/// Applies one batch.
+fn apply(engine: &mut Engine, commands: impl IntoIterator<Item = Command>) -> Vec<Output> {
+    let Engine { writer, files, .. } = engine;
+    let mut done = Vec::new();
+
+    writer.begin().unwrap();
+    let apply = |command| writer.apply_command(command, &mut done).unwrap();
+    let outputs = commands.into_iter().map(apply).collect();
+    writer.commit().unwrap();
+
+    files.checkpoint_if_due(&writer.connection).unwrap();
+    outputs
+}
+
+#[track_caller]
+fn execute(engine: &mut Engine, sql: &str) -> Vec<Value> {
+    let mut effects = apply(engine, [command(sql)]).remove(0).unwrap();
+    effects.remove(0).rows.concat()
+}
+
+fn content(engine: &mut Engine) -> Vec<u8> {
+    let mut content = Vec::new();
+    engine.scan().unwrap().write_to(&mut content).unwrap();
+    content
+}
+
+fn new_engine() -> (TempDir, Engine) {
+    let dir = tempdir().unwrap();
+    let engine = Engine::open(dir.path()).unwrap();
+    (dir, engine)
+}
+
+fn count_to(end: u32) -> String {
+    format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {end})")
+}
+
+#[test]
+fn results_depend_neither_on_batches_nor_on_restarts() {
+    let endless = format!("{} INSERT INTO log SELECT i FROM n", count_to(u32::MAX));
+    let script = [
+        ("CREATE TABLE log (x)", true),
+        (
+            "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, u UNIQUE)",
+            true,
+        ),
+        ("INSERT INTO t (u) VALUES (1), (2), (random())", true),
+        (
+            "INSERT INTO log VALUES (last_insert_rowid()), (changes())",
+            true,
+        ),
+        ("INSERT OR ROLLBACK INTO t (u) VALUES (3), (1)", false),
+        ("INSERT OR FAIL INTO t (u) VALUES (4), (1)", false),
+        (
+            "CREATE TABLE child (t REFERENCES t DEFERRABLE INITIALLY DEFERRED)",
+            true,
+        ),
+        ("INSERT INTO child VALUES (99)", false),
+        ("INSERT INTO child VALUES (1)", true),
+        (&endless, false),
+        (
+            "CREATE TRIGGER no AFTER DELETE ON log BEGIN SELECT RAISE(ROLLBACK, 'no'); END",
+            true,
+        ),
+        ("DELETE FROM log", false),
+        ("CREATE TABLE half AS SELECT json(x || '{') FROM log", false),
+        ("INSERT INTO half VALUES (1)", false),
+        // SQLite reports a full disk for the second row.
+        (
+            "INSERT OR IGNORE INTO t VALUES (9223372036854775807, 1), (NULL, 5)",
+            false,
+        ),
+        ("ALTER TABLE log ADD COLUMN y CHECK (y IS NULL)", true),
+        (
+            "INSERT INTO t (u) VALUES (randomblob(40)) RETURNING *",
+            true,
+        ),
+    ];
+
+    let (_dir, mut together) = new_engine();
+    let outputs = apply(&mut together, script.map(|(sql, _)| command(sql)));
+
+    let dir = tempdir().unwrap();
+    for ((sql, succeeds), output) in script.into_iter().zip(outputs) {
+        assert_eq!(output.is_ok(), succeeds, "{sql}: {output:?}");
+        let mut alone = Engine::open(dir.path()).unwrap();
+        assert_eq!(apply(&mut alone, [command(sql)]), [output], "{sql}");
+    }
+
+    let mut alone = Engine::open(dir.path()).unwrap();
+    assert_eq!(content(&mut alone), content(&mut together));
+    let rows = execute(&mut together, "SELECT count(*) FROM t");
+    assert_eq!(rows, [Value::Integer(4)]);
+}
+
+#[test]
+fn a_cached_statement_reaches_the_step_limit_exactly_when_a_new_one_does() {
+    let (_dir, mut engine) = new_engine();
+    let mut verdicts = Vec::new();
+
+    for end in 40..140 {
+        let sql = format!("{} SELECT max(i) FROM n", count_to(end));
+        let limited = Command {
+            steps_max: 1000,
+            ..command(&sql)
+        };
+        let outputs = apply(&mut engine, vec![limited; 4]);
+        assert!(outputs.windows(2).all(|pair| pair.first() == pair.last()));
+        verdicts.push(matches!(outputs.first(), Some(Err(Rejection::Limit(_)))));
+    }
+    assert!(verdicts.contains(&true) && verdicts.contains(&false));
+}
+
+#[test]
+fn time_and_random_numbers_come_from_the_command() {
+    let (_dir, mut engine) = new_engine();
+    let cases = [
+        ("CURRENT_TIMESTAMP", "2023-11-14 22:13:20"),
+        ("CURRENT_DATE || CURRENT_TIME", "2023-11-1422:13:20"),
+        ("date()", "2023-11-14"),
+        ("time('NoW', '+1 hour')", "23:13:20"),
+        ("datetime('subsec', '+1 day')", "2023-11-15 22:13:20.123"),
+        ("unixepoch('subsecond')", "1700000000.123"),
+        ("unixepoch(CAST('now' AS BLOB))", "1700000000"),
+        ("unixepoch('now' || char(0) || 'x')", "1700000000"),
+        ("strftime('%Y')", "2023"),
+        ("strftime('now', 'now')", "now"),
+        ("round(julianday())", "2460263.0"),
+        ("timediff('now', '2023-11-14')", "+0000-00-00 22:13:20.123"),
+        ("timediff('2023-11-14', 'now')", "-0000-00-00 22:13:20.123"),
+        ("date(0, 'unixepoch')", "1970-01-01"),
+        ("typeof(date('never'))", "null"),
+        ("length(randomblob(-5))", "1"),
+        ("random() = random()", "0"),
+        ("hex(randomblob(4))", "6A72D0B4"),
+    ];
+
+    for (expression, expected) in cases {
+        let found = execute(&mut engine, &format!("SELECT CAST({expression} AS TEXT)"));
+        assert_eq!(found, [Value::Text(expected.into())], "{expression}");
+    }
+}
+
+#[test]
+fn the_content_tells_databases_apart() {
+    let changes = [
+        "CREATE TABLE t (x)",
+        "INSERT INTO t VALUES (1)",
+        "UPDATE t SET x = 1.0",
+        "UPDATE t SET x = '1'",
+        "UPDATE t SET x = x'31'",
+        "UPDATE t SET rowid = 2",
+        "CREATE TABLE \"a\"\"b\" (k TEXT, v, PRIMARY KEY (k COLLATE NOCASE DESC)) WITHOUT ROWID",
+        "INSERT INTO \"a\"\"b\" VALUES ('k', 1)",
+        "CREATE TABLE hidden (rowid, _rowid_, oid, CHECK (date() < '2024'))",
+        "INSERT INTO hidden VALUES (1, 2, 3)",
+        "CREATE VIEW v AS SELECT 1",
+    ];
+
+    let (_dir, mut engine) = new_engine();
+    let mut seen = vec![content(&mut engine)];
+    for sql in changes {
+        execute(&mut engine, sql);
+        let content = content(&mut engine);
+        assert!(!seen.contains(&content), "{sql}");
+        seen.push(content);
+    }
+}
+
+#[test]
+fn a_scan_sees_the_moment_of_its_start_and_finds_damage() {
+    let (dir, mut engine) = new_engine();
+    execute(&mut engine, "CREATE TABLE t (x UNIQUE)");
+    execute(&mut engine, "INSERT INTO t VALUES ('needle')");
+    let before = content(&mut engine);
+
+    let scan = engine.scan().unwrap();
+    execute(&mut engine, "INSERT INTO t VALUES ('later')");
+    let mut scanned = Vec::new();
+    scan.write_to(&mut scanned).unwrap();
+    assert_eq!(scanned, before);
+
+    drop(engine);
+    let file = dir.path().join(MAIN_FILE);
+    let mut bytes = fs::read(&file).unwrap();
+    let needle = bytes.windows(6).position(|it| it == b"needle").unwrap();
+    *bytes.get_mut(needle).unwrap() = b'N';
+    fs::write(&file, bytes).unwrap();
+
+    let scan = Engine::open(dir.path()).unwrap().scan().unwrap();
+    let failure = scan.write_to(&mut Vec::new()).unwrap_err();
+    assert_eq!(failure.fault, Fault::Damaged, "{failure}");
+}
+
+#[test]
+fn the_files_only_grow_while_an_image_exists_and_the_wal_shrinks_afterwards() {
+    let (dir, mut engine) = new_engine();
+    let read = |name| fs::read(dir.path().join(name)).unwrap();
+    let grow = "INSERT INTO t VALUES (zeroblob(6000000))";
+    execute(&mut engine, "CREATE TABLE t (x)");
+
+    let first = engine.image().unwrap();
+    let main = read(MAIN_FILE);
+    assert!(!format!("{first:?}").contains(WAL_FILE));
+
+    execute(&mut engine, grow);
+    let second = engine.image().unwrap();
+    let wal = read(WAL_FILE);
+    let entry = format!("{WAL_FILE:?}, bytes: {} ", wal.len());
+    assert!(format!("{second:?}").contains(&entry), "{second:?}");
+
+    drop(first);
+    execute(&mut engine, grow);
+    execute(&mut engine, grow);
+    engine.sync().unwrap();
+    assert!(read(MAIN_FILE) == main);
+    assert!(read(WAL_FILE).starts_with(&wal));
+
+    let copy = tempdir().unwrap();
+    fs::write(copy.path().join(MAIN_FILE), main).unwrap();
+    fs::write(copy.path().join(WAL_FILE), wal).unwrap();
+    let mut copy = Engine::open(copy.path()).unwrap();
+    let rows = execute(&mut copy, "SELECT count(*) FROM t");
+    assert_eq!(rows, [Value::Integer(1)]);
+
+    drop(second);
+    execute(&mut engine, "INSERT INTO t VALUES (1)");
+    assert!(read(WAL_FILE).is_empty());
+}
+
+#[test]
+fn a_full_disk_is_no_output() {
+    let (_dir, mut engine) = new_engine();
+    execute(&mut engine, "CREATE TABLE t (x)");
+    let writer = &mut engine.writer;
+
+    // Unlike the end of AUTOINCREMENT, a full disk does not recur in memory.
+    let has_failed = Cell::new(false);
+    let full_once = move |_: &mut Context<'_>| {
+        if has_failed.replace(true) {
+            return Ok(1);
+        }
+        Err(error_with_code(ffi::SQLITE_FULL))
+    };
+    let connection = &writer.connection;
+    let created = connection.create_scalar_function("full_once", 0, Default::default(), full_once);
+    created.unwrap();
+
+    writer.begin().unwrap();
+    let insert = command("INSERT INTO t VALUES (full_once())");
+    let failure = writer.apply_command(insert, &mut Vec::new()).unwrap_err();
+    assert_eq!(failure.fault, Fault::Full);
+    assert_eq!(execute(&mut engine, "SELECT * FROM t"), []);
+}

@@ -1,0 +1,147 @@
+//! SQL that would differ between nodes, leave the database, or never end.
+
+use raft_sqlite::Error;
+
+use crate::nodes::{numbers, single};
+
+const SCHEMA: &str = "
+    CREATE TABLE t (x);
+    CREATE TABLE versions (v DEFAULT (sqlite_version()));
+    CREATE TABLE counted (id INTEGER PRIMARY KEY AUTOINCREMENT);
+    INSERT INTO t VALUES ('now');
+";
+const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
+
+#[tokio::test]
+async fn writes_that_could_differ_or_escape_are_refused() {
+    let (home, db) = single(SCHEMA).await;
+    let outside = home.path().join("outside");
+    let statements = [
+        &format!("ATTACH '{}' AS other", outside.display()),
+        &format!("ATTACH '{}' || '' AS other", outside.display()),
+        &format!("VACUUM INTO '{}'", outside.display()),
+        "VACUUM",
+        "SELECT load_extension('x')",
+        "SELECT fts3_tokenizer('simple')",
+        "PRAGMA foreign_keys = OFF",
+        "PRAGMA quick_check",
+        "BEGIN",
+        "COMMIT",
+        "ROLLBACK",
+        "SAVEPOINT s",
+        "COMMIT TRANSACTION raft_sqlite_batch",
+        "ANALYZE",
+        "EXPLAIN SELECT * FROM t",
+        "CREATE TEMP TABLE u (x)",
+        "CREATE TABLE temp.u (x)",
+        "CREATE TRIGGER temp.u AFTER INSERT ON t BEGIN SELECT 1; END",
+        "CREATE VIRTUAL TABLE u USING fts5(x)",
+        "DELETE FROM \"RAFT_SQLITE_records\"",
+        "CREATE TABLE u (x REFERENCES raft_sqlite_records)",
+        "ALTER TABLE t RENAME TO raft_sqlite_t",
+        "INSERT INTO t SELECT rootpage FROM sqlite_master",
+        "INSERT INTO t SELECT count(*) FROM dbstat",
+        "INSERT INTO t SELECT * FROM pragma_page_count",
+        "INSERT INTO t VALUES (total_changes())",
+        "INSERT INTO t VALUES (datetime('now', 'LocalTime'))",
+        "INSERT INTO t VALUES (strftime('%s', '2020-01-01', 'u' || 'tc'))",
+        "INSERT INTO versions DEFAULT VALUES",
+    ];
+
+    for sql in statements {
+        let executed = db.execute(sql, ()).await;
+        assert!(
+            matches!(executed, Err(Error::Refused(_))),
+            "{sql}: {executed:?}"
+        );
+    }
+    assert!(!outside.exists());
+    assert_eq!(numbers(&db, "SELECT count(*) FROM t").await, [1]);
+}
+
+#[tokio::test]
+async fn invalid_sql_is_an_error_of_the_request_only() {
+    let (_home, db) = single(SCHEMA).await;
+    let statements = [
+        "",
+        "SELEKT",
+        "SELECT 1; DELETE FROM t",
+        "DELETE FROM t\0 WHERE 0",
+        "SELECT \"misspelled\" FROM t",
+        "INSERT INTO counted VALUES ('text')",
+        "CREATE INDEX i ON t (date(x))",
+        "CREATE INDEX i ON t (x) WHERE random() > 0",
+        "ALTER TABLE t ADD COLUMN y AS (date(x))",
+        "ALTER TABLE t ADD COLUMN y AS (json(x))",
+        &format!("SELECT {}1{}", "(".repeat(100_000), ")".repeat(100_000)),
+        &format!("SELECT 1{}", "+1".repeat(100_000)),
+    ];
+
+    for sql in statements {
+        let executed = db.execute(sql, ()).await;
+        assert!(
+            matches!(executed, Err(Error::Sql(_))),
+            "{sql:.60}: {executed:?}"
+        );
+    }
+    assert_eq!(numbers(&db, "SELECT count(*) FROM t").await, [1]);
+}
+
+#[tokio::test]
+async fn work_and_sizes_are_bounded() {
+    let (_home, db) = single(SCHEMA).await;
+    let db = db.step_limit(100_000);
+    db.execute("INSERT INTO counted VALUES (1)", ())
+        .await
+        .unwrap();
+    let statements = [
+        &format!("{ENDLESS} INSERT INTO t SELECT i FROM n"),
+        &format!("CREATE TABLE u AS {ENDLESS} SELECT i FROM n"),
+        &format!("{ENDLESS} SELECT zeroblob(100000) FROM n"),
+        "INSERT INTO t VALUES (zeroblob(9000000))",
+        "INSERT INTO t VALUES (randomblob(1e18))",
+        "INSERT INTO t VALUES (zeroblob(3000000)) RETURNING x",
+        "INSERT INTO t (rowid) VALUES (9223372036854775807), (NULL)",
+        "UPDATE t SET rowid = 9223372036854775807",
+        "UPDATE sqlite_sequence SET rowid = 9223372036854775807",
+    ];
+
+    for sql in statements {
+        let executed = db.execute(sql, ()).await;
+        assert!(
+            matches!(executed, Err(Error::Limit(_))),
+            "{sql}: {executed:?}"
+        );
+    }
+    let endless = format!("{ENDLESS} SELECT max(i) FROM n");
+    let queried = db.query(&endless, (), |_| Ok(())).await;
+    assert!(matches!(queried, Err(Error::Limit(_))), "{queried:?}");
+    assert_eq!(numbers(&db, "SELECT rowid FROM t").await, [1]);
+}
+
+#[tokio::test]
+async fn queries_only_read_the_content() {
+    let (home, db) = single(SCHEMA).await;
+    let outside = home.path().join("outside");
+    let queries = [
+        &format!("ATTACH '{}' AS other", outside.display()),
+        &format!("VACUUM INTO '{}'", outside.display()),
+        "DELETE FROM t RETURNING x",
+        "CREATE TEMP TABLE u (x)",
+        "COMMIT",
+        "PRAGMA wal_checkpoint",
+        "SELECT * FROM raft_sqlite_records",
+        "SELECT count(*) FROM RAFT_SQLITE_RECORDS",
+        "SELECT load_extension('x')",
+    ];
+
+    for sql in queries {
+        let queried = db.query(sql, (), |_| Ok(())).await;
+        assert!(
+            matches!(queried, Err(Error::Refused(_))),
+            "{sql}: {queried:?}"
+        );
+    }
+    assert!(!outside.exists());
+    assert_eq!(numbers(&db, "SELECT count(*) FROM t").await, [1]);
+}

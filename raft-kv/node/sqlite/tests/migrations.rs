@@ -1,0 +1,75 @@
+//! Changes of the schema.
+
+use raft_sqlite::{Constraint, Error};
+
+use crate::nodes::{configs, numbers, single, start_all};
+
+const FIRST: &str = "
+    CREATE TABLE users (id INTEGER PRIMARY KEY);
+    CREATE TABLE posts (user REFERENCES users ON DELETE CASCADE);
+    INSERT INTO users VALUES (1);
+    INSERT INTO posts VALUES (1);
+";
+const SECOND: &str = "INSERT INTO users VALUES (NULL)";
+
+#[tokio::test]
+async fn all_nodes_migrate_at_once_with_old_and_new_lists() {
+    let home = tempfile::tempdir().unwrap();
+    let nodes = start_all(&configs(home.path(), 3)).await;
+
+    let migrated = tokio::try_join!(
+        nodes[0].migrate(&[FIRST, SECOND]),
+        nodes[1].migrate(&[FIRST]),
+        nodes[2].migrate(&[FIRST, SECOND]),
+    );
+    migrated.unwrap();
+    nodes[1].migrate(&[FIRST]).await.unwrap();
+    assert_eq!(numbers(&nodes[1], "SELECT id FROM users").await, [1, 2]);
+
+    // Of two programs that disagree, one fails.
+    let (one, other) = tokio::join!(
+        nodes[0].migrate(&[FIRST, SECOND, "SELECT 1"]),
+        nodes[1].migrate(&[FIRST, SECOND, "SELECT 2"]),
+    );
+    assert_ne!(one.is_ok(), other.is_ok());
+    assert!(matches!(
+        one.and(other),
+        Err(Error::EditedMigration { number: 3 })
+    ));
+}
+
+#[tokio::test]
+async fn an_edited_or_failing_migration_changes_nothing() {
+    let (_home, db) = single(FIRST).await;
+
+    let edited = db.migrate(&["CREATE TABLE other (x)", SECOND]).await;
+    assert!(matches!(edited, Err(Error::EditedMigration { number: 1 })));
+
+    let failing = format!("{SECOND}; DROP TABLE missing");
+    let error = db.migrate(&[FIRST, &failing]).await.unwrap_err();
+    assert_eq!(error.to_string(), "migration 2: no such table: missing");
+    let escaping = db.migrate(&[FIRST, &format!("{SECOND}; COMMIT")]).await;
+    assert!(matches!(escaping, Err(Error::Refused(_))));
+    let error = db.migrate(&[FIRST, "DELETE FROM users"]).await.unwrap_err();
+    assert_eq!(error.constraint(), Some(Constraint::ForeignKey));
+
+    db.migrate(&[FIRST, SECOND]).await.unwrap();
+    assert_eq!(numbers(&db, "SELECT id FROM users").await, [1, 2]);
+}
+
+#[tokio::test]
+async fn rebuilding_a_table_keeps_the_rows_that_refer_to_it() {
+    let (_home, db) = single(FIRST).await;
+    let rebuild = "
+        CREATE TABLE new (id INTEGER PRIMARY KEY, name TEXT NOT NULL);
+        INSERT INTO new SELECT id, 'nobody' FROM users;
+        DROP TABLE users;
+        ALTER TABLE new RENAME TO users;
+    ";
+
+    db.migrate(&[FIRST, rebuild]).await.unwrap();
+    assert_eq!(numbers(&db, "SELECT user FROM posts").await, [1]);
+
+    db.execute("DELETE FROM users", ()).await.unwrap();
+    assert!(numbers(&db, "SELECT user FROM posts").await.is_empty());
+}
