@@ -167,8 +167,8 @@ impl Functions {
 
         let mut modifiers = arguments.iter().skip(function.time_at + function.times);
         if modifiers.any(|modifier| is_word(modifier, "localtime") || is_word(modifier, "utc")) {
-            let why = "the modifiers 'localtime' and 'utc' are not allowed in a write, because they \
-                       depend on the time zone of the node; store UTC, and convert it in queries";
+            let why = "the modifiers 'localtime' and 'utc' are not allowed in a write, because \
+                       they depend on the node's time zone; store UTC, and convert it in queries";
             return Err(self.refuse(why.into()));
         }
 

@@ -153,8 +153,8 @@ impl Sqlite {
 
 /// Reads. They run on this node, on other threads and beside the writes.
 impl Sqlite {
-    /// Runs a query, and converts each row with `map`. The query is linearizable: it sees all writes
-    /// that were acknowledged on any node before this call.
+    /// Runs a query, and converts each row with `map`. The query is linearizable: it sees all
+    /// writes that were acknowledged on any node before this call.
     ///
     /// # Errors
     /// See [`Error`].

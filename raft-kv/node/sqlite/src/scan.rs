@@ -1,9 +1,9 @@
 //! Verifies the database, and writes its content in a form that does not depend on its pages.
 //!
 //! The content is the schema and then each table, in the order of their names. Each of them is its
-//! rows in the order of their key, and a byte 0. A row is a byte 1 and its values. A value is a byte
-//! for its type, and 8 bytes for the number or for the length of the bytes that follow. Members
-//! compare hashes of this, so it must not change.
+//! rows in the order of their key, and a byte 0. A row is a byte 1 and its values. A value is a
+//! byte for its type, and 8 bytes for the number or for the length of the bytes that follow.
+//! Members compare hashes of this, so it must not change.
 
 use std::io::{self, Write};
 use std::path::Path;

@@ -1,7 +1,8 @@
 //! Our own tables, and the statements that use them.
 //!
-//! Each cached statement of ours contains [`OWN_PREFIX`], which no write of the program may contain.
-//! Otherwise, the program could take such a statement from the cache, and so avoid the authorizer.
+//! Each cached statement of ours contains [`OWN_PREFIX`], which no write of the program may
+//! contain. Otherwise, the program could take such a statement from the cache, and so avoid the
+//! authorizer.
 
 use raft_node::database::Record;
 use rusqlite::{Connection, OptionalExtension, Result, StatementStatus};

@@ -27,8 +27,8 @@ impl Statement {
     }
 
     /// Lets the transaction fail with [`Error::UnexpectedRows`], unless this statement affects
-    /// exactly this number of rows. For a `SELECT`, the rows that it returns count. So any condition
-    /// can guard a transaction: `SELECT 1 WHERE …` with one expected row.
+    /// exactly this number of rows. For a `SELECT`, the rows that it returns count. So any
+    /// condition can guard a transaction: `SELECT 1 WHERE …` with one expected row.
     #[must_use]
     pub fn expect_rows(mut self, rows: u64) -> Self {
         self.expected_rows = Some(rows);

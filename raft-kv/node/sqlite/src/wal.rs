@@ -1,9 +1,9 @@
 //! The files of the database: checkpoints, syncs and images.
 //!
 //! A commit appends to SQLite's write-ahead log (WAL), and does not sync. Only a checkpoint writes
-//! to the main file, and only after a complete checkpoint does SQLite overwrite the WAL. This module
-//! starts all checkpoints. So while it starts none, the main file and the committed part of the WAL
-//! do not change, and an image needs no copy.
+//! to the main file, and only after a complete checkpoint does SQLite overwrite the WAL. This
+//! module starts all checkpoints. So while it starts none, the main file and the committed part of
+//! the WAL do not change, and an image needs no copy.
 
 use std::fs::File;
 use std::io;

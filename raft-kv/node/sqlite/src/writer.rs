@@ -2,8 +2,8 @@
 //!
 //! A batch is one transaction, and each command a savepoint in it. The result of a command must not
 //! depend on where its batch begins, or on when the node has started. So each command finds the
-//! connection as a new one would be: with the counters at 0, the schema as it is read from the file,
-//! and no cached statement that SQLite would have to prepare again.
+//! connection as a new one would be: with the counters at 0, the schema as it is read from the
+//! file, and no cached statement that SQLite would have to prepare again.
 
 use std::path::Path;
 
