@@ -29,6 +29,8 @@ enum Benchmark {
     Log,
     /// The protocol core, compared with raft-rs
     Core,
+    /// Replicated SQLite: inserts compared with hiqlite, a large database, and kills
+    Sqlite,
 }
 
 /// Runs a benchmark.
@@ -48,6 +50,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         }
         Benchmark::Log => "raft-log",
         Benchmark::Core => "raft-core",
+        Benchmark::Sqlite => "raft-kv/node/sqlite",
     };
 
     command.args(["--manifest-path", &format!("{package}/bench/Cargo.toml")]);

@@ -191,7 +191,7 @@ fn no_stranger_of_our_name(names: &BTreeSet<&str>) -> Result<()> {
 /// Checks that the lock files of the benchmarks fit the dependencies of our crates, without
 /// compiling the benchmarks.
 fn benches_are_locked() -> Result<()> {
-    for package in ["raft-core", "raft-log", "raft-kv"] {
+    for package in ["raft-core", "raft-log", "raft-kv", "raft-kv/node/sqlite"] {
         let manifest = format!("{package}/bench/Cargo.toml");
         cargo::output(&["update", "--workspace", "--locked", "--manifest-path", &manifest])
             .with_context(|| {

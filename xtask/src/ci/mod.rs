@@ -462,6 +462,8 @@ fn fuzz() -> Result<()> {
 fn bench() -> Result<()> {
     package_compiles("raft-log/bench/Cargo.toml", &[])?;
     package_compiles("raft-core/bench/Cargo.toml", &[])?;
+    // Without its node of hiqlite, which takes minutes and uses none of our crates.
+    package_compiles("raft-kv/node/sqlite/bench/Cargo.toml", &[])?;
     package_compiles("raft-kv/bench/Cargo.toml", &[])
 }
 

@@ -1,0 +1,218 @@
+//! Three nodes in processes of their own. Dropping the cluster kills them.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{ChildStdout, Command, Stdio};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use xtask_process::Process;
+
+use crate::node::{ACKNOWLEDGED, Settings};
+
+pub const IDS: [usize; 3] = [1, 2, 3];
+
+/// The table of the clients. It has no unique key, so an insert that is applied twice shows.
+const CREATE_TABLE: &str = "CREATE TABLE events (id INTEGER NOT NULL, payload BLOB NOT NULL)";
+
+/// After this time, a cluster that does not answer counts as broken.
+pub const PATIENCE: Duration = Duration::from_secs(300);
+
+pub struct Cluster {
+    /// For the nodes that start from now on.
+    pub settings: Settings,
+    /// The ids of the rows that the request `load` has inserted.
+    pub acknowledged: Receiver<i64>,
+    acknowledge: Sender<i64>,
+    program: PathBuf,
+    dir: PathBuf,
+    /// Two for each node, because hiqlite needs two.
+    ports: String,
+    nodes: [Option<Running>; 3],
+}
+
+struct Running {
+    process: Process,
+    answers: Receiver<String>,
+}
+
+impl Cluster {
+    /// Starts a new cluster of `program` in `dir`, and creates the table of the clients.
+    pub fn create(program: &Path, dir: &Path, settings: Settings) -> Result<Self> {
+        fs::create_dir_all(dir)?;
+        let (acknowledge, acknowledged) = channel();
+        let mut cluster = Self {
+            settings,
+            acknowledged,
+            acknowledge,
+            program: program.to_owned(),
+            dir: dir.to_owned(),
+            ports: free_ports()?,
+            nodes: Default::default(),
+        };
+
+        cluster.start_all()?;
+        let leader = cluster.leader()?;
+        cluster.ask(leader, &format!("execute {CREATE_TABLE}"))?;
+        Ok(cluster)
+    }
+
+    /// Starts a node, and does not wait for it.
+    pub fn start(&mut self, id: usize) -> Result<()> {
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_file(id))?;
+        let mut command = Command::new(&self.program);
+        command
+            .args(["node", &id.to_string()])
+            .arg(self.data_dir(id));
+        command.args([&self.ports, self.settings.name()]);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(log);
+        let mut process = Process::start(&mut command)?;
+
+        let output = process.stdout.take().expect("it is a pipe");
+        let (answer, answers) = channel();
+        let acknowledge = self.acknowledge.clone();
+        thread::spawn(move || forward(output, &answer, &acknowledge));
+
+        self.nodes[id - 1] = Some(Running { process, answers });
+        Ok(())
+    }
+
+    /// Starts all nodes, and waits until they are ready.
+    pub fn start_all(&mut self) -> Result<()> {
+        for id in IDS {
+            self.start(id)?;
+        }
+        self.ask_all("ready")
+    }
+
+    /// Sends SIGKILL to these nodes at once. Fails if one of them has ended by itself.
+    pub fn kill(&mut self, ids: &[usize]) -> Result<()> {
+        for &id in ids {
+            let process = &mut self.running(id).process;
+            if let Some(status) = process.reap()? {
+                bail!("node {id} has ended by itself with {status}");
+            }
+            process.signal(xtask_process::Signal::KILL)?;
+        }
+
+        for id in ids {
+            self.nodes[id - 1] = None;
+        }
+        Ok(())
+    }
+
+    /// Sends a request, and does not wait for the answer.
+    pub fn send(&mut self, id: usize, request: &str) -> Result<()> {
+        let input = self
+            .running(id)
+            .process
+            .stdin
+            .as_mut()
+            .expect("it is a pipe");
+        writeln!(input, "{request}").with_context(|| format!("node {id} has ended"))
+    }
+
+    /// Waits for the answer to the oldest open request.
+    pub fn answer(&mut self, id: usize) -> Result<String> {
+        let answer = self.running(id).answers.recv_timeout(PATIENCE);
+        answer.with_context(|| format!("node {id} has not answered"))
+    }
+
+    pub fn ask(&mut self, id: usize, request: &str) -> Result<String> {
+        self.send(id, request)?;
+        self.answer(id)
+    }
+
+    pub fn ask_all(&mut self, request: &str) -> Result<()> {
+        IDS.into_iter()
+            .try_for_each(|id| self.ask(id, request).map(drop))
+    }
+
+    /// Asks for an answer that consists of integers.
+    pub fn ask_numbers(&mut self, id: usize, request: &str) -> Result<Vec<i64>> {
+        let answer = self.ask(id, request)?;
+        answer
+            .split_whitespace()
+            .map(|word| Ok(word.parse()?))
+            .collect()
+    }
+
+    /// Waits until a node leads. All nodes must run.
+    pub fn leader(&mut self) -> Result<usize> {
+        let start = Instant::now();
+        loop {
+            for id in IDS {
+                if self.ask(id, "leads")? == "true" {
+                    return Ok(id);
+                }
+            }
+            ensure!(start.elapsed() < PATIENCE, "no node leads");
+            thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    pub fn process_id(&mut self, id: usize) -> u32 {
+        self.running(id).process.id()
+    }
+
+    pub fn data_dir(&self, id: usize) -> PathBuf {
+        self.dir.join(id.to_string())
+    }
+
+    /// The bytes of the blocks that a node had to fetch, for each image in all its starts.
+    pub fn fetches(&self, id: usize) -> Result<Vec<u64>> {
+        let log = fs::read_to_string(self.log_file(id))?;
+        let bytes = |line: &str| {
+            let (_, fields) = line.split_once("fetching the database of another member")?;
+            fields
+                .split(' ')
+                .find_map(|field| field.strip_prefix("bytes="))?
+                .parse()
+                .ok()
+        };
+        Ok(log.lines().filter_map(bytes).collect())
+    }
+
+    fn log_file(&self, id: usize) -> PathBuf {
+        self.dir.join(format!("{id}.log"))
+    }
+
+    fn running(&mut self, id: usize) -> &mut Running {
+        self.nodes[id - 1].as_mut().expect("the node was started")
+    }
+}
+
+/// Separates the acknowledgements in the output of a node from its answers.
+fn forward(output: ChildStdout, answer: &Sender<String>, acknowledge: &Sender<i64>) {
+    for line in BufReader::new(output).lines().map_while(Result::ok) {
+        // Sending fails only if nobody is interested any longer.
+        if let Some(id) = line.strip_prefix(ACKNOWLEDGED) {
+            let _ = acknowledge.send(id.parse().expect("a node writes whole lines"));
+        } else {
+            let _ = answer.send(line);
+        }
+    }
+}
+
+/// Six free ports, separated by commas. They are below those that the system gives to outgoing
+/// connections, so they stay free while a node is down.
+fn free_ports() -> Result<String> {
+    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    let ports = (fastrand::u16(20_000..30_000)..32_000)
+        .filter(is_free)
+        .take(6);
+    let ports: Vec<String> = ports.map(|port| port.to_string()).collect();
+
+    ensure!(ports.len() == 6, "there are no free ports");
+    Ok(ports.join(","))
+}

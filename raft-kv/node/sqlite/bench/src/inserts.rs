@@ -1,0 +1,132 @@
+//! Compares the rate of inserts with hiqlite. Both clusters run all the time and get their load in
+//! turns, so that a change in the speed of the machine hits both.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+use std::{env, fs, thread};
+
+use anyhow::{Context, Result, bail, ensure};
+use xtask_process::usage::processor_time;
+
+use crate::cluster::{Cluster, IDS};
+use crate::node::Settings;
+
+const ROUNDS: usize = 9;
+const RUN_MILLIS: u64 = 2000;
+
+struct Sample {
+    per_second: f64,
+    /// Processor time of the three processes for each insert, in microseconds.
+    micros_each: f64,
+    /// The part of the machine that other processes have used, in percent.
+    noise: f64,
+}
+
+pub fn run(dir: &Path) -> Result<()> {
+    let hiqlite_node = hiqlite_node()?;
+    let mut ours = Cluster::create(&env::current_exe()?, &dir.join("ours"), Settings::Default)?;
+    let mut theirs = Cluster::create(&hiqlite_node, &dir.join("hiqlite"), Settings::Default)?;
+
+    // Warm up.
+    measure(&mut ours, 64)?;
+    measure(&mut theirs, 64)?;
+
+    println!("Medians of {ROUNDS} runs of {RUN_MILLIS} ms, with the quartiles.\n");
+    println!(
+        "| clients | library | inserts per second | processor µs for each | other processes, % |"
+    );
+    println!("| --- | --- | --- | --- | --- |");
+    for clients in [1, 64] {
+        let mut our_samples = Vec::new();
+        let mut their_samples = Vec::new();
+        for _ in 0..ROUNDS {
+            our_samples.push(measure(&mut ours, clients)?);
+            their_samples.push(measure(&mut theirs, clients)?);
+        }
+
+        print_row(clients, "raft-sqlite", &our_samples);
+        print_row(clients, "hiqlite", &their_samples);
+        let pairs = || our_samples.iter().zip(&their_samples);
+        let rate = quartiles(pairs().map(|(a, b)| a.per_second / b.per_second), 2);
+        let time = quartiles(pairs().map(|(a, b)| a.micros_each / b.micros_each), 2);
+        println!("| {clients} | ratio | {rate} | {time} | |");
+    }
+    Ok(())
+}
+
+/// Builds the program in `hiqlite`, unless `BENCH_HIQLITE_NODE` names one.
+fn hiqlite_node() -> Result<PathBuf> {
+    if let Some(program) = env::var_os("BENCH_HIQLITE_NODE") {
+        return Ok(program.into());
+    }
+
+    let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/hiqlite/Cargo.toml");
+    let target = Path::new("target/bench/build");
+    let mut cargo = Command::new("cargo");
+    cargo.args([
+        "build",
+        "--release",
+        "--locked",
+        "--manifest-path",
+        manifest,
+    ]);
+    let status = cargo
+        .arg("--target-dir")
+        .arg(target)
+        .status()
+        .context("cannot run cargo")?;
+    ensure!(status.success(), "cannot build {manifest}; see above");
+    Ok(target.join("release/hiqlite-node"))
+}
+
+fn measure(cluster: &mut Cluster, clients: usize) -> Result<Sample> {
+    // Let the other cluster finish its work in the background.
+    thread::sleep(Duration::from_millis(300));
+    let leader = cluster.leader()?;
+
+    let nodes_before = seconds_of_nodes(cluster)?;
+    let machine_before = seconds_of_machine()?;
+    let answer = cluster.ask_numbers(leader, &format!("insert {clients} {RUN_MILLIS}"))?;
+    let of_nodes = seconds_of_nodes(cluster)? - nodes_before;
+    let of_machine = seconds_of_machine()? - machine_before;
+
+    let [count, micros] = answer[..] else {
+        bail!("expected two numbers, got {answer:?}");
+    };
+    let seconds = micros as f64 / 1e6;
+    let cores = thread::available_parallelism()?.get() as f64;
+    Ok(Sample {
+        per_second: count as f64 / seconds,
+        micros_each: of_nodes * 1e6 / count as f64,
+        noise: 100.0 * (of_machine - of_nodes).max(0.0) / (seconds * cores),
+    })
+}
+
+fn seconds_of_nodes(cluster: &mut Cluster) -> Result<f64> {
+    let seconds = |id| Ok(processor_time(cluster.process_id(id))?.as_secs_f64());
+    IDS.into_iter().map(seconds).sum()
+}
+
+/// The processor time of all processes: the columns user, nice and system of `/proc/stat`.
+fn seconds_of_machine() -> Result<f64> {
+    let stat = fs::read_to_string("/proc/stat")?;
+    let columns = stat.split_whitespace().skip(1).take(3);
+    columns.map(|ticks| Ok(ticks.parse::<f64>()? / 100.0)).sum()
+}
+
+fn print_row(clients: usize, library: &str, samples: &[Sample]) {
+    let rate = quartiles(samples.iter().map(|sample| sample.per_second), 0);
+    let time = quartiles(samples.iter().map(|sample| sample.micros_each), 0);
+    let noise = quartiles(samples.iter().map(|sample| sample.noise), 0);
+    println!("| {clients} | {library} | {rate} | {time} | {noise} |");
+}
+
+/// The median, followed by the lower and the upper quartile.
+fn quartiles(values: impl Iterator<Item = f64>, decimals: usize) -> String {
+    let mut values: Vec<f64> = values.collect();
+    values.sort_by(f64::total_cmp);
+
+    let [low, median, high] = [1, 2, 3].map(|quarter| values[(values.len() - 1) * quarter / 4]);
+    format!("{median:.decimals$} ({low:.decimals$} to {high:.decimals$})")
+}

@@ -1,0 +1,57 @@
+//! Measures and kills clusters of replicated SQLite. The README has the method and the results.
+
+mod clients;
+mod cluster;
+mod inserts;
+mod kills;
+mod large;
+mod node;
+
+use std::path::Path;
+use std::{env, fs, process};
+
+use anyhow::{Context, Result, bail};
+
+const USAGE: &str = "\
+Usage: cargo xtask bench sqlite MODE
+
+Modes:
+  inserts       Inserts per second, compared with hiqlite
+  large [SEED]  Disk space, restarts and catching up with a database of 1 GiB; needs 5 GiB of disk
+  kills [SEED]  200 kills under load, then a check of every row";
+
+fn main() -> Result<()> {
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+
+    match arguments[..] {
+        ["node", id, dir, ports, settings] => node::run(id.parse()?, dir, ports, settings),
+        ["inserts"] => in_new_dir(inserts::run),
+        ["large", ref seed @ ..] => in_new_dir(|dir| large::run(dir, random(seed)?)),
+        ["kills", ref seed @ ..] => in_new_dir(|dir| kills::run(dir, random(seed)?)),
+        ["--help" | "-h"] => {
+            println!("{USAGE}");
+            Ok(())
+        }
+        _ => bail!("expected a mode\n\n{USAGE}"),
+    }
+}
+
+/// Runs a mode in a new directory, which stays only after a failure. It is in `target`, because the
+/// directory for temporary files may be in memory, where a sync costs nothing.
+fn in_new_dir(mode: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    let dir = env::current_dir()?.join(format!("target/bench/sqlite-{}", process::id()));
+    mode(&dir)
+        .with_context(|| format!("failed; the data and the logs are in {}", dir.display()))?;
+    Ok(fs::remove_dir_all(dir)?)
+}
+
+fn random(arguments: &[&str]) -> Result<fastrand::Rng> {
+    let seed = match arguments {
+        [] => fastrand::u64(..),
+        [seed] => seed.parse().context("the seed must be a number")?,
+        _ => bail!("too many arguments\n\n{USAGE}"),
+    };
+    println!("seed {seed}");
+    Ok(fastrand::Rng::with_seed(seed))
+}

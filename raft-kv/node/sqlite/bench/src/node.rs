@@ -1,0 +1,160 @@
+//! A node in a process of its own. It reads requests from its input, and answers each with a line.
+//! A request that fails ends the process.
+//!
+//! | request | answer |
+//! | --- | --- |
+//! | `ready` | empty, once the node has caught up after its start |
+//! | `leads` | `true` or `false` |
+//! | `execute SQL` | empty |
+//! | `select SQL` | the first column of a linearizable query |
+//! | `compare` | empty, if all three nodes have the same content |
+//! | `insert CLIENTS MILLISECONDS` | see [`clients::run`] |
+//! | `load FIRST_ID` | none; inserts rows in the background, and prints a line for each |
+//! | `rest` | empty, once the load has ended |
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::{Result, bail, ensure};
+use raft_sqlite::{NodeConfig, Sqlite};
+use tokio::task::JoinSet;
+
+use crate::clients;
+use crate::cluster::{IDS, PATIENCE};
+
+/// Begins the line for a row of the load. Its id follows.
+pub const ACKNOWLEDGED: &str = "acknowledged ";
+pub const SHORT_LOG_ENTRIES: u64 = 100;
+const LOAD_CLIENTS: usize = 4;
+
+#[derive(Clone, Copy)]
+pub enum Settings {
+    Default,
+    /// A snapshot after [`SHORT_LOG_ENTRIES`], so that a node soon needs the image of another one.
+    ShortLog,
+}
+
+impl Settings {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Default => "default",
+            Self::ShortLog => "short-log",
+        }
+    }
+}
+
+struct Node {
+    database: Sqlite,
+    load: JoinSet<()>,
+    is_resting: Arc<AtomicBool>,
+}
+
+pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
+    tracing_subscriber::fmt().with_writer(io::stderr).init();
+
+    let addresses = ports
+        .split(',')
+        .step_by(2)
+        .map(|port| format!("127.0.0.1:{port}"));
+    let mut config = NodeConfig::new(id, dir, (1..).zip(addresses));
+    if settings == Settings::ShortLog.name() {
+        config.snapshot_every = SHORT_LOG_ENTRIES;
+        config.snapshot_tail = SHORT_LOG_ENTRIES / 10;
+    }
+
+    let runtime = tokio::runtime::Runtime::new()?;
+    let mut node = Node {
+        database: runtime.block_on(Sqlite::start(config))?.timeout(PATIENCE),
+        load: JoinSet::new(),
+        is_resting: Arc::default(),
+    };
+
+    // Otherwise, the next kill would hide that the node has stopped.
+    let database = node.database.clone();
+    runtime.spawn(async move {
+        eprintln!("the node has stopped: {}", database.ended().await);
+        std::process::exit(1);
+    });
+
+    for request in io::stdin().lines() {
+        if let Some(answer) = runtime.block_on(node.answer(&request?))? {
+            println!("{answer}");
+        }
+    }
+    Ok(())
+}
+
+impl Node {
+    async fn answer(&mut self, request: &str) -> Result<Option<String>> {
+        let (name, arguments) = request.split_once(' ').unwrap_or((request, ""));
+        let mut answer = String::new();
+
+        match name {
+            "ready" => {}
+            "leads" => answer = self.database.watch_cluster().borrow().is_leader.to_string(),
+            "execute" => drop(self.database.execute(arguments, ()).await?),
+            "select" => answer = self.select(arguments).await?,
+            "compare" => self.compare().await?,
+            "insert" => {
+                let database = self.database.clone();
+                answer = clients::run(arguments, move |id| insert(database.clone(), id)).await?;
+            }
+            "load" => {
+                self.begin_load(arguments.parse()?);
+                return Ok(None);
+            }
+            "rest" => {
+                self.is_resting.store(true, Ordering::Relaxed);
+                std::mem::take(&mut self.load).join_all().await;
+            }
+            _ => bail!("unknown request: {request}"),
+        }
+        Ok(Some(answer))
+    }
+
+    async fn select(&self, sql: &str) -> Result<String> {
+        let rows = self
+            .database
+            .query(sql, (), |row| Ok(row.get::<_, i64>(0)?.to_string()));
+        Ok(rows.await?.join(" "))
+    }
+
+    async fn compare(&self) -> Result<()> {
+        let hashes = self.database.compare_states().await?.hashes;
+        ensure!(
+            hashes.len() == IDS.len(),
+            "not all nodes were compared: {hashes:?}"
+        );
+        ensure!(
+            hashes.iter().all(|(_, hash)| *hash == hashes[0].1),
+            "the states differ: {hashes:?}"
+        );
+        Ok(())
+    }
+
+    /// No id is used twice, so only the node itself repeats an insert.
+    fn begin_load(&mut self, first_id: i64) {
+        for first_id in (first_id..).take(LOAD_CLIENTS) {
+            let database = self.database.clone();
+            let is_resting = self.is_resting.clone();
+            let ids = (first_id..).step_by(LOAD_CLIENTS);
+
+            self.load.spawn(async move {
+                for id in ids.take_while(|_| !is_resting.load(Ordering::Relaxed)) {
+                    match insert(database.clone(), id).await {
+                        Ok(()) => println!("{ACKNOWLEDGED}{id}"),
+                        Err(error) => eprintln!("row {id} was not acknowledged: {error}"),
+                    }
+                }
+            });
+        }
+    }
+}
+
+async fn insert(database: Sqlite, id: i64) -> Result<()> {
+    database
+        .execute(clients::INSERT, (id, clients::PAYLOAD))
+        .await?;
+    Ok(())
+}
