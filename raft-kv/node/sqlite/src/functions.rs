@@ -22,10 +22,11 @@ use crate::writer::VALUE_BYTES_MAX;
 const ANY: i32 = -1;
 
 /// Functions that describe one node or reach outside the database, with their number of arguments.
-const REFUSED: [(&str, i32); 12] = [
+const REFUSED: [(&str, i32); 13] = [
     ("fts3_tokenizer", 1),
     ("fts3_tokenizer", 2),
     ("fts5", 1),
+    ("fts5_locale", 2),
     ("fts5_source_id", 0),
     ("load_extension", ANY),
     ("rtreecheck", ANY),

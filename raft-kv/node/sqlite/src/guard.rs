@@ -17,6 +17,9 @@ use crate::schema::{self, OWN_PREFIX};
 /// SQLite reports its progress after this many steps.
 pub(crate) const STEPS_PER_REPORT: u16 = 1000;
 
+/// The table in which SQLite counts for `AUTOINCREMENT`.
+pub(crate) const SEQUENCE_TABLE: &str = "sqlite_sequence";
+
 /// The pragmas that a query may use.
 const SCHEMA_PRAGMAS: [&str; 7] = [
     "foreign_key_list",
@@ -75,8 +78,10 @@ impl Guard {
 
         // After the largest rowid, SQLite would choose further ones at random.
         let observer = guard.clone();
-        connection.update_hook(Some(move |_: Action, _: &str, _: &str, rowid: i64| {
-            if rowid == i64::MAX {
+        connection.update_hook(Some(move |_: Action, _: &str, table: &str, rowid: i64| {
+            // SQLite's own inserts into this table do not pass the hook, so they need space.
+            let is_sequence = table.eq_ignore_ascii_case(SEQUENCE_TABLE);
+            if rowid == i64::MAX || (is_sequence && rowid > i64::MAX / 2) {
                 observer.object(out_of_rowids());
             }
         }))?;
@@ -169,6 +174,9 @@ impl State {
             AuthAction::Insert { .. } if context.database_name == Some("temp") => {
                 return Err("temporary objects are not allowed, because a restart loses them");
             }
+            AuthAction::Function {
+                function_name: "load_extension" | "fts3_tokenizer",
+            } => return Err("extensions are not allowed"),
             AuthAction::Select
             | AuthAction::Recursive
             | AuthAction::Read { .. }

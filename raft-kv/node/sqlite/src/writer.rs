@@ -18,7 +18,7 @@ use crate::command::{
 };
 use crate::failure::{Abort, Failure, shorten};
 use crate::functions::Functions;
-use crate::guard::{self, Guard, Role, STEPS_PER_REPORT, SchemaChange};
+use crate::guard::{self, Guard, Role, SEQUENCE_TABLE, STEPS_PER_REPORT, SchemaChange};
 use crate::{Constraint, schema};
 
 /// The size of the largest value, and of the largest row.
@@ -55,7 +55,6 @@ impl Writer {
             | OpenFlags::SQLITE_OPEN_CREATE
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut connection = Connection::open_with_flags(file, flags)?;
-        crate::wal::enable(&connection)?;
 
         connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
@@ -68,6 +67,9 @@ impl Writer {
 
         let guard = Guard::install(&mut connection, Role::Writer)?;
         let functions = Functions::install(&connection, &guard)?;
+
+        // The first SQL reads the schema, which may need our functions.
+        crate::wal::enable(&connection)?;
         schema::create(&connection)?;
 
         let mut writer = Self {
@@ -119,8 +121,7 @@ impl Writer {
             }
             Err(Abort::Rejected(rejection)) => rejection,
             Err(Abort::Failed(failure)) if failure.fault == Fault::Full => {
-                let steps = u64::from(command.steps_max) - progress.steps_left;
-                if !self.is_full_without_disk(&command, steps, done)? {
+                if !self.is_full_without_disk(&command, &progress, done)? {
                     return Err(failure);
                 }
                 guard::out_of_rowids()
@@ -141,12 +142,19 @@ impl Writer {
     fn is_full_without_disk(
         &mut self,
         command: &Command,
-        steps: u64,
+        progress: &Progress,
         done: &[Command],
     ) -> Result<bool, Failure> {
+        let has_changed_schema = progress.has_changed_schema || self.batch_has_changed_schema;
         self.roll_back()?;
+
+        // The repetition takes as much memory as the command has taken space.
+        if !has_changed_schema && !self.connection.table_exists(None, SEQUENCE_TABLE)? {
+            return Ok(false);
+        }
         self.configure("PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY")?;
 
+        let steps = u64::from(command.steps_max) - progress.steps_left;
         let mut progress = Progress::new(steps + u64::from(STEPS_PER_REPORT));
         let repeated = self.redo(done).map(|()| self.run(command, &mut progress));
 

@@ -2,7 +2,7 @@
 
 use raft_sqlite::Error;
 
-use crate::nodes::{numbers, single};
+use crate::nodes::{configs, numbers, single, start, stop};
 
 const SCHEMA: &str = "
     CREATE TABLE t (x);
@@ -43,6 +43,7 @@ async fn writes_that_could_differ_or_escape_are_refused() {
         "INSERT INTO t SELECT count(*) FROM dbstat",
         "INSERT INTO t SELECT * FROM pragma_page_count",
         "INSERT INTO t VALUES (total_changes())",
+        "INSERT INTO t VALUES (fts5_locale('en', 'x'))",
         "INSERT INTO t VALUES (datetime('now', 'LocalTime'))",
         "INSERT INTO t VALUES (strftime('%s', '2020-01-01', 'u' || 'tc'))",
         "INSERT INTO versions DEFAULT VALUES",
@@ -144,4 +145,38 @@ async fn queries_only_read_the_content() {
     }
     assert!(!outside.exists());
     assert_eq!(numbers(&db, "SELECT count(*) FROM t").await, [1]);
+}
+
+#[tokio::test]
+async fn the_rowids_of_the_table_of_sequences_cannot_run_out() {
+    let (_home, db) = single(SCHEMA).await;
+    let insert = "INSERT INTO sqlite_sequence (rowid, name, seq) VALUES (?, 'x', 0)";
+    let inserted = db.execute(insert, [i64::MAX - 1]).await;
+    assert!(matches!(inserted, Err(Error::Limit(_))), "{inserted:?}");
+}
+
+/// All nodes would take their databases for damaged at the same time.
+#[tokio::test]
+async fn no_schema_keeps_the_database_from_being_opened_and_scanned() {
+    let (home, db) = single(SCHEMA).await;
+    let statements = [
+        "CREATE TABLE checked (a CHECK (load_extension(a)))",
+        "CREATE TABLE logged (a CHECK (sqlite_log(1, a)))",
+        "ALTER TABLE t ADD large REAL DEFAULT 9007199254740993",
+        "ALTER TABLE t ADD truth TEXT DEFAULT true",
+        "CREATE INDEX large ON t (large)",
+        "UPDATE t SET x = 2",
+    ];
+    for sql in statements {
+        let executed = db.execute(sql, ()).await;
+        assert!(!matches!(executed, Err(Error::Node(_))), "{executed:?}");
+    }
+
+    stop(&db).await;
+    let db = start(configs(home.path(), 1).remove(0)).await;
+    db.timeout(std::time::Duration::from_secs(20))
+        .compare_states()
+        .await
+        .unwrap();
+    assert_eq!(numbers(&db, "SELECT x FROM t").await, [2]);
 }
