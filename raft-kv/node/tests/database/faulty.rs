@@ -10,6 +10,10 @@ use raft_node::{Bytes, Release};
 
 use super::example::{self, Counters, FILE};
 
+/// A measured image has a second file of this size, which never changes. How many of redb's own
+/// pages differ between members depends on their batches.
+pub(super) const BULK_BYTES: i64 = 2 << 20;
+
 /// What the next batches do instead of their work.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Apply {
@@ -142,12 +146,14 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
         }
 
         self.counters.sync()?;
-        let content = fs::read(&self.file)?;
-        let bytes = content.len() as u64;
-        let faults = self.faults.clone();
-        faults.bytes_sent.fetch_sub(bytes as i64, Ordering::Relaxed);
-
-        let image = Image::new().with_file(FILE, Arc::new(Measured { content, faults }), bytes);
+        let bulk = (1..=BULK_BYTES / 4096).flat_map(|block| block.to_le_bytes().repeat(512));
+        let mut image = Image::new();
+        for (name, content) in [(FILE, fs::read(&self.file)?), ("bulk", bulk.collect())] {
+            let bytes = content.len() as u64;
+            let faults = self.faults.clone();
+            faults.bytes_sent.fetch_sub(bytes as i64, Ordering::Relaxed);
+            image = image.with_file(name, Arc::new(Measured { content, faults }), bytes);
+        }
         Ok(image.with_guard(self.faults.images.clone()))
     }
 

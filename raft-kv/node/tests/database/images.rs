@@ -8,10 +8,9 @@ use raft_node::NodeConfig;
 use raft_node::database::{Fault, ReadError};
 use raft_node_client::{Client, Options};
 use raft_node_protocol::Opaque;
-use sha2::{Digest, Sha256};
 
 use super::cluster::Cluster;
-use super::faulty::{Apply, error_of};
+use super::faulty::{Apply, BULK_BYTES, error_of};
 use crate::free_ports::port;
 use crate::nodes::{PATIENCE, found};
 
@@ -54,16 +53,7 @@ async fn a_follower_beyond_the_log_gets_an_image_that_is_dropped_afterwards() {
 
 #[tokio::test]
 async fn a_new_member_fetches_everything_and_an_older_copy_only_what_differs() {
-    const NAMES: u32 = 64;
-    const NAME_BYTES: u32 = 8 << 10;
-    const CONTENT_BYTES: i64 = (NAMES * NAME_BYTES) as i64;
-
     let mut cluster = Cluster::new(2).started().await;
-    for number in 0..NAMES {
-        let hash = |part: u32| Sha256::digest(format!("{number} {part}"));
-        let name: Vec<u8> = (0..NAME_BYTES / 32).flat_map(hash).collect();
-        cluster.node(0).propose(name).await.unwrap();
-    }
     cluster.compact(0).await;
     for faults in &cluster.faults {
         faults.measures_images.store(true, Ordering::Relaxed);
@@ -81,14 +71,14 @@ async fn a_new_member_fetches_everything_and_an_older_copy_only_what_differs() {
     cluster.node(0).add_member(3, address).await.unwrap();
     cluster.assert_equal().await;
     let sent = take_bytes_sent(&cluster);
-    assert!(sent >= CONTENT_BYTES, "{sent}");
+    assert!(sent > BULK_BYTES, "{sent}");
 
     cluster.stop(2).await;
     cluster.compact(0).await;
     cluster.start(2).await;
     cluster.assert_equal().await;
     let sent = take_bytes_sent(&cluster);
-    assert!((1..CONTENT_BYTES / 2).contains(&sent), "{sent}");
+    assert!((1..BULK_BYTES / 2).contains(&sent), "{sent}");
 }
 
 fn take_bytes_sent(cluster: &Cluster) -> i64 {
