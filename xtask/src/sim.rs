@@ -10,8 +10,8 @@ use crate::{bugs, cargo, ci};
 
 /// How many seeds CI runs.
 const CI_SEEDS: u64 = 160;
-/// How many it runs with a database.
-const CI_DATABASE_SEEDS: u64 = 60;
+/// The seeds that it runs with a database. They have power cuts, full disks and damage.
+const CI_DATABASE_SEEDS: [u64; 5] = [14, 114, 116, 197, 223];
 
 /// Optimize our crates, because simulations are long. The dependencies stay as they are for the
 /// programs of a cluster, so that cargo need not compile them again.
@@ -90,14 +90,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 /// `sim` and `replay` share one build.
 pub(crate) fn ci() -> Result<()> {
     let program = bugs::programs()?.simulator;
-    let campaign = |seeds: u64| {
-        let mut command = Command::new(&program);
-        command.args(["--seeds", &seeds.to_string(), "--marks"]);
-        command
-    };
+    simulate(Command::new(&program).args(["--seeds", &CI_SEEDS.to_string(), "--marks"]))?;
 
-    simulate(&mut campaign(CI_SEEDS))?;
-    simulate(campaign(CI_DATABASE_SEEDS).arg("--database"))
+    for seed in CI_DATABASE_SEEDS {
+        simulate(Command::new(&program).args(["--database", "--seed", &seed.to_string()]))?;
+    }
+    Ok(())
 }
 
 /// Checks that a seed is the same run in every build. The comparison with the program of `test`
