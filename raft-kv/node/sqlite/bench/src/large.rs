@@ -107,18 +107,17 @@ fn disk_space(cluster: &mut Cluster) -> Result<()> {
 
     let mut peaks = BTreeMap::new();
     for _ in 0..300 {
-        for entry in fs::read_dir(cluster.data_dir(leader))? {
-            let entry = entry?;
-            let peak = peaks.entry(entry.file_name()).or_insert(0);
-            *peak = allocated_bytes(&entry.path()).max(*peak);
+        for (kind, bytes) in space_by_kind(&cluster.data_dir(leader))? {
+            let peak = peaks.entry(kind).or_insert(0);
+            *peak = bytes.max(*peak);
         }
         thread::sleep(Duration::from_millis(10));
     }
     cluster.answer(leader)?;
 
     println!("\n| in the data directory | largest size |\n| --- | --- |");
-    for (name, bytes) in peaks {
-        println!("| `{}` | {} |", name.display(), mib(bytes));
+    for (kind, bytes) in peaks {
+        println!("| {kind} | {} |", mib(bytes));
     }
     Ok(())
 }
@@ -168,6 +167,22 @@ fn one_percent(count: u64, random: &mut Rng) -> Vec<u64> {
         picked.insert(random.u64(..count));
     }
     picked.into_iter().collect()
+}
+
+fn space_by_kind(data_dir: &Path) -> Result<BTreeMap<&'static str, u64>> {
+    let mut space = BTreeMap::new();
+    for entry in fs::read_dir(data_dir)? {
+        let path = entry?.path();
+        let kind = if path.ends_with("database") {
+            "database, with SQLite's WAL"
+        } else if path.extension().is_some_and(|extension| extension == "seg") {
+            "log"
+        } else {
+            "snapshots and all other files"
+        };
+        *space.entry(kind).or_insert(0) += allocated_bytes(&path);
+    }
+    Ok(space)
 }
 
 /// The space of a file or directory. A file that is removed meanwhile has none.
