@@ -17,7 +17,6 @@ use raft_kv_store::{Settings, StoreSessions, with_sessions};
 use raft_log::{Options, peek_identity_with};
 use raft_log_sim::{Keep, SimDisk};
 use raft_node_disk::{DirectoryError, LoadedState, load_state, open_with, restore_with};
-use raft_node_machine::WithSessions;
 use raft_node_machine::wire::{RestoredState, SnapshotFile, SnapshotHead, cluster_id};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use raft_kv_api::*;
-use raft_node_machine::{SessionSettings, WithSessions};
+use raft_node_machine::SessionSettings;
 
 use crate::machine::clients::{
     Clients, OUTSTANDING_MAX, SESSIONS_MAX, Step, operation, settings, step,

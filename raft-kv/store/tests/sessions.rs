@@ -2,7 +2,7 @@
 
 use raft_kv_api::*;
 use raft_kv_store::Settings;
-use raft_node_machine::{SessionSettings, WithSessions};
+use raft_node_machine::SessionSettings;
 
 use crate::machine::{Machine, command, put, put_if, raise};
 

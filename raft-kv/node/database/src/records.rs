@@ -23,7 +23,6 @@ use bytes::{Buf, BufMut, Bytes};
 use raft_core::{ClusterId, Index, LogId};
 use raft_node_machine::{
     ApplyError, EntryReply, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
-    WithSessions,
 };
 use raft_node_protocol::SessionId;
 use raft_node_protocol::wire::{Encoded, own_command};

@@ -208,6 +208,14 @@ impl<A: App> World<A> {
         })
     }
 
+    fn origin(&self, host: usize) -> Origin {
+        if self.hosts[host].joins {
+            Origin::Join
+        } else {
+            Origin::Bootstrap(self.initial_members())
+        }
+    }
+
     fn start_process(
         &mut self,
         host: usize,
@@ -248,11 +256,7 @@ impl<A: App> World<A> {
         let start = Start {
             member,
             boot,
-            origin: if self.hosts[host].joins {
-                Origin::Join
-            } else {
-                Origin::Bootstrap(self.initial_members())
-            },
+            origin: self.origin(host),
             disk,
         };
 
@@ -275,15 +279,11 @@ impl<A: App> World<A> {
 
         self.follow_damaged_values(host, before, &data);
         storage.attach::<SimDisk>(&data);
-        let replica = match Replica::start(config, start, machine, storage) {
-            Ok(replica) => replica,
-            Err(error) => {
-                return Err(crate::invariants::Violation {
-                    invariant: "a node starts after a crash",
-                    what: format!("node {} does not start: {error}", host + 1),
-                });
-            }
-        };
+        let replica = Replica::start(config, start, machine, storage);
+        let replica = replica.map_err(|error| crate::invariants::Violation {
+            invariant: "a node starts after a crash",
+            what: format!("node {} does not start: {error}", host + 1),
+        })?;
 
         if let Some(status) = replica.status() {
             self.checks.on_started(host, &status)?;

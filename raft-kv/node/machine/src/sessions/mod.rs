@@ -186,6 +186,12 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         self.table.known(sender)
     }
 
+    /// How many sessions are open.
+    #[must_use]
+    pub fn session_count(&self) -> usize {
+        self.table.len()
+    }
+
     /// About how many bytes the replies take that are kept for retries.
     #[must_use]
     pub fn kept_reply_bytes(&self) -> u64 {
