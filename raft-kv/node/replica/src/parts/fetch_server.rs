@@ -178,7 +178,7 @@ mod tests {
         server.respond(
             member(3),
             request,
-            &InMemory::default(),
+            &mut InMemory::default(),
             &Probe::default(),
             local,
             &mut out,
