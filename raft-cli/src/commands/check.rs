@@ -74,7 +74,8 @@ fn difference(compared: &Comparison) -> Option<Failure> {
     let failure = Failure::new(Exit::Unhealthy, message);
     Some(failure.hint(
         "stop writing, keep all data directories unchanged and report a bug; a member that differs from the majority can be replaced. If you \
-         replicate your own state machine, its `apply` may not be deterministic",
+         replicate your own state machine, its `apply` may not be deterministic. If it is a database, that of the \
+         member may be damaged: stop the node, move its directory `database` away, and start it",
     ))
 }
 
