@@ -10,8 +10,8 @@ use crate::{bugs, cargo, ci};
 
 /// How many seeds CI runs.
 const CI_SEEDS: u64 = 160;
-/// The seeds that it runs with a database. They have power cuts, full disks and damage.
-const CI_DATABASE_SEEDS: [u64; 5] = [14, 114, 116, 197, 223];
+/// How many it runs with a database.
+const CI_DATABASE_SEEDS: u64 = 60;
 
 /// Optimize our crates, because simulations are long. The dependencies stay as they are for the
 /// programs of a cluster, so that cargo need not compile them again.
@@ -92,10 +92,8 @@ pub(crate) fn ci() -> Result<()> {
     let program = bugs::programs()?.simulator;
     simulate(Command::new(&program).args(["--seeds", &CI_SEEDS.to_string(), "--marks"]))?;
 
-    for seed in CI_DATABASE_SEEDS {
-        simulate(Command::new(&program).args(["--database", "--seed", &seed.to_string()]))?;
-    }
-    Ok(())
+    let seeds = CI_DATABASE_SEEDS.to_string();
+    simulate(Command::new(&program).args(["--database", "--seeds", &seeds]))
 }
 
 /// Checks that a seed is the same run in every build. The comparison with the program of `test`

@@ -57,6 +57,8 @@ struct Client<W: DatabaseWorkload> {
     request: Option<Request<W>>,
     /// The time at which that request began.
     began: Time,
+    /// The time of its last attempt.
+    sent: Time,
     /// The time of the next request or retry.
     due: Time,
     /// The node that has answered the last command.
@@ -98,6 +100,7 @@ impl<W: DatabaseWorkload> Clients<W> {
             finished: 0,
             request: None,
             began: Time::ZERO,
+            sent: Time::ZERO,
             due: Time::ZERO,
             leader: number % setup.nodes,
             hint: None,
@@ -141,6 +144,7 @@ impl<W: DatabaseWorkload> Clients<W> {
 
     fn send(&mut self, number: usize, sim: &mut Sim<'_, Self>) {
         let client = &mut self.all[number];
+        client.sent = sim.now;
         let hint = client.hint.take();
         if hint.is_none() {
             client.turn += 1;
@@ -320,7 +324,9 @@ impl<W: DatabaseWorkload> App for Clients<W> {
     fn call_failed(&mut self, call: LocalRequest<Self>) {
         let (LocalRequest::Write(_, waiter) | LocalRequest::Read(ReadRequest { waiter, .. })) =
             call;
-        self.all[waiter.client].due = Time::ZERO;
+        // Not at once, or each earlier timer would start an attempt, and that two further timers.
+        let client = &mut self.all[waiter.client];
+        client.due = client.sent + BACKOFF;
     }
 
     fn written(

@@ -50,6 +50,8 @@ pub struct DatabaseStorage {
     replacement: Option<Replacement>,
     /// The number of replacements that have begun.
     attempts: usize,
+    /// Whether the last one has asked the members that have a snapshot.
+    was_for_snapshot: bool,
     /// Rises while a replacement makes progress. The leader keeps its log for this node meanwhile.
     steps: u64,
     /// Why the database was not synced, opened or replaced, and when to try again.
@@ -78,6 +80,7 @@ impl DatabaseStorage {
             offers: Offers::default(),
             replacement: None,
             attempts: 0,
+            was_for_snapshot: false,
             steps: 0,
             setback: None,
             tidy_at: None,
@@ -173,6 +176,11 @@ impl DatabaseStorage {
             return Work::Open(replica.cluster()).start(replica);
         }
 
+        // A snapshot comes with its own sources. A node that has lost its log knows no others.
+        if snapshot.is_some() && !has_state && !self.was_for_snapshot && !is_closed {
+            self.setback = None;
+        }
+
         if has_state && snapshot.is_none_or(|last| last <= self.synced) {
             self.setback = None;
         } else if self.pause().is_some() {
@@ -183,6 +191,7 @@ impl DatabaseStorage {
         } else {
             let sources = self.sources(replica);
             self.attempts += 1;
+            self.was_for_snapshot = snapshot.is_some();
             self.replacement = Some(Replacement::new(needed, sources));
         }
     }
