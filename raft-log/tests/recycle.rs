@@ -64,9 +64,9 @@ fn segments_double_up_to_the_full_size_and_only_those_are_kept() {
     assert_eq!(numbers(&disk), [3, 4, 5]);
 }
 
-/// The file that was prepared for a large batch becomes the next segment, with the size it has.
+/// The file that was prepared before a large batch is too small to become the next segment.
 #[test]
-fn a_small_prepared_file_is_used_after_a_large_batch() {
+fn segments_go_on_growing_after_a_large_batch() {
     let disk = SimDisk::new();
     let mut log = open_with(&disk, growing());
     append(&mut log, 20_000).unwrap();
@@ -74,7 +74,7 @@ fn a_small_prepared_file_is_used_after_a_large_batch() {
     let last = log.last_index();
     drop(log);
 
-    assert_eq!(content(&disk, &segment(3)).len(), 8192);
+    assert_eq!(content(&disk, &segment(3)).len(), 12_288);
     assert_eq!(open_with(&disk, growing()).last_index(), last);
 }
 
