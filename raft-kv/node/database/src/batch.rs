@@ -40,7 +40,7 @@ pub struct Command<'a> {
 pub struct Record {
     /// Less than 2⁶³.
     pub key: u64,
-    /// The new value, of up to about 2 MiB, but mostly small. None removes the key.
+    /// The new value. It is usually small, and at most about 2 MiB. None removes the key.
     pub value: Option<Vec<u8>>,
 }
 

@@ -30,7 +30,7 @@ impl Failure {
         }
     }
 
-    /// Says in front of the reason what has failed.
+    /// Prefixes the reason with what has failed.
     pub(crate) fn during(self, what: impl fmt::Display) -> Self {
         let why = format!("{what}: {}", self.why);
         Self { why, ..self }

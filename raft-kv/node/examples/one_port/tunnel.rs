@@ -1,6 +1,6 @@
 //! Tunnels between the nodes, as HTTP requests that are upgraded.
 //!
-//! A secret proves that the caller is one of our nodes. Whoever listens at the address receives it.
+//! A secret proves that the caller is one of our nodes. It is sent to whoever holds the port.
 //! So between machines, and on one with other users, use HTTPS, which proves who answers.
 
 use std::error::Error;

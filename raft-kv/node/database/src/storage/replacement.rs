@@ -4,8 +4,8 @@
 //! Asking ─► Survey ─► Asking ─► Manifest ─► Plan ─► Blocks ─► Install
 //! ```
 //!
-//! The database stays open until a member has an image. The survey of the own files may take so long
-//! that this member drops it, so the node then asks again.
+//! The database stays open until a member has an image. Hashing this node's files may take so long
+//! that the member drops the image, so the node asks again afterwards.
 
 use std::collections::VecDeque;
 use std::iter;
