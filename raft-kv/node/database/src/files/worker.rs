@@ -19,6 +19,7 @@ use super::DatabaseFiles;
 use super::staging::{Staging, Survey};
 use crate::backup::write_reference;
 use crate::engine::Failure;
+use crate::host::PendingScan;
 use crate::manifest::{Manifest, hash};
 use crate::objects::{Offer, PIECE_BYTES};
 use crate::records::Position;
@@ -35,7 +36,6 @@ pub struct DatabaseWorker<F: Files> {
 
 impl<F: Files> DatabaseWorker<F> {
     fn work(&mut self, work: Work, is_cancelled: &dyn Fn() -> bool) -> Result<Option<Done>, Fatal> {
-        let host = &self.data.host;
         Ok(Some(match work {
             Work::Apply {
                 cluster,
@@ -43,33 +43,9 @@ impl<F: Files> DatabaseWorker<F> {
                 may_compare,
             } => self.apply(cluster, &entries, may_compare)?,
             Work::Sync => Done::Synced(self.sync(Index::ZERO)?),
-            Work::Open(cluster) => {
-                let opened = unless_fatal(self.data.open(Some(cluster)))?;
-                if opened.as_ref().is_err_and(|it| it.fault == Fault::Full) {
-                    self.remove_staged();
-                }
-                Done::Opened(opened)
-            }
-            Work::Hash(scan) => {
-                let at = scan.at;
-                let scanned = host.finish_scan(scan, is_cancelled);
-                let scanned = scanned.inspect_err(|failure| {
-                    warn!(
-                        error = failure.why,
-                        "cannot hash the database for a comparison"
-                    );
-                });
-                Done::Hashed(scanned.ok().map(|hash| (at, hash)))
-            }
-            Work::Offer => {
-                let offered = self.offer(is_cancelled).inspect_err(|failure| {
-                    warn!(
-                        error = failure.why,
-                        "cannot make an image of the database for a member"
-                    );
-                });
-                Done::Offered(offered.ok().map(Arc::new))
-            }
+            Work::Open(cluster) => Done::Opened(self.open(cluster)?),
+            Work::Hash(scan) => Done::Hashed(self.hash_content(scan, is_cancelled)),
+            Work::Offer => Done::Offered(self.offer(is_cancelled)),
             Work::Replace(step) => Done::Step(self.replace(step, is_cancelled)),
             Work::Forget(offered) => {
                 drop(offered);
@@ -112,7 +88,40 @@ impl<F: Files> DatabaseWorker<F> {
         unless_fatal(synced.map_err(|failure| failure.during("cannot sync the database")))
     }
 
-    fn offer(&self, is_cancelled: &dyn Fn() -> bool) -> Result<Offered, Failure> {
+    fn open(&mut self, cluster: ClusterId) -> Result<Result<Position, Failure>, Fatal> {
+        let opened = unless_fatal(self.data.open(Some(cluster)))?;
+        if opened.as_ref().is_err_and(|it| it.fault == Fault::Full) {
+            self.remove_staged();
+        }
+        Ok(opened)
+    }
+
+    fn hash_content(
+        &self,
+        scan: PendingScan,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Option<(Index, u64)> {
+        let at = scan.at;
+        match self.data.host.finish_scan(scan, is_cancelled) {
+            Ok(hash) => Some((at, hash)),
+            Err(Failure { why: error, .. }) => {
+                warn!(error, "cannot hash the database for a comparison");
+                None
+            }
+        }
+    }
+
+    fn offer(&self, is_cancelled: &dyn Fn() -> bool) -> Option<Arc<Offered>> {
+        match self.make_image(is_cancelled) {
+            Ok(offered) => Some(Arc::new(offered)),
+            Err(Failure { why: error, .. }) => {
+                warn!(error, "cannot make an image of the database for a member");
+                None
+            }
+        }
+    }
+
+    fn make_image(&self, is_cancelled: &dyn Fn() -> bool) -> Result<Offered, Failure> {
         let (image, applied) = self.data.host.image(Index::ZERO)?;
         let manifest = Manifest::of(&image, is_cancelled)?;
         let offer = Offer {

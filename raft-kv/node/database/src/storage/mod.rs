@@ -173,27 +173,40 @@ impl DatabaseStorage {
         let is_full = self.pause().is_some_and(|it| it.fault == Fault::Full);
         if is_closed && !is_full {
             self.is_busy = true;
-            return Work::Open(replica.cluster()).start(replica);
-        }
-
-        // A snapshot comes with its own sources. A node that has lost its log knows no others.
-        if snapshot.is_some() && !has_state && !self.was_for_snapshot && !is_closed {
-            self.setback = None;
-        }
-
-        if has_state && snapshot.is_none_or(|last| last <= self.synced) {
-            self.setback = None;
-        } else if self.pause().is_some() {
-            // The next round looks again.
+            Work::Open(replica.cluster()).start(replica);
         } else if has_state {
+            self.make_durable(snapshot.unwrap_or_default(), replica);
+        } else if !is_closed {
+            self.begin_replacement(needed, replica);
+        }
+    }
+
+    /// Syncs the database, unless it is durable up to `needed`.
+    fn make_durable(&mut self, needed: Index, replica: &mut Replica<'_>) {
+        if needed <= self.synced {
+            self.setback = None;
+        } else if self.pause().is_none() {
             self.is_busy = true;
             Work::Sync.start(replica);
-        } else {
-            let sources = self.sources(replica);
-            self.attempts += 1;
-            self.was_for_snapshot = snapshot.is_some();
-            self.replacement = Some(Replacement::new(needed, sources));
         }
+    }
+
+    /// Begins to fetch an image that has the entry `needed`, unless an attempt has just failed.
+    fn begin_replacement(&mut self, needed: Index, replica: &Replica<'_>) {
+        // A snapshot comes with its own sources, so the last failure says nothing about them.
+        let is_for_snapshot = replica.receiving().is_some();
+        let has_new_sources = is_for_snapshot && !self.was_for_snapshot;
+        if has_new_sources {
+            self.setback = None;
+        }
+        if self.pause().is_some() {
+            return;
+        }
+
+        let sources = self.sources(replica);
+        self.attempts += 1;
+        self.was_for_snapshot = is_for_snapshot;
+        self.replacement = Some(Replacement::new(needed, sources));
     }
 
     /// The members to ask for an image. Each attempt begins with another one, because the image of
