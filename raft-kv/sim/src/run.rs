@@ -154,6 +154,7 @@ impl<A: App> World<A> {
 
         // Last, because it may stop the cluster for good. I4 to I6 still show a lost entry.
         if let HistoryResult::Good = result {
+            self.damage_one_database(&good)?;
             self.damage_everywhere(&good)?;
         }
         Ok(result)

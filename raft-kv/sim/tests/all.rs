@@ -17,6 +17,7 @@ mod linearizability_transactions;
 mod replica_bootstrap;
 mod replica_crash;
 mod replica_damage;
+mod replica_database;
 mod replica_files;
 mod replica_growth;
 mod replica_membership;

@@ -11,6 +11,7 @@ use raft_log_sim::SimDisk;
 use raft_node_disk::{DirectoryError, NoRepair};
 use raft_node_replica::{DiskEvent, FoundDamage};
 
+use super::Fault;
 use super::damage_aimed::critical_records;
 use crate::app::App;
 use crate::coverage::Mark;
@@ -151,6 +152,32 @@ impl<A: App> World<A> {
             .schedule_in(time, Event::Heal(Heal::Files { host, epoch }));
     }
 
+    /// Checks that a voter replaces a damaged database while it runs (L11). During the faults, a
+    /// restart or a snapshot would do that for a node that does not.
+    pub(crate) fn damage_one_database(&mut self, hosts: &[usize]) -> Checked {
+        if !self.setup.has_database || !self.setup.faults.has(Fault::Rot) {
+            return Ok(());
+        }
+        let Some((_, voters)) = self.running_voters() else {
+            return Ok(());
+        };
+
+        let rng = &mut self.rngs.disk;
+        let host = voters[rng.usize(0..voters.len())];
+        let disk = &self.hosts[host].disk;
+        let mut files = disk.files();
+        files.retain(|file| is_of_database(file));
+        let Some(file) = rng.choice(files) else {
+            return Ok(());
+        };
+
+        let what = damage(disk, &file, rng.u8(0..4), rng);
+        let node = host + 1;
+        self.record_fault(format!("node {node} runs, and {} {what}", file.display()));
+        self.hosts[host].damaged = true;
+        self.wait_for_databases(hosts)
+    }
+
     fn find_damage(&self, host: usize) -> Vec<FoundDamage> {
         let Some(process) = &self.hosts[host].process else {
             return Vec::new();
@@ -219,8 +246,7 @@ impl<A: App> World<A> {
         let options = (self.log_options(), state.file_config);
 
         // Half of the attempts are interrupted, if there are such faults.
-        if self.faults_active && self.setup.faults.has(super::Fault::Power) && self.rngs.disk.bool()
-        {
+        if self.faults_active && self.setup.faults.has(Fault::Power) && self.rngs.disk.bool() {
             let at = files.operations() + self.rngs.disk.u64(1..60);
             files.fail(at, raft_log_sim::Fault::PowerLoss);
         }

@@ -3,11 +3,12 @@
 //! A node replaces a database that is damaged or behind, which would hide most mistakes. So I28
 //! demands that this is never necessary, unless a fault has damaged the disk.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use raft_core::LogId;
-use raft_log_sim::Fault as DiskFault;
+use raft_log_sim::{Fault as DiskFault, Keep, Operation};
 use raft_node_database::DATABASE_DIR;
 use raft_node_disk::{Progress, StorageFiles};
 use raft_node_replica::{Fatal, Storage, WorkerResult};
@@ -22,10 +23,16 @@ use crate::node::observed::Observable;
 use crate::world::{Checked, World};
 
 const KEEPS_STATE: &str = "I28 a database is intact, and not behind the snapshot";
+const REPLACES_SAFELY: &str = "I29 a fetched database is durable, and loses no applied entry";
 
 /// Returns whether a file belongs to the database in use.
 pub(crate) fn is_of_database(file: &Path) -> bool {
     file.starts_with(dir().join(DATABASE_DIR))
+}
+
+/// Returns whether a file is being fetched to replace that database.
+fn is_staged(file: &Path) -> bool {
+    file.starts_with(dir().join(DATABASE_DIR).with_extension("staged"))
 }
 
 /// Returns whether an injected fault of the disk explains an error.
@@ -55,11 +62,56 @@ impl<A: App> World<A> {
             2 => (Fault::DiskError, DiskFault::Io),
             _ => return,
         };
-        if self.faults_active && self.setup.faults.has(class) {
-            let disk = &self.hosts[host].disk;
-            disk.fail(disk.operations() + self.rngs.disk.u64(1..20), fault);
-            self.hit(Mark::ReplacementDisturbed);
+        if !self.faults_active || !self.setup.faults.has(class) {
+            return;
         }
+        self.hit(Mark::ReplacementDisturbed);
+
+        let disk = &self.hosts[host].disk;
+        let rng = &mut self.rngs.disk;
+        let staged = disk.files().into_iter().filter(|file| is_staged(file));
+        // After a failed sync, a file looks complete, but only in the cache.
+        if fault == DiskFault::Io
+            && rng.bool()
+            && let Some(file) = rng.choice(staged.collect::<Vec<_>>())
+        {
+            disk.fail_next(Operation::SyncAll, &file, fault);
+        } else {
+            disk.fail(disk.operations() + rng.u64(1..20), fault);
+        }
+    }
+
+    /// Checks the database that a thread has just installed, if it has succeeded (I29).
+    pub(crate) fn check_installed_database(
+        &self,
+        host: usize,
+        result: Option<&WorkerResult<A::Storage>>,
+    ) -> Checked {
+        let machine = &self.hosts[host];
+        let (Some(process), Some(WorkerResult::Storage(result))) = (&machine.process, result)
+        else {
+            return Ok(());
+        };
+        if A::Storage::outcome(result) != Some(Ok(())) {
+            return Ok(());
+        }
+
+        // A real power cut seldom follows before the next transfer has hidden the loss.
+        let after_power_cut = machine.disk.fork();
+        after_power_cut.restart(Keep::Nothing);
+        let durable = A::applied_on_disk(&after_power_cut);
+        let installed = A::applied_on_disk(&machine.disk);
+        let node = host + 1;
+        hold(durable == installed, REPLACES_SAFELY, || {
+            format!("node {node} has installed {installed:?}, and a power cut leaves {durable:?}")
+        })?;
+
+        // Any intact database is better than a damaged one.
+        let passed = process.replica.view().applied;
+        let is_recent = matches!(installed, Some(Ok(index)) if index >= passed);
+        hold(is_recent || machine.damaged, REPLACES_SAFELY, || {
+            format!("node {node} has applied entry {passed}, and installs {installed:?}")
+        })
     }
 
     /// Checks that a thread stops its node only because of a fault.
@@ -127,25 +179,24 @@ impl<A: App> World<A> {
         storage.is_blocked() || !storage.damaged_files().is_empty()
     }
 
-    /// Checks L11: the members among these nodes get usable databases with equal content.
+    /// Checks L11: the members among these nodes get intact databases with equal content.
     pub(crate) fn wait_for_databases(&mut self, hosts: &[usize]) -> Checked {
         if !self.setup.has_database {
             return Ok(());
         }
 
         let are_equal = |world: &Self| {
-            let members = world.members_among(hosts).into_iter().flatten();
-            let processes = members.filter_map(|host| world.hosts[host].process.as_ref());
-            let mut hashes = Vec::new();
-            for process in processes {
-                if process.replica.storage().is_blocked() {
-                    return false;
-                }
-                hashes.push(A::state_hash(process.replica.machine().inner()));
-            }
-            world.have_caught_up(hosts) && hashes.iter().all(|hash| *hash == hashes[0])
+            let members: Vec<usize> = world.members_among(hosts).into_iter().flatten().collect();
+            let processes = members.iter().flat_map(|&host| &world.hosts[host].process);
+            let hashes: BTreeSet<u64> = processes
+                .map(|process| A::state_hash(process.replica.machine().inner()))
+                .collect();
+
+            world.have_caught_up(hosts)
+                && hashes.len() <= 1
+                && !members.iter().any(|&host| world.lacks_database(host))
         };
-        let invariant = "L11 all members have usable databases with equal content";
+        let invariant = "L11 all members have intact databases with equal content";
         self.wait_for(Duration::from_secs(60), invariant, are_equal)
     }
 }

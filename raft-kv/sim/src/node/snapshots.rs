@@ -160,8 +160,11 @@ impl<A: App> World<A> {
     pub(crate) fn run_task(&mut self, host: usize, epoch: u64, lane: Lane) -> Checked {
         let next =
             (self.process(host, epoch)).and_then(|it| it.snapshots.lanes[lane as usize].front());
-        if matches!(next, Some(Task::Job(WorkerJob::Storage(job))) if A::Storage::installs_database(job))
-        {
+        let installs_database = match next {
+            Some(Task::Job(WorkerJob::Storage(job))) => A::Storage::installs_database(job),
+            _ => false,
+        };
+        if installs_database {
             self.disturb_replacement(host);
         }
 
@@ -181,6 +184,9 @@ impl<A: App> World<A> {
         // The jobs of a database do not show their errors.
         let is_off = self.setup.has_database && !self.hosts[host].disk.has_power();
         self.check_database_result(host, answer.as_ref())?;
+        if installs_database {
+            self.check_installed_database(host, answer.as_ref())?;
+        }
 
         if let Some(process) = self.process(host, epoch) {
             process.inbox.disk.extend(answer.map(DiskEvent::Worker));

@@ -1,0 +1,270 @@
+//! The race between the log and a transfer: both can bring a follower the state that it lacks. The
+//! transfer must not win with an older database.
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::time::Duration;
+
+use raft_core::{Config, Incarnation, MemberId, NodeId, RoleName};
+use raft_kv_sim::scripted::ScriptedNode;
+use raft_kv_sim::{Chain, DatabaseWorkload};
+use raft_log::Options;
+use raft_log_sim::SimDisk;
+use raft_node_database::{DATABASE_DIR, Database, DatabaseStorage, Host, Proxy};
+use raft_node_disk::{StorageFiles, open_with};
+use raft_node_machine::wire::SnapshotFile;
+use raft_node_protocol::wire::encode_command;
+use raft_node_protocol::{Command, Custom};
+use raft_node_replica::objects::Object;
+use raft_node_replica::wire::{FetchMessage, SnapshotMessage};
+use raft_node_replica::{Action, Origin, PeerMessage, ReplicaConfig};
+
+use crate::replica_harness::initial_members;
+
+const TICK: Duration = Duration::from_millis(10);
+/// No test keeps the log from the follower for that long.
+const ELECTION_TICKS: u32 = 100;
+
+fn dir() -> &'static Path {
+    Path::new("/data")
+}
+
+struct Node {
+    scripted: ScriptedNode<DatabaseStorage>,
+    disk: SimDisk,
+}
+
+impl Node {
+    fn start(id: u64) -> Self {
+        let disk = SimDisk::new();
+        let engine_disk = disk.clone();
+        let host = Host::new(move |dir| Chain::open(&engine_disk, dir, id));
+
+        let options = Options {
+            segment_bytes: 8192,
+            record_bytes_max: 1024,
+            background: false,
+            ..Options::default()
+        };
+        let incarnation = || Incarnation(id);
+        let directory = open_with(disk.clone(), dir(), id, options, host.clone(), incarnation);
+        let directory = directory.unwrap();
+        <DatabaseStorage as StorageFiles>::start::<SimDisk>(&directory.data, None).unwrap();
+
+        let config = ReplicaConfig::new(Config {
+            election_timeout_ticks: ELECTION_TICKS,
+            heartbeat_ticks: 3,
+            ..Config::new(id)
+        });
+        let origin = Origin::Bootstrap(initial_members(1..=3));
+        let proxy = Proxy::new(host.clone());
+        let storage = DatabaseStorage::new(host);
+        let mut scripted = ScriptedNode::start(directory, origin, config, proxy, storage).unwrap();
+        scripted.start_worker(disk.clone(), dir());
+        Self { scripted, disk }
+    }
+
+    fn member(&self) -> MemberId {
+        self.scripted.replica.identity().member
+    }
+
+    /// The number of sessions in the database on its disk.
+    fn sessions(&self) -> usize {
+        let database = Chain::open(&self.disk.fork(), &dir().join(DATABASE_DIR), 0);
+        // One record belongs to no session.
+        database.unwrap().records().unwrap().len() - 1
+    }
+
+    /// Tells which node has created its database.
+    fn salt(&self) -> Vec<u8> {
+        let file = dir().join(DATABASE_DIR).join("salt");
+        self.disk.content(&file).unwrap()
+    }
+}
+
+struct Packet {
+    from: MemberId,
+    to: NodeId,
+    sent_at: u32,
+    message: PeerMessage,
+}
+
+/// Three nodes. The test delays the messages to one follower.
+#[derive(Default)]
+struct Cluster {
+    nodes: Vec<Node>,
+    leader: usize,
+    follower: usize,
+    /// In ticks.
+    now: u32,
+    network: VecDeque<Packet>,
+    /// Messages of the core are delayed if they were sent after this time.
+    log_delayed_after: Option<u32>,
+    is_transfer_delayed: bool,
+    /// The announced snapshots. Their files never arrive, but the database needs none of them.
+    snapshots: Vec<SnapshotFile>,
+}
+
+impl Cluster {
+    /// The follower has no session. It has asked for a database, and the leader has made an image
+    /// with one session. Both the log and the transfer are delayed.
+    fn with_transfer() -> Self {
+        let mut cluster = Self {
+            nodes: (1..=3).map(Node::start).collect(),
+            ..Self::default()
+        };
+        cluster.run(5 * ELECTION_TICKS);
+
+        let leads = |node: &Node| node.scripted.replica.view().role == RoleName::Leader;
+        cluster.leader = cluster.nodes.iter().position(leads).unwrap();
+        cluster.follower = (cluster.leader + 1) % 3;
+        cluster.log_delayed_after = Some(cluster.now);
+        cluster.is_transfer_delayed = true;
+
+        cluster.open_session();
+        cluster.announce_snapshot();
+        assert_eq!(cluster.follower().sessions(), 0);
+        cluster
+    }
+
+    fn leader(&self) -> &Node {
+        &self.nodes[self.leader]
+    }
+
+    fn follower(&self) -> &Node {
+        &self.nodes[self.follower]
+    }
+
+    fn open_session(&mut self) {
+        let command = encode_command(&Command::<Custom>::register_session());
+        let replica = &mut self.nodes[self.leader].scripted.replica;
+        replica.write(vec![(command, ())]);
+        self.run(5);
+    }
+
+    /// Tells the follower that it needs a snapshot with all entries of the leader.
+    fn announce_snapshot(&mut self) {
+        let raft = self.leader().scripted.replica.raft().unwrap();
+        let file = SnapshotFile {
+            last: raft.last(),
+            bytes: 100,
+            checksum: 0,
+        };
+        let announcement = SnapshotMessage::Announce {
+            file,
+            term: raft.term(),
+            sources: Vec::new(),
+        };
+
+        let leader = self.leader().member();
+        let replica = &mut self.nodes[self.follower].scripted.replica;
+        replica.receive_message(leader, PeerMessage::Snapshot(announcement));
+        self.snapshots.push(file);
+        self.run(2);
+    }
+
+    fn finish_transfer(&mut self) {
+        self.is_transfer_delayed = false;
+        self.run(ELECTION_TICKS / 2);
+    }
+
+    /// Panics if the database of the follower ever goes back.
+    fn run(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            self.now += 1;
+            for node in &mut self.nodes {
+                node.scripted.advance(TICK);
+            }
+
+            loop {
+                let before = self.follower().sessions();
+                self.settle();
+                assert!(self.follower().sessions() >= before, "it has lost entries");
+
+                let Some(packet) = self.next_packet() else {
+                    break;
+                };
+                let replica = &mut self.nodes[packet.to.0 as usize - 1].scripted.replica;
+                replica.receive_message(packet.from, packet.message);
+            }
+        }
+    }
+
+    fn settle(&mut self) {
+        for node in &mut self.nodes {
+            let from = node.member();
+            let settled = node.scripted.settle(|_, action| {
+                if let Action::Send { to, message } = action {
+                    self.network.push_back(Packet {
+                        from,
+                        to,
+                        sent_at: self.now,
+                        message,
+                    });
+                }
+            });
+            settled.unwrap();
+        }
+    }
+
+    fn next_packet(&mut self) -> Option<Packet> {
+        let at = self.network.iter().position(|it| !self.is_delayed(it))?;
+        self.network.remove(at)
+    }
+
+    fn is_delayed(&self, packet: &Packet) -> bool {
+        let is_to_follower = packet.to == self.follower().member().node;
+        match &packet.message {
+            PeerMessage::Raft(_) if is_to_follower => {
+                (self.log_delayed_after).is_some_and(|time| packet.sent_at > time)
+            }
+            PeerMessage::Fetch(FetchMessage::Response(_)) => self.is_transfer_delayed,
+            PeerMessage::Fetch(FetchMessage::Request(request)) => {
+                let mut names = self.snapshots.iter().map(|it| Object::snapshot(*it).name());
+                names.any(|name| name == request.object)
+            }
+            _ => false,
+        }
+    }
+}
+
+#[test]
+fn a_transfer_that_comes_first_installs_its_image() {
+    let mut cluster = Cluster::with_transfer();
+    cluster.open_session();
+
+    cluster.finish_transfer();
+    assert_eq!(cluster.follower().salt(), cluster.leader().salt());
+    assert_eq!(cluster.follower().sessions(), 1);
+    assert_eq!(cluster.leader().sessions(), 2);
+}
+
+#[test]
+fn a_transfer_ends_when_the_log_has_brought_the_state() {
+    let mut cluster = Cluster::with_transfer();
+    cluster.open_session();
+
+    cluster.log_delayed_after = None;
+    cluster.run(5);
+    assert_eq!(cluster.follower().sessions(), 2);
+
+    cluster.finish_transfer();
+    assert_ne!(cluster.follower().salt(), cluster.leader().salt());
+}
+
+#[test]
+fn a_transfer_asks_for_a_newer_image_when_the_follower_needs_a_later_snapshot() {
+    let mut cluster = Cluster::with_transfer();
+    cluster.open_session();
+    let after_second = cluster.now;
+    cluster.open_session();
+    cluster.announce_snapshot();
+
+    // The log brings more than the first image has, but less than the follower needs by now.
+    cluster.log_delayed_after = Some(after_second);
+    cluster.run(5);
+    assert_eq!(cluster.follower().sessions(), 2);
+
+    cluster.finish_transfer();
+    assert_eq!(cluster.follower().sessions(), 3);
+}
