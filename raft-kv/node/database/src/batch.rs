@@ -69,10 +69,23 @@ impl Batch<'_> {
     /// The first error of `apply`. Then roll the transaction back.
     pub fn run<O: Into<Bytes>, E>(
         self,
+        apply: impl FnMut(Command<'_>) -> Result<O, E>,
+    ) -> Result<Vec<Record>, E> {
+        self.run_until(|| false, apply)
+    }
+
+    /// Like [`run`](Self::run), but calls `is_enough` after each command. If it returns true, the
+    /// other commands are left for the next batch. It may use a clock.
+    ///
+    /// # Errors
+    /// The first error of `apply`. Then roll the transaction back.
+    pub fn run_until<O: Into<Bytes>, E>(
+        self,
+        is_enough: impl Fn() -> bool,
         mut apply: impl FnMut(Command<'_>) -> Result<O, E>,
     ) -> Result<Vec<Record>, E> {
         let mut failure = None;
-        let records = self.run_entries(&mut |command| {
+        let records = self.run_entries(&is_enough, &mut |command| {
             let output = apply(command).map_err(|error| failure = Some(error));
             output.ok().map(Into::into)
         });
@@ -80,7 +93,11 @@ impl Batch<'_> {
     }
 
     /// `apply` returns none if the database has failed. Then there are no records.
-    fn run_entries(self, apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>) -> Vec<Record> {
+    fn run_entries(
+        self,
+        is_enough: &dyn Fn() -> bool,
+        apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>,
+    ) -> Vec<Record> {
         let Self {
             ledger, outcome, ..
         } = self;
@@ -109,7 +126,7 @@ impl Batch<'_> {
             outcome.compares =
                 self.may_compare && reply == EntryReply::Session(SessionReply::Hashed);
             outcome.replies.push((entry.id.index, reply));
-            if outcome.compares || output_bytes >= OUTPUT_BYTES_MAX {
+            if outcome.compares || output_bytes >= OUTPUT_BYTES_MAX || is_enough() {
                 break;
             }
         }

@@ -138,6 +138,146 @@ fn a_cached_statement_reaches_the_step_limit_exactly_when_a_new_one_does() {
 }
 
 #[test]
+fn the_bytes_of_a_write_are_bounded_wherever_they_go() {
+    let (dir, mut engine) = new_engine();
+    execute(&mut engine, "CREATE TABLE t (x)");
+    execute(
+        &mut engine,
+        "CREATE TABLE k (i PRIMARY KEY, x) WITHOUT ROWID",
+    );
+    let numbers = count_to(1000);
+    let fill = format!("{numbers} INSERT INTO t SELECT i FROM n");
+    execute(&mut engine, &fill);
+    let before = content(&mut engine);
+
+    let writes = [
+        format!("{numbers} INSERT INTO t SELECT zeroblob(SIZE) FROM n"),
+        format!("{numbers} INSERT INTO k SELECT i, zeroblob(SIZE) FROM n"),
+        "INSERT INTO t SELECT zeroblob(SIZE) FROM t".into(),
+        "UPDATE t SET x = zeroblob(SIZE)".into(),
+        "CREATE TABLE u AS SELECT zeroblob(SIZE) FROM t".into(),
+        "CREATE INDEX i ON t (zeroblob(SIZE + x))".into(),
+        "SELECT count(DISTINCT zeroblob(SIZE + x)) FROM t".into(),
+    ];
+    // Each would write 100 MB.
+    for sql in &writes {
+        let output = apply(&mut engine, [command(&sql.replace("SIZE", "100000"))]).remove(0);
+        assert!(is_too_many_bytes(&output), "{sql}: {output:?}");
+    }
+    assert_eq!(content(&mut engine), before);
+    assert!(fs::metadata(dir.path().join(WAL_FILE)).unwrap().len() < 50_000_000);
+
+    for sql in &writes {
+        execute(&mut engine, &sql.replace("SIZE", "1"));
+        execute(&mut engine, "UPDATE t SET x = 1");
+        execute(&mut engine, "DELETE FROM t WHERE rowid > 1000");
+    }
+}
+
+fn is_too_many_bytes(output: &Output) -> bool {
+    matches!(output, Err(Rejection::Limit(why)) if why.contains("too many bytes"))
+}
+
+#[test]
+fn short_statements_share_the_bound_on_bytes() {
+    let (_dir, mut engine) = new_engine();
+    execute(&mut engine, "CREATE TABLE t (x)");
+    let insert = Statement::new("INSERT INTO t VALUES (zeroblob(100000))", ());
+    let insert = insert.bind().unwrap();
+    let inserts = |count| Command {
+        work: Work::Transaction(vec![insert.clone(); count]),
+        ..command("")
+    };
+
+    let outputs = apply(&mut engine, [inserts(10), inserts(1000)]);
+    assert!(matches!(outputs.as_slice(), [Ok(_), many] if is_too_many_bytes(many)));
+    let rows = execute(&mut engine, "SELECT count(*) FROM t");
+    assert_eq!(rows, [Value::Integer(10)]);
+}
+
+#[test]
+fn the_bound_on_bytes_depends_neither_on_pages_nor_on_cached_statements() {
+    let (_dir, mut used) = new_engine();
+    let free_pages = "CREATE TABLE old AS SELECT zeroblob(300000)";
+    for sql in [free_pages, "CREATE TABLE t (x)", "DROP TABLE old"] {
+        execute(&mut used, sql);
+    }
+    let dir = tempdir().unwrap();
+    execute(&mut Engine::open(dir.path()).unwrap(), "CREATE TABLE t (x)");
+
+    let numbers = count_to(100);
+    let literal = "x".repeat(3000);
+    for value in ["zeroblob(30 * i)", &format!("unicode('{literal}')")] {
+        let sql = format!("{numbers} INSERT INTO t SELECT {value} FROM n");
+        let mut verdicts = Vec::new();
+
+        for steps_max in (3..16).rev().map(|thousands| thousands * 1000) {
+            let limited = Command {
+                steps_max,
+                ..command(&sql)
+            };
+            let mut new = Engine::open(dir.path()).unwrap();
+            let output = apply(&mut new, [limited.clone()]).remove(0);
+            verdicts.push(is_too_many_bytes(&output));
+            assert_eq!(apply(&mut used, [limited]), [output], "{steps_max}");
+        }
+        assert!(verdicts.contains(&true) && verdicts.contains(&false));
+    }
+}
+
+#[test]
+fn a_further_attempt_for_larger_rows_does_not_show() {
+    let (_dir, mut engine) = new_engine();
+    let long = "x".repeat(5000);
+    let create = format!("CREATE TABLE t (x, {long} DEFAULT '{long}')");
+    execute(&mut engine, &create);
+    execute(&mut engine, "CREATE TABLE wide AS SELECT * FROM t");
+    execute(&mut engine, "CREATE TABLE u (x)");
+
+    let values = [
+        "printf('%5000d', 1)",
+        "substr(quote(zeroblob(2499)), 2)",
+        "json_array(hex(zeroblob(2498)))",
+        "(SELECT group_concat(hex(zeroblob(1250)), '') FROM json_each('[1, 2]'))",
+        "replace(hex(zeroblob(500)), '0', '12345')",
+        "randomblob(5000)",
+    ];
+    for value in values {
+        let insert = format!("INSERT INTO u VALUES (1), ({value}) RETURNING length(x)");
+        let lengths = execute(&mut engine, &insert);
+        assert_eq!(lengths, [1, 5000].map(Value::Integer), "{value}");
+    }
+    let rows = execute(&mut engine, "SELECT count(*) FROM u");
+    assert_eq!(rows, [Value::Integer(12)]);
+}
+
+#[test]
+fn a_large_write_is_not_repeated_in_memory() {
+    let (_dir, mut engine) = new_engine();
+    let create = "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, x)";
+    execute(&mut engine, create);
+    let writer = &mut engine.writer;
+
+    // A repetition would fail too, and so turn the failure into an output.
+    let full = |_: &mut Context<'_>| Err::<i64, _>(error_with_code(ffi::SQLITE_FULL));
+    let connection = &writer.connection;
+    let created = connection.create_scalar_function("full_disk", 0, Default::default(), full);
+    created.unwrap();
+
+    let numbers = count_to(400);
+    let value = "iif(i < 400, zeroblob(iif(i = 1, 200000, 1)), full_disk())";
+    let insert = Command {
+        steps_max: 100_000_000,
+        ..command(&format!(
+            "{numbers} INSERT INTO t (x) SELECT {value} FROM n"
+        ))
+    };
+    writer.begin().unwrap();
+    let failure = writer.apply_command(insert, &mut Vec::new()).unwrap_err();
+    assert_eq!(failure.fault, Fault::Full);
+}
+
+#[test]
 fn time_and_random_numbers_come_from_the_command() {
     let (_dir, mut engine) = new_engine();
     let cases = [
