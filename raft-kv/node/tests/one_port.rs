@@ -1,5 +1,7 @@
 //! Nodes on the port of their program, with the tunnels of the example `one_port`.
 
+#[path = "../examples/one_port/port.rs"]
+mod port;
 #[path = "../examples/one_port/tunnel.rs"]
 mod tunnel;
 
@@ -7,12 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::serve::ListenerExt;
 use raft_net_tcp::{Config, Dial, Identity, Local, Role, Tunnels};
 use raft_node::{CustomTransport, NodeConfig, Remote, Replicated, State, Tunnel};
 use raft_node_client::{Client, Options};
 use raft_node_protocol::{Opaque, wire};
-use tokio::net::TcpListener;
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
@@ -44,9 +46,8 @@ async fn program(port: String, configs: Vec<NodeConfig>) -> Vec<Replicated<Count
         app = app.route(config.listen.strip_prefix(&port).unwrap(), route);
         starts.push(tokio::spawn(Replicated::<Counter>::start(config)));
     }
-    let port = TcpListener::bind(port).await.unwrap();
-    let port = port.tap_io(|socket| drop(socket.set_nodelay(true)));
-    tokio::spawn(axum::serve(port, app).into_future());
+    let listener = TcpListener::bind(port).await.unwrap();
+    tokio::spawn(port::serve(listener, app));
 
     let mut nodes = Vec::new();
     for start in starts {
@@ -103,6 +104,34 @@ fn two_clusters_share_three_ports_and_survive_the_end_of_a_program() {
 
     let refused = test.block_on(tunnel::open(&format!("{}/a", ports[&1]), "guess"));
     assert!(refused.unwrap_err().to_string().contains("401"));
+}
+
+#[tokio::test]
+async fn a_node_is_added_while_strangers_fill_the_port() {
+    let home = tempfile::tempdir().unwrap();
+    let ports = addresses(2);
+    let address = |id: u64| format!("{}/a", ports[&id]);
+    let first = NodeConfig::new(1, home.path().join("1"), [(1, address(1))]);
+    let first = program(ports[&1].clone(), vec![first]).await.remove(0);
+    assert_eq!(first.apply(1).await.unwrap(), 1);
+
+    // They send nothing. One more than the limit closes the oldest connection.
+    let mut strangers = Vec::new();
+    for _ in 0..=port::CONNECTIONS_MAX {
+        strangers.push(TcpStream::connect(&ports[&1]).await.unwrap());
+    }
+    assert_eq!(soon(strangers[0].read(&mut [0])).await.unwrap(), 0);
+    soon(tunnel::open(&address(1), SECRET)).await.unwrap();
+
+    let second = NodeConfig::joining(2, home.path().join("2"), address(2));
+    let second = tokio::spawn(program(ports[&2].clone(), vec![second]));
+    first.add_member(2, address(2)).await.unwrap();
+    let second = second.await.unwrap().remove(0);
+    assert_eq!(second.apply(1).await.unwrap(), 2);
+
+    // Only a voter can lead.
+    found(async || first.transfer_leadership(Some(2)).await.ok()).await;
+    assert_eq!(first.apply(1).await.unwrap(), 3);
 }
 
 /// Tunnels to a node, whose program says that they come from `caller`. They lead to `callee`.

@@ -8,10 +8,8 @@
 //! ```
 //!
 //! A further node in the same process needs only a further route.
-//!
-//! `axum::serve` accepts any number of connections, and a node stops if its process can open no more
-//! files. So limit them before you open the port to strangers, for example with a reverse proxy.
 
+mod port;
 mod tunnel;
 
 use std::error::Error;
@@ -20,7 +18,6 @@ use std::sync::{Arc, OnceLock};
 
 use axum::http::StatusCode;
 use axum::routing::post;
-use axum::serve::ListenerExt;
 use axum::{Router, extract};
 use raft_node::{NodeConfig, Replicated, State};
 use tokio::net::{TcpListener, UnixStream};
@@ -63,9 +60,8 @@ async fn serve(id: u64, secret: &str) -> Result<()> {
         .route("/count", post(count))
         .with_state(started.clone())
         .route("/raft", raft);
-    let port = TcpListener::bind(format!("127.0.0.1:810{id}")).await?;
-    let port = port.tap_io(|socket| drop(socket.set_nodelay(true)));
-    tokio::spawn(axum::serve(port, app).into_future());
+    let listener = TcpListener::bind(format!("127.0.0.1:810{id}")).await?;
+    tokio::spawn(port::serve(listener, app));
 
     let counter = Replicated::<Counter>::start(config).await?;
     Err(started.get_or_init(|| counter).ended().await.into())
