@@ -7,6 +7,9 @@ pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 /// Why TLS is not possible with a build without the feature `tls`.
 pub const NO_TLS: &str = "this build has no TLS; build it with `--features tls`";
 
+/// How messages name the setting of a node that waits to be added. Only `raft-kv` has the flag.
+pub const JOIN_OPTION: &str = "--join (in your own program: `NodeConfig::joining`)";
+
 /// The oldest protocol version that this release supports, for connections between nodes and from
 /// clients.
 pub const PROTOCOL_MIN: u16 = 1;

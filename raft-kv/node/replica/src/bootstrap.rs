@@ -38,6 +38,7 @@ use std::fmt;
 use bytes::Bytes;
 use raft_core::{ClusterId, Incarnation, MemberId, Membership, NodeId};
 use raft_node_machine::wire::{RestoredState, cluster_id};
+use raft_node_protocol::release::JOIN_OPTION;
 
 use crate::unstarted::UNSTARTED;
 
@@ -69,8 +70,8 @@ pub enum BootstrapError {
     #[error(
         "node {} belongs to cluster {cluster} with incarnation {:x}, but this data directory has incarnation {:x}: the original \
          directory was lost or replaced, and a new one cannot vote under the old identity. Use the original directory. If it is \
-         lost, start this node with --join instead of --cluster, then run: raft-cli member add {} HOST:PORT. If its options \
-         cannot change, as in a StatefulSet, run `raft-cli member remove {}` and `raft-cli member add {} HOST:PORT --voter`, \
+         lost, start this node without the list of initial members and with {JOIN_OPTION}, then run: raft-cli member add {} HOST:PORT. \
+         If its options cannot change, as in a StatefulSet, run `raft-cli member remove {}` and `raft-cli member add {} HOST:PORT --voter`, \
          and start it again",
         .member.node, .member.incarnation.0, .here.0, .member.node, .member.node, .member.node
     )]
@@ -85,9 +86,9 @@ pub enum BootstrapError {
     /// The data directory was restored for a new cluster, but a cluster already runs at one of the
     /// addresses in `--cluster`.
     #[error(
-        "this data directory was restored for a new cluster, but cluster {cluster} already runs at an address in --cluster. If that is \
+        "this data directory was restored for a new cluster, but cluster {cluster} already runs at the address of an initial member. If that is \
          the old cluster, stop all its nodes first, or use other addresses. If it is the new cluster, start node {node} in an empty \
-         directory with --join, then run: raft-cli member add {node} HOST:PORT"
+         directory with {JOIN_OPTION}, then run: raft-cli member add {node} HOST:PORT"
     )]
     AnotherRuns {
         /// The existing cluster.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use raft_core::{Index, NodeId};
 use raft_net_tcp::{CloseReason, ClusterId, ConnectError, Refusal, Role};
 use raft_node_protocol::access::{AUDIT, Caller};
+use raft_node_protocol::release::JOIN_OPTION;
 use raft_node_protocol::{Admin, AdminReply, Command, Protocol, RequestError, wire};
 use raft_node_replica::{Freshness, NotDone, ReadRequest, WriteFailure};
 use tokio::sync::oneshot;
@@ -225,7 +226,7 @@ async fn find_node<S: Service>(
     };
     let foreign = |theirs: ClusterId| {
         NotDone::Refused(format!(
-            "{node} at {address} belongs to cluster {theirs}, but this is cluster {cluster}; to add the node here, start it with --join and a new --data-dir"
+            "{node} at {address} belongs to cluster {theirs}, but this is cluster {cluster}; to add the node here, start it with {JOIN_OPTION} and a new data directory"
         ))
     };
 

@@ -4,6 +4,7 @@ use raft_core::{
     ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, Status,
 };
 use raft_node_protocol::PAUSE_MS_MAX;
+use raft_node_protocol::release::JOIN_OPTION;
 use raft_node_replica::unstarted::{UNSTARTED, is_unstarted};
 use raft_node_replica::wire::MemberContext;
 use raft_node_replica::{NotDone, convert, pause_replacements};
@@ -244,7 +245,9 @@ fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotDone> {
     let highest = members.chain(now.removed().iter().copied()).max();
     match highest.unwrap_or_default().0.checked_add(1) {
         Some(id) => Ok(NodeId(id)),
-        None => refuse("no higher id is left; start the node first, with --join".into()),
+        None => refuse(format!(
+            "no higher id is left; start the node first, with {JOIN_OPTION}"
+        )),
     }
 }
 
@@ -259,7 +262,7 @@ fn add_unstarted(
     if now.member(node).is_some() && !is_unstarted(now, node) {
         // Refuse it only for now: the node may have just been started.
         return Err(NotDone::NotNow(format!(
-            "node {node} is a member already, and cannot be reached: {why_silent}; to replace the member, start the new node with --join first, or remove the member"
+            "node {node} is a member already, and cannot be reached: {why_silent}; to replace the member, first start the new node with {JOIN_OPTION}, or remove the member"
         )));
     }
 

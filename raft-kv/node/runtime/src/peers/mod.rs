@@ -12,7 +12,7 @@ use raft_net_tcp::{
     CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Role, Transport,
 };
 use raft_node_machine::wire::MEMBERS_MAX;
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{JOIN_OPTION, Release};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{PeerMessage, convert};
 use tokio::runtime::Handle;
@@ -433,11 +433,11 @@ impl Peers {
         let address = self.addresses.get(&node).map_or("HOST:PORT", |at| at);
         if is_standby {
             format!(
-                "standby {node} has a new data directory; once it runs with --join, the leader adds it again after --replace-after, unless replacements are paused"
+                "standby {node} has a new data directory; once it runs with {JOIN_OPTION}, the leader adds it again after --replace-after, unless replacements are paused"
             )
         } else {
             format!(
-                "node {node} has a new data directory, so its votes are ignored; once it runs with --join, add it: `raft-cli member add {node} {address}`"
+                "node {node} has a new data directory, so its votes are ignored; once it runs with {JOIN_OPTION}, add it: `raft-cli member add {node} {address}`"
             )
         }
     }
