@@ -19,6 +19,7 @@ mod commands;
 mod coordination;
 mod lock;
 mod replicated;
+mod sqlite;
 mod status;
 mod system;
 mod usage;

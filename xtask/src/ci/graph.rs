@@ -120,7 +120,7 @@ fn tests_may_use(name: &str, on: &str) -> bool {
     match on {
         "raft-log-sim" | "xtask-process" => true,
         // Clients need a server, and the programs are tried with other state machines too.
-        "raft-kv" => name == "raft-cli",
+        "raft-kv" | "raft-sqlite" => name == "raft-cli",
         "raft-core" | "raft-kv-store" | "raft-node-machine" => name == "raft-kv-client",
         "raft-node" => ["raft-kv", "raft-kv-sim", "raft-cli"].contains(&name),
         _ => false,

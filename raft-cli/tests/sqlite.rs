@@ -1,0 +1,130 @@
+//! `raft-cli` with nodes that replicate SQLite, on their own ports and through `--tunnel`.
+
+#[allow(dead_code, reason = "the tests of raft-sqlite use the rest")]
+#[path = "../../raft-kv/node/sqlite/tests/nodes.rs"]
+mod nodes;
+
+use std::os::fd::AsFd;
+
+use raft_node::{CustomTransport, NodeConfig, Remote, Tunnel};
+use raft_sqlite::Sqlite;
+use serde_json::Value;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::runtime::Runtime;
+
+use self::nodes::{configs, numbers, start, start_all, stop};
+use crate::common::alone;
+use crate::free_ports::addresses;
+
+const SCHEMA: &str = "CREATE TABLE t (n INTEGER, noise DEFAULT (random()))";
+const SELECT: &str = "SELECT noise FROM t ORDER BY n";
+
+/// Runs `raft-cli`, which must succeed.
+#[track_caller]
+fn cli(options: &[&str], arguments: &[&str]) -> Value {
+    let arguments = [&["--timeout", "30s", "-o", "json"], options, arguments].concat();
+    alone(&arguments).exits(0).json().remove(0)
+}
+
+/// Writes so often that the nodes compact their logs. Returns the result of [`SELECT`].
+async fn fill(db: &Sqlite) -> Vec<i64> {
+    db.migrate(&[SCHEMA]).await.unwrap();
+    for n in 0..30 {
+        let insert = db.execute("INSERT INTO t (n) VALUES (?)", [n]);
+        insert.await.unwrap();
+    }
+    numbers(db, SELECT).await
+}
+
+#[test]
+fn an_operator_replaces_a_dead_node_and_saves_a_backup() {
+    let home = tempfile::tempdir().unwrap();
+    let runtime = Runtime::new().unwrap();
+    let old = configs(&home.path().join("old"), 3);
+    let nodes = runtime.block_on(start_all(&old));
+    runtime.block_on(fill(&nodes[0]));
+    let options = ["--endpoints", &old[0].listen];
+
+    let status = cli(&options, &["status"]);
+    assert_eq!(status["members"].as_array().unwrap().len(), 3);
+    assert!(status.to_string().contains("(SQLite 3."), "{status}");
+
+    // The same id, on a new disk and at another address.
+    runtime.block_on(stop(&nodes[2]));
+    let address = &addresses(1)[&1];
+    let joining = NodeConfig::joining(3, home.path().join("replacement"), address);
+    let replacement = runtime.spawn(start(joining));
+    cli(&options, &["member", "add", "3", address, "--voter"]);
+    let replacement = runtime.block_on(replacement).unwrap();
+    assert_eq!(cli(&options, &["check"])["equal"], true);
+
+    // Now there is no majority without the new node.
+    runtime.block_on(stop(&nodes[1]));
+    let rows = runtime.block_on(fill(&nodes[0]));
+    assert_eq!(rows.len(), 60);
+    assert_eq!(runtime.block_on(numbers(&replacement, SELECT)), rows);
+
+    let backup = home.path().join("backup");
+    let file = backup.to_str().unwrap();
+    let saved = cli(&options, &["snapshot", "save", file]);
+    assert_eq!(cli(&options, &["snapshot", "verify", file]), saved);
+
+    let config = configs(&home.path().join("new"), 1).remove(0);
+    raft_sqlite::restore(&config, &backup).unwrap();
+    let restored = runtime.block_on(start(config));
+    assert_eq!(runtime.block_on(numbers(&restored, SELECT)), rows);
+}
+
+/// Not a test: the command of `--tunnel` runs the test harness with only this function.
+#[tokio::test]
+async fn relay() {
+    let Ok(address) = std::env::var("RELAY_TO") else {
+        return;
+    };
+    let cli = std::io::stdin().as_fd().try_clone_to_owned().unwrap();
+    let cli = std::os::unix::net::UnixStream::from(cli);
+    cli.set_nonblocking(true).unwrap();
+
+    let mut cli = UnixStream::from_std(cli).unwrap();
+    let mut node = UnixStream::connect(address).await.unwrap();
+    let _ = tokio::io::copy_bidirectional(&mut cli, &mut node).await;
+}
+
+/// Starts a node that has no port. Its address is the path of a Unix socket.
+async fn start_on_socket(mut config: NodeConfig) -> Sqlite {
+    let transport = CustomTransport::new(|address| async move {
+        let stream = UnixStream::connect(address).await?;
+        Ok(Tunnel::new(stream, Remote::AnyNode))
+    });
+    config.transport = Some(transport.clone());
+
+    let socket = UnixListener::bind(&config.listen).unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = socket.accept().await {
+            transport.accept(Tunnel::new(stream, Remote::AnyNode));
+        }
+    });
+    start(config).await
+}
+
+#[test]
+fn a_tunnel_reaches_a_node_without_a_port() {
+    let home = tempfile::tempdir().unwrap();
+    let path = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
+    let runtime = Runtime::new().unwrap();
+    let socket = path("socket");
+    let config = NodeConfig::new(1, path("data"), [(1, &socket)]);
+    let db = runtime.block_on(start_on_socket(config));
+    runtime.block_on(fill(&db));
+
+    // What the harness prints must not get into the tunnel.
+    let script = r#"RELAY_TO="$1" exec "$0" sqlite::relay --exact > /dev/null"#;
+    let harness = std::env::current_exe().unwrap();
+    let tunnel = format!("sh -c '{script}' '{}'", harness.display());
+    let options = ["--tunnel", &tunnel, "--endpoints", &socket];
+
+    let members = cli(&options, &["member", "list"]);
+    assert_eq!(members["members"][0]["address"], socket);
+    let saved = cli(&options, &["snapshot", "save", &path("backup")]);
+    assert_eq!(cli(&[], &["snapshot", "verify", &path("backup")]), saved);
+}
