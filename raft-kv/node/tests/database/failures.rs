@@ -1,5 +1,7 @@
 //! A node waits for space. It stops after other failures of its database, and says why.
 
+use std::sync::atomic::Ordering;
+
 use raft_node::database::Fault;
 use raft_node::{Exit, Fatal, NodeStatus};
 
@@ -41,6 +43,24 @@ async fn a_command_waits_while_the_only_disk_is_full() {
     assert_eq!(soon(waiting).await.unwrap().unwrap(), "2");
     cluster.count += 1;
     cluster.increment(0).await;
+}
+
+#[tokio::test]
+async fn a_node_that_starts_on_a_full_disk_asks_for_space_and_not_for_a_backup() {
+    let mut cluster = Cluster::new(1).started().await;
+    let faults = cluster.faults[0].clone();
+    cluster.stop(0).await;
+    faults.is_too_full_to_open.store(true, Ordering::Relaxed);
+
+    cluster.start(0).await;
+    cluster.until(0, NodeStatus::has_no_space).await;
+    let status = cluster.status(0).await;
+    assert!(status.error.contains("free some space"), "{status:?}");
+    assert!(!status.error.contains("restore a backup"), "{status:?}");
+
+    faults.is_too_full_to_open.store(false, Ordering::Relaxed);
+    cluster.increment(0).await;
+    cluster.until(0, |it| !it.has_no_space()).await;
 }
 
 #[tokio::test]

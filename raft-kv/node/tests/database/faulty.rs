@@ -31,6 +31,8 @@ pub(super) enum Apply {
 pub(super) struct Faults {
     /// Damage is reported once, because the next files are others.
     pub(super) apply: Mutex<Option<Apply>>,
+    /// No database can be opened, because the disk is full.
+    pub(super) is_too_full_to_open: AtomicBool,
     /// The next scan fails so.
     pub(super) scan: Mutex<Option<Fault>>,
     /// Batches wait until the sender is dropped.
@@ -78,6 +80,9 @@ pub(super) struct Faulty<const VERSION: u16 = 1> {
 
 impl<const VERSION: u16> Faulty<VERSION> {
     pub(super) fn open(dir: &Path, faults: &Arc<Faults>) -> Result<Self, redb::Error> {
+        if faults.is_too_full_to_open.load(Ordering::Relaxed) {
+            return Err(error_of(Fault::Full));
+        }
         if !dir.ends_with("database") {
             faults.copies_opened.fetch_add(1, Ordering::Relaxed);
         }

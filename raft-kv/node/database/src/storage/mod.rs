@@ -100,9 +100,19 @@ impl DatabaseStorage {
         self.host.damage()
     }
 
-    /// Whether the last batch did not fit on the disk.
+    /// Whether the database waits for space.
     pub(crate) fn is_full(&self) -> bool {
-        self.applying.full().is_some()
+        self.why_full().is_some()
+    }
+
+    /// Why the last batch did not fit on the disk, or the attempt to open or replace the database.
+    fn why_full(&self) -> Option<&str> {
+        match &self.setback {
+            Some((failure, _)) if failure.fault == Fault::Full && !self.is_usable => {
+                Some(&failure.why)
+            }
+            _ => self.applying.full(),
+        }
     }
 
     /// The position of a usable database.
@@ -347,7 +357,7 @@ impl Storage for DatabaseStorage {
     }
 
     fn problem(&self, _: &Proxy, _: Index) -> Option<String> {
-        if let Some(why) = self.applying.full() {
+        if let Some(why) = self.why_full() {
             return Some(format!(
                 "the disk of the database is full, so this node applies no commands: {why}; free some space"
             ));
