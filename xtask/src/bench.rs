@@ -29,7 +29,7 @@ enum Benchmark {
     Log,
     /// The protocol core, compared with raft-rs
     Core,
-    /// Replicated SQLite: inserts compared with hiqlite, a large database, and kills
+    /// Replicated SQLite: inserts compared with hiqlite, a large database, power cuts, full disks
     Sqlite,
 }
 

@@ -43,7 +43,10 @@ struct Running {
 impl Cluster {
     /// Starts a new cluster of `program` in `dir`, and creates the table of the clients.
     pub fn create(program: &Path, dir: &Path, settings: Settings) -> Result<Self> {
-        fs::create_dir_all(dir)?;
+        for id in IDS {
+            fs::create_dir_all(node_dir(dir, id))?;
+        }
+
         let (acknowledge, acknowledged) = channel();
         let mut cluster = Self {
             settings,
@@ -166,7 +169,7 @@ impl Cluster {
     }
 
     pub fn data_dir(&self, id: usize) -> PathBuf {
-        self.dir.join(id.to_string())
+        node_dir(&self.dir, id).join("data")
     }
 
     /// The bytes of the blocks that a node had to fetch, for each image in all its starts.
@@ -190,6 +193,11 @@ impl Cluster {
     fn running(&mut self, id: usize) -> &mut Running {
         self.nodes[id - 1].as_mut().expect("the node was started")
     }
+}
+
+/// The parent of the data directory of a node, where a disk may be mounted.
+pub fn node_dir(dir: &Path, id: usize) -> PathBuf {
+    dir.join(id.to_string())
 }
 
 /// Separates the acknowledgements in the output of a node from its answers.

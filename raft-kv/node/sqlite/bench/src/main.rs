@@ -2,9 +2,12 @@
 
 mod clients;
 mod cluster;
+mod disk;
+mod full;
 mod inserts;
 mod kills;
 mod large;
+mod load;
 mod node;
 
 use std::path::Path;
@@ -18,7 +21,8 @@ Usage: cargo xtask bench sqlite MODE
 Modes:
   inserts       Inserts per second, compared with hiqlite
   large [SEED]  Disk space, restarts and catching up with a database of 1 GiB; needs 5 GiB of disk
-  kills [SEED]  200 kills under load, then a check of every row";
+  kills [SEED]  200 kills and power cuts under load, then a check of every row; needs root
+  full [SEED]   Full disks under load, then a check of every row; needs root";
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = env::args().skip(1).collect();
@@ -28,7 +32,14 @@ fn main() -> Result<()> {
         ["node", id, dir, ports, settings] => node::run(id.parse()?, dir, ports, settings),
         ["inserts"] => in_new_dir(inserts::run),
         ["large", ref seed @ ..] => in_new_dir(|dir| large::run(dir, random(seed)?)),
-        ["kills", ref seed @ ..] => in_new_dir(|dir| kills::run(dir, random(seed)?)),
+        ["kills", ref seed @ ..] => {
+            disk::enter_namespace()?;
+            in_new_dir(|dir| kills::run(dir, random(seed)?))
+        }
+        ["full", ref seed @ ..] => {
+            disk::enter_namespace()?;
+            in_new_dir(|dir| full::run(dir, random(seed)?))
+        }
         ["--help" | "-h"] => {
             println!("{USAGE}");
             Ok(())

@@ -1,22 +1,24 @@
 //! A node in a process of its own. It reads requests from its input, and answers each with a line.
-//! A request that fails ends the process.
+//! A request that fails ends the process, and so does the end of the input.
 //!
 //! | request | answer |
 //! | --- | --- |
 //! | `ready` | empty, once the node has caught up after its start |
 //! | `leads` | `true` or `false` |
+//! | `problems` | those in the status of the node |
 //! | `execute SQL` | empty |
 //! | `select SQL` | the first column of a linearizable query |
 //! | `compare` | empty, if all three nodes have the same content |
 //! | `insert CLIENTS MILLISECONDS` | see [`clients::run`] |
-//! | `load FIRST_ID` | none; inserts rows in the background, and prints a line for each |
+//! | `load FIRST_ID ROW_BYTES` | none; inserts rows in the background, and prints a line for each |
 //! | `rest` | empty, once the load has ended |
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, channel};
+use std::{io, process, thread};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use raft_sqlite::{NodeConfig, Sqlite};
 use tokio::task::JoinSet;
 
@@ -52,6 +54,7 @@ struct Node {
 
 pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
+    let requests = read_requests();
 
     let addresses = ports
         .split(',')
@@ -74,15 +77,28 @@ pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
     let database = node.database.clone();
     runtime.spawn(async move {
         eprintln!("the node has stopped: {}", database.ended().await);
-        std::process::exit(1);
+        process::exit(1);
     });
 
-    for request in io::stdin().lines() {
-        if let Some(answer) = runtime.block_on(node.answer(&request?))? {
+    for request in requests {
+        if let Some(answer) = runtime.block_on(node.answer(&request))? {
             println!("{answer}");
         }
     }
     Ok(())
+}
+
+/// Reads on a thread, so that a node that still waits for its cluster also ends with its parent.
+fn read_requests() -> Receiver<String> {
+    let (request, requests) = channel();
+    thread::spawn(move || {
+        for line in io::stdin().lines().map_while(Result::ok) {
+            // Sending fails only if the process is about to end.
+            let _ = request.send(line);
+        }
+        process::exit(0);
+    });
+    requests
 }
 
 impl Node {
@@ -93,6 +109,7 @@ impl Node {
         match name {
             "ready" => {}
             "leads" => answer = self.database.watch_cluster().borrow().is_leader.to_string(),
+            "problems" => answer = self.database.status().await?.error.replace('\n', "; "),
             "execute" => drop(self.database.execute(arguments, ()).await?),
             "select" => answer = self.select(arguments).await?,
             "compare" => self.compare().await?,
@@ -101,7 +118,9 @@ impl Node {
                 answer = clients::run(arguments, move |id| insert(database.clone(), id)).await?;
             }
             "load" => {
-                self.begin_load(arguments.parse()?);
+                let (first_id, bytes) =
+                    arguments.split_once(' ').context("expected two numbers")?;
+                self.begin_load(first_id.parse()?, bytes.parse()?);
                 return Ok(None);
             }
             "rest" => {
@@ -134,7 +153,7 @@ impl Node {
     }
 
     /// No id is used twice, so only the node itself repeats an insert.
-    fn begin_load(&mut self, first_id: i64) {
+    fn begin_load(&mut self, first_id: i64, row_bytes: usize) {
         for first_id in (first_id..).take(LOAD_CLIENTS) {
             let database = self.database.clone();
             let is_resting = self.is_resting.clone();
@@ -142,8 +161,9 @@ impl Node {
 
             self.load.spawn(async move {
                 for id in ids.take_while(|_| !is_resting.load(Ordering::Relaxed)) {
-                    match insert(database.clone(), id).await {
-                        Ok(()) => println!("{ACKNOWLEDGED}{id}"),
+                    let row = (id, vec![7_u8; row_bytes]);
+                    match database.execute(clients::INSERT, row).await {
+                        Ok(_) => println!("{ACKNOWLEDGED}{id}"),
                         Err(error) => eprintln!("row {id} was not acknowledged: {error}"),
                     }
                 }
