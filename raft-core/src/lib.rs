@@ -125,8 +125,9 @@
 //! With [`Config::snapshots`], the core decides when to take a snapshot, who needs one, and when
 //! the log can be compacted (paper §7). The driver stores and transfers the files.
 //!
-//! Store the [`Snapshot`] of [`Effect::TakeSnapshot`] at the start of the file, before the state.
-//! It has the membership, which [`Raft::recover`] needs once the log is compacted.
+//! Store the [`Snapshot`] of [`Effect::TakeSnapshot`] with the state. In raft-log, it is the
+//! metadata of the file. It has the membership, which [`Raft::recover`] needs once the log is
+//! compacted.
 //!
 //! A snapshot reaches a follower as a file and an envelope. Keep the envelope until the complete
 //! file is durable, and then pass it to [`receive`](Raft::receive). A synchronous driver may also

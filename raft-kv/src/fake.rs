@@ -21,7 +21,7 @@ pub use raft_kv_store::Store;
 use raft_kv_store::large_value::without_evicted;
 use raft_kv_store::{Settings, StoreSessions, with_sessions};
 use raft_net_tcp::{
-    ClusterId, Config, Frame, Hello, Identity, Link, Listener, Local, Refusal, Sender, Versions,
+    Frame, Hello, Link, Listener, Local, NetworkConfig, ProcessIdentity, Refusal, Sender, Versions,
 };
 #[doc(no_inline)]
 pub use raft_node_machine::Sessions;
@@ -144,17 +144,17 @@ impl FakeCluster {
 
     async fn listen(&mut self, node: u64, address: SocketAddr) {
         let shared = self.shared.clone();
-        let cluster = move || ClusterId(lock(&shared).cluster);
+        let cluster = move || lock(&shared).cluster;
         let ours = cluster.clone();
         let admit = move |client: &Hello| {
-            if ours().may_equal(&client.identity.cluster) {
+            if client.identity.may_belong_to(ours()) {
                 Ok(())
             } else {
                 Err(Refusal::WrongCluster { ours: ours() })
             }
         };
 
-        let identity = move || Identity {
+        let identity = move || ProcessIdentity {
             cluster: cluster(),
             node,
             incarnation: node * 10,
@@ -162,7 +162,7 @@ impl FakeCluster {
         };
 
         let local = move || Local::new(Versions::only(1), identity());
-        let listener = Listener::bind(address, Config::default(), local, admit).await;
+        let listener = Listener::bind(address, NetworkConfig::default(), local, admit).await;
         let mut listener = listener.expect("a free port on the loopback");
         let address = listener.local_addr();
 

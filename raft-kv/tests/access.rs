@@ -16,7 +16,7 @@ use raft_kv_api::access::{Token, encode_hello};
 use raft_kv_api::wire::{self, NOT_ASKED, kind};
 use raft_kv_api::*;
 use raft_net_tcp::tls::Tls;
-use raft_net_tcp::{Config, Dial, Identity, Link, Local, Role};
+use raft_net_tcp::{Dial, Link, Local, NetworkConfig, ProcessIdentity, Role};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -170,9 +170,9 @@ impl Raw {
     async fn connect(address: &str, certificates: &Path, hello: Bytes) -> Result<Self, String> {
         let claims = move || Local {
             application: hello.clone(),
-            ..Local::new(raft_kv_api::wire::PROTOCOL, Identity::default())
+            ..Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default())
         };
-        let dial = Dial::new(Config::default(), Role::Client, claims);
+        let dial = Dial::new(NetworkConfig::default(), Role::Client, claims);
         let dial = dial.transport(Arc::new(Tls::for_client(certificates).unwrap()));
         let link = soon(dial.connect(address)).await;
         link.map(Self).map_err(|error| error.to_string())
@@ -244,8 +244,8 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     // An operator has forgotten to change it back.
     let config = tls::migrating(early(nodes.config(alone)));
     nodes.again(alone, config).await;
-    let claims = || Local::new(raft_kv_api::wire::PROTOCOL, Identity::default());
-    let peer = Dial::new(Config::default(), Role::Peer, claims);
+    let claims = || Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default());
+    let peer = Dial::new(NetworkConfig::default(), Role::Peer, claims);
     let error = soon(peer.connect(&address)).await.unwrap_err().to_string();
     assert!(error.contains("TLS only"), "{error}");
     // It has the keys, and does not know that access is closed.
@@ -522,12 +522,12 @@ async fn closing_ends_connections_without_tls() {
     let plain = nodes.client(None);
     soon(plain.put("/secret", "1")).await.unwrap();
     let address = &nodes.cluster[&1];
-    let identity = Identity {
+    let identity = ProcessIdentity {
         node: 2,
-        ..Identity::default()
+        ..ProcessIdentity::default()
     };
     let claims = move || Local::new(raft_kv_api::wire::PROTOCOL, identity);
-    let dial = Dial::new(Config::default(), Role::Peer, claims);
+    let dial = Dial::new(NetworkConfig::default(), Role::Peer, claims);
     let mut peer = soon(dial.connect(address)).await.unwrap();
     let status = |address: String, path: &'static str| async move {
         let asked = tokio::task::spawn_blocking(move || http::get(&address, path).status);

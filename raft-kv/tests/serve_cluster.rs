@@ -7,7 +7,7 @@ use raft_kv::api::{Admin, KvStatus};
 use raft_kv::client::{Client, Options};
 use raft_kv::{Exit, Server, ServerConfig};
 use raft_kv_api::wire::PROTOCOL;
-use raft_net_tcp::{AdmitAll, Config, Identity, Listener, Local};
+use raft_net_tcp::{AdmitAll, Listener, Local, NetworkConfig, ProcessIdentity};
 use raft_node_replica::Fatal;
 use raft_node_replica::bootstrap::BootstrapError;
 
@@ -184,14 +184,14 @@ async fn a_wiped_node_does_not_start_and_the_others_continue() {
 
 /// A node with a new data directory, which answers handshakes and nothing else.
 pub(crate) async fn new_node_2(address: &str) -> Listener {
-    let identity = Identity {
+    let identity = ProcessIdentity {
         node: 2,
         incarnation: 1,
         boot: 1,
-        ..Identity::default()
+        ..ProcessIdentity::default()
     };
     let local = move || Local::new(PROTOCOL, identity);
-    let listener = Listener::bind(address, Config::default(), local, AdmitAll);
+    let listener = Listener::bind(address, NetworkConfig::default(), local, AdmitAll);
     listener.await.unwrap()
 }
 

@@ -13,7 +13,7 @@ use raft_kv::client::{Client, Options, WriteError};
 use raft_kv::{Server, ServerConfig};
 use raft_kv_api::access::encode_hello;
 use raft_net_tcp::tls::Tls;
-use raft_net_tcp::{CloseReason, Config, Dial, Identity, Link, Local, Refusal, Role};
+use raft_net_tcp::{CloseReason, Dial, Link, Local, NetworkConfig, ProcessIdentity, Refusal, Role};
 use tempfile::TempDir;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
@@ -271,10 +271,10 @@ async fn clients_need_a_certificate() {
     // A claim in the hello does not help.
     let claims = || Local {
         application: "x".into(),
-        ..Local::new(raft_kv_api::wire::PROTOCOL, Identity::default())
+        ..Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default())
     };
     let tls = Arc::new(Tls::for_client(&stranger).unwrap());
-    let dial = Dial::new(Config::default(), Role::Client, claims).transport(tls);
+    let dial = Dial::new(NetworkConfig::default(), Role::Client, claims).transport(tls);
     let error = soon(dial.connect(&nodes.cluster[&1])).await.unwrap_err();
     assert!(
         error
@@ -372,12 +372,12 @@ async fn clients_refuse_an_impostor_at_every_address() {
 fn dial(certificates: &Path) -> Dial {
     let local = || Local {
         application: encode_hello("web", None),
-        ..Local::new(raft_kv_api::wire::PROTOCOL, Identity::default())
+        ..Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default())
     };
-    let config = Config {
+    let config = NetworkConfig {
         connect_timeout: Duration::from_secs(30),
         handshake_timeout: Duration::from_secs(30),
-        ..Config::default()
+        ..NetworkConfig::default()
     };
     let tls = Tls::for_client(certificates).unwrap();
     Dial::new(config, Role::Client, local).transport(Arc::new(tls))
@@ -391,14 +391,14 @@ async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
     let mut open = Vec::new();
     let tls = Arc::new(Tls::for_client(certificates).unwrap());
     for incarnation in 0..70 {
-        let identity = Identity {
+        let identity = ProcessIdentity {
             cluster,
             node: 5,
             incarnation,
             boot: 1,
         };
         let local = move || Local::new(raft_kv_api::wire::PROTOCOL, identity);
-        let dial = Dial::new(Config::default(), Role::Peer, local).transport(tls.clone());
+        let dial = Dial::new(NetworkConfig::default(), Role::Peer, local).transport(tls.clone());
         open.extend(soon(dial.connect(address)).await);
     }
     // A node has one place, and one more for an earlier data directory.

@@ -25,6 +25,9 @@
 //! from another node in chunks. An interrupted transfer can continue, even from a different node.
 //! [`Snapshots::save`] and [`Snapshots::load`] write and read a small snapshot in one call.
 //!
+//! Besides its payload, a snapshot has *metadata*: what else the replaced records said, such as the
+//! membership of a cluster. [`Snapshots::metadata`] reads it without the payload.
+//!
 //! `finish` makes the file durable. Then commit a batch that marks it: with [`Batch::snapshot`] for
 //! a snapshot of this log, or [`Batch::install_snapshot`] for one from another node. The latter
 //! **removes all records** if the log does not contain the snapshot's last one. When the mark is
@@ -96,7 +99,7 @@ pub use log::Log;
 pub use open::{Recovery, peek_identity, peek_identity_with};
 pub use options::{
     FALLBACK_BYTES_MAX, IDENTITY_BYTES_MAX, METADATA_BYTES_MAX, Options, OptionsError,
-    SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
+    SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SNAPSHOT_METADATA_BYTES_MAX,
 };
 pub use position::{Position, RecordId};
 pub use prepare::Space;

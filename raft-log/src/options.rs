@@ -7,6 +7,8 @@ pub const IDENTITY_BYTES_MAX: usize = 256;
 /// The maximum size of the metadata, in bytes. Each segment begins with a copy, so it must be
 /// small.
 pub const METADATA_BYTES_MAX: usize = 64 * 1024;
+/// The maximum size of the metadata of a [snapshot](crate::Snapshots::create), in bytes.
+pub const SNAPSHOT_METADATA_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum size of the [fallback](crate::Batch::fallback), in bytes.
 pub const FALLBACK_BYTES_MAX: usize = 128;
 /// The minimum of [`Options::segment_bytes`].

@@ -3,7 +3,8 @@
 //! Another implementation of this page produced their bytes.
 //!
 //! Numbers are little-endian and unsigned, and `crc` is CRC-32C, as in
-//! [`log_format`](crate::log_format). The caller defines the payload.
+//! [`log_format`](crate::log_format). The caller defines the *payload*, and its first bytes may be
+//! *metadata*. Readers return the metadata and the rest separately.
 //!
 //! # Names
 //!
@@ -40,7 +41,8 @@
 //! | 12 | 4 | `crc(crc(0, bytes 0..12), bytes 16..512)`, as in the [blocks](crate::log_format#blocks) of the log |
 //! | 16 | 8 | index, at least 1 and below 2⁶³ - 1 |
 //! | 24 | 8 | term, at least 1 |
-//! | 32 | 480 | 0 |
+//! | 32 | 4 | bytes of metadata at the start of the payload, at most 2²⁰ |
+//! | 36 | 476 | 0 |
 //!
 //! Magic, version and CRC keep their places in all versions, so that a file of a later version can
 //! be distinguished from a damaged one.
@@ -66,12 +68,14 @@
 //!
 //! # Identity of a snapshot
 //!
-//! The bytes of a file depend only on index, term and payload. They do not say which node wrote the
-//! file, when, or in which chunks. Four numbers identify a snapshot: index, term, length of the
-//! file, checksum. Two files with the same four numbers are identical. An interrupted transfer can
-//! therefore continue at the byte where it stopped, from any node that has a snapshot with these
-//! numbers. (Two different payloads of the same length have the same checksum by chance once in
-//! 2³². A deterministic state machine produces only one payload for an index.)
+//! The bytes of a file depend only on index, term, metadata and payload. They do not say which node
+//! wrote the file, when, or in which chunks.
+//!
+//! Four numbers identify a snapshot: index, term, length of the file, checksum. Two files with the
+//! same four numbers are identical. An interrupted transfer can therefore continue at the byte
+//! where it stopped, from any node that has a snapshot with these numbers. (Two different payloads
+//! of the same length have the same checksum by chance once in 2³². A deterministic state machine
+//! produces only one payload for an index.)
 //!
 //! # Verifying
 //!
@@ -80,7 +84,7 @@
 //!
 //! 1. The length is possible for a snapshot, and matches the expected length, if there is one.
 //! 2. Magic and CRC of the header verify, and the version is known. Index and term are valid and
-//!    match the expected ones. All bytes from 32 on are zero.
+//!    match the expected ones. The metadata fits into the payload. All bytes from 36 on are zero.
 //! 3. Each block's CRC is the CRC so far.
 //! 4. The footer matches the blocks, and its checksum is the expected one.
 //!

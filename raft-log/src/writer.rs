@@ -82,7 +82,19 @@ impl OwnedBatch {
         records + self.metadata.as_ref().map_or(0, Bytes::len) + snapshot + 56
     }
 
-    /// Appends all parts to `batch`, for use with [`Log::commit`].
+    /// Borrows the batch, for [`Log::commit`].
+    #[must_use]
+    pub fn as_batch(&self) -> Batch<'_> {
+        let mut batch = Batch::new();
+        self.add_to(&mut batch);
+        if self.use_reserve {
+            batch.use_reserve();
+        }
+        batch
+    }
+
+    /// Appends all parts to `batch`, to commit several batches at once. The caller decides whether
+    /// they may [use the reserve](Batch::use_reserve) together.
     pub fn add_to<'a>(&'a self, batch: &mut Batch<'a>) {
         if let Some(fallback) = &self.fallback {
             batch.fallback(fallback);

@@ -35,6 +35,7 @@ mod reopen;
 mod salvage;
 mod snapshot;
 mod snapshot_damage;
+mod snapshot_metadata;
 mod strace;
 mod terminator;
 mod watermark;

@@ -86,7 +86,7 @@ pub(crate) fn write_snapshot(
     term: u64,
     payload: &[u8],
 ) -> FinishedSnapshot {
-    let mut writer = log.snapshots().create(index, term).unwrap();
+    let mut writer = log.snapshots().create(index, term, &[]).unwrap();
     writer.write_all(payload).unwrap();
     writer.finish().unwrap()
 }

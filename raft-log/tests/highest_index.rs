@@ -58,7 +58,7 @@ fn impossible_snapshots_are_refused_before_a_file_is_created() {
     let before = disk.operations();
     let indexes = [0, HIGHEST, HIGHEST + 1, u64::MAX - 1, u64::MAX];
     for (index, term) in indexes.map(|index| (index, 1)).into_iter().chain([(1, 0)]) {
-        let created = log.snapshots().create(index, term);
+        let created = log.snapshots().create(index, term, &[]);
         assert_matches!(created, Err(SnapshotWriteError::Invalid { .. }));
         let id = SnapshotId {
             index,

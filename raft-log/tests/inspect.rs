@@ -125,7 +125,7 @@ fn snapshots_are_verified_wholly() {
     let mut log = open(&disk);
     let snapshot = write_snapshot(&log, 2, 1, &[7; 10_000]);
     log.commit(Batch::new().snapshot(&snapshot)).unwrap();
-    let mut unfinished = log.snapshots().create(2, 1).unwrap();
+    let mut unfinished = log.snapshots().create(2, 1, &[]).unwrap();
     unfinished.write_all(&[8; 300_000]).unwrap();
     // The state after the process has ended.
     let disk = disk.fork();

@@ -33,7 +33,7 @@ fn try_write(
     term: u64,
     payload: &[u8],
 ) -> Result<FinishedSnapshot, SnapshotWriteError> {
-    let mut writer = snapshots.create(index, term)?;
+    let mut writer = snapshots.create(index, term, &[])?;
     writer.write_all(payload).unwrap();
     writer.finish()
 }
@@ -429,22 +429,22 @@ fn a_snapshot_is_found_while_it_can_be_marked() {
 
     // The fifth operation is the sync of the directory, so the name may not be durable.
     disk.fail(disk.operations() + 5, Fault::Io);
-    let failed = snapshots.save(3, 1, b"three").unwrap_err();
+    let failed = snapshots.save(3, 1, &[], b"three").unwrap_err();
     assert!(
         failed.to_string().contains("sync the directory"),
         "{failed}"
     );
     assert_eq!(snapshots.find(3, 1), None);
 
-    let three = snapshots.save(3, 1, b"three").unwrap();
+    let three = snapshots.save(3, 1, &[], b"three").unwrap();
     assert_eq!(snapshots.find(3, 1), Some(three));
     assert_eq!(snapshots.find(3, 2), None);
 
-    let discarded = snapshots.save(9, 1, b"nine").unwrap();
+    let discarded = snapshots.save(9, 1, &[], b"nine").unwrap();
     snapshots.discard(discarded).unwrap();
     assert_eq!(snapshots.find(9, 1), None);
 
-    snapshots.save(5, 1, b"five").unwrap();
+    snapshots.save(5, 1, &[], b"five").unwrap();
     let five = snapshots.find(5, 1).unwrap();
     log.commit(Batch::new().install_snapshot(&five)).unwrap();
     assert_eq!(snapshots.find(3, 1), None);
@@ -462,7 +462,7 @@ fn load_returns_what_save_has_written() {
     // No block, one block, and more than one read.
     for (index, bytes) in [(1, 0), (2, 4092), (3, 300_000)] {
         let payload: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
-        let id = snapshots.save(index, 1, &payload).unwrap().id();
+        let id = snapshots.save(index, 1, &[], &payload).unwrap().id();
         assert_eq!(snapshots.load(&id).unwrap(), payload);
     }
 }
@@ -479,7 +479,7 @@ fn an_opening_marks_or_removes_unmarked_snapshots() {
     write_snapshot(&log, 4, 2, b"older");
     write_snapshot(&log, 7, 3, b"another term");
     write_snapshot(&log, 30, 3, b"ahead");
-    let mut unfinished = snapshots.create(6, 2).unwrap();
+    let mut unfinished = snapshots.create(6, 2, &[]).unwrap();
     unfinished.write_all(&[1; 300_000]).unwrap();
     std::mem::forget(unfinished);
     assert_eq!(snapshot_files(&disk).len(), 6);
@@ -556,9 +556,9 @@ fn a_mark_that_is_visible_but_not_durable() {
 fn temporary_files_go() {
     let (disk, mut log) = log_with(3, 1);
     let snapshots = log.snapshots();
-    let mut one = snapshots.create(3, 1).unwrap();
-    let mut two = snapshots.create(3, 1).unwrap();
-    let mut three = snapshots.create(2, 1).unwrap();
+    let mut one = snapshots.create(3, 1, &[]).unwrap();
+    let mut two = snapshots.create(3, 1, &[]).unwrap();
+    let mut three = snapshots.create(2, 1, &[]).unwrap();
     assert_eq!(snapshot_files(&disk).len(), 3);
     for _ in 0..100 {
         one.write_all(&[1; 3000]).unwrap();
@@ -585,7 +585,7 @@ fn a_failure_of_a_snapshot_does_not_poison_the_log() {
             let (disk, mut log) = log_with(3, 1);
             disk.fail(disk.operations() + operation, fault);
             let before = disk.operations();
-            let result = log.snapshots().create(3, 1).and_then(|mut writer| {
+            let result = log.snapshots().create(3, 1, &[]).and_then(|mut writer| {
                 for _ in 0..10 {
                     if let Err(error) = writer.write_all(&[7; 1_000_000]) {
                         let expected = match fault {
@@ -639,7 +639,7 @@ fn a_full_disk_stops_the_snapshot_only() {
     let finished = write_snapshot(&log, 2, 1, &[1; 500]);
     let used = disk.files().len() as u64 * 4096 + 8192;
     disk.set_capacity(Some(used + 3000));
-    let mut writer = log.snapshots().create(3, 1).unwrap();
+    let mut writer = log.snapshots().create(3, 1, &[]).unwrap();
     let full = writer.write_all(&[7; 300_000]).unwrap_err();
     assert_eq!(full.kind(), std::io::ErrorKind::StorageFull, "{full}");
     drop(writer);
@@ -672,12 +672,12 @@ fn a_writer_holds_the_directory() {
     let disk = SimDisk::new();
     let log = open(&disk);
     let snapshots = log.snapshots();
-    let writer = snapshots.create(1, 1).unwrap();
+    let writer = snapshots.create(1, 1, &[]).unwrap();
     drop(log);
     let locked = try_open(&disk);
     assert_matches!(locked, Err(OpenError::Locked { .. }));
     drop(writer);
-    let closed = snapshots.create(1, 1).unwrap_err();
+    let closed = snapshots.create(1, 1, &[]).unwrap_err();
     assert_matches!(closed, SnapshotWriteError::Closed { .. });
     recover(&disk);
 }

@@ -340,7 +340,7 @@ proptest! {
         let log = open(&SimDisk::new());
         let other = open(&SimDisk::new());
         let mut sizes = chunks.iter().copied().cycle();
-        let mut writer = log.snapshots().create(3, 2).unwrap();
+        let mut writer = log.snapshots().create(3, 2, &[]).unwrap();
         let mut rest = &payload[..];
         while !rest.is_empty() {
             let (chunk, behind) = rest.split_at(sizes.next().unwrap().min(rest.len()));

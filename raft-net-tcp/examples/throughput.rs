@@ -4,12 +4,14 @@
 
 use std::time::{Duration, Instant};
 
-use raft_net_tcp::{AdmitAll, Client, Config, Dial, Identity, Listener, Local, Role, Versions};
+use raft_net_tcp::{
+    AdmitAll, Client, Dial, Listener, Local, NetworkConfig, ProcessIdentity, Role, Versions,
+};
 
 const TIME: Duration = Duration::from_secs(2);
 
 fn local() -> Local {
-    Local::new(Versions::only(1), Identity::default())
+    Local::new(Versions::only(1), ProcessIdentity::default())
 }
 
 #[tokio::main]
@@ -20,7 +22,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let concurrent = numbers.next().transpose()?.unwrap_or(1000);
     let body_bytes = numbers.next().transpose()?.unwrap_or(300);
 
-    let listener = Listener::bind("127.0.0.1:0", Config::default(), local, AdmitAll).await?;
+    let listener = Listener::bind("127.0.0.1:0", NetworkConfig::default(), local, AdmitAll).await?;
     let address = listener.local_addr().to_string();
     tokio::spawn(echo(listener));
 
@@ -49,8 +51,11 @@ async fn requests(
     concurrent: usize,
     body_bytes: usize,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let client =
-        Client::connect(address, &Dial::new(Config::default(), Role::Client, local)).await?;
+    let client = Client::connect(
+        address,
+        &Dial::new(NetworkConfig::default(), Role::Client, local),
+    )
+    .await?;
     let start = Instant::now();
     let tasks: Vec<_> = (0..concurrent)
         .map(|_| {
@@ -79,7 +84,7 @@ async fn frames(
     concurrent: usize,
     body_bytes: usize,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let mut link = Dial::new(Config::default(), Role::Client, local)
+    let mut link = Dial::new(NetworkConfig::default(), Role::Client, local)
         .connect(address)
         .await?;
     let body = bytes::Bytes::from(vec![7; body_bytes]);

@@ -98,7 +98,8 @@ impl Client {
     }
 
     /// Sends a request, and waits for the answer. First waits while
-    /// [`Config::in_flight_max`](crate::Config::in_flight_max) other requests have no answer.
+    /// [`NetworkConfig::in_flight_max`](crate::NetworkConfig::in_flight_max) other requests have no
+    /// answer.
     ///
     /// There is no time limit, so use one around this call. If the future is dropped, the request
     /// may still be carried out.

@@ -52,16 +52,16 @@ pub struct Backoff {
 ///
 /// ```
 /// use std::time::Duration;
-/// use raft_net_tcp::Config;
+/// use raft_net_tcp::NetworkConfig;
 ///
-/// let mut config = Config::default();
+/// let mut config = NetworkConfig::default();
 /// config.peer.silence_timeout = Duration::from_millis(250);
 /// config.peer.ping_interval = Duration::from_millis(80);
 /// config.validate()?;
-/// # Ok::<(), raft_net_tcp::ConfigError>(())
+/// # Ok::<(), raft_net_tcp::NetworkConfigError>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
+pub struct NetworkConfig {
     /// For [`Role::Peer`]. Default: frames of 8 MiB, silence of 500 ms, 64 connections.
     pub peer: RoleConfig,
     /// For [`Role::PeerBulk`]. Default: frames of 8 MiB, silence of 2 s, 64 connections.
@@ -96,8 +96,8 @@ const MIB: usize = 1024 * 1024;
 /// The maximum of all timeouts. Without one, failed connections could stay open forever.
 const TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-impl Default for Config {
-    fn default() -> Config {
+impl Default for NetworkConfig {
+    fn default() -> NetworkConfig {
         let peer = RoleConfig {
             frame_bytes_max: 8 * MIB as u32,
             silence_timeout: Duration::from_millis(500),
@@ -131,7 +131,7 @@ impl Default for Config {
             receive_queue_bytes: 4 * MIB,
         };
 
-        Config {
+        NetworkConfig {
             peer,
             bulk,
             client,
@@ -148,7 +148,7 @@ impl Default for Config {
     }
 }
 
-impl Config {
+impl NetworkConfig {
     /// The configuration of a role.
     pub fn role(&self, role: Role) -> &RoleConfig {
         match role {
@@ -162,7 +162,7 @@ impl Config {
     ///
     /// # Errors
     /// The first invalid value.
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub fn validate(&self) -> Result<(), NetworkConfigError> {
         for role in [Role::Peer, Role::PeerBulk, Role::Client] {
             self.role(role).validate(role)?;
         }
@@ -177,7 +177,7 @@ impl Config {
             ("in_flight_max", self.in_flight_max == 0),
         ];
         if let Some((field, _)) = positive.into_iter().find(|(_, zero)| *zero) {
-            return Err(ConfigError::Zero { field });
+            return Err(NetworkConfigError::Zero { field });
         }
 
         let times = [
@@ -188,7 +188,7 @@ impl Config {
         check_times(&times)?;
 
         if self.backoff.min > self.backoff.max {
-            return Err(ConfigError::Backoff {
+            return Err(NetworkConfigError::Backoff {
                 min: self.backoff.min,
                 max: self.backoff.max,
             });
@@ -198,7 +198,7 @@ impl Config {
 }
 
 impl RoleConfig {
-    fn validate(&self, role: Role) -> Result<(), ConfigError> {
+    fn validate(&self, role: Role) -> Result<(), NetworkConfigError> {
         let positive = [
             ("frame_bytes_max", self.frame_bytes_max == 0),
             // The hello contains whole milliseconds, and 0 would be no time at all.
@@ -214,7 +214,7 @@ impl RoleConfig {
             ("receive_queue_bytes", self.receive_queue_bytes == 0),
         ];
         if let Some((field, _)) = positive.into_iter().find(|(_, zero)| *zero) {
-            return Err(ConfigError::Zero { field });
+            return Err(NetworkConfigError::Zero { field });
         }
 
         check_times(&[
@@ -224,7 +224,7 @@ impl RoleConfig {
 
         // A ping that is a little late must not end the connection.
         if self.ping_interval > self.silence_timeout / 2 {
-            return Err(ConfigError::PingTooRare {
+            return Err(NetworkConfigError::PingTooRare {
                 role,
                 ping: self.ping_interval,
                 silence: self.silence_timeout,
@@ -234,9 +234,9 @@ impl RoleConfig {
     }
 }
 
-fn check_times(times: &[(&'static str, Duration)]) -> Result<(), ConfigError> {
+fn check_times(times: &[(&'static str, Duration)]) -> Result<(), NetworkConfigError> {
     match times.iter().find(|(_, time)| *time > TIME_MAX) {
-        Some(&(field, _)) => Err(ConfigError::TooLong {
+        Some(&(field, _)) => Err(NetworkConfigError::TooLong {
             field,
             max: TIME_MAX,
         }),
@@ -244,10 +244,10 @@ fn check_times(times: &[(&'static str, Duration)]) -> Result<(), ConfigError> {
     }
 }
 
-/// Why a [`Config`] is invalid.
+/// Why a [`NetworkConfig`] is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ConfigError {
+pub enum NetworkConfigError {
     /// A value is zero.
     #[error("{field} must be more than zero")]
     Zero {
@@ -288,9 +288,9 @@ mod tests {
 
     #[test]
     fn the_default_is_valid_and_nonsense_is_named() {
-        Config::default().validate().unwrap();
+        NetworkConfig::default().validate().unwrap();
 
-        let mut config = Config::default();
+        let mut config = NetworkConfig::default();
         config.peer.ping_interval = Duration::from_millis(400);
         let error = config.validate().unwrap_err();
         assert_eq!(
@@ -298,13 +298,13 @@ mod tests {
             "peer: ping_interval 400ms must be at most half of silence_timeout 500ms"
         );
 
-        let config = Config {
+        let config = NetworkConfig {
             in_flight_max: 0,
-            ..Config::default()
+            ..NetworkConfig::default()
         };
         assert_eq!(
             config.validate(),
-            Err(ConfigError::Zero {
+            Err(NetworkConfigError::Zero {
                 field: "in_flight_max"
             })
         );

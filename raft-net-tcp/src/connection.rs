@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 
 use crate::codec::{Decoder, Encoder};
-use crate::config::{Config, RoleConfig};
+use crate::config::{NetworkConfig, RoleConfig};
 use crate::error::{CloseReason, SendError};
 use crate::frame::{Body, Frame, KIND_CLOSE, KIND_HELLO, KIND_MAX, KIND_PING};
 use crate::handshake::{HELLO_BYTES_MAX, Hello, Local, Role};
@@ -49,12 +49,13 @@ pub enum Event {
 /// ```
 /// use std::sync::Arc;
 /// use std::time::Duration;
-/// use raft_net_tcp::{AdmitAll, Config, Connection, Event, Identity, Local, Policy};
-/// use raft_net_tcp::{Role, Versions};
+/// use raft_net_tcp::{AdmitAll, Connection, Event, Local, NetworkConfig, Policy};
+/// use raft_net_tcp::{ProcessIdentity, Role, Versions};
 ///
-/// let config = Arc::new(Config::default());
+/// let config = Arc::new(NetworkConfig::default());
 /// let now = Duration::ZERO;
-/// let me = |node| Local::new(Versions::only(1), Identity { node, ..Identity::default() });
+/// let identity = |node| ProcessIdentity { node, ..ProcessIdentity::default() };
+/// let me = |node| Local::new(Versions::only(1), identity(node));
 ///
 /// let mut dialer = Connection::dial(config.clone(), Role::Peer, &me(1), Some(2), now);
 /// let mut acceptor = Connection::accept(config, now);
@@ -80,7 +81,7 @@ pub enum Event {
 /// # Ok::<(), raft_net_tcp::SendError>(())
 /// ```
 pub struct Connection {
-    config: Arc<Config>,
+    config: Arc<NetworkConfig>,
     state: State,
     /// Set by a successful handshake. It stays when the connection closes.
     agreed: Option<Agreed>,
@@ -136,7 +137,7 @@ impl Connection {
     /// Creates the side that connects. Its hello is ready to send. If another node than
     /// `expected_node` answers, the connection ends with [`Refusal::WrongNode`].
     pub fn dial(
-        config: Arc<Config>,
+        config: Arc<NetworkConfig>,
         role: Role,
         local: &Local,
         expected_node: Option<u64>,
@@ -155,11 +156,11 @@ impl Connection {
     }
 
     /// Creates the side that accepts.
-    pub fn accept(config: Arc<Config>, now: Duration) -> Connection {
+    pub fn accept(config: Arc<NetworkConfig>, now: Duration) -> Connection {
         Connection::new(config, State::Listening { started: now }, now)
     }
 
-    fn new(config: Arc<Config>, state: State, now: Duration) -> Connection {
+    fn new(config: Arc<NetworkConfig>, state: State, now: Duration) -> Connection {
         Connection {
             config,
             state,

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
 
-use crate::config::Config;
+use crate::config::NetworkConfig;
 use crate::connection::Connection;
 use crate::connection_task::ConnectionTask;
 use crate::error::{CloseReason, ConnectError};
@@ -29,7 +29,7 @@ const HEAD_START: Duration = Duration::from_millis(100);
 /// How to connect: configuration, role, identity, and who may answer.
 #[derive(Clone)]
 pub struct Dial {
-    pub(crate) config: Arc<Config>,
+    pub(crate) config: Arc<NetworkConfig>,
     pub(crate) role: Role,
     pub(crate) local: Arc<dyn Fn() -> Local + Send + Sync>,
     pub(crate) expected_node: Option<u64>,
@@ -43,7 +43,7 @@ impl Dial {
     /// Creates a dialer that accepts any answer. `local` is called for each attempt, because a node
     /// may join a cluster while it runs.
     pub fn new(
-        config: Config,
+        config: NetworkConfig,
         role: Role,
         local: impl Fn() -> Local + Send + Sync + 'static,
     ) -> Dial {

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::config::ConfigError;
+use crate::config::NetworkConfigError;
 use crate::handshake::{BadHello, OtherProtocol};
 use crate::refusal::Refusal;
 
@@ -216,7 +216,7 @@ pub enum ConnectError {
     },
     /// The configuration is invalid.
     #[error("invalid configuration: {0}")]
-    Config(#[from] ConfigError),
+    Config(#[from] NetworkConfigError),
 }
 
 /// Why a listener could not be opened.
@@ -233,7 +233,7 @@ pub enum BindError {
     },
     /// The configuration is invalid.
     #[error("invalid configuration: {0}")]
-    Config(#[from] ConfigError),
+    Config(#[from] NetworkConfigError),
 }
 
 /// Why a frame was not accepted. It will not be sent.

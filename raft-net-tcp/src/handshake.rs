@@ -101,39 +101,22 @@ impl fmt::Display for Versions {
     }
 }
 
-/// Identifies a cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct ClusterId(pub [u8; 16]);
+/// The cluster of a node that has none yet, and of a client that accepts any cluster.
+pub const UNKNOWN_CLUSTER: [u8; 16] = [0; 16];
 
-impl ClusterId {
-    /// The id of a node without a cluster, and of clients that accept any cluster.
-    pub const UNKNOWN: ClusterId = ClusterId([0; 16]);
-
-    /// Whether this is not [`ClusterId::UNKNOWN`].
-    pub fn is_known(&self) -> bool {
-        *self != ClusterId::UNKNOWN
+/// The id of a cluster, for messages.
+pub(crate) fn cluster_text(cluster: [u8; 16]) -> String {
+    if cluster == UNKNOWN_CLUSTER {
+        return "unknown".to_owned();
     }
-
-    /// Whether the ids are equal, or one of them is unknown.
-    pub fn may_equal(&self, other: &ClusterId) -> bool {
-        self == other || !self.is_known() || !other.is_known()
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if !self.is_known() {
-            return f.write_str("unknown");
-        }
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
+    format!("{:032x}", u128::from_be_bytes(cluster))
 }
 
 /// Identifies a process. Clients can use the default, which is all zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Identity {
-    /// The cluster of the node.
-    pub cluster: ClusterId,
+pub struct ProcessIdentity {
+    /// The id of the node's cluster, or [`UNKNOWN_CLUSTER`].
+    pub cluster: [u8; 16],
     /// The id of the node.
     pub node: u64,
     /// A random number that was chosen when the node's data directory was created.
@@ -142,14 +125,27 @@ pub struct Identity {
     pub boot: u64,
 }
 
-impl fmt::Display for Identity {
+impl ProcessIdentity {
+    /// Whether the cluster is not [`UNKNOWN_CLUSTER`].
+    pub fn has_cluster(&self) -> bool {
+        self.cluster != UNKNOWN_CLUSTER
+    }
+
+    /// Whether the process belongs to this cluster, or one of the two clusters is unknown.
+    pub fn may_belong_to(&self, cluster: [u8; 16]) -> bool {
+        self.cluster == cluster || !self.has_cluster() || cluster == UNKNOWN_CLUSTER
+    }
+}
+
+impl fmt::Display for ProcessIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Identity {
+        let ProcessIdentity {
             cluster,
             node,
             incarnation,
             boot,
         } = self;
+        let cluster = cluster_text(*cluster);
         write!(
             f,
             "node {node} (cluster {cluster}, incarnation {incarnation:016x}, boot {boot})"
@@ -163,7 +159,7 @@ pub struct Local {
     /// The supported versions of the caller's protocol.
     pub versions: Versions,
     /// The identity of this process.
-    pub identity: Identity,
+    pub identity: ProcessIdentity,
     /// Other information, such as an advertised address. Truncated after [`APPLICATION_BYTES_MAX`]
     /// bytes.
     pub application: Bytes,
@@ -171,7 +167,7 @@ pub struct Local {
 
 impl Local {
     /// Creates a value without application data.
-    pub fn new(versions: Versions, identity: Identity) -> Local {
+    pub fn new(versions: Versions, identity: ProcessIdentity) -> Local {
         Local {
             versions,
             identity,
@@ -199,7 +195,7 @@ pub struct Hello {
     /// The supported versions of the caller's protocol.
     pub versions: Versions,
     /// The identity of the other side.
-    pub identity: Identity,
+    pub identity: ProcessIdentity,
     /// The node that the dialer wants to reach.
     pub expected_node: Option<u64>,
     /// The largest body that the other side accepts on this connection.
@@ -240,7 +236,7 @@ impl Hello {
         });
         out.put_u16_le(u16::try_from(keep).expect("at most 4096 bytes are kept"));
 
-        out.put_slice(&self.identity.cluster.0);
+        out.put_slice(&self.identity.cluster);
         out.put_u64_le(self.identity.node);
         out.put_u64_le(self.identity.incarnation);
         out.put_u64_le(self.identity.boot);
@@ -276,9 +272,9 @@ impl Hello {
         let flags = body.get_u8();
         let application_bytes = usize::from(body.get_u16_le());
 
-        let mut cluster = ClusterId::default();
-        body.copy_to_slice(&mut cluster.0);
-        let identity = Identity {
+        let mut cluster = UNKNOWN_CLUSTER;
+        body.copy_to_slice(&mut cluster);
+        let identity = ProcessIdentity {
             cluster,
             node: body.get_u64_le(),
             incarnation: body.get_u64_le(),
@@ -347,13 +343,13 @@ pub enum BadHello {
 /// ```
 /// use std::collections::HashMap;
 /// use std::sync::Mutex;
-/// use raft_net_tcp::{ClusterId, Hello, Policy, Refusal, Role};
+/// use raft_net_tcp::{Hello, Policy, Refusal, Role};
 ///
-/// fn policy(ours: ClusterId) -> impl Policy {
+/// fn policy(ours: [u8; 16]) -> impl Policy {
 ///     let boots: Mutex<HashMap<(u64, u64), u64>> = Mutex::default();
 ///     move |remote: &Hello| {
 ///         let who = &remote.identity;
-///         if !ours.may_equal(&who.cluster) {
+///         if !who.may_belong_to(ours) {
 ///             return Err(Refusal::WrongCluster { ours });
 ///         }
 ///         if remote.role != Role::Client {
@@ -367,7 +363,7 @@ pub enum BadHello {
 ///         Ok(())
 ///     }
 /// }
-/// # let _ = policy(ClusterId::UNKNOWN);
+/// # let _ = policy([1; 16]);
 /// ```
 pub trait Policy: Send + Sync + 'static {
     /// Accepts or refuses a connection. The reason is sent to the other side, and both sides log
@@ -486,7 +482,7 @@ mod tests {
     fn debug_output_has_no_application_data() {
         let local = Local {
             application: Bytes::from_static(b"secret"),
-            ..Local::new(Versions::only(1), Identity::default())
+            ..Local::new(Versions::only(1), ProcessIdentity::default())
         };
         let hello = Hello {
             role: Role::Client,

@@ -12,6 +12,7 @@ mod frame;
 #[cfg(doc)]
 pub mod frame_format;
 mod handshake;
+mod inbox;
 mod link;
 mod listener;
 mod only_tls;
@@ -30,15 +31,16 @@ mod tunnel;
 mod turns;
 
 pub use client::Client;
-pub use config::{Backoff, Config, ConfigError, RoleConfig};
+pub use config::{Backoff, NetworkConfig, NetworkConfigError, RoleConfig};
 pub use connection::{Connection, Event};
 pub use dial::Dial;
 pub use error::{BindError, CloseReason, ConnectError, NotSent, RequestError, SendError};
 pub use frame::{Body, Frame, HEADER_BYTES, KIND_MAX};
 pub use handshake::{
-    APPLICATION_BYTES_MAX, AdmitAll, BadHello, ClusterId, Hello, Identity, Local, OtherProtocol,
-    PREAMBLE, Policy, Role, Versions,
+    APPLICATION_BYTES_MAX, AdmitAll, BadHello, Hello, Local, OtherProtocol, PREAMBLE, Policy,
+    ProcessIdentity, Role, UNKNOWN_CLUSTER, Versions,
 };
+pub use inbox::{Inbox, Incoming};
 pub use link::{Link, Receiver, Sender};
 pub use listener::{Listener, ListenerStats};
 pub use only_tls::OnlyTls;

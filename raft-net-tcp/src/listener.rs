@@ -20,7 +20,7 @@ use tokio::task::{AbortHandle, JoinHandle, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
-use crate::config::Config;
+use crate::config::NetworkConfig;
 use crate::connection::Connection;
 use crate::connection_task::ConnectionTask;
 use crate::error::{BindError, CloseReason};
@@ -81,7 +81,7 @@ struct Pending {
 
 /// What the tasks of a listener share.
 struct Acceptor {
-    config: Arc<Config>,
+    config: Arc<NetworkConfig>,
     transport: Arc<dyn Transport>,
     local: Box<dyn Fn() -> Local + Send + Sync>,
     policy: Box<dyn Policy>,
@@ -190,7 +190,7 @@ impl Listener {
     /// See [`BindError`].
     pub async fn bind(
         address: impl ToSocketAddrs + std::fmt::Debug,
-        config: Config,
+        config: NetworkConfig,
         local: impl Fn() -> Local + Send + Sync + 'static,
         policy: impl Policy,
     ) -> Result<Listener, BindError> {
@@ -211,7 +211,7 @@ impl Listener {
     /// See [`BindError`].
     pub fn from_tcp(
         socket: TcpListener,
-        config: Config,
+        config: NetworkConfig,
         transport: Arc<dyn Transport>,
         local: impl Fn() -> Local + Send + Sync + 'static,
         policy: impl Policy,
@@ -227,7 +227,7 @@ impl Listener {
     /// See [`BindError`].
     pub fn from_tunnels(
         tunnels: mpsc::Receiver<Tunnel>,
-        config: Config,
+        config: NetworkConfig,
         transport: Arc<dyn Transport>,
         local: impl Fn() -> Local + Send + Sync + 'static,
         policy: impl Policy,
@@ -244,7 +244,7 @@ impl Listener {
 
     fn start(
         source: Source,
-        config: Config,
+        config: NetworkConfig,
         transport: Arc<dyn Transport>,
         local: impl Fn() -> Local + Send + Sync + 'static,
         policy: impl Policy,

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use crate::config::{Backoff, ConfigError};
+use crate::config::{Backoff, NetworkConfigError};
 use crate::connection_task::{ConnectionTask, Delivery};
 use crate::dial::Dial;
 use crate::error::{CloseReason, ConnectError, SendError};
@@ -108,7 +108,7 @@ impl Peer {
         dial: Dial,
         overflow: Overflow,
         seed: u64,
-    ) -> Result<Peer, ConfigError> {
+    ) -> Result<Peer, NetworkConfigError> {
         // The task could only repeat this error forever.
         dial.config.validate()?;
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::handshake::{ClusterId, Role, Versions};
+use crate::handshake::{Role, UNKNOWN_CLUSTER, Versions, cluster_text};
 
 /// The maximum length of the message in [`Refusal::Application`].
 const MESSAGE_BYTES_MAX: usize = 512;
@@ -26,7 +26,7 @@ pub enum Refusal {
     /// The two sides belong to different clusters.
     WrongCluster {
         /// The cluster of the refusing side.
-        ours: ClusterId,
+        ours: [u8; 16],
     },
     /// Another node than expected is at this address.
     WrongNode {
@@ -100,6 +100,7 @@ impl fmt::Display for Refusal {
                 )
             }
             Refusal::WrongCluster { ours } => {
+                let ours = cluster_text(*ours);
                 write!(f, "the side that refuses belongs to cluster {ours}")
             }
             Refusal::WrongNode { expected, actual } => {
@@ -146,7 +147,7 @@ impl Refusal {
                 out.put_u16_le(ours.min);
                 out.put_u16_le(ours.max);
             }
-            Refusal::WrongCluster { ours } => out.put_slice(&ours.0),
+            Refusal::WrongCluster { ours } => out.put_slice(ours),
             Refusal::WrongNode { expected, actual } => {
                 out.put_u64_le(*expected);
                 out.put_u64_le(*actual);
@@ -210,8 +211,8 @@ impl Refusal {
                 }
             }
             2 => {
-                let mut ours = ClusterId::UNKNOWN;
-                body.try_copy_to_slice(&mut ours.0).ok()?;
+                let mut ours = UNKNOWN_CLUSTER;
+                body.try_copy_to_slice(&mut ours).ok()?;
                 Refusal::WrongCluster { ours }
             }
             3 => {
@@ -274,9 +275,7 @@ mod tests {
             Refusal::Version {
                 ours: Versions { min: 1, max: 3 },
             },
-            Refusal::WrongCluster {
-                ours: ClusterId([9; 16]),
-            },
+            Refusal::WrongCluster { ours: [9; 16] },
             Refusal::WrongNode {
                 expected: 1,
                 actual: u64::MAX,

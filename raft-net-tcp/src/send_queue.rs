@@ -264,13 +264,13 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
-    use crate::config::Config;
+    use crate::config::NetworkConfig;
 
     fn queue(overflow: Overflow) -> SendQueue {
         let limits = RoleConfig {
             send_queue_frames: 3,
             send_queue_bytes: 300,
-            ..Config::default().peer
+            ..NetworkConfig::default().peer
         };
         SendQueue::new(&limits, overflow)
     }

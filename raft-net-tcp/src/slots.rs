@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::config::Config;
-use crate::handshake::{Hello, Identity, Role};
+use crate::config::NetworkConfig;
+use crate::handshake::{Hello, ProcessIdentity, Role};
 use crate::refusal::Refusal;
 use crate::sync::lock;
 
@@ -50,7 +50,7 @@ pub(crate) struct Slots {
 #[derive(Debug)]
 struct NodeSlot {
     role: Role,
-    identity: Identity,
+    identity: ProcessIdentity,
     is_known: bool,
     /// Dropping it ends the connection. It is closed when the connection has ended.
     connection: oneshot::Sender<Infallible>,
@@ -63,7 +63,7 @@ impl NodeSlot {
 }
 
 impl Slots {
-    pub(crate) fn new(config: &Config) -> Slots {
+    pub(crate) fn new(config: &NetworkConfig) -> Slots {
         let clients = config.client.connections_max.min(Semaphore::MAX_PERMITS);
         Slots {
             clients: Arc::new(Semaphore::new(clients)),
@@ -76,7 +76,7 @@ impl Slots {
         &self,
         remote: &Hello,
         is_known: bool,
-        config: &Config,
+        config: &NetworkConfig,
     ) -> Result<Slot, Refusal> {
         let role = remote.role;
         let refusal = Refusal::TooManyConnections { role };

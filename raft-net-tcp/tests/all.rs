@@ -9,6 +9,7 @@
 mod allocation;
 mod client;
 mod common;
+mod inbox;
 mod listener;
 mod log;
 mod machine;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use allocation_counter::measure;
 use bytes::{Bytes, BytesMut};
 use raft_net_tcp::{
-    CloseReason, Config, Connection, Event, Identity, Local, PREAMBLE, Role, Versions,
+    CloseReason, Connection, Event, Local, NetworkConfig, PREAMBLE, ProcessIdentity, Role, Versions,
 };
 
 const NOW: Duration = Duration::ZERO;
 
 fn local() -> Local {
-    Local::new(Versions::only(1), Identity::default())
+    Local::new(Versions::only(1), ProcessIdentity::default())
 }
 
 fn header(kind: u8, body_bytes: u32) -> Vec<u8> {
@@ -94,7 +94,13 @@ fn an_idle_connection() {
 /// frames.
 #[test]
 fn small_frames_are_not_copied_one_by_one() {
-    let mut dialer = Connection::dial(Arc::new(Config::default()), Role::Peer, &local(), None, NOW);
+    let mut dialer = Connection::dial(
+        Arc::new(NetworkConfig::default()),
+        Role::Peer,
+        &local(),
+        None,
+        NOW,
+    );
     let mut acceptor = Connection::accept(Arc::default(), NOW);
     acceptor.receive(&dialer.take_transmit(NOW).concat(), NOW);
     acceptor.admit(&local(), |_| Ok(()), NOW);

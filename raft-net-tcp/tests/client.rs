@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use crate::common::{address, dial, echo_client, listen, local, soon};
 use raft_net_tcp::{
-    Client, CloseReason, Config, Connection, Link, NotSent, Refusal, RequestError, Role, SendError,
+    Client, CloseReason, Connection, Link, NetworkConfig, NotSent, Refusal, RequestError, Role,
+    SendError,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 /// Connects a client to a listener with these settings. Returns it with the other end.
-async fn connected(config: Config) -> (Client, Link) {
+async fn connected(config: NetworkConfig) -> (Client, Link) {
     let mut listener = listen(1, config).await;
     let client = Client::connect(&address(&listener), &dial(Role::Client)).await;
     (client.unwrap(), soon(listener.accept()).await)
@@ -21,10 +22,10 @@ async fn connected(config: Config) -> (Client, Link) {
 /// flight wait.
 #[tokio::test]
 async fn pipelining() {
-    for (in_flight_max, count) in [(Config::default().in_flight_max, 5000u32), (3, 100)] {
-        let client = echo_client(Config {
+    for (in_flight_max, count) in [(NetworkConfig::default().in_flight_max, 5000u32), (3, 100)] {
+        let client = echo_client(NetworkConfig {
             in_flight_max,
-            ..Config::default()
+            ..NetworkConfig::default()
         })
         .await;
         let request = |number: u32| {
@@ -42,7 +43,7 @@ async fn pipelining() {
 /// Responses may come in another order than the requests.
 #[tokio::test]
 async fn answers_out_of_order() {
-    let (client, mut link) = connected(Config::default()).await;
+    let (client, mut link) = connected(NetworkConfig::default()).await;
     tokio::spawn(async move {
         let first = link.receiver.recv().await.unwrap();
         let second = link.receiver.recv().await.unwrap();
@@ -64,9 +65,9 @@ async fn answers_out_of_order() {
 /// If the caller drops a request, its late response is ignored.
 #[tokio::test]
 async fn a_dropped_request() {
-    let client = echo_client(Config {
+    let client = echo_client(NetworkConfig {
         in_flight_max: 1,
-        ..Config::default()
+        ..NetworkConfig::default()
     })
     .await;
     let given_up = tokio::time::timeout(Duration::ZERO, client.request(1, "never mind")).await;
@@ -81,7 +82,7 @@ async fn a_dropped_request() {
 /// been sent.
 #[tokio::test]
 async fn not_sent_and_maybe_sent() {
-    let mut config = Config::default();
+    let mut config = NetworkConfig::default();
     config.client.receive_queue_bytes = 1;
     let (client, mut link) = connected(config).await;
     // The server does not read, and 60 MiB exceed the buffers of both sockets.
@@ -113,7 +114,7 @@ async fn not_sent_and_maybe_sent() {
 
 #[tokio::test]
 async fn an_open_request_learns_why_the_server_closed() {
-    let (client, mut link) = connected(Config::default()).await;
+    let (client, mut link) = connected(NetworkConfig::default()).await;
     let request = tokio::spawn({
         let client = client.clone();
         async move { client.request(1, "shut down").await }
@@ -130,7 +131,7 @@ async fn an_open_request_learns_why_the_server_closed() {
 /// Only the request that is too large fails.
 #[tokio::test]
 async fn a_request_above_the_limit() {
-    let client = echo_client(Config::default()).await;
+    let client = echo_client(NetworkConfig::default()).await;
     let error = soon(client.request(1, vec![0; (2 << 20) + 1]))
         .await
         .unwrap_err();
@@ -152,7 +153,7 @@ async fn a_request_above_the_limit() {
 /// The connection closes when the last clone of the client is dropped.
 #[tokio::test]
 async fn dropping_the_client_closes() {
-    let (client, mut link) = connected(Config::default()).await;
+    let (client, mut link) = connected(NetworkConfig::default()).await;
     let clone = client.clone();
     drop(client);
     assert_eq!(clone.close_reason(), None);
@@ -171,7 +172,7 @@ async fn closes_with_its_hello() -> String {
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         let now = Duration::ZERO;
-        let mut connection = Connection::accept(Arc::new(Config::default()), now);
+        let mut connection = Connection::accept(Arc::new(NetworkConfig::default()), now);
         while connection.next_event().is_none() {
             let read = stream.read_buf(&mut connection.read_buffer()).await;
             connection.handle_read(read.unwrap(), now);

@@ -11,15 +11,15 @@ use crate::common::{
     address, dial, dial_node, listen, listen_on, local, pair, read_to_end, refused, soon, until,
 };
 use raft_net_tcp::{
-    AdmitAll, CloseReason, Config, ConnectError, Dial, Hello, Identity, Link, Listener, Local,
-    Plain, Policy, Refusal, Role, Secured, Socket, Transport, Versions,
+    AdmitAll, CloseReason, ConnectError, Dial, Hello, Link, Listener, Local, NetworkConfig, Plain,
+    Policy, ProcessIdentity, Refusal, Role, Secured, Socket, Transport, Versions,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 #[tokio::test]
 async fn frames_go_both_ways_in_order() {
-    let mut listener = listen(1, Config::default()).await;
+    let mut listener = listen(1, NetworkConfig::default()).await;
     let (mut near, mut far) = pair(&mut listener, Role::Peer).await;
     assert_eq!((near.hello.identity.node, far.hello.identity.node), (1, 9));
     assert_eq!((near.version, far.version), (1, 1));
@@ -43,7 +43,7 @@ async fn frames_go_both_ways_in_order() {
 
 #[tokio::test]
 async fn what_was_sent_before_a_close_arrives() {
-    let mut listener = listen(1, Config::default()).await;
+    let mut listener = listen(1, NetworkConfig::default()).await;
     let (near, mut far) = pair(&mut listener, Role::Client).await;
     for id in 0..100 {
         near.sender.try_send(1, id, vec![id as u8; 10_000]).unwrap();
@@ -63,7 +63,7 @@ async fn what_was_sent_before_a_close_arrives() {
 /// A slow receiver makes the sender wait. Memory stays bounded and no frame is lost.
 #[tokio::test]
 async fn backpressure_reaches_the_sender() {
-    let mut config = Config::default();
+    let mut config = NetworkConfig::default();
     config.client.receive_queue_bytes = 64 * 1024;
     let mut listener = listen(1, config).await;
     let (near, mut far) = pair(&mut listener, Role::Client).await;
@@ -103,7 +103,7 @@ async fn backpressure_reaches_the_sender() {
 
 #[tokio::test]
 async fn many_frames_are_received_as_few_batches() {
-    let mut listener = listen(1, Config::default()).await;
+    let mut listener = listen(1, NetworkConfig::default()).await;
     let (near, mut far) = pair(&mut listener, Role::Client).await;
     for id in 0..10_000 {
         near.sender.try_send(1, id, vec![1; 300]).unwrap();
@@ -121,7 +121,7 @@ async fn many_frames_are_received_as_few_batches() {
 /// connection is one batch here.
 #[tokio::test]
 async fn a_busy_connection_has_short_turns() {
-    let mut listener = listen(1, Config::default()).await;
+    let mut listener = listen(1, NetworkConfig::default()).await;
     let (near, mut far) = pair(&mut listener, Role::Client).await;
     for id in 0..2000 {
         near.sender.try_send(1, id, vec![0; 3000]).unwrap();
@@ -138,7 +138,7 @@ async fn a_busy_connection_has_short_turns() {
 /// The expected node moved, and another one listens at its address.
 #[tokio::test]
 async fn the_wrong_node_is_refused() {
-    let listener = listen(3, Config::default()).await;
+    let listener = listen(3, NetworkConfig::default()).await;
     let error = soon(dial_node(Role::Peer, 2).connect(&address(&listener)))
         .await
         .unwrap_err();
@@ -165,14 +165,14 @@ async fn a_lower_boot_number_is_refused() {
         *seen = hello.identity.boot;
         Ok(())
     };
-    let listener = listen_on("127.0.0.1:0", 1, Config::default(), policy).await;
+    let listener = listen_on("127.0.0.1:0", 1, NetworkConfig::default(), policy).await;
     let to = address(&listener);
     let with_boot = |boot| {
         connect_with(
-            Identity {
+            ProcessIdentity {
                 node: 2,
                 boot,
-                ..Identity::default()
+                ..ProcessIdentity::default()
             },
             &to,
         )
@@ -185,7 +185,7 @@ async fn a_lower_boot_number_is_refused() {
 
 #[tokio::test]
 async fn the_dialers_policy_counts_too() {
-    let mut listener = listen(1, Config::default()).await;
+    let mut listener = listen(1, NetworkConfig::default()).await;
     let refusal = Refusal::Application {
         code: 12,
         message: "not with me".into(),
@@ -209,13 +209,13 @@ async fn the_identity_may_change() {
     let boot = Arc::new(AtomicU64::new(1));
     let current = boot.clone();
     let local = move || {
-        let identity = Identity {
+        let identity = ProcessIdentity {
             boot: current.load(Ordering::Relaxed),
-            ..Identity::default()
+            ..ProcessIdentity::default()
         };
         Local::new(Versions::only(1), identity)
     };
-    let listener = Listener::bind("127.0.0.1:0", Config::default(), local, AdmitAll)
+    let listener = Listener::bind("127.0.0.1:0", NetworkConfig::default(), local, AdmitAll)
         .await
         .unwrap();
     let seen = async || {
@@ -234,7 +234,7 @@ async fn the_identity_may_change() {
 /// Each role has its own quota, so clients cannot use up the connections of peers.
 #[tokio::test]
 async fn quotas_are_by_role_and_given_back() {
-    let mut config = Config::default();
+    let mut config = NetworkConfig::default();
     config.client.connections_max = 2;
     config.peer.connections_max = 1;
     let mut listener = listen(1, config).await;
@@ -263,23 +263,23 @@ async fn quotas_are_by_role_and_given_back() {
 
 /// Connects with this node id and incarnation.
 async fn connect_as(node: u64, incarnation: u64, to: &str) -> Result<Link, ConnectError> {
-    let identity = Identity {
+    let identity = ProcessIdentity {
         node,
         incarnation,
-        ..Identity::default()
+        ..ProcessIdentity::default()
     };
     connect_with(identity, to).await
 }
 
-async fn connect_with(identity: Identity, to: &str) -> Result<Link, ConnectError> {
+async fn connect_with(identity: ProcessIdentity, to: &str) -> Result<Link, ConnectError> {
     let local = move || Local::new(Versions::only(1), identity);
-    soon(Dial::new(Config::default(), Role::Peer, local).connect(to)).await
+    soon(Dial::new(NetworkConfig::default(), Role::Peer, local).connect(to)).await
 }
 
 /// After a network failure, the listener may still wait for the earlier connection to time out.
 #[tokio::test]
 async fn a_node_that_connects_again_takes_its_place_back() {
-    let mut config = Config::default();
+    let mut config = NetworkConfig::default();
     config.peer.connections_max = 2;
     let mut listener = listen(1, config).await;
     let to = address(&listener);
@@ -311,7 +311,7 @@ impl Policy for KnowsTwo {
 
 #[tokio::test]
 async fn unknown_nodes_take_no_places_of_known_ones() {
-    let mut config = Config::default();
+    let mut config = NetworkConfig::default();
     config.peer.connections_max = 3;
     let listener = listen_on("127.0.0.1:0", 1, config, KnowsTwo).await;
     let to = address(&listener);
@@ -333,10 +333,10 @@ async fn unknown_nodes_take_no_places_of_known_ones() {
 /// With room for 64 handshakes, a thousand silent connections do not keep a peer out.
 #[tokio::test]
 async fn a_thousand_idle_connections_do_not_keep_a_peer_out() {
-    let config = Config {
+    let config = NetworkConfig {
         pending_handshakes_max: 64,
         handshake_timeout: Duration::from_secs(60),
-        ..Config::default()
+        ..NetworkConfig::default()
     };
     let mut listener = listen(1, config).await;
     let mut idle = Vec::new();
@@ -405,7 +405,7 @@ async fn a_slow_handshake_delays_no_connection() {
     let mut listener = {
         let _entered = handshakes.enter();
         let socket = tokio::net::TcpListener::from_std(socket).unwrap();
-        let config = Config::default();
+        let config = NetworkConfig::default();
         Listener::from_tcp(socket, config, transport, local(1), AdmitAll, None).unwrap()
     };
     release.send(()).unwrap();
@@ -452,7 +452,7 @@ async fn handshakes_from_one_address_do_not_delay_those_from_others() {
     let steps = Arc::new(Steps::default());
     let socket = tokio::net::TcpListener::bind("0.0.0.0:0").await.unwrap();
     let port = socket.local_addr().unwrap().port();
-    let config = Config::default();
+    let config = NetworkConfig::default();
     let _listener =
         Listener::from_tcp(socket, config, steps.clone(), local(1), AdmitAll, None).unwrap();
     let connect = async |from: &str, first: u8| {
@@ -477,9 +477,9 @@ async fn handshakes_from_one_address_do_not_delay_those_from_others() {
 /// The handshake has one deadline. Sending a byte now and then does not extend it.
 #[tokio::test]
 async fn slow_loris() {
-    let config = Config {
+    let config = NetworkConfig {
         handshake_timeout: Duration::from_millis(200),
-        ..Config::default()
+        ..NetworkConfig::default()
     };
     let listener = listen(1, config).await;
     let (mut read, mut write) = TcpStream::connect(listener.local_addr())
@@ -503,7 +503,7 @@ async fn slow_loris() {
 
 #[tokio::test]
 async fn other_protocols_do_not_disturb_the_listener() {
-    let mut listener = listen(1, Config::default()).await;
+    let mut listener = listen(1, NetworkConfig::default()).await;
     for hello in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xFF; 4096], b"raft"] {
         let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
         stream.write_all(hello).await.unwrap();
@@ -519,9 +519,9 @@ async fn other_protocols_do_not_disturb_the_listener() {
 async fn http_connections_are_handed_to_the_owner() {
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (http, mut connections) = tokio::sync::mpsc::channel(1);
-    let config = Config {
+    let config = NetworkConfig {
         handshake_timeout: Duration::from_millis(200),
-        ..Config::default()
+        ..NetworkConfig::default()
     };
     let mut listener = Listener::from_tcp(
         socket,
@@ -579,7 +579,7 @@ async fn dialling_an_http_server() {
 /// After the handshake, the other side disappears without closing the connection.
 #[tokio::test]
 async fn a_half_open_connection_is_closed() {
-    let mut config = Config::default();
+    let mut config = NetworkConfig::default();
     config.peer.silence_timeout = Duration::from_millis(200);
     config.peer.ping_interval = Duration::from_millis(50);
     let mut listener = listen(1, config.clone()).await;
@@ -607,7 +607,7 @@ async fn a_half_open_connection_is_closed() {
 /// An idle connection stays open for many times its silence timeout, because both ends send pings.
 #[tokio::test]
 async fn an_idle_connection_stays_open() {
-    let mut config = Config::default();
+    let mut config = NetworkConfig::default();
     config.peer.silence_timeout = Duration::from_millis(300);
     config.peer.ping_interval = Duration::from_millis(100);
     let mut listener = listen(1, config).await;
@@ -621,9 +621,9 @@ async fn an_idle_connection_stays_open() {
 
 #[tokio::test]
 async fn an_invalid_configuration_is_named() {
-    let config = Config {
+    let config = NetworkConfig {
         in_flight_max: 0,
-        ..Config::default()
+        ..NetworkConfig::default()
     };
     let error = Listener::bind("127.0.0.1:0", config, local(1), AdmitAll)
         .await

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::common::{dial_node, listen_on, soon, spawn_peer, status};
-use raft_net_tcp::{AdmitAll, Config, Role};
+use raft_net_tcp::{AdmitAll, NetworkConfig, Role};
 use tokio::io::AsyncReadExt;
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -76,7 +76,7 @@ async fn a_proxy_without_a_node_is_logged_once() {
     assert_eq!(log.count("", "peer"), 1);
 
     drop(proxy);
-    let mut listener = listen_on(&address, 1, Config::default(), AdmitAll).await;
+    let mut listener = listen_on(&address, 1, NetworkConfig::default(), AdmitAll).await;
     let _link = soon(listener.accept()).await;
     status(&peer, |status| status.connected.is_some()).await;
     assert_eq!(log.count("INFO", "peer connected"), 1);

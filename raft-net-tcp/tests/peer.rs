@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::common::{address, dial, dial_node, listen, listen_on, local, soon, spawn_peer, status};
 use raft_net_tcp::{
-    AdmitAll, CloseReason, Config, ConnectError, Dial, Link, Overflow, Peer, PeerError, PeerStatus,
-    Refusal, Role, SendError,
+    AdmitAll, CloseReason, ConnectError, Dial, Link, NetworkConfig, Overflow, Peer, PeerError,
+    PeerStatus, Refusal, Role, SendError,
 };
 
 fn spawn(address: impl ToString, node: u64) -> Peer {
@@ -47,7 +47,7 @@ async fn the_peer_may_start_before_the_listener() {
             ..
         }))
     ));
-    let mut listener = listen_on(&address.to_string(), 1, Config::default(), AdmitAll).await;
+    let mut listener = listen_on(&address.to_string(), 1, NetworkConfig::default(), AdmitAll).await;
     let mut link = soon(listener.accept()).await;
     status(&peer, connected).await;
     peer.try_send(1, 2, "new").unwrap();
@@ -60,7 +60,7 @@ async fn a_restarted_peer_is_found_again() {
     let address = free_address().await.to_string();
     let peer = spawn(&address, 1);
     for round in 1..=5 {
-        let mut listener = listen_on(&address, 1, Config::default(), AdmitAll).await;
+        let mut listener = listen_on(&address, 1, NetworkConfig::default(), AdmitAll).await;
         let mut link = soon(listener.accept()).await;
         status(&peer, |status| {
             connected(status) && status.connections == round
@@ -77,7 +77,7 @@ async fn a_restarted_peer_is_found_again() {
 /// frames.
 #[tokio::test]
 async fn another_node_at_the_address() {
-    let wrong = listen(3, Config::default()).await;
+    let wrong = listen(3, NetworkConfig::default()).await;
     let peer = spawn(address(&wrong), 2);
     let seen = status(&peer, |status| status.failures >= 2).await;
     let refusal = Refusal::WrongNode {
@@ -93,7 +93,7 @@ async fn another_node_at_the_address() {
     );
     assert_eq!(wrong.stats().accepted, 0);
 
-    let mut right = listen(2, Config::default()).await;
+    let mut right = listen(2, NetworkConfig::default()).await;
     peer.set_addresses(address(&right), vec![]);
     let mut link = soon(right.accept()).await;
     status(&peer, connected).await;
@@ -103,8 +103,8 @@ async fn another_node_at_the_address() {
 
 #[tokio::test]
 async fn a_peer_that_moves_is_followed() {
-    let mut old = listen(1, Config::default()).await;
-    let mut new = listen(1, Config::default()).await;
+    let mut old = listen(1, NetworkConfig::default()).await;
+    let mut new = listen(1, NetworkConfig::default()).await;
     let peer = spawn(address(&old), 1);
     let mut before = soon(old.accept()).await;
     status(&peer, connected).await;
@@ -123,8 +123,8 @@ async fn a_peer_that_moves_is_followed() {
 #[tokio::test]
 async fn a_peer_is_tried_at_other_addresses() {
     let first = free_address().await;
-    let third = listen(3, Config::default()).await;
-    let mut other = listen(2, Config::default()).await;
+    let third = listen(3, NetworkConfig::default()).await;
+    let mut other = listen(2, NetworkConfig::default()).await;
     let peer = spawn(first, 2);
     let others = vec![address(&third), address(&other)];
     peer.set_addresses(first.to_string(), others.clone());
@@ -139,7 +139,7 @@ async fn a_peer_is_tried_at_other_addresses() {
 
     peer.set_addresses(first.to_string(), others);
     soon(other.accept()).await;
-    let mut back = listen_on(&first.to_string(), 2, Config::default(), AdmitAll).await;
+    let mut back = listen_on(&first.to_string(), 2, NetworkConfig::default(), AdmitAll).await;
     soon(back.accept()).await;
     status(&peer, |status| {
         let connected = status.connected.as_ref();
@@ -154,15 +154,15 @@ async fn a_peer_is_tried_at_other_addresses() {
 async fn a_black_hole_delays_nobody_else() {
     let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let black_holed = {
-        let config = Config {
+        let config = NetworkConfig {
             connect_timeout: Duration::from_millis(300),
-            ..Config::default()
+            ..NetworkConfig::default()
         };
         let dial = Dial::new(config, Role::Peer, local(9)).expect_node(1);
         spawn_peer(hole.local_addr().unwrap(), dial)
     };
     let absent = spawn(free_address().await, 2);
-    let mut listener = listen(3, Config::default()).await;
+    let mut listener = listen(3, NetworkConfig::default()).await;
     let healthy = spawn(address(&listener), 3);
     let mut link = soon(listener.accept()).await;
     status(&healthy, connected).await;
@@ -191,7 +191,7 @@ async fn a_black_hole_delays_nobody_else() {
 #[tokio::test]
 async fn a_silent_peer_is_dialled_again() {
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut config = Config::default();
+    let mut config = NetworkConfig::default();
     config.peer.silence_timeout = Duration::from_millis(200);
     config.peer.ping_interval = Duration::from_millis(50);
     let dial = Dial::new(config, Role::Peer, local(9));
@@ -213,7 +213,7 @@ async fn a_silent_peer_is_dialled_again() {
 async fn answer_once(stream: &mut tokio::net::TcpStream) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let now = Duration::ZERO;
-    let mut machine = raft_net_tcp::Connection::accept(Config::default().into(), now);
+    let mut machine = raft_net_tcp::Connection::accept(NetworkConfig::default().into(), now);
     while machine.next_event().is_none() {
         let mut bytes = [0; 1024];
         let count = soon(stream.read(&mut bytes)).await.unwrap();
@@ -229,7 +229,7 @@ async fn answer_once(stream: &mut tokio::net::TcpStream) {
 /// not delayed.
 #[tokio::test]
 async fn bulk_does_not_delay_heartbeats() {
-    let mut listener = listen(1, Config::default()).await;
+    let mut listener = listen(1, NetworkConfig::default()).await;
     let urgent = spawn(address(&listener), 1);
     let mut urgent_link = soon(listener.accept()).await;
     let bulk = Peer::spawn(
@@ -270,7 +270,7 @@ async fn bulk_does_not_delay_heartbeats() {
 
 #[tokio::test]
 async fn dropping_a_peer_closes_its_connection() {
-    let mut listener = listen(1, Config::default()).await;
+    let mut listener = listen(1, NetworkConfig::default()).await;
     let peer = spawn(address(&listener), 1);
     let mut link = soon(listener.accept()).await;
     status(&peer, connected).await;

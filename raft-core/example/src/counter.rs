@@ -6,13 +6,19 @@ use std::time::{Duration, Instant};
 use postcard::{from_bytes, to_stdvec};
 use raft_core::*;
 use raft_log::writer::{OwnedBatch, SnapshotMark};
-use raft_log::{Batch, Log, Options, OwnedRecord, Recovery, SnapshotWriteError};
-use raft_net_tcp::{self as net, Frame, Peer};
-use tokio::sync::mpsc;
+use raft_log::{Log, Options, OwnedRecord, Recovery, SnapshotWriteError};
+use raft_net_tcp::{
+    AdmitAll, Dial, Inbox, Incoming, Listener, Local, NetworkConfig, Overflow, Peer,
+    ProcessIdentity, Role, Versions,
+};
+use tokio::time::timeout;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+/// The members of the cluster, with their addresses.
+type Members = HashMap<MemberId, String>;
 
 const USAGE: &str = "usage: counter DIRECTORY NODE [MEMBER=ADDRESS]...";
+const NOT_A_MEMBER: &str = "this directory is not in the list of members";
 const CLUSTER: ClusterId = ClusterId(*b"example counter.");
 const TICK: Duration = Duration::from_millis(10);
 
@@ -20,20 +26,15 @@ const TICK: Duration = Duration::from_millis(10);
 const TEXT: u8 = 1;
 const ENVELOPE: u8 = 2;
 
-/// A frame, and the connection for its reply.
-type Request = (Frame, net::Sender);
-/// The content of a snapshot file. The `Snapshot` has the membership, which a restart needs.
-type Saved = (Snapshot, u64);
-
 struct Node {
     raft: Raft,
     log: Log,
     peers: HashMap<NodeId, Peer>,
     /// The state machine.
     total: u64,
-    proposed: HashMap<ProposalId, Request>,
-    committed: HashMap<LogId, Request>,
-    reads: HashMap<ReadId, Request>,
+    proposed: HashMap<ProposalId, Incoming>,
+    committed: HashMap<LogId, Incoming>,
+    reads: HashMap<ReadId, Incoming>,
 }
 
 #[tokio::main]
@@ -58,12 +59,11 @@ async fn main() -> Result<()> {
     }
 
     let (peers, mut inbox) = connect(member, &members).await?;
-    let (raft, total) = start(member, &members, &log, found)?;
     let mut node = Node {
-        raft,
+        raft: start(member, &members, &log, found)?,
+        total: load_total(&log)?,
         log,
         peers,
-        total,
         proposed: HashMap::new(),
         committed: HashMap::new(),
         reads: HashMap::new(),
@@ -72,12 +72,10 @@ async fn main() -> Result<()> {
     let mut ticked_at = Instant::now();
     loop {
         // All requests that have arrived share one write to the disk.
-        let mut requests = Vec::new();
-        let _ = tokio::time::timeout(TICK, inbox.recv_many(&mut requests, 1024)).await;
-        for (frame, sender) in requests {
-            match frame.kind {
-                ENVELOPE => node.receive(&frame.body)?,
-                _ => node.serve((frame, sender))?,
+        for incoming in timeout(TICK, inbox.recv_many()).await.unwrap_or_default() {
+            match incoming.frame.kind {
+                ENVELOPE => node.receive(&incoming.frame.body)?,
+                _ => node.serve(incoming)?,
             }
         }
 
@@ -91,50 +89,27 @@ async fn main() -> Result<()> {
     }
 }
 
-/// Connects to the other members, and collects the frames of all incoming connections.
-async fn connect(
-    me: MemberId,
-    members: &HashMap<MemberId, String>,
-) -> Result<(HashMap<NodeId, Peer>, mpsc::Receiver<Request>)> {
+/// Connects to the other members, and listens to them and to clients.
+async fn connect(me: MemberId, members: &Members) -> Result<(HashMap<NodeId, Peer>, Inbox)> {
     // The node id is enough here, because the core checks the sender of each envelope.
-    let mut local = net::Local::new(net::Versions::only(1), Default::default());
+    let mut local = Local::new(Versions::only(1), ProcessIdentity::default());
     local.identity.node = me.node.0;
     let local = move || local.clone();
 
+    let dial = Dial::new(NetworkConfig::default(), Role::Peer, local.clone());
     let mut peers = HashMap::new();
     for (member, address) in members.iter().filter(|(member, _)| **member != me) {
-        let dial = net::Dial::new(Default::default(), net::Role::Peer, local.clone());
-        let peer = Peer::spawn(address, dial, net::Overflow::DropOldest, me.node.0)?;
+        let peer = Peer::spawn(address, dial.clone(), Overflow::DropOldest, me.node.0)?;
         peers.insert(member.node, peer);
     }
 
-    let address = members
-        .get(&me)
-        .ok_or("this directory is not in the list of members")?;
-    let mut listener =
-        net::Listener::bind(address, Default::default(), local, net::AdmitAll).await?;
-    let (requests, inbox) = mpsc::channel(64);
-    tokio::spawn(async move {
-        loop {
-            let mut link = listener.accept().await;
-            let requests = requests.clone();
-            tokio::spawn(async move {
-                while let Ok(frame) = link.receiver.recv().await {
-                    let _ = requests.send((frame, link.sender.clone())).await;
-                }
-            });
-        }
-    });
-    Ok((peers, inbox))
+    let address = members.get(&me).ok_or(NOT_A_MEMBER)?;
+    let listener = Listener::bind(address, NetworkConfig::default(), local, AdmitAll).await?;
+    Ok((peers, Inbox::new(listener)))
 }
 
-/// Bootstraps the cluster, or continues from the log. Returns the core and the state machine.
-fn start(
-    member: MemberId,
-    members: &HashMap<MemberId, String>,
-    log: &Log,
-    found: Recovery,
-) -> Result<(Raft, u64)> {
+/// Bootstraps the cluster, or continues from the log.
+fn start(member: MemberId, members: &Members, log: &Log, found: Recovery) -> Result<Raft> {
     let identity = Identity {
         cluster: CLUSTER,
         member,
@@ -150,7 +125,7 @@ fn start(
 
     if found.is_empty() {
         let voters = Membership::of_voters(members.keys().map(|&id| (id, Default::default())))?;
-        return Ok((Raft::bootstrap(config, identity, voters)?, 0));
+        return Ok(Raft::bootstrap(config, identity, voters)?);
     }
 
     // `persist` gives only memberships a kind.
@@ -163,7 +138,10 @@ fn start(
         }
     }
 
-    let (snapshot, total) = load_snapshot(log)?.unzip();
+    let snapshot = match found.snapshot {
+        Some(file) => Some(from_bytes(&log.snapshots().metadata(&file)?)?),
+        None => None,
+    };
     let runs = found.term_starts.iter();
     let recovered = Recovered {
         identity,
@@ -175,13 +153,13 @@ fn start(
         last: Index(found.last_index),
         memberships,
     };
-    Ok((Raft::recover(config, recovered)?, total.unwrap_or(0)))
+    Ok(Raft::recover(config, recovered)?)
 }
 
 impl Node {
     /// Handles the text of a client: a number to add, or `get`.
-    fn serve(&mut self, request: Request) -> Result<()> {
-        let text = String::from_utf8_lossy(&request.0.body);
+    fn serve(&mut self, request: Incoming) -> Result<()> {
+        let text = String::from_utf8_lossy(&request.frame.body);
         if text == "get" {
             match self.raft.read() {
                 Ok(id) => drop(self.reads.insert(id, request)),
@@ -200,22 +178,26 @@ impl Node {
 
     /// Handles an envelope of another node. A snapshot comes with its state.
     fn receive(&mut self, body: &[u8]) -> Result<()> {
-        let Ok((envelope, state)) = from_bytes::<(Envelope, Option<Saved>)>(body) else {
+        let Ok((envelope, total)) = from_bytes::<(Envelope, Option<u64>)>(body) else {
             return Ok(());
         };
 
-        match (self.raft.receive(envelope), state) {
-            (Err(error), _) => eprintln!("rejected an envelope: {error}"),
+        if let Err(error) = self.raft.receive(envelope.clone()) {
+            eprintln!("rejected an envelope: {error}");
+        } else if let Message::SnapshotRequest { snapshot, .. } = envelope.message {
             // The file must be durable before the next effect, which may record it.
-            (Ok(()), Some((snapshot, total))) => save_snapshot(&self.log, &snapshot, total)?,
-            (Ok(()), None) => {}
+            save_snapshot(
+                &self.log,
+                &snapshot,
+                total.ok_or("a snapshot has no state")?,
+            )?;
         }
         Ok(())
     }
 
     /// Returns whether the envelope was queued. The core repeats what is lost.
-    fn send(&self, envelope: &Envelope, state: Option<Saved>) -> Result<bool> {
-        let body = to_stdvec(&(envelope, state))?;
+    fn send(&self, envelope: &Envelope, total: Option<u64>) -> Result<bool> {
+        let body = to_stdvec(&(envelope, total))?;
         let peer = self.peers.get(&envelope.to.node);
         Ok(peer.is_some_and(|peer| peer.try_send(ENVELOPE, 0, body).is_ok()))
     }
@@ -247,12 +229,12 @@ impl Node {
             }
             Effect::SendSnapshot(envelope) => {
                 if let Message::SnapshotRequest { id, .. } = envelope.message {
-                    let sent = self.send(&envelope, load_snapshot(&self.log)?)?;
+                    let sent = self.send(&envelope, Some(load_total(&self.log)?))?;
                     self.raft.snapshot_transfer_ended(id, sent);
                 }
             }
             Effect::InstallSnapshot(snapshot) => {
-                (_, self.total) = load_snapshot(&self.log)?.ok_or("the log has no snapshot")?;
+                self.total = load_total(&self.log)?;
                 self.raft.snapshot_installed(snapshot.last)?;
             }
             Effect::CompactLog { up_to } => self.log.compact(up_to.index.0)?,
@@ -272,9 +254,9 @@ impl Node {
 }
 
 /// Sends a reply, if a client of this node waits for one.
-fn reply(request: Option<Request>, text: impl ToString) {
-    if let Some((frame, sender)) = request {
-        let _ = sender.try_send(TEXT, frame.request_id, text.to_string());
+fn reply(request: Option<Incoming>, text: impl ToString) {
+    if let Some(request) = request {
+        let _ = request.reply(TEXT, text.to_string());
     }
 }
 
@@ -286,9 +268,8 @@ fn persist(log: &mut Log, job: &PersistJob) -> Result<()> {
     }
     if let Some(Snapshot { last, .. }) = job.snapshot {
         let file = log.snapshots().find(last.index.0, last.term.0);
-        batch.snapshot = Some(SnapshotMark::Installed(
-            file.ok_or("a snapshot is missing")?,
-        ));
+        let file = file.ok_or("a snapshot is missing")?;
+        batch.snapshot = Some(SnapshotMark::Installed(file));
     }
 
     batch.truncate_from = job.truncate_from.map(|index| index.0);
@@ -300,10 +281,7 @@ fn persist(log: &mut Log, job: &PersistJob) -> Result<()> {
             payload: to_stdvec(entry)?.into(),
         });
     }
-
-    let mut borrowed = Batch::new();
-    batch.add_to(&mut borrowed);
-    Ok(log.commit(&borrowed)?)
+    Ok(log.commit(&batch.as_batch())?)
 }
 
 fn read_entries(log: &Log, from: Index, bytes_max: usize) -> Result<Vec<Entry>> {
@@ -316,18 +294,19 @@ fn read_entries(log: &Log, from: Index, bytes_max: usize) -> Result<Vec<Entry>> 
 
 fn save_snapshot(log: &Log, snapshot: &Snapshot, total: u64) -> Result<()> {
     let LogId { index, term } = snapshot.last;
-    let payload = to_stdvec(&(snapshot, total))?;
-    match log.snapshots().save(index.0, term.0, &payload) {
+    let metadata = to_stdvec(snapshot)?;
+    let payload = to_stdvec(&total)?;
+    match log.snapshots().save(index.0, term.0, &metadata, &payload) {
         // A snapshot of the leader may arrive after a newer one.
         Ok(_) | Err(SnapshotWriteError::Superseded { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Loads the snapshot that the log has recorded last.
-fn load_snapshot(log: &Log) -> Result<Option<Saved>> {
+/// The state in the snapshot that the log has recorded last, or else the initial state.
+fn load_total(log: &Log) -> Result<u64> {
     match log.snapshot() {
-        Some(id) => Ok(Some(from_bytes(&log.snapshots().load(&id)?)?)),
-        None => Ok(None),
+        Some(file) => Ok(from_bytes(&log.snapshots().load(&file)?)?),
+        None => Ok(0),
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::Router;
-use raft_net_tcp::{Config, Dial, Identity, Local, Role, Tunnels};
+use raft_net_tcp::{Dial, Local, NetworkConfig, ProcessIdentity, Role, Tunnels};
 use raft_node::{CustomTransport, NodeConfig, Remote, Replicated, State, Tunnel};
 use raft_node_client::{Client, Options};
 use raft_node_protocol::{Opaque, wire};
@@ -176,13 +176,13 @@ async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
         (Remote::Node(3), Remote::Node(1), "has to be for 2.node"),
         (Remote::Node(2), Remote::Node(3), "not to node 1"),
     ] {
-        let identity = Identity {
+        let identity = ProcessIdentity {
             node: 2,
-            ..Identity::default()
+            ..ProcessIdentity::default()
         };
-        let network = Config {
+        let network = NetworkConfig {
             connect_timeout: PATIENCE,
-            ..Config::default()
+            ..NetworkConfig::default()
         };
         let dial = Dial::new(network, Role::Peer, move || {
             Local::new(wire::PROTOCOL, identity)

@@ -113,7 +113,9 @@ fn finished_snapshot() -> FinishedSnapshot {
         ..Options::default()
     };
     let (log, _) = Log::open_with(SimDisk::new(), "data".as_ref(), options).unwrap();
-    let draft = log.snapshots().create(RECEIVED.index.0, RECEIVED.term.0);
+    let draft = log
+        .snapshots()
+        .create(RECEIVED.index.0, RECEIVED.term.0, &[]);
     draft.unwrap().finish().unwrap()
 }
 

@@ -10,7 +10,7 @@ use raft_kv_api::Kv;
 use raft_kv_api::access::Caller;
 use raft_kv_api::release::Release;
 use raft_net_tcp::Secured;
-use raft_net_tcp::{Certificate, Config, Listener, Plain};
+use raft_net_tcp::{Certificate, Listener, NetworkConfig, Plain};
 use raft_node_http::{Members, REPLACEABLE_MAX, spawn};
 use raft_node_runtime::monitoring::Liveness;
 use raft_node_runtime::{NodeConfig, SharedHandshakePolicy};
@@ -92,7 +92,7 @@ impl Server {
             password_salt: Arc::new(|_| None),
             readability: watch::channel(Readability::Readable).1,
             front_end: OnceLock::new(),
-            connections: Arc::new(Groups::new(Config::default().client.connections_max)),
+            connections: Arc::new(Groups::new(NetworkConfig::default().client.connections_max)),
             progress_interval: Duration::from_secs(5),
         };
         let members = Members::new::<Kv>(local_addr, BTreeMap::new(), |_, _| None);
@@ -110,7 +110,7 @@ impl Server {
         let local = handshake.clone();
         let listener = Listener::from_tcp(
             socket,
-            Config::default(),
+            NetworkConfig::default(),
             Arc::new(Plain),
             move || local.local(),
             SharedHandshakePolicy(handshake),

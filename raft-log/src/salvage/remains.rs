@@ -267,14 +267,10 @@ impl<F: Files> Remains<F> {
     pub fn snapshot_copies(&self) -> Vec<SnapshotCopy<F>> {
         let copies = self.snapshot_files().filter_map(|(last, path)| {
             let marks = self.marks.iter().filter(|id| id.last() == last);
-            Some(SnapshotCopy {
-                last,
-                marks: marks.copied().collect(),
-                file: self.segment_dir.files.open_read(&path).ok()?,
-                path,
-            })
+            let file = self.segment_dir.files.open_read(&path).ok()?;
+            SnapshotCopy::new(last, path, marks.copied().collect(), file)
         });
-        copies.filter(|copy| !copy.is_misnamed()).collect()
+        copies.collect()
     }
 
     /// Some of the metadata that the log has had, each with the last entry at that time.

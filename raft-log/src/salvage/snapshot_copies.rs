@@ -23,8 +23,10 @@ pub struct SnapshotCopy<F: Files> {
     /// The file.
     pub path: PathBuf,
     /// What the log has recorded about this snapshot.
-    pub(super) marks: Vec<SnapshotId>,
-    pub(super) file: ReadOnlyFile<F::Handle>,
+    marks: Vec<SnapshotId>,
+    file: ReadOnlyFile<F::Handle>,
+    /// Its header, if that is intact.
+    header: Option<Header>,
 }
 
 impl<F: Files> std::fmt::Debug for SnapshotCopy<F> {
@@ -36,8 +38,11 @@ impl<F: Files> std::fmt::Debug for SnapshotCopy<F> {
 /// The best bytes that some copies of a snapshot have.
 #[derive(Debug, Default)]
 pub struct CombinedSnapshot {
-    /// The payload. Only its first `verified` bytes are certain.
+    /// The metadata, followed by the payload. Only the first `verified` bytes are certain.
     pub payload: Vec<u8>,
+    /// The size of the metadata. If no copy has an intact header, this is 0, and the first block of
+    /// a snapshot with metadata is doubtful.
+    pub metadata_bytes: usize,
     /// The number of bytes before the first block that no copy has intact.
     pub verified: usize,
     /// The numbers of the blocks that do not verify. The others after the first of them only fit
@@ -48,6 +53,26 @@ pub struct CombinedSnapshot {
 }
 
 impl<F: Files> SnapshotCopy<F> {
+    /// Returns `None` if the file has an intact header that names another snapshot than `last`.
+    pub(super) fn new(
+        last: RecordId,
+        path: PathBuf,
+        marks: Vec<SnapshotId>,
+        file: ReadOnlyFile<F::Handle>,
+    ) -> Option<Self> {
+        let mut copy = SnapshotCopy {
+            last,
+            path,
+            marks,
+            file,
+            header: None,
+        };
+        copy.header = Header::decode(&copy.read(0, HEADER_BYTES)).ok();
+
+        let Header { index, term, .. } = copy.likely_header();
+        (RecordId { index, term } == last).then_some(copy)
+    }
+
     /// Reads some bytes, with zeros for those that the file lacks.
     fn read(&self, offset: u64, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length];
@@ -56,21 +81,22 @@ impl<F: Files> SnapshotCopy<F> {
         bytes
     }
 
+    /// Its header if that is intact, or else the header of such a snapshot without metadata.
+    fn likely_header(&self) -> Header {
+        self.header.unwrap_or(Header {
+            index: self.last.index,
+            term: self.last.term,
+            metadata_bytes: 0,
+        })
+    }
+
     /// The checksum before the first block.
     fn header_checksum(&self) -> u32 {
-        let RecordId { index, term } = self.last;
-        crc32c::crc32c(&Header { index, term }.encode())
+        crc32c::crc32c(&self.likely_header().encode())
     }
 
     fn layout(&self) -> Option<Layout> {
         Layout::of_file(self.file.len().ok()?)
-    }
-
-    /// Whether it has an intact header that names another snapshot than its name does.
-    pub(super) fn is_misnamed(&self) -> bool {
-        let RecordId { index, term } = self.last;
-        let header = Header::decode(&self.read(0, HEADER_BYTES));
-        header.is_ok_and(|header| header != Header { index, term })
     }
 
     /// Whether its footer shows that it was written with another length. Nodes with different
@@ -83,7 +109,7 @@ impl<F: Files> SnapshotCopy<F> {
         footer.is_some_and(|footer| footer.payload_bytes == own.payload_bytes())
     }
 
-    /// The payload of its first block, if that is intact.
+    /// The content of its first block, if that is intact. It starts with the metadata.
     #[must_use]
     pub fn first_block(&self) -> Option<Vec<u8>> {
         let start = HEADER_BYTES as u64;
@@ -114,9 +140,14 @@ impl<F: Files> SnapshotCopy<F> {
 }
 
 fn combine_as<F: Files>(layout: Layout, copies: &[&SnapshotCopy<F>]) -> Option<CombinedSnapshot> {
-    let mut combined = CombinedSnapshot::default();
+    let with_header = copies.iter().find(|copy| copy.header.is_some());
+    let best = with_header.or(copies.first())?;
+    let mut combined = CombinedSnapshot {
+        metadata_bytes: best.likely_header().metadata_bytes,
+        ..CombinedSnapshot::default()
+    };
     // After a doubtful block, any copy may have the right checksum.
-    let mut checksums = vec![copies.first()?.header_checksum()];
+    let mut checksums = vec![best.header_checksum()];
 
     let offsets = (HEADER_BYTES as u64..layout.footer()).step_by(BLOCK_BYTES);
     for (number, offset) in offsets.enumerate() {

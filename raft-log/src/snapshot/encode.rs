@@ -20,22 +20,30 @@ pub(super) struct Encoding {
 }
 
 impl Encoding {
-    /// Writes the header.
+    /// Writes the header and the metadata.
     pub(super) fn begin<E>(
         index: u64,
         term: u64,
-        push: impl FnOnce(&[u8]) -> Result<(), E>,
+        metadata: &[u8],
+        mut push: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<Self, E> {
-        let header = Header { index, term };
+        let header = Header {
+            index,
+            term,
+            metadata_bytes: metadata.len(),
+        };
         let bytes = header.encode();
         push(&bytes)?;
-        Ok(Encoding {
+
+        let mut encoding = Encoding {
             header,
             crc: crc32c::crc32c(&bytes),
             payload_bytes: 0,
             file_bytes: HEADER_BYTES as u64,
             block_bytes: 0,
-        })
+        };
+        encoding.append(metadata, push)?;
+        Ok(encoding)
     }
 
     /// Writes payload.
@@ -95,9 +103,9 @@ impl Encoding {
 /// Encodes a snapshot file to any [`io::Write`], for example as a backup. The payload is written to
 /// the encoder, which implements [`io::Write`] too.
 ///
-/// The file has the same bytes as one from [`SnapshotWriter`](super::SnapshotWriter).
-/// [`SnapshotReader::open_file`](super::SnapshotReader::open_file) reads it. The encoder writes
-/// blocks of at most 4 KiB, so use a buffered writer. It does not sync.
+/// The file has the same bytes as one from [`SnapshotWriter`](super::SnapshotWriter) without
+/// metadata. [`SnapshotReader::open_file`](super::SnapshotReader::open_file) reads it. The encoder
+/// writes blocks of at most 4 KiB, so use a buffered writer. It does not sync.
 #[derive(Debug)]
 pub struct SnapshotEncoder<W: io::Write> {
     encoding: Encoding,
@@ -114,7 +122,7 @@ impl<W: io::Write> SnapshotEncoder<W> {
         if !is_valid_id(index, term) {
             return Err(SnapshotWriteError::Invalid { index, term }.into());
         }
-        let encoding = Encoding::begin(index, term, |bytes| out.write_all(bytes))?;
+        let encoding = Encoding::begin(index, term, &[], |bytes| out.write_all(bytes))?;
         Ok(SnapshotEncoder { encoding, out })
     }
 

@@ -8,6 +8,7 @@ use thiserror::Error;
 
 use super::SnapshotId;
 use crate::error::Failure;
+use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
 
 /// Why a snapshot was not written. Its file was removed. The log is not affected.
 #[derive(Clone, Debug, Error)]
@@ -23,6 +24,14 @@ pub enum SnapshotWriteError {
         index: u64,
         /// The given term.
         term: u64,
+    },
+    /// The metadata is larger than [`SNAPSHOT_METADATA_BYTES_MAX`].
+    #[error(
+        "the metadata of the snapshot has {bytes} bytes, but at most {SNAPSHOT_METADATA_BYTES_MAX} are allowed; write large data as payload"
+    )]
+    MetadataTooLarge {
+        /// Its size.
+        bytes: usize,
     },
     /// No snapshot file can have this length. The announced id is damaged.
     #[error("no snapshot file has {bytes} bytes; ask the sender for the snapshot's size again")]
@@ -194,6 +203,9 @@ pub enum SnapshotDamage {
     /// The header is damaged.
     #[error("the checksum of the header is wrong")]
     Header,
+    /// The file is too short for the metadata that its header announces.
+    #[error("it ends within its metadata")]
+    MetadataCut,
     /// A block is damaged, or does not continue the previous one.
     #[error("the checksum of a block is wrong, or the block belongs elsewhere")]
     Block,

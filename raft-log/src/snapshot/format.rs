@@ -1,11 +1,14 @@
 //! The bytes of snapshot files, and of their marks in the log.
 //!
 //! `snapshot_format.rs` specifies them, and golden tests compare both. This module does no
-//! I/O. The length of a file determines where everything is, so the file contains no lengths that
-//! could be wrong.
+//! I/O. The length of a file determines where the blocks are, so a wrong length in the file
+//! cannot mislead a reader.
+//!
+//! Here, *payload* is all that the blocks contain: the caller's metadata, and then its payload.
 
 use super::{SnapshotId, is_valid_id};
 use crate::format::{BadBlock, Fields, checked_block, set_checksum};
+use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
 
 /// The format version of snapshots.
 pub(crate) const SNAPSHOT_VERSION: u32 = 1;
@@ -25,6 +28,8 @@ const FOOTER_MAGIC: &[u8; 8] = b"RLOG-END";
 pub(crate) struct Header {
     pub(crate) index: u64,
     pub(crate) term: u64,
+    /// The blocks start with this much metadata. At most [`SNAPSHOT_METADATA_BYTES_MAX`].
+    pub(crate) metadata_bytes: usize,
 }
 
 impl Header {
@@ -35,6 +40,7 @@ impl Header {
         block.extend_from_slice(&[0; 4]);
         block.extend_from_slice(&self.index.to_le_bytes());
         block.extend_from_slice(&self.term.to_le_bytes());
+        block.extend_from_slice(&(self.metadata_bytes as u32).to_le_bytes());
         block.resize(HEADER_BYTES, 0);
         set_checksum(&mut block);
         block
@@ -44,12 +50,18 @@ impl Header {
         let fields = checked_block(block, MAGIC, SNAPSHOT_VERSION)?;
         let decode = || {
             // Unused bytes must be zero, because equal snapshots must have equal bytes.
-            if fields.0.get(32..)?.iter().any(|&byte| byte != 0) {
+            if fields.0.get(36..)?.iter().any(|&byte| byte != 0) {
                 return None;
             }
-            let index = fields.u64(16)?;
-            let term = fields.u64(24)?;
-            is_valid_id(index, term).then_some(Header { index, term })
+
+            let header = Header {
+                index: fields.u64(16)?,
+                term: fields.u64(24)?,
+                metadata_bytes: fields.u32(32)? as usize,
+            };
+            let is_valid = is_valid_id(header.index, header.term)
+                && header.metadata_bytes <= SNAPSHOT_METADATA_BYTES_MAX;
+            is_valid.then_some(header)
         };
         decode().ok_or(BadBlock::Damaged)
     }
@@ -156,6 +168,12 @@ pub(crate) fn decode_mark(index: u64, term: u64, mark: &[u8]) -> Option<Snapshot
 mod tests {
     use super::*;
 
+    const HEADER: Header = Header {
+        index: 7,
+        term: 3,
+        metadata_bytes: 0,
+    };
+
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -163,12 +181,11 @@ mod tests {
     /// The bytes of version 1 in `snapshot_format.rs`. `tests/snapshot.rs` has whole files.
     #[test]
     fn golden_header_footer_and_mark() {
-        let header = Header { index: 7, term: 3 };
-        let bytes = header.encode();
+        let bytes = HEADER.encode();
         assert_eq!(bytes.len(), HEADER_BYTES);
         assert_eq!(hex(&bytes[..32]), GOLDEN_HEADER);
         assert!(bytes[32..].iter().all(|&byte| byte == 0));
-        assert_eq!(Header::decode(&bytes), Ok(header));
+        assert_eq!(Header::decode(&bytes), Ok(HEADER));
 
         let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes), b"hello");
         let (footer, checksum) = Footer::encode(5, crc);
@@ -195,13 +212,13 @@ mod tests {
 
     #[test]
     fn impossible_values_are_not_decoded() {
-        let whole = Header { index: 7, term: 3 }.encode();
+        let whole = HEADER.encode();
         for bit in 0..whole.len() * 8 {
             let mut bad = whole.clone();
             bad[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(Header::decode(&bad), Err(BadBlock::Damaged), "bit {bit}");
         }
-        for (at, value) in [(8, 2), (16, 0), (24, 0), (32, 1), (511, 1)] {
+        for (at, value) in [(8, 2), (16, 0), (24, 0), (35, 1), (36, 1), (511, 1)] {
             let mut sealed = whole.clone();
             sealed[at] = value;
             set_checksum(&mut sealed);

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use super::error::{SnapshotDamage, SnapshotReadError};
 use super::format::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, HEADER_BYTES};
-use super::verify::{Verifier, identify, open_checked, read_id_within};
+use super::verify::{Outline, Verifier, identify, open_checked, read_outline_within};
 use super::{SnapshotId, Snapshots};
 use crate::error::Failure;
 use crate::files::{FileHandle, Files, OsFiles};
 use crate::superblock::read_full;
 
-/// The size of a read. This is also the memory of a reader.
+/// The size of a read. This is also the memory of a reader, apart from the metadata.
 const READ_BYTES: u64 = 256 * 1024;
 
 /// An open snapshot. It stays readable when a newer one replaces it.
@@ -27,6 +27,10 @@ pub struct SnapshotReader<F: Files = OsFiles> {
     path: PathBuf,
     id: SnapshotId,
     verifier: Verifier,
+    /// The size of the whole metadata.
+    metadata_bytes: usize,
+    /// The part of the metadata that is verified.
+    metadata: Vec<u8>,
     /// Bytes of the file. From `next` on, they are not verified yet.
     buf: Vec<u8>,
     next: usize,
@@ -48,16 +52,18 @@ impl<F: Files> SnapshotReader<F> {
         path: PathBuf,
         id: &SnapshotId,
     ) -> Result<Self, SnapshotReadError> {
-        let (file, verifier) = open_checked(files, &path, id)?;
-        Ok(Self::new(file, path, *id, verifier))
+        let (file, outline, verifier) = open_checked(files, &path, id)?;
+        Ok(Self::new(file, path, outline, verifier))
     }
 
-    fn new(file: F::Handle, path: PathBuf, id: SnapshotId, verifier: Verifier) -> Self {
+    fn new(file: F::Handle, path: PathBuf, outline: Outline, verifier: Verifier) -> Self {
         SnapshotReader {
             file,
             path,
-            id,
+            id: outline.id,
             verifier,
+            metadata_bytes: outline.metadata_bytes,
+            metadata: Vec::new(),
             buf: Vec::new(),
             next: 0,
             payload: 0..0,
@@ -84,15 +90,25 @@ impl<F: Files> SnapshotReader<F> {
         path: &Path,
         bytes: u64,
     ) -> Result<Self, SnapshotReadError> {
-        let id = read_id_within(&file, path, bytes)?;
-        let verifier = Verifier::new(path, bytes, id)?;
-        Ok(Self::new(file, path.to_path_buf(), id, verifier))
+        let outline = read_outline_within(&file, path, bytes)?;
+        let verifier = Verifier::new(path, bytes, outline.id)?;
+        Ok(Self::new(file, path.to_path_buf(), outline, verifier))
     }
 
     /// The id of the snapshot.
     #[must_use]
     pub fn id(&self) -> SnapshotId {
         self.id
+    }
+
+    /// The verified metadata of the snapshot. Call this before or after reading the payload.
+    ///
+    /// # Errors
+    /// See [`SnapshotReadError`].
+    pub fn metadata(&mut self) -> Result<&[u8], SnapshotReadError> {
+        // This skips no payload, because that follows the metadata.
+        while self.metadata.len() < self.metadata_bytes && self.advance()? {}
+        Ok(&self.metadata)
     }
 
     /// Reads bytes of the file, not of the payload. Returns 0 at the end. The bytes are not
@@ -116,6 +132,7 @@ impl<F: Files> SnapshotReader<F> {
         offset: u64,
         length: usize,
     ) -> Result<Vec<u8>, SnapshotReadError> {
+        let offset = offset + self.metadata_bytes as u64;
         let block = offset / BLOCK_PAYLOAD_BYTES as u64;
         let skipped = (offset % BLOCK_PAYLOAD_BYTES as u64) as usize;
         let mut blocks = vec![0; (skipped + length).div_ceil(BLOCK_PAYLOAD_BYTES) * BLOCK_BYTES];
@@ -156,9 +173,13 @@ impl<F: Files> SnapshotReader<F> {
             self.fill(len)?;
         }
 
-        let unit = self.buf.get(self.next..self.next + len);
-        let payload = self.verifier.take(unit.unwrap_or_default())?;
-        self.payload = self.next..self.next + payload;
+        let unit = self.buf.get(self.next..self.next + len).unwrap_or_default();
+        let verified = self.verifier.take(unit)?;
+
+        // The first blocks start with the metadata.
+        let metadata = verified.min(self.metadata_bytes - self.metadata.len());
+        self.metadata.extend(unit.iter().take(metadata));
+        self.payload = self.next + metadata..self.next + verified;
         self.next += len;
         Ok(true)
     }
@@ -197,8 +218,8 @@ impl<F: Files> io::Read for SnapshotReader<F> {
             return Ok(0);
         }
 
-        // More than one step if the next part is the header or the footer. They have no payload,
-        // and 0 would mean the end.
+        // More than one step if the next part is the header, metadata or the footer. They have no
+        // payload, and 0 would mean the end.
         while self.payload.is_empty() {
             if !self.advance()? {
                 return Ok(0);
@@ -223,6 +244,14 @@ impl<F: Files> Snapshots<F> {
     /// See [`SnapshotReadError`].
     pub fn open(&self, id: &SnapshotId) -> Result<SnapshotReader<F>, SnapshotReadError> {
         SnapshotReader::open(&self.files, self.path_of(id), id)
+    }
+
+    /// Reads and verifies the metadata of a snapshot, but not its payload.
+    ///
+    /// # Errors
+    /// See [`SnapshotReadError`].
+    pub fn metadata(&self, id: &SnapshotId) -> Result<Vec<u8>, SnapshotReadError> {
+        Ok(self.open(id)?.metadata()?.to_vec())
     }
 
     /// Reads the whole payload of a snapshot into memory, and verifies it.

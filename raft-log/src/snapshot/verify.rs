@@ -112,7 +112,7 @@ impl Verifier {
     }
 
     fn check_header(&self, unit: &[u8]) -> Result<(), SnapshotReadError> {
-        let header = read_header(&self.path, unit)?;
+        let header = read_header(&self.path, unit, self.layout)?;
         if (header.index, header.term) != (self.id.index, self.id.term) {
             let what = SnapshotDamage::Another { expected: self.id };
             return Err(SnapshotReadError::corrupt(&self.path, 0, what));
@@ -132,15 +132,21 @@ fn layout(path: &Path, file_bytes: u64) -> Result<Layout, SnapshotReadError> {
         .ok_or_else(|| SnapshotReadError::corrupt(path, file_bytes, impossible))
 }
 
-fn read_header(path: &Path, bytes: &[u8]) -> Result<Header, SnapshotReadError> {
-    Header::decode(bytes).map_err(|bad| match bad {
-        BadBlock::Damaged => SnapshotReadError::corrupt(path, 0, SnapshotDamage::Header),
+fn read_header(path: &Path, bytes: &[u8], layout: Layout) -> Result<Header, SnapshotReadError> {
+    let damaged = |what| SnapshotReadError::corrupt(path, 0, what);
+    let header = Header::decode(bytes).map_err(|bad| match bad {
+        BadBlock::Damaged => damaged(SnapshotDamage::Header),
         BadBlock::Version(found) => SnapshotReadError::UnknownVersion {
             file: path.to_path_buf(),
             found,
             known: SNAPSHOT_VERSION,
         },
-    })
+    })?;
+
+    if header.metadata_bytes as u64 > layout.payload_bytes() {
+        return Err(damaged(SnapshotDamage::MetadataCut));
+    }
+    Ok(header)
 }
 
 fn open<F: Files>(files: &F, path: &Path) -> Result<F::Handle, SnapshotReadError> {
@@ -155,20 +161,27 @@ fn open<F: Files>(files: &F, path: &Path) -> Result<F::Handle, SnapshotReadError
 /// Reads the id of a snapshot file. Only length and header are verified, because the checksum
 /// covers the payload.
 pub(crate) fn identify<F: Files>(files: &F, path: &Path) -> Result<SnapshotId, SnapshotReadError> {
-    read_id(&open(files, path)?, path)
+    Ok(read_outline(&open(files, path)?, path)?.id)
 }
 
-fn read_id<H: FileHandle>(file: &H, path: &Path) -> Result<SnapshotId, SnapshotReadError> {
+/// What the header and the footer of a file say.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Outline {
+    pub(super) id: SnapshotId,
+    pub(super) metadata_bytes: usize,
+}
+
+fn read_outline<H: FileHandle>(file: &H, path: &Path) -> Result<Outline, SnapshotReadError> {
     let failed = |source| Failure::new("read the snapshot", path, source);
-    read_id_within(file, path, file.len().map_err(failed)?)
+    read_outline_within(file, path, file.len().map_err(failed)?)
 }
 
 /// Checks the header and the footer of the snapshot in the first `bytes` of a file.
-pub(super) fn read_id_within<H: FileHandle>(
+pub(super) fn read_outline_within<H: FileHandle>(
     file: &H,
     path: &Path,
     bytes: u64,
-) -> Result<SnapshotId, SnapshotReadError> {
+) -> Result<Outline, SnapshotReadError> {
     let failed = |source| Failure::new("read the snapshot", path, source);
     let layout = layout(path, bytes)?;
 
@@ -176,15 +189,18 @@ pub(super) fn read_id_within<H: FileHandle>(
     let mut footer = [0; FOOTER_BYTES];
     // If the file has become shorter, the zeros in the buffers fail the checks.
     read_full(file, &mut header, 0).map_err(failed)?;
-    let Header { index, term } = read_header(path, &header)?;
+    let header = read_header(path, &header, layout)?;
     read_full(file, &mut footer, layout.footer()).map_err(failed)?;
 
     match Footer::decode(&footer) {
-        Some(footer) if footer.payload_bytes == layout.payload_bytes() => Ok(SnapshotId {
-            index,
-            term,
-            bytes,
-            checksum: footer.checksum,
+        Some(footer) if footer.payload_bytes == layout.payload_bytes() => Ok(Outline {
+            id: SnapshotId {
+                index: header.index,
+                term: header.term,
+                bytes,
+                checksum: footer.checksum,
+            },
+            metadata_bytes: header.metadata_bytes,
         }),
         _ => Err(SnapshotReadError::corrupt(
             path,
@@ -200,15 +216,16 @@ pub(crate) fn open_checked<F: Files>(
     files: &F,
     path: &Path,
     id: &SnapshotId,
-) -> Result<(F::Handle, Verifier), SnapshotReadError> {
+) -> Result<(F::Handle, Outline, Verifier), SnapshotReadError> {
     let file = open(files, path)?;
     let length = file.len();
     let length = length.map_err(|source| Failure::new("read the snapshot", path, source))?;
     let verifier = Verifier::new(path, length, *id)?;
 
-    let found = read_id(&file, path)?;
+    let outline = read_outline(&file, path)?;
+    let found = outline.id;
     if found == *id {
-        return Ok((file, verifier));
+        return Ok((file, outline, verifier));
     }
 
     // Report the part that differs: index and term are in the header, the rest in the footer.

@@ -8,12 +8,13 @@ use super::temporary::TemporaryFile;
 use super::verify::Verifier;
 use super::{FinishedSnapshot, SnapshotId, SnapshotReader, Snapshots, is_valid_id};
 use crate::files::{Files, OsFiles};
+use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
 
 /// Writes the payload of a new snapshot to a temporary file. Implements [`io::Write`].
 ///
-/// The file depends only on index, term and payload, not on the sizes of the writes. The snapshot
-/// exists after [`SnapshotWriter::finish`]. Dropping the writer removes the file, and so does an
-/// error. Each [`io::Error`] contains a [`SnapshotWriteError`]. `flush` does nothing.
+/// The file depends only on index, term, metadata and payload, not on the sizes of the writes. The
+/// snapshot exists after [`SnapshotWriter::finish`]. Dropping the writer removes the file, and so
+/// does an error. Each [`io::Error`] contains a [`SnapshotWriteError`].
 pub struct SnapshotWriter<F: Files = OsFiles> {
     /// `None` after an error.
     file: Option<TemporaryFile<F>>,
@@ -31,15 +32,27 @@ impl<F: Files> std::fmt::Debug for SnapshotWriter<F> {
 impl<F: Files> Snapshots<F> {
     /// Begins a snapshot that covers all records up to `index`, which has this term.
     ///
+    /// `metadata` is what a restart needs from these records besides the state, and may be empty.
+    /// In Raft, that is the membership. [`Snapshots::metadata`] returns it.
+    ///
     /// # Errors
     /// See [`SnapshotWriteError`].
-    pub fn create(&self, index: u64, term: u64) -> Result<SnapshotWriter<F>, SnapshotWriteError> {
+    pub fn create(
+        &self,
+        index: u64,
+        term: u64,
+        metadata: &[u8],
+    ) -> Result<SnapshotWriter<F>, SnapshotWriteError> {
         if !is_valid_id(index, term) {
             return Err(SnapshotWriteError::Invalid { index, term });
         }
+        if metadata.len() > SNAPSHOT_METADATA_BYTES_MAX {
+            let bytes = metadata.len();
+            return Err(SnapshotWriteError::MetadataTooLarge { bytes });
+        }
 
         let mut file = TemporaryFile::create(self, index, term)?;
-        let encoding = Encoding::begin(index, term, |bytes| file.push(bytes))?;
+        let encoding = Encoding::begin(index, term, metadata, |bytes| file.push(bytes))?;
         Ok(SnapshotWriter {
             file: Some(file),
             encoding,
@@ -55,9 +68,10 @@ impl<F: Files> Snapshots<F> {
         &self,
         index: u64,
         term: u64,
+        metadata: &[u8],
         payload: &[u8],
     ) -> Result<FinishedSnapshot, SnapshotWriteError> {
-        let mut writer = self.create(index, term)?;
+        let mut writer = self.create(index, term, metadata)?;
         writer.append(payload)?;
         writer.finish()
     }

@@ -414,7 +414,7 @@ fn make_snapshot<F: Files>(
 ) -> Result<FinishedSnapshot, String> {
     let snapshot = next.snapshot.clone().ok_or("no snapshot")?;
     history.or = Some(next);
-    let writer = log.snapshots().create(snapshot.index, snapshot.term);
+    let writer = log.snapshots().create(snapshot.index, snapshot.term, &[]);
     let mut writer = writer.map_err(|error| error.to_string())?;
     for part in snapshot.payload.chunks(1700) {
         writer.write_all(part).map_err(|error| error.to_string())?;

@@ -7,8 +7,8 @@ use std::future::Future;
 use std::time::Duration;
 
 use raft_net_tcp::{
-    AdmitAll, Client, CloseReason, Config, ConnectError, Dial, Identity, Link, Listener, Local,
-    Overflow, Peer, PeerStatus, Policy, Role, Versions,
+    AdmitAll, Client, CloseReason, ConnectError, Dial, Link, Listener, Local, NetworkConfig,
+    Overflow, Peer, PeerStatus, Policy, ProcessIdentity, Role, Versions,
 };
 use tokio::io::AsyncRead;
 use tokio::time::timeout;
@@ -42,22 +42,22 @@ pub(crate) fn local(node: u64) -> impl Fn() -> Local + Send + Sync + Clone + 'st
     move || {
         Local::new(
             Versions::only(1),
-            Identity {
+            ProcessIdentity {
                 node,
-                ..Identity::default()
+                ..ProcessIdentity::default()
             },
         )
     }
 }
 
-pub(crate) async fn listen(node: u64, config: Config) -> Listener {
+pub(crate) async fn listen(node: u64, config: NetworkConfig) -> Listener {
     listen_on("127.0.0.1:0", node, config, AdmitAll).await
 }
 
 pub(crate) async fn listen_on(
     address: &str,
     node: u64,
-    config: Config,
+    config: NetworkConfig,
     policy: impl Policy,
 ) -> Listener {
     Listener::bind(address, config, local(node), policy)
@@ -70,9 +70,9 @@ pub(crate) fn address(listener: &Listener) -> String {
 }
 
 pub(crate) fn dial(role: Role) -> Dial {
-    let config = Config {
+    let config = NetworkConfig {
         connect_timeout: Duration::from_secs(2),
-        ..Config::default()
+        ..NetworkConfig::default()
     };
     Dial::new(config, role, local(9))
 }
@@ -122,7 +122,7 @@ pub(crate) fn echo(mut listener: Listener) {
     });
 }
 
-pub(crate) async fn echo_client(config: Config) -> Client {
+pub(crate) async fn echo_client(config: NetworkConfig) -> Client {
     let listener = listen(1, config.clone()).await;
     let address = address(&listener);
     echo(listener);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_net_tcp::{
-    CloseReason, ClusterId, Config, ConnectError, Dial, Frame, Identity, Link, Local, Refusal,
+    CloseReason, ConnectError, Dial, Frame, Link, Local, NetworkConfig, ProcessIdentity, Refusal,
     Role, SendError, Sender, Transport,
 };
 use raft_node_protocol::wire;
@@ -332,9 +332,9 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             };
         }
 
-        let mut config = Config {
+        let mut config = NetworkConfig {
             connect_timeout: self.connector.timeout.saturating_mul(patience),
-            ..Config::default()
+            ..NetworkConfig::default()
         };
         config.client.frame_bytes_max = wire::CLIENT_FRAME_BYTES_MAX;
         // A firewall may forget a connection to a leader that still works. The client asks for a
@@ -343,9 +343,9 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         config.client.ping_interval = Duration::from_secs(1);
 
         // With the id, a node of another cluster refuses the connection.
-        let identity = Identity {
-            cluster: ClusterId(cluster),
-            ..Identity::default()
+        let identity = ProcessIdentity {
+            cluster,
+            ..ProcessIdentity::default()
         };
         let hello = self.connector.hello.clone();
         let dial = Dial::new(config, Role::Client, move || Local {
@@ -498,7 +498,7 @@ async fn receive<P: Protocol, X: Extension<P>>(
 ) -> String {
     if let Some(io) = io.upgrade() {
         let requests = Requests::Socket(link.sender.clone());
-        let cluster = link.hello.identity.cluster.0;
+        let cluster = link.hello.identity.cluster;
         let _ = io.update(|state, now| state.on_up(now, connection, requests, cluster));
     }
 
@@ -629,8 +629,13 @@ mod tests {
     impl Leader {
         /// Returns the leader and its address.
         async fn start() -> (Arc<Leader>, String) {
-            let local = || Local::new(wire::PROTOCOL, Identity::default());
-            let bound = Listener::bind("127.0.0.1:0", Config::default(), local, |_: &Hello| Ok(()));
+            let local = || Local::new(wire::PROTOCOL, ProcessIdentity::default());
+            let bound = Listener::bind(
+                "127.0.0.1:0",
+                NetworkConfig::default(),
+                local,
+                |_: &Hello| Ok(()),
+            );
             let mut listener = bound.await.unwrap();
             let address = listener.local_addr().to_string();
 

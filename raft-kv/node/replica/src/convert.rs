@@ -116,9 +116,9 @@ pub fn snapshot_file(id: SnapshotId) -> SnapshotFile {
 }
 
 /// The identity of this node, for the handshake of a connection.
-pub fn identity_to_net(identity: Identity) -> raft_net_tcp::Identity {
-    raft_net_tcp::Identity {
-        cluster: raft_net_tcp::ClusterId(identity.cluster.0),
+pub fn identity_to_net(identity: Identity) -> raft_net_tcp::ProcessIdentity {
+    raft_net_tcp::ProcessIdentity {
+        cluster: identity.cluster.0,
         node: identity.member.node.0,
         incarnation: identity.member.incarnation.0,
         boot: identity.boot.0,
@@ -126,7 +126,7 @@ pub fn identity_to_net(identity: Identity) -> raft_net_tcp::Identity {
 }
 
 /// The member at the other end of a connection, from its handshake.
-pub fn member_from_net(identity: &raft_net_tcp::Identity) -> MemberId {
+pub fn member_from_net(identity: &raft_net_tcp::ProcessIdentity) -> MemberId {
     MemberId {
         node: NodeId(identity.node),
         incarnation: Incarnation(identity.incarnation),

@@ -90,7 +90,7 @@ impl Node {
         }
 
         let term = committed[committed.len() - 1];
-        let mut writer = self.log.snapshots().create(index, term).unwrap();
+        let mut writer = self.log.snapshots().create(index, term, &[]).unwrap();
         writer.write_all(b"state").unwrap();
         let snapshot = writer.finish().unwrap();
         self.log

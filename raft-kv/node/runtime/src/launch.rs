@@ -153,7 +153,7 @@ async fn load<S: Service>(
 /// What a node needs to open its port.
 struct Endpoint<S: Service> {
     source: Source,
-    network: raft_net_tcp::Config,
+    network: raft_net_tcp::NetworkConfig,
     security: Arc<NodeSecurity>,
     http: Option<ServeHttp<S>>,
 }

@@ -340,11 +340,11 @@ impl<A: App> World<A> {
         match amount % 5 {
             4 => return self.forge(host, amount / 5),
             0 if formed => {
-                identity.cluster.0[0] ^= 1;
+                identity.cluster[0] ^= 1;
                 identity.node = identity.node % self.hosts.len() as u64 + 1;
             }
             1 if formed => {
-                identity.cluster = raft_net_tcp::ClusterId::UNKNOWN;
+                identity.cluster = raft_net_tcp::UNKNOWN_CLUSTER;
                 identity.node = 99;
             }
             // The id of the node itself, with another data directory.

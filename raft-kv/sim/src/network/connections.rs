@@ -289,7 +289,7 @@ impl<A: App> World<A> {
         match (side, endpoint) {
             (Side::Dialer, Endpoint::Host(host)) => self.peer_open(host, id),
             (Side::Dialer, Endpoint::Client(client)) => {
-                let cluster = hello.identity.cluster.0;
+                let cluster = hello.identity.cluster;
                 self.with_app(|app, sim| app.connected(client, id, cluster, sim))?;
             }
             (Side::Dialer, Endpoint::Stranger) => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raft_core::NodeId;
 use raft_kv_api::wire;
-use raft_net_tcp::{ClusterId, Connection, Identity, Local, Role};
+use raft_net_tcp::{Connection, Local, ProcessIdentity, Role};
 
 use crate::app::App;
 use crate::network::{End, Endpoint, Link, LinkId, Packet, Pipe, Side};
@@ -66,9 +66,9 @@ impl<A: App> World<A> {
         self.dial(link, Endpoint::Client(client), host, None, Role::Client);
         if let Some(made) = self.net.links.get_mut(&link) {
             // The hello of the client needs this when the connection is open.
-            made.dialer.remote = Some(Identity {
-                cluster: ClusterId(cluster),
-                ..Identity::default()
+            made.dialer.remote = Some(ProcessIdentity {
+                cluster,
+                ..ProcessIdentity::default()
             });
         }
     }
@@ -166,7 +166,7 @@ impl<A: App> World<A> {
 
     /// Connects to a node from outside of the cluster, with a false `identity` or with random
     /// bytes.
-    pub(crate) fn dial_stranger(&mut self, to: usize, identity: Option<Identity>) {
+    pub(crate) fn dial_stranger(&mut self, to: usize, identity: Option<ProcessIdentity>) {
         let id = self.net.fresh_id();
         self.dial(id, Endpoint::Stranger, to, None, Role::Peer);
         if let Some(link) = self.net.links.get_mut(&id) {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use raft_core::NodeId;
-use raft_net_tcp::{Connection, Identity, Role};
+use raft_net_tcp::{Connection, ProcessIdentity, Role};
 
 use crate::event_queue::Time;
 
@@ -86,7 +86,7 @@ pub(crate) struct End {
     /// ended.
     pub(crate) machine: Option<Connection>,
     /// The identity of the other end, after the handshake.
-    pub(crate) remote: Option<Identity>,
+    pub(crate) remote: Option<ProcessIdentity>,
     /// The time of the scheduled timer.
     pub(crate) timer: Option<Time>,
 }

@@ -37,7 +37,7 @@ impl PeerLink {
 }
 
 impl<A: App> World<A> {
-    pub(crate) fn net_config(&self) -> raft_net_tcp::Config {
+    pub(crate) fn net_config(&self) -> raft_net_tcp::NetworkConfig {
         let tuning = &self.setup.tuning;
         raft_node_runtime::network(tuning.election_timeout, tuning.heartbeat)
     }

@@ -25,7 +25,7 @@ pub fn write_draft<F: Files>(
     is_cancelled: &dyn Fn() -> bool,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<SnapshotWriter<F>> {
-    let mut draft = snapshots.create(last.index.0, last.term.0)?;
+    let mut draft = snapshots.create(last.index.0, last.term.0, &[])?;
     let out = Cancellable {
         inner: &mut draft,
         is_cancelled,

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use raft_core::{Index, NodeId};
-use raft_net_tcp::{CloseReason, ClusterId, ConnectError, Refusal, Role};
+use raft_core::{ClusterId, Index, NodeId};
+use raft_net_tcp::{CloseReason, ConnectError, Refusal, Role};
 use raft_node_protocol::access::{AUDIT, Caller};
 use raft_node_protocol::release::JOIN_OPTION;
 use raft_node_protocol::{Admin, AdminReply, Command, Protocol, RequestError, wire};
@@ -224,7 +224,8 @@ async fn find_node<S: Service>(
         0 => "the node".to_owned(),
         id => format!("node {id}"),
     };
-    let foreign = |theirs: ClusterId| {
+    let foreign = |theirs: [u8; 16]| {
+        let theirs = ClusterId(theirs);
         NotDone::Refused(format!(
             "{node} at {address} belongs to cluster {theirs}, but this is cluster {cluster}; to add the node here, start it with {JOIN_OPTION} and a new data directory"
         ))
@@ -239,7 +240,7 @@ async fn find_node<S: Service>(
     };
 
     let error = match dial.connect(address).await {
-        Ok(link) if link.hello.identity.cluster.may_equal(&cluster) => {
+        Ok(link) if link.hello.identity.may_belong_to(cluster.0) => {
             return Ok(Search::Found(FoundNode::of(&link.hello)));
         }
         Ok(link) => return Err(foreign(link.hello.identity.cluster)),

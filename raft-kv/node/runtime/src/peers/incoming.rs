@@ -121,7 +121,7 @@ fn peer_address(address: String, remote: IpAddr) -> Option<String> {
 /// connection does not: the silence may be shorter than an election timeout.
 pub fn disconnected_event(
     role: Role,
-    named: &raft_net_tcp::Identity,
+    named: &raft_net_tcp::ProcessIdentity,
     reason: &CloseReason,
 ) -> Option<PeerEvent> {
     let ended = matches!(
@@ -142,7 +142,7 @@ pub fn disconnected_event(
 /// # Errors
 /// The frame is malformed, or its sender does not match the handshake.
 pub fn decode_frame(
-    named: &raft_net_tcp::Identity,
+    named: &raft_net_tcp::ProcessIdentity,
     frame: Frame,
 ) -> Result<PeerEvent, DecodeError> {
     let from = convert::member_from_net(named);
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn only_the_end_of_a_process_counts_as_disconnected() {
-        let identity = raft_net_tcp::Identity::default();
+        let identity = raft_net_tcp::ProcessIdentity::default();
         let is_reported = |role, reason| disconnected_event(role, &identity, &reason).is_some();
         assert!(is_reported(Role::Peer, CloseReason::Ended));
         assert!(is_reported(

@@ -23,7 +23,7 @@ use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_
 /// How a node connects to others.
 #[derive(Clone)]
 pub(crate) struct Dialer {
-    pub(crate) config: raft_net_tcp::Config,
+    pub(crate) config: raft_net_tcp::NetworkConfig,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) handshake: Arc<HandshakePolicy>,
     /// Where the handshakes run.
@@ -63,7 +63,7 @@ impl FoundNode {
             member: convert::member_from_net(&hello.identity),
             boot: Boot(hello.identity.boot),
             release,
-            has_cluster: hello.identity.cluster != raft_net_tcp::ClusterId::UNKNOWN,
+            has_cluster: hello.identity.has_cluster(),
         }
     }
 }
@@ -136,7 +136,7 @@ impl Peers {
     pub(crate) fn update(
         &mut self,
         nodes: &NodeAddresses,
-    ) -> Result<(), raft_net_tcp::ConfigError> {
+    ) -> Result<(), raft_net_tcp::NetworkConfigError> {
         self.peers.retain(|node, _| nodes.contains_key(node));
         self.bulk.retain(|node, _| nodes.contains_key(node));
         self.announced.retain(|node, _| nodes.contains_key(node));
@@ -159,7 +159,7 @@ impl Peers {
     pub(crate) fn set_unstarted(
         &mut self,
         nodes: BTreeSet<NodeId>,
-    ) -> Result<(), raft_net_tcp::ConfigError> {
+    ) -> Result<(), raft_net_tcp::NetworkConfigError> {
         if nodes == self.unstarted {
             return Ok(());
         }
@@ -224,7 +224,7 @@ impl Peers {
             .map(String::as_str)
     }
 
-    fn dial(&self, node: NodeId, role: Role) -> Result<Peer, raft_net_tcp::ConfigError> {
+    fn dial(&self, node: NodeId, role: Role) -> Result<Peer, raft_net_tcp::NetworkConfigError> {
         let address = self.address(node).unwrap_or_default();
         let dial = self
             .dialer
@@ -313,7 +313,7 @@ impl Peers {
             let seen = self.seen.insert(node, last.clone());
             // Each connection has its own object, even if it leads to the same node.
             let is_new = seen.is_none_or(|seen| !Arc::ptr_eq(&seen, &last));
-            if is_new && !identity.cluster.is_known() {
+            if is_new && !identity.has_cluster() {
                 nodes.push(convert::member_from_net(&identity));
             }
         }
@@ -413,8 +413,8 @@ impl Peers {
         let (node, _) = self.peers.iter().find(|(_, peer)| {
             let status = peer.status();
             let connected = &status.borrow().connected;
-            let cluster = connected.as_ref().map(|to| to.hello.identity.cluster);
-            cluster.is_some_and(|cluster| cluster.is_known())
+            let identity = connected.as_ref().map(|to| to.hello.identity);
+            identity.is_some_and(|identity| identity.has_cluster())
         })?;
 
         let me = self.me;

@@ -210,10 +210,10 @@ impl Policy for SharedHandshakePolicy {
 
     fn admit(&self, remote: &Hello) -> Result<(), Refusal> {
         let mut state = self.0.state();
-        let ours = convert::identity_to_net(state.identity).cluster;
+        let ours = convert::identity_to_net(state.identity);
         // An unknown cluster id matches every other one.
-        if !ours.may_equal(&remote.identity.cluster) {
-            return Err(Refusal::WrongCluster { ours });
+        if !remote.identity.may_belong_to(ours.cluster) {
+            return Err(Refusal::WrongCluster { ours: ours.cluster });
         }
 
         match remote.role {
@@ -224,16 +224,16 @@ impl Policy for SharedHandshakePolicy {
         let member = convert::member_from_net(&remote.identity);
         // Accept every node of the same cluster, even if it is not a known member. This node may
         // lag behind, and not know the current leader yet (thesis §4.2.3).
-        let same_cluster = ours.is_known() && ours == remote.identity.cluster;
+        let same_cluster = ours.has_cluster() && ours.cluster == remote.identity.cluster;
         let known = state.members.is_empty() || state.members.contains_key(&member.node);
         // This node belongs to no cluster. Perhaps it has lost its data directory. Then a member of
         // its old cluster must be able to report that.
-        let lists_this_node = !ours.is_known()
-            && remote.identity.cluster.is_known()
+        let lists_this_node = !ours.has_cluster()
+            && remote.identity.has_cluster()
             && remote.expected_node == Some(state.identity.member.node.0);
         if !same_cluster && !known && !lists_this_node {
             let NodeId(node) = member.node;
-            let (code, advice) = if ours.is_known() {
+            let (code, advice) = if ours.has_cluster() {
                 (CLUSTER_WITHOUT_NODE, "add it, or check --id and --cluster")
             } else {
                 (NOT_A_MEMBER, "check --id and --cluster on both sides")

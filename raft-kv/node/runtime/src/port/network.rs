@@ -15,7 +15,7 @@ const FILES_RESERVED: u64 = 200;
 const TLS_CONNECT_MAX: Duration = Duration::from_millis(500);
 
 /// Network settings for a node. Its storage keeps at most `open_files` files open.
-pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp::Config {
+pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp::NetworkConfig {
     let mut net = network(config.election_timeout, config.heartbeat);
     if config.authenticates() {
         net.connect_timeout = net.connect_timeout.max(TLS_CONNECT_MAX);
@@ -28,7 +28,7 @@ pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp
 
 /// Adapts the limits on connections to that on open files. Clients, those of HTTP, which have the
 /// same limit, and handshakes together leave room for the other nodes.
-fn limit_sockets(net: &mut raft_net_tcp::Config, open_files_max: u64) {
+fn limit_sockets(net: &mut raft_net_tcp::NetworkConfig, open_files_max: u64) {
     let sockets = open_files_max.saturating_sub(FILES_RESERVED);
     let sockets = usize::try_from(sockets).unwrap_or(usize::MAX).max(64);
     net.sockets_max = net.sockets_max.min(sockets);
@@ -48,8 +48,8 @@ fn open_files_max() -> u64 {
 
 /// Network settings that fit the node's times. A silent connection is closed after half an election
 /// timeout, and a peer that returns is found within two heartbeat intervals.
-pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp::Config {
-    let mut net = raft_net_tcp::Config::default();
+pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp::NetworkConfig {
+    let mut net = raft_net_tcp::NetworkConfig::default();
 
     let silence = (election_timeout / 2).max(Duration::from_millis(30));
     for role in [&mut net.peer, &mut net.bulk] {
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn connections_leave_files_for_the_log_and_for_other_nodes() {
         for open_files_max in [1024, 20_000, 1 << 20] {
-            let mut net = raft_net_tcp::Config::default();
+            let mut net = raft_net_tcp::NetworkConfig::default();
             limit_sockets(&mut net, open_files_max);
             net.validate().unwrap();
             assert!(net.sockets_max as u64 + FILES_RESERVED <= open_files_max);
