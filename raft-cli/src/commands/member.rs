@@ -36,10 +36,10 @@ pub(crate) enum MemberCommand {
     List,
     /// Add a node, or replace one that lost its disk
     ///
-    /// Start the node with --join (in your own program: `NodeConfig::joining`), before or after this
-    /// command. If it runs, the command waits until a new voter can vote. If not, the member is
-    /// unstarted and has no vote yet; after its start, `member promote` waits for that. A node that
-    /// replaces a member must run already.
+    /// Start the node with --join (in your own program: `NodeConfig::joining`), before or after
+    /// this command. If it runs, the command waits until a new voter can vote. If not, the member
+    /// is unstarted and has no vote yet; after its start, `member promote` waits for that. A node
+    /// that replaces a member must run already.
     Add {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]

@@ -141,3 +141,36 @@ impl fmt::Debug for Batch<'_> {
         f.debug_struct("Batch").finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_node_protocol::Custom;
+    use raft_node_protocol::wire::encode_command;
+
+    use super::*;
+
+    #[test]
+    fn a_database_can_end_its_batch_early() {
+        let register = encode_command(&raft_node_protocol::Command::<Custom>::register_session());
+        let entries = [1, 2, 3].map(|index| Entry {
+            id: LogId::new(index, 1),
+            payload: Payload::Command(register.clone()),
+        });
+
+        for (is_enough, applied) in [(false, 3), (true, 1)] {
+            let mut ledger = Ledger::new(1);
+            let mut outcome = Outcome::default();
+            let batch = Batch {
+                ledger: &mut ledger,
+                cluster: ClusterId([1; 16]),
+                entries: &mut entries.iter(),
+                may_compare: false,
+                outcome: &mut outcome,
+            };
+
+            let records = batch.run_until(|| is_enough, |_| Ok::<_, ()>(""));
+            assert!(records.is_ok() && outcome.is_complete);
+            assert_eq!(ledger.position().applied.index, Index(applied));
+        }
+    }
+}
