@@ -264,7 +264,12 @@ impl From<BackupWriteError> for Failure {
         } else {
             Exit::Other
         };
-        Failure::new(exit, error.to_string())
+
+        let failure = Failure::new(exit, error.to_string());
+        match error {
+            BackupWriteError::Exists(_) => failure.hint("--force replaces it"),
+            _ => failure,
+        }
     }
 }
 

@@ -68,7 +68,7 @@ pub enum DirectoryError {
         source: std::io::Error,
     },
     /// A backup cannot be restored into this directory, because it is not empty.
-    #[error("data directory {} is not empty; choose a new one. Remove this one only if an interrupted `raft-kv restore` created it", dir.display())]
+    #[error("data directory {} is not empty; choose a new one, or move this one away", dir.display())]
     NotNew {
         /// The data directory.
         dir: PathBuf,

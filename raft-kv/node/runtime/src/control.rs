@@ -78,8 +78,8 @@ pub enum NodeError<E: AppError = Never> {
 
 /// The node itself.
 impl<P: Protocol> NodeControl<P> {
-    /// Tells the node to stop. It accepts no further requests, answers open ones, and closes its
-    /// log. [`ended`](Self::ended) waits for the end.
+    /// Tells the node to stop. A leader first transfers its leadership. The node accepts no further
+    /// requests, answers open ones, and closes its log. [`ended`](Self::ended) waits for the end.
     pub fn stop(&self) {
         (self.node.stop)();
     }

@@ -18,7 +18,7 @@ use crate::wire::{self, SnapshotHead};
 #[non_exhaustive]
 pub enum BackupWriteError {
     /// The file exists.
-    #[error("{} already exists; choose another name, or replace it with --force", .0.display())]
+    #[error("{} already exists; choose another name, or move it away", .0.display())]
     Exists(PathBuf),
     /// The path does not name a file.
     #[error("{} is not a valid file name", .0.display())]
