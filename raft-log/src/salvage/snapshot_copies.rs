@@ -142,10 +142,7 @@ impl<F: Files> SnapshotCopy<F> {
 fn combine_as<F: Files>(layout: Layout, copies: &[&SnapshotCopy<F>]) -> Option<CombinedSnapshot> {
     let with_header = copies.iter().find(|copy| copy.header.is_some());
     let best = with_header.or(copies.first())?;
-    let mut combined = CombinedSnapshot {
-        metadata_bytes: best.likely_header().metadata_bytes,
-        ..CombinedSnapshot::default()
-    };
+    let mut combined = CombinedSnapshot::default();
     // After a doubtful block, any copy may have the right checksum.
     let mut checksums = vec![best.header_checksum()];
 
@@ -168,6 +165,10 @@ fn combine_as<F: Files>(layout: Layout, copies: &[&SnapshotCopy<F>]) -> Option<C
             combined.verified = combined.payload.len();
         }
     }
+
+    // The file may be cut within the metadata.
+    let metadata_bytes = best.likely_header().metadata_bytes;
+    combined.metadata_bytes = metadata_bytes.min(combined.payload.len());
 
     let ends_here = |copy: &&SnapshotCopy<F>| ends_with(copy, layout, &checksums);
     combined.is_complete = combined.doubtful.is_empty() && copies.iter().any(ends_here);

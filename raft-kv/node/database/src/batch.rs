@@ -69,23 +69,10 @@ impl Batch<'_> {
     /// The first error of `apply`. Then roll the transaction back.
     pub fn run<O: Into<Bytes>, E>(
         self,
-        apply: impl FnMut(Command<'_>) -> Result<O, E>,
-    ) -> Result<Vec<Record>, E> {
-        self.run_until(|| false, apply)
-    }
-
-    /// Like [`run`](Self::run), but calls `is_enough` after each command. If it returns true, the
-    /// other commands are left for the next batch. It may use a clock.
-    ///
-    /// # Errors
-    /// The first error of `apply`. Then roll the transaction back.
-    pub fn run_until<O: Into<Bytes>, E>(
-        self,
-        is_enough: impl Fn() -> bool,
         mut apply: impl FnMut(Command<'_>) -> Result<O, E>,
     ) -> Result<Vec<Record>, E> {
         let mut failure = None;
-        let records = self.run_entries(&is_enough, &mut |command| {
+        let records = self.run_entries(&mut |command| {
             let output = apply(command).map_err(|error| failure = Some(error));
             output.ok().map(Into::into)
         });
@@ -93,11 +80,7 @@ impl Batch<'_> {
     }
 
     /// `apply` returns none if the database has failed. Then there are no records.
-    fn run_entries(
-        self,
-        is_enough: &dyn Fn() -> bool,
-        apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>,
-    ) -> Vec<Record> {
+    fn run_entries(self, apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>) -> Vec<Record> {
         let Self {
             ledger, outcome, ..
         } = self;
@@ -126,7 +109,7 @@ impl Batch<'_> {
             outcome.compares =
                 self.may_compare && reply == EntryReply::Session(SessionReply::Hashed);
             outcome.replies.push((entry.id.index, reply));
-            if outcome.compares || output_bytes >= OUTPUT_BYTES_MAX || is_enough() {
+            if outcome.compares || output_bytes >= OUTPUT_BYTES_MAX {
                 break;
             }
         }
@@ -139,38 +122,5 @@ impl Batch<'_> {
 impl fmt::Debug for Batch<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Batch").finish_non_exhaustive()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft_node_protocol::Custom;
-    use raft_node_protocol::wire::encode_command;
-
-    use super::*;
-
-    #[test]
-    fn a_database_can_end_its_batch_early() {
-        let register = encode_command(&raft_node_protocol::Command::<Custom>::register_session());
-        let entries = [1, 2, 3].map(|index| Entry {
-            id: LogId::new(index, 1),
-            payload: Payload::Command(register.clone()),
-        });
-
-        for (is_enough, applied) in [(false, 3), (true, 1)] {
-            let mut ledger = Ledger::new(1);
-            let mut outcome = Outcome::default();
-            let batch = Batch {
-                ledger: &mut ledger,
-                cluster: ClusterId([1; 16]),
-                entries: &mut entries.iter(),
-                may_compare: false,
-                outcome: &mut outcome,
-            };
-
-            let records = batch.run_until(|| is_enough, |_| Ok::<_, ()>(""));
-            assert!(records.is_ok() && outcome.is_complete);
-            assert_eq!(ledger.position().applied.index, Index(applied));
-        }
     }
 }

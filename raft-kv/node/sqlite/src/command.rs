@@ -18,8 +18,8 @@ pub(crate) struct Command {
     pub(crate) now_ms: u64,
     /// The source of `random()` and `randomblob()`.
     pub(crate) seed: [u8; 16],
-    /// The most steps of SQLite's virtual machine, for all statements together. See `budget`.
-    pub(crate) steps_max: u64,
+    /// The most steps of SQLite's virtual machine, for all statements together.
+    pub(crate) steps_max: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -39,8 +39,8 @@ pub enum Error {
     /// The statement could differ between nodes, or reaches outside the database.
     #[error("{0}")]
     Refused(String),
-    /// The request takes too many [steps](crate::Sqlite::step_limit) for the size of its rows, or a
-    /// value or the result is too large.
+    /// The request takes too many [steps](crate::Sqlite::step_limit), or a value or the result is
+    /// too large.
     #[error("{0}")]
     Limit(String),
     /// A migration differs from the one that the database has applied.

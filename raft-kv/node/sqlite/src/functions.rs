@@ -13,10 +13,10 @@ use rusqlite::types::{Assign, ValueRef};
 use rusqlite::{Connection, ToSql, ffi};
 use sha2::{Digest, Sha256};
 
-use crate::budget::VALUE_BYTES_MAX;
 use crate::command::{Command, Rejection, Value};
 use crate::guard::Guard;
 use crate::params::evaluate;
+use crate::writer::VALUE_BYTES_MAX;
 
 /// Means any number of arguments.
 const ANY: i32 = -1;

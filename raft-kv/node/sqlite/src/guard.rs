@@ -10,7 +10,6 @@ use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, ErrorCode};
 
-use crate::budget::too_many_steps;
 use crate::command::Rejection;
 use crate::failure::shorten;
 use crate::schema::{self, OWN_PREFIX};
@@ -143,7 +142,9 @@ impl State {
             return false;
         }
 
-        self.objection.get_or_insert_with(too_many_steps);
+        let why = "the request takes too many steps; add an index, split the work, or raise \
+                   `step_limit`";
+        self.objection.get_or_insert(Rejection::Limit(why.into()));
         true
     }
 

@@ -17,7 +17,7 @@ use crate::reader::{Reader, select};
 use crate::{Error, Executed, Params, Statement, schema};
 
 /// Takes a few seconds.
-const DEFAULT_STEPS_MAX: u64 = 100_000_000;
+const DEFAULT_STEPS_MAX: u32 = 100_000_000;
 
 /// A replicated SQLite database, on one of the nodes of its cluster. Clones refer to the same node,
 /// which stops when the last one is dropped.
@@ -30,7 +30,7 @@ const DEFAULT_STEPS_MAX: u64 = 100_000_000;
 #[derive(Clone, Debug)]
 pub struct Sqlite {
     node: DatabaseHandle<Engine>,
-    steps_max: u64,
+    steps_max: u32,
 }
 
 /// Starting, and settings.
@@ -63,13 +63,10 @@ impl Sqlite {
     }
 
     /// Returns a handle whose requests may take this many steps of SQLite's virtual machine. They
-    /// are counted equally on all nodes. A row takes about ten steps. The default is 100 million,
-    /// which takes a few seconds. All other writes wait while a write runs.
-    ///
-    /// This also bounds the bytes that a write adds. If its largest row or value has more than
-    /// 2 KiB, each of its steps counts 4 times. Above 8 KiB it counts 16 times, and so on.
+    /// are counted in thousands, and equally on all nodes. A row takes about ten steps. The default
+    /// is 100 million, which takes a few seconds. All other writes wait while a write runs.
     #[must_use]
-    pub fn step_limit(&self, steps: u64) -> Self {
+    pub fn step_limit(&self, steps: u32) -> Self {
         Self {
             node: self.node.clone(),
             steps_max: steps,

@@ -12,7 +12,6 @@ mod statement;
 mod command;
 
 // What each node does with its file.
-mod budget;
 mod engine;
 mod failure;
 mod functions;

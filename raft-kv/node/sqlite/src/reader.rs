@@ -32,7 +32,7 @@ impl Reader {
     /// Runs `read` in a transaction. The outer error concerns the node, the inner one the program.
     pub(crate) fn read<T>(
         &self,
-        mut steps_left: u64,
+        steps_max: u32,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Result<Result<T, Error>, Failure> {
         let idle = self.idle().pop();
@@ -42,7 +42,7 @@ impl Reader {
         };
 
         connection.execute_batch("BEGIN")?;
-        let result = match guard.watch(&mut steps_left, || read(&connection)) {
+        let result = match guard.watch(&mut steps_max.into(), || read(&connection)) {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => Err(explain(error)?),
             Err(objection) => Err(objection.into()),

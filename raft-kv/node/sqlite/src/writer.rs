@@ -5,17 +5,14 @@
 //! connection as a new one would be: with the counters at 0, the schema as it is read from the
 //! file, and no cached statement that SQLite would have to prepare again.
 
-use std::cell::Cell;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use raft_node::database::{Batch, Fault};
 use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
-use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, StatementStatus};
+use rusqlite::{Connection, OpenFlags, OptionalExtension, StatementStatus};
 
-use crate::budget::{Budget, VALUE_BYTES_MAX, too_many_steps};
 use crate::command::{
     BoundStatement, Command, Effect, Output, Rejection, Value, Work, decode, encode, size_of_value,
 };
@@ -24,14 +21,14 @@ use crate::functions::Functions;
 use crate::guard::{self, Guard, Role, SEQUENCE_TABLE, STEPS_PER_REPORT, SchemaChange};
 use crate::{Constraint, schema};
 
+/// The size of the largest value, and of the largest row.
+pub(crate) const VALUE_BYTES_MAX: i32 = 8 << 20;
+/// Leaves space for the head of the output, within the 2 MiB that a node allows.
+const OUTPUT_BYTES_MAX: usize = (2 << 20) - 64;
 /// At least the size of an encoded effect without rows.
 const EFFECT_BYTES: usize = 32;
 /// Preparing has its own limit, because a node that has cached the statement takes no steps for it.
 const PREPARE_STEPS_MAX: u64 = 10_000_000;
-/// Bounds the memory for repeating a command without the disk, see [`Budget`].
-const STEPS_IN_MEMORY_MAX: u64 = 1_000_000;
-/// A batch takes no further command after this time. That bounds what it may have to repeat.
-const BATCH_TIME: Duration = Duration::from_millis(100);
 const CACHED_STATEMENTS: usize = 256;
 
 /// The only connection that writes.
@@ -42,23 +39,13 @@ pub(crate) struct Writer {
     may_have_deferred_keys: bool,
     /// After a change of the schema, each rollback in the same batch lets SQLite forget the schema.
     batch_has_changed_schema: bool,
-    /// Whether SQLite has rolled this batch back, so that its commands were repeated.
-    batch_was_repeated: bool,
 }
 
-/// What an attempt at a command may still use, and what has happened in it.
+/// What a command may still use, and what it has done to the connection.
 struct Progress {
-    budget: Budget,
+    steps_left: u64,
+    output_bytes_left: usize,
     has_changed_schema: bool,
-    is_out_of_steps: bool,
-    has_met_larger_row: bool,
-}
-
-/// A command of this batch that has succeeded.
-pub(crate) struct Done {
-    command: Command,
-    /// That of its last attempt.
-    row_bytes_max: i32,
 }
 
 /// Batches.
@@ -91,7 +78,6 @@ impl Writer {
             functions,
             may_have_deferred_keys: false,
             batch_has_changed_schema: false,
-            batch_was_repeated: false,
         };
         writer.reload_schema()?;
         Ok(writer)
@@ -109,17 +95,11 @@ impl Writer {
         self.begin()?;
 
         let mut done = Vec::new();
-        let began = Instant::now();
-        // Otherwise, each of many commands could have all those before it repeated.
-        let was_repeated = Cell::new(false);
-        let is_enough = || was_repeated.get() || began.elapsed() > BATCH_TIME;
-
-        let records = batch.run_until(is_enough, |command| {
+        let records = batch.run(|command| {
             let output = match decode(command.bytes) {
                 Ok(command) => self.apply_command(command, &mut done)?,
                 Err(why) => Err(Rejection::Sql(format!("the command is {why}"))),
             };
-            was_repeated.set(self.batch_was_repeated);
             Ok::<_, Failure>(encode(&output))
         })?;
 
@@ -131,20 +111,17 @@ impl Writer {
     pub(crate) fn apply_command(
         &mut self,
         command: Command,
-        done: &mut Vec<Done>,
+        done: &mut Vec<Command>,
     ) -> Result<Output, Failure> {
-        let mut progress = Progress::new(Budget::first(command.steps_max));
-        let rejection = match self.run(&command, &mut progress, done) {
+        let mut progress = Progress::new(command.steps_max.into());
+        let rejection = match self.run(&command, &mut progress) {
             Ok(effects) => {
-                done.push(Done {
-                    command,
-                    row_bytes_max: progress.budget.row_bytes_max,
-                });
+                done.push(command);
                 return Ok(Ok(effects));
             }
             Err(Abort::Rejected(rejection)) => rejection,
             Err(Abort::Failed(failure)) if failure.fault == Fault::Full => {
-                if !self.is_full_without_disk(command, &progress, done)? {
+                if !self.is_full_without_disk(&command, &progress, done)? {
                     return Err(failure);
                 }
                 guard::out_of_rowids()
@@ -152,32 +129,34 @@ impl Writer {
             Err(Abort::Failed(failure)) => return Err(failure),
         };
 
-        self.redo_if_rolled_back(done)?;
+        // An interrupt, `OR ROLLBACK` and `RAISE(ROLLBACK)` roll back the whole batch.
+        if self.connection.is_autocommit() {
+            self.redo(done)?;
+        }
         Ok(Err(rejection))
     }
 
     /// SQLite also reports a full disk when `AUTOINCREMENT` has no further number. That happens on
-    /// all nodes, and waiting would not help. So this repeats the start of the command in memory.
-    /// It ends the transaction.
+    /// all nodes, and waiting would not help. So this repeats the command in memory, as far as it
+    /// has come. It ends the transaction.
     fn is_full_without_disk(
         &mut self,
-        mut command: Command,
+        command: &Command,
         progress: &Progress,
-        done: &[Done],
+        done: &[Command],
     ) -> Result<bool, Failure> {
         let has_changed_schema = progress.has_changed_schema || self.batch_has_changed_schema;
         self.roll_back()?;
 
+        // The repetition takes as much memory as the command has taken space.
         if !has_changed_schema && !self.connection.table_exists(None, SEQUENCE_TABLE)? {
             return Ok(false);
         }
         self.configure("PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY")?;
 
-        // The repetition takes as much memory as it would take space.
-        command.steps_max = command.steps_max.min(STEPS_IN_MEMORY_MAX);
-        let mut progress = Progress::new(Budget::first(command.steps_max));
-        let redone = self.redo_if_rolled_back(done);
-        let repeated = redone.map(|()| self.run(&command, &mut progress, done));
+        let steps = u64::from(command.steps_max) - progress.steps_left;
+        let mut progress = Progress::new(steps + u64::from(STEPS_PER_REPORT));
+        let repeated = self.redo(done).map(|()| self.run(command, &mut progress));
 
         self.roll_back()?;
         self.configure("PRAGMA cache_spill = ON; PRAGMA temp_store = DEFAULT")?;
@@ -188,18 +167,12 @@ impl Writer {
         }
     }
 
-    /// An interrupt, a row that is too large, `OR ROLLBACK` and `RAISE(ROLLBACK)` can roll back the
-    /// whole batch. Then this begins the transaction again, and repeats what it had done.
-    fn redo_if_rolled_back(&mut self, done: &[Done]) -> Result<(), Failure> {
-        if !self.connection.is_autocommit() {
-            return Ok(());
-        }
+    /// Begins the transaction again, and repeats what it had done.
+    fn redo(&mut self, done: &[Command]) -> Result<(), Failure> {
         self.begin()?;
-        self.batch_was_repeated = true;
 
-        for done in done {
-            let budget = Budget::new(done.command.steps_max, done.row_bytes_max);
-            match self.attempt(&done.command, &mut Progress::new(budget)) {
+        for command in done {
+            match self.run(command, &mut Progress::new(command.steps_max.into())) {
                 Ok(_) => {}
                 Err(Abort::Failed(failure)) => return Err(failure),
                 Err(Abort::Rejected(rejection)) => {
@@ -213,7 +186,6 @@ impl Writer {
 
     pub(crate) fn begin(&mut self) -> rusqlite::Result<()> {
         self.batch_has_changed_schema = false;
-        self.batch_was_repeated = false;
         self.run_own("BEGIN IMMEDIATE TRANSACTION raft_sqlite_batch")
     }
 
@@ -249,40 +221,8 @@ impl Writer {
 
 /// Commands.
 impl Writer {
-    /// A rejected command changes nothing, but may have rolled back the whole batch. `progress`
-    /// ends as that of the last attempt.
-    fn run(
-        &mut self,
-        command: &Command,
-        progress: &mut Progress,
-        done: &[Done],
-    ) -> Result<Vec<Effect>, Abort> {
-        let first = self.attempt(command, progress);
-        if !progress.is_out_of_steps || matches!(first, Err(Abort::Failed(_))) {
-            return first;
-        }
-
-        for budget in Budget::further(command.steps_max) {
-            *progress = Progress::new(budget);
-            self.redo_if_rolled_back(done).map_err(Abort::Failed)?;
-
-            let result = self.attempt(command, progress);
-            if !progress.has_met_larger_row || matches!(result, Err(Abort::Failed(_))) {
-                return result;
-            }
-        }
-        first
-    }
-
-    fn attempt(
-        &mut self,
-        command: &Command,
-        progress: &mut Progress,
-    ) -> Result<Vec<Effect>, Abort> {
-        // SQLite checks the size of a literal only in the first run of a statement.
-        if progress.budget.row_bytes_max < VALUE_BYTES_MAX {
-            self.connection.flush_prepared_statement_cache();
-        }
+    /// A rejected command changes nothing, but may have rolled back the whole batch.
+    fn run(&mut self, command: &Command, progress: &mut Progress) -> Result<Vec<Effect>, Abort> {
         self.functions.begin(command);
         schema::reset_counters(&self.connection)?;
         self.run_own("SAVEPOINT raft_sqlite_command")?;
@@ -440,12 +380,22 @@ impl Writer {
             return Err(Rejection::Refused(why.into()).into());
         }
 
+        // The steps of ALTER TABLE depend on the pages of the file. It reads each row only once.
+        let mut unlimited = u64::MAX;
+        let steps_left = match self.guard.schema_change() {
+            Some(SchemaChange::AlterTable(_)) => &mut unlimited,
+            Some(SchemaChange::Other) | None => &mut progress.steps_left,
+        };
+        // SQLite would continue to count from the earlier runs of a cached statement.
+        statement.reset_status(StatementStatus::VmStep);
+
         let changes_before = self.connection.total_changes();
-        let effect = self.within_budget(statement, params, progress)?;
+        let run = || collect_rows(statement, params, &mut progress.output_bytes_left);
+        let effect = self.guard.watch(steps_left, run)?;
         let repeats = statement.get_status(StatementStatus::RePrepare);
         debug_assert_eq!(repeats, 0, "the steps of preparing again were counted");
 
-        let Some(mut effect) = effect else {
+        let Some(mut effect) = effect.map_err(Abort::of_statement)? else {
             let why = "the result is larger than 2 MiB; return fewer rows, or use `query`";
             return Err(Rejection::Limit(why.into()).into());
         };
@@ -456,52 +406,6 @@ impl Writer {
         }
         effect.last_insert_rowid = self.connection.last_insert_rowid();
         Ok(effect)
-    }
-
-    /// Like [`collect_rows`], with the limits on steps and on the size of rows.
-    fn within_budget(
-        &self,
-        statement: &mut rusqlite::Statement<'_>,
-        params: &[Value],
-        progress: &mut Progress,
-    ) -> Result<Option<Effect>, Abort> {
-        let budget = &mut progress.budget;
-        let row_bytes_max = match self.guard.schema_change() {
-            None => budget.row_bytes_max,
-            Some(SchemaChange::Other) => budget.row_bytes_max.max(schema_row_bytes(statement)),
-            // Its steps depend on the pages of the file. It reads each row only once.
-            Some(SchemaChange::AlterTable(_)) => {
-                let mut unlimited = u64::MAX;
-                let run = || collect_rows(statement, params, &mut budget.output_bytes_left);
-                let effect = self.guard.watch(&mut unlimited, run)?;
-                return effect.map_err(Abort::of_statement);
-            }
-        };
-        // SQLite would continue to count from the earlier runs of a cached statement.
-        statement.reset_status(StatementStatus::VmStep);
-
-        let length = Limit::SQLITE_LIMIT_LENGTH;
-        self.connection.set_limit(length, row_bytes_max)?;
-        let run = || collect_rows(statement, params, &mut budget.output_bytes_left);
-        let watched = self.guard.watch(&mut budget.steps_left, run);
-        self.connection.set_limit(length, VALUE_BYTES_MAX)?;
-
-        // The guard has counted only whole thousands. Many short statements would be free.
-        let steps = statement.get_status(StatementStatus::VmStep);
-        let rest = u64::from(steps.cast_unsigned()) % u64::from(STEPS_PER_REPORT);
-        progress.is_out_of_steps = match &watched {
-            Ok(result) => result.is_ok() && rest > budget.steps_left,
-            Err(objection) => *objection == too_many_steps(),
-        };
-        if progress.is_out_of_steps {
-            return Err(budget.exhausted().into());
-        }
-        budget.steps_left = budget.steps_left.saturating_sub(rest);
-
-        watched?.map_err(|error| {
-            progress.has_met_larger_row = error.sqlite_error_code() == Some(ErrorCode::TooBig);
-            Abort::of_statement(error)
-        })
     }
 
     fn finish_schema_change(&self, sql: &str, progress: &mut Progress) -> Result<(), Abort> {
@@ -530,21 +434,13 @@ impl Writer {
 }
 
 impl Progress {
-    fn new(budget: Budget) -> Self {
+    fn new(steps_max: u64) -> Self {
         Self {
-            budget,
+            steps_left: steps_max,
+            output_bytes_left: OUTPUT_BYTES_MAX,
             has_changed_schema: false,
-            is_out_of_steps: false,
-            has_met_larger_row: false,
         }
     }
-}
-
-/// More than the row takes that describes a new table, index, view or trigger. That row contains a
-/// page number, so its exact size must not matter. Only `CREATE TABLE AS` can have a larger one.
-fn schema_row_bytes(statement: &rusqlite::Statement<'_>) -> i32 {
-    let text_bytes = statement.expanded_sql().map_or(0, |sql| sql.len());
-    i32::try_from(4 * text_bytes).map_or(VALUE_BYTES_MAX, |bytes| bytes.min(VALUE_BYTES_MAX))
 }
 
 /// Returns none if the effect does not fit in `bytes_left`.

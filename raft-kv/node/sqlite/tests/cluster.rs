@@ -1,6 +1,6 @@
 //! Several nodes have the same content, also after restarts, images and backups.
 
-use raft_sqlite::{Error, Sqlite};
+use raft_sqlite::Sqlite;
 use tokio::task::JoinSet;
 
 use crate::nodes::{configs, numbers, start, start_all, stop};
@@ -54,35 +54,6 @@ async fn nodes_agree_after_a_restart_and_after_an_image() {
         let tokens = "SELECT count(DISTINCT token) FROM events";
         assert_eq!(numbers(db, tokens).await, [100]);
     }
-    let comparison = nodes[0].compare_states().await.unwrap();
-    assert_eq!(comparison.hashes.len(), 3);
-    assert!(comparison.is_equal(), "{comparison:?}");
-}
-
-/// Each write needs several attempts, which roll back its batch.
-#[tokio::test]
-async fn nodes_agree_on_which_writes_are_too_large() {
-    let home = tempfile::tempdir().unwrap();
-    let nodes = start_all(&configs(home.path(), 3)).await;
-    nodes[0].migrate(&["CREATE TABLE t (x)"]).await.unwrap();
-
-    let insert = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200)
-                  INSERT INTO t SELECT zeroblob(?) FROM n";
-    let mut inserts = JoinSet::new();
-    for (bytes, db) in [10, 3000, 10_000]
-        .repeat(3)
-        .into_iter()
-        .zip(nodes.iter().cycle())
-    {
-        let db = db.step_limit(30_000);
-        inserts.spawn(async move { (bytes, db.execute(insert, [bytes]).await) });
-    }
-    for (bytes, result) in inserts.join_all().await {
-        let is_refused = matches!(result, Err(Error::Limit(_)));
-        assert_eq!(is_refused, bytes == 10_000, "{bytes}: {result:?}");
-    }
-
-    assert_eq!(numbers(&nodes[0], "SELECT count(*) FROM t").await, [1200]);
     let comparison = nodes[0].compare_states().await.unwrap();
     assert_eq!(comparison.hashes.len(), 3);
     assert!(comparison.is_equal(), "{comparison:?}");
