@@ -15,8 +15,9 @@ use crate::options::METADATA_BYTES_MAX;
 use crate::superblock::read_full;
 
 const SUFFIX: &str = ".seg";
-/// Zeros in one write while a segment is filled.
-const ZERO_BYTES: usize = 1024 * 1024;
+/// Zeros in one write while a segment is filled. Linux caches a write in one piece, and on ext4,
+/// each commit then visits all blocks of the piece that it changes.
+const ZERO_BYTES: usize = 64 * 1024;
 /// Zeros between two syncs. Few enough that a commit, which syncs at the same time, does not wait
 /// long.
 const ZERO_SYNC_BYTES: u32 = 8 * 1024 * 1024;
