@@ -21,6 +21,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{io, thread};
 
 use http_body_util::BodyExt;
 use hyper::server::conn::http1;
@@ -44,6 +45,8 @@ pub use routes::{HttpResponse, Site, UNKNOWN_HOST, is_about_health, text};
 #[doc = include_str!("../README.md")]
 struct Readme;
 
+/// Limit on the threads for a [`Handler`]. More would only wait for the node loop.
+const THREADS_MAX: usize = 4;
 /// Limit on open connections. Further connections get 503.
 const CONNECTIONS_MAX: usize = 64;
 /// Limit on further connections, and on those of clients without a certificate.
@@ -128,7 +131,7 @@ pub fn spawn(
 /// Starts the thread when the first connection arrives, and waits for its end.
 async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>) {
     while let Some(first) = connections.recv().await {
-        match RuntimeThread::start("http") {
+        match start_threads(&site) {
             Ok(thread) => {
                 let _ = thread
                     .runtime
@@ -140,6 +143,20 @@ async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connec
             Err(error) => warn!(%error, "cannot start the thread for HTTP; a connection is closed"),
         }
     }
+}
+
+/// Starts one thread for pages. A [`Handler`] may carry all the load of the node, so it gets half
+/// of the cores. The others are for the node loop and the disk.
+fn start_threads(site: &Site) -> io::Result<RuntimeThread> {
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let threads = (cores / 2).min(THREADS_MAX);
+    if site.handler.is_none() || threads <= 1 {
+        return RuntimeThread::start("http");
+    }
+
+    let mut builder = runtime::Builder::new_multi_thread();
+    builder.worker_threads(threads).thread_name("http");
+    RuntimeThread::start_with("http", builder)
 }
 
 /// Answers health checks, and passes all other connections on.
