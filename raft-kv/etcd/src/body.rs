@@ -29,8 +29,12 @@ const STREAM_MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Messages up to this size need no reservation. So they work even if there is no memory for larger
 /// ones, because clients do not read their answers.
 const SMALL_BYTES: usize = 4 << 10;
-/// Larger requests are decoded on another thread.
-const LARGE_BYTES: usize = 64 << 10;
+/// Larger requests in JSON are decoded on another thread.
+const LARGE_DOCUMENT_BYTES: usize = 64 << 10;
+/// The same for gRPC, whose decoding copies no values.
+const LARGE_MESSAGE_BYTES: usize = 128 << 10;
+/// The buffer of a request grows by up to this factor, so that a large value is seldom moved.
+const GROWTH_MAX: usize = 8;
 /// How long a request, or a message of a stream, may take to arrive.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);
 /// How long a client may take to read an answer that needs a reservation.
@@ -41,6 +45,7 @@ const DOCUMENT_PART_BYTES: usize = 64 << 10;
 pub const HEAD_BYTES: usize = 5;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+const GRPC_OK: HeaderValue = HeaderValue::from_static("0");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
@@ -98,21 +103,25 @@ impl Requests {
 
     /// The only message of the request.
     pub(crate) async fn only<R: Message + Default + 'static>(&mut self) -> Result<R, Status> {
-        let arrival = async {
-            while !self.is_ended {
-                self.receive().await?;
-            }
-            Ok::<_, Status>(())
-        };
-        // A client that sends slowly would keep its slot from others.
-        timeout(ARRIVAL_MAX, arrival)
-            .await
-            .map_err(|_| TIMED_OUT)??;
+        // Usually all of it has arrived, and no timer is necessary.
+        while !self.is_ended
+            && let Some(frame) = self.arrived().await
+        {
+            self.add(frame).await?;
+        }
+        if !self.is_ended {
+            // A client that sends slowly would keep its slot from others.
+            let arrival = Box::pin(timeout(ARRIVAL_MAX, self.receive_all()));
+            arrival.await.map_err(|_| TIMED_OUT)??;
+        }
 
         let format = self.format.clone();
         let check = self.check;
         let mut received = std::mem::take(&mut self.received);
-        let is_large = received.len() > LARGE_BYTES;
+        let is_large = match format {
+            Format::Grpc => received.len() > LARGE_MESSAGE_BYTES,
+            Format::Json(_) => received.len() > LARGE_DOCUMENT_BYTES,
+        };
         let mut decode = move || {
             let message = match &format {
                 // Without a frame, all fields have their defaults.
@@ -208,6 +217,13 @@ impl Requests {
         discard(&mut self.body).await;
     }
 
+    async fn receive_all(&mut self) -> Result<(), Status> {
+        while !self.is_ended {
+            self.receive().await?;
+        }
+        Ok(())
+    }
+
     /// Waits for the next part of the body, and takes all parts that have arrived. HTTP/2 closes a
     /// connection on which many small ones wait.
     async fn receive(&mut self) -> Result<(), Status> {
@@ -249,9 +265,10 @@ impl Requests {
 
         let bytes = self.received.len() + data.len();
         if bytes > self.bytes_max + HEAD_BYTES {
-            discard(&mut self.body).await;
+            Box::pin(discard(&mut self.body)).await;
             return Err(REQUEST_TOO_LARGE);
         }
+        let bytes = self.bytes_to_reserve(bytes, &data);
 
         // Given back first, because the next permit includes these bytes.
         self.held = None;
@@ -261,8 +278,30 @@ impl Requests {
             self.held = Some(held.map_err(|_| TOO_MANY_REQUESTS)?);
         }
 
+        self.received.reserve(bytes - self.received.len());
         self.received.extend_from_slice(&data);
         Ok(())
+    }
+
+    /// The size of the buffer when `bytes` have arrived, and `last` is their last part. A client
+    /// cannot take much memory by only announcing a large message.
+    fn bytes_to_reserve(&self, bytes: usize, last: &[u8]) -> usize {
+        let start = if self.received.is_empty() {
+            last
+        } else {
+            &self.received
+        };
+        let (Format::Grpc, &[_, a, b, c, d, ..]) = (&self.format, start) else {
+            return bytes;
+        };
+
+        let announced = (u32::from_be_bytes([a, b, c, d]) as usize).min(self.bytes_max);
+        let wanted = if bytes <= self.received.capacity() {
+            self.received.capacity()
+        } else {
+            GROWTH_MAX * bytes
+        };
+        wanted.min(HEAD_BYTES + announced).max(bytes)
     }
 }
 
@@ -515,10 +554,14 @@ impl hyper::body::Body for Body {
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Whole { data, .. } => {
-                SizeHint::with_exact(data.as_ref().map_or(0, Bytes::len) as u64)
+            Content::Whole {
+                data,
+                trailers: None,
+            } => SizeHint::with_exact(data.as_ref().map_or(0, Bytes::len) as u64),
+            // A message of gRPC has its length, so a header for that would only cost time.
+            Content::Whole { .. } | Content::Document { .. } | Content::Stream { .. } => {
+                SizeHint::default()
             }
-            Content::Document { .. } | Content::Stream { .. } => SizeHint::default(),
         }
     }
 }
@@ -631,8 +674,8 @@ pub(crate) fn without_head(mut message: Bytes) -> Bytes {
 }
 
 fn grpc_trailers(error: Option<&Status>) -> HeaderMap {
-    let code = error.map_or(0, |error| error.code as u16);
-    let mut trailers = HeaderMap::from_iter([(GRPC_STATUS, HeaderValue::from(code))]);
+    let code = error.map_or(GRPC_OK, |error| HeaderValue::from(error.code as u16));
+    let mut trailers = HeaderMap::from_iter([(GRPC_STATUS, code)]);
     // Headers are ASCII, so gRPC wants the text percent-encoded.
     if let Some(error) = error
         && let Ok(text) = HeaderValue::from_str(&percent_encoded(&error.text))

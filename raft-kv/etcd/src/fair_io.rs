@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use raft_kv_api::access::{has_limited_share, is_fair};
@@ -14,6 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
 use crate::error::{Status, TOO_MANY_REQUESTS};
+use crate::lock;
 use crate::login::certified_user;
 
 /// The most bytes of a turn. They can be a hundred requests, and all other clients wait for them.
@@ -142,11 +143,6 @@ impl GroupSlot {
     fn turn(&self) -> Option<oneshot::Receiver<()>> {
         lock(&self.0).group.as_ref().map(Group::turn)
     }
-}
-
-/// Never poisoned, because no code panics while it holds the lock.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A connection whose task lets others run after each read. Otherwise, a client that sends requests

@@ -7,8 +7,13 @@
 //!
 //! A request takes this path: `body` takes its messages from the HTTP request, `methods` decodes
 //! them and calls the function for its method, and `body` encodes the answer. JSON requests are
-//! first encoded as gRPC messages, so there is one path for both.
+//! first encoded as gRPC messages, so there is one path for both. `batches` runs all requests of a
+//! connection on one task.
+//!
+//! Each request allocates and copies its future. So the common ones must have small futures, and
+//! their rare branches are in boxes.
 
+mod batches;
 mod body;
 mod error;
 mod fair_io;
@@ -33,10 +38,11 @@ mod watch_progress;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::Either;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -57,6 +63,7 @@ use error::{
 use login::{Agent, Clients};
 use proto::etcdserverpb::ResponseHeader;
 
+pub use batches::{Arrivals, Batches, Buffered};
 pub use body::{Body, HEAD_BYTES, frame};
 pub use fair_io::{FairIo, GroupSlot, Groups};
 pub use login::{Identity, Login, PasswordSalt};
@@ -96,8 +103,8 @@ const WITHOUT_LEADER_MAX: Duration = Duration::from_secs(3);
 /// How often such a stream looks for a leader.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// The answer to a request.
-pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+/// The messages that a method will answer.
+type Answer = Pin<Box<dyn Future<Output = Result<Messages, Status>> + Send>>;
 
 /// Waits until a request that is refused has arrived. Some clients ignore an answer that arrives
 /// while they are sending.
@@ -108,15 +115,12 @@ async fn discard(request: &mut Incoming) {
 }
 
 /// Answers a request without looking at its messages.
-fn at_once(answer: Response<Body>, headers: &HeaderMap, mut request: Incoming) -> ResponseFuture {
-    let is_sent = !headers.contains_key(header::EXPECT);
-    Box::pin(async move {
-        // Other clients send the messages only if they are asked to.
-        if is_sent {
-            discard(&mut request).await;
-        }
-        answer.map(|body| body.after(request))
-    })
+async fn at_once(answer: Response<Body>, is_sent: bool, mut request: Incoming) -> Response<Body> {
+    // Other clients send the messages only if they are asked to.
+    if is_sent {
+        discard(&mut request).await;
+    }
+    answer.map(|body| body.after(request))
 }
 
 /// Lets the node free the space of everything that is compacted at a log index. It answers whether
@@ -224,8 +228,8 @@ impl ClientConnection {
 }
 
 /// A request that may be sent. Its messages are not read yet.
-struct Admitted {
-    method: String,
+struct Admitted<'a> {
+    method: &'a str,
     format: Format,
     call: Call,
     /// Its slot among the open requests.
@@ -243,6 +247,8 @@ struct Call {
     decoding: Arc<Semaphore>,
     /// The sender's share of [`Queue::Lists`].
     lists: Arc<Semaphore>,
+    /// Held while the node reads a part of a list for the sender.
+    list_parts: Arc<Semaphore>,
     ends: Instant,
     /// When the caller stops waiting, if it has said so.
     deadline: Option<Instant>,
@@ -298,7 +304,7 @@ impl FrontEnd {
         self: Arc<Self>,
         request: Request<Incoming>,
         connection: &ClientConnection,
-    ) -> ResponseFuture {
+    ) -> impl Future<Output = Response<Body>> + Send + use<> {
         let (head, body) = request.into_parts();
         let capacity = self.request_capacity.clone();
         let Admitted {
@@ -308,7 +314,10 @@ impl FrontEnd {
             slot,
         } = match self.check(&head, connection) {
             Ok(admitted) => admitted,
-            Err(answer) => return at_once(answer, &head.headers, body),
+            Err(answer) => {
+                let is_sent = !head.headers.contains_key(header::EXPECT);
+                return Either::Left(Box::pin(at_once(answer, is_sent, body)));
+            }
         };
 
         let mut requests = Requests::new(body, format.clone(), capacity, call.decoding.clone());
@@ -317,10 +326,8 @@ impl FrontEnd {
             requests.only_small();
         }
 
-        Box::pin(async move {
-            let answer = methods::dispatch(call, &method, requests).await;
-            format.response(answer.map(|answer| (answer, slot)))
-        })
+        let answer = methods::dispatch(call, method, requests);
+        Either::Right(async move { format.response(answer.await.map(|answer| (answer, slot))) })
     }
 
     /// Checks the head of a request. The error is the answer to a request whose messages do not
@@ -329,11 +336,11 @@ impl FrontEnd {
         clippy::result_large_err,
         reason = "it is built once for each refused request"
     )]
-    fn check(
+    fn check<'a>(
         self: Arc<Self>,
-        head: &Parts,
+        head: &'a Parts,
         connection: &ClientConnection,
-    ) -> Result<Admitted, Response<Body>> {
+    ) -> Result<Admitted<'a>, Response<Body>> {
         let path = head.uri.path();
         let headers = &head.headers;
 
@@ -371,7 +378,7 @@ impl FrontEnd {
 
         match self.admit(method, headers, connection) {
             Ok((call, slot)) => Ok(Admitted {
-                method: method.to_owned(),
+                method,
                 format,
                 call,
                 slot,
@@ -441,12 +448,14 @@ impl FrontEnd {
             client,
             decoding,
             lists,
+            list_parts,
         } = self.clients.of(&sender)?;
 
         Ok(Call {
             client: client.until(ends),
             decoding,
             lists,
+            list_parts,
             sender,
             ends,
             // Unlike `ends`, this has no default. Without a deadline of the caller, a wait for a
@@ -529,7 +538,12 @@ impl Call {
 
     /// Waits for a permit until the time of the request is over.
     async fn permit<'a>(&self, of: &'a Semaphore) -> Result<Option<SemaphorePermit<'a>>, Status> {
-        let permit = timeout_at(self.ends, of.acquire()).await;
+        // Usually there is one, and no timer is necessary.
+        if let Ok(permit) = of.try_acquire() {
+            return Ok(Some(permit));
+        }
+
+        let permit = Box::pin(timeout_at(self.ends, of.acquire())).await;
         // The semaphore is never closed.
         permit.map(Result::ok).map_err(|_| TOO_MANY_REQUESTS)
     }
@@ -538,6 +552,15 @@ impl Call {
     async fn large_read(&self) -> Option<SemaphorePermit<'_>> {
         // The semaphore is never closed.
         self.front_end.large_reads.acquire().await.ok()
+    }
+
+    /// Waits until the node may read a part of a list for the sender. A count needs no turn.
+    async fn list_part(&self, query: &Query) -> Option<SemaphorePermit<'_>> {
+        if query.count_only {
+            return None;
+        }
+        // The semaphore is never closed.
+        self.list_parts.acquire().await.ok()
     }
 
     /// Whether this node shows its own state.
@@ -598,45 +621,47 @@ enum Queue {
 fn one<R, A, F>(
     call: Call,
     requests: Requests,
-    method: impl FnOnce(Call, R) -> F,
-) -> impl Future<Output = Result<Messages, Status>>
+    method: impl FnOnce(Call, R) -> F + Send + 'static,
+) -> Answer
 where
     R: Message + Default + 'static,
     A: IntoMessages,
-    F: Future<Output = Result<A, Status>>,
+    F: Future<Output = Result<A, Status>> + Send,
 {
     queued(|_| Queue::Cluster, call, requests, method)
 }
 
 /// Like [`one`], for a method whose requests may wait in another queue.
-async fn queued<R, A, F>(
-    queue: impl FnOnce(&R) -> Queue,
+fn queued<R, A, F>(
+    queue: fn(&R) -> Queue,
     call: Call,
     mut requests: Requests,
-    method: impl FnOnce(Call, R) -> F,
-) -> Result<Messages, Status>
+    method: impl FnOnce(Call, R) -> F + Send + 'static,
+) -> Answer
 where
     R: Message + Default + 'static,
     A: IntoMessages,
-    F: Future<Output = Result<A, Status>>,
+    F: Future<Output = Result<A, Status>> + Send,
 {
-    let front_end = call.front_end.clone();
-    let response_capacity = call.response_capacity.clone();
-    let request = requests.only().await?;
+    Box::pin(async move {
+        let front_end = call.front_end.clone();
+        let response_capacity = call.response_capacity.clone();
+        let request = requests.only().await?;
 
-    let (_permit, _share) = match queue(&request) {
-        Queue::Cluster => (call.permit(&front_end.permits).await?, None),
-        Queue::Node => (call.permit(&front_end.local_permits).await?, None),
-        // A list waits until its client leaves.
-        Queue::Lists => {
-            let share = call.lists.clone().acquire_owned().await.ok();
-            (front_end.list_permits.acquire().await.ok(), share)
-        }
-        Queue::None => (None, None),
-    };
+        let (_permit, _share) = match queue(&request) {
+            Queue::Cluster => (call.permit(&front_end.permits).await?, None),
+            Queue::Node => (call.permit(&front_end.local_permits).await?, None),
+            // A list waits until its client leaves.
+            Queue::Lists => {
+                let share = call.lists.clone().acquire_owned().await.ok();
+                (front_end.list_permits.acquire().await.ok(), share)
+            }
+            Queue::None => (None, None),
+        };
 
-    let answer = Box::pin(method(call, request)).await?;
-    answer.into_messages(&response_capacity)
+        let answer = method(call, request).await?;
+        answer.into_messages(&response_capacity)
+    })
 }
 
 /// What a method returns: a message, or messages that it has encoded itself.
@@ -681,12 +706,13 @@ fn stream<F>(
     call: Call,
     requests: Requests,
     method: impl FnOnce(Call, Requests, Replies) -> F,
-) -> Messages
+) -> Answer
 where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let method = |call, replies| method(call, requests, replies);
-    Messages::Stream(spawn_stream(call, WAITING_MAX, method))
+    let messages = spawn_stream(call, WAITING_MAX, method);
+    Box::pin(std::future::ready(Ok(Messages::Stream(messages))))
 }
 
 /// Starts a stream, which ends with the method or when the client leaves. `waiting_max` messages
@@ -724,6 +750,11 @@ where
         }
     });
     messages
+}
+
+/// Never poisoned, because no code panics while it holds the lock.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn is_grpc(headers: &HeaderMap) -> bool {

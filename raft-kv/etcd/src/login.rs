@@ -4,7 +4,7 @@
 //! own client, so they decide what the user may do.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::Uri;
@@ -25,11 +25,14 @@ use crate::proto::etcdserverpb::{
     AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse,
     ResponseHeader,
 };
-use crate::{Call, ClientConnection, RUNNING_MAX, metadata, password};
+use crate::{Call, ClientConnection, RUNNING_MAX, lock, metadata, password};
 
 /// The most clients that are kept for further requests. The one that was used least recently is
 /// dropped first.
 const CLIENTS_MAX: usize = 256;
+/// The most parts of lists that a user reads at the same time. For each, the node reserves 2 MiB of
+/// the 32 MiB of the user's connection. If they took all of it, writes would wait behind them.
+const LIST_PARTS_MAX: usize = 8;
 /// How often a stream checks whether its token is still valid.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -148,6 +151,8 @@ pub(crate) struct Agent {
     pub(crate) decoding: Arc<Semaphore>,
     /// One permit for each list of the user that may be read at the same time.
     pub(crate) lists: Arc<Semaphore>,
+    /// [`LIST_PARTS_MAX`] permits.
+    pub(crate) list_parts: Arc<Semaphore>,
 }
 
 impl Agent {
@@ -156,6 +161,7 @@ impl Agent {
             client,
             decoding: Arc::new(Semaphore::new(1)),
             lists: Arc::new(Semaphore::new(RUNNING_MAX / 4)),
+            list_parts: Arc::new(Semaphore::new(LIST_PARTS_MAX)),
         }
     }
 }
@@ -190,7 +196,7 @@ impl Clients {
             return Ok(self.node.clone());
         }
 
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users = lock(&self.users);
         // A client that is used moves to the end, because the first one is dropped.
         let known = users.iter().position(|(known, _)| known == sender);
         let known = known.and_then(|at| users.remove(at));

@@ -179,6 +179,8 @@ impl Parts {
     }
 
     async fn read(&mut self, call: &Call, part: Query) -> Result<QueryReply, ReadError> {
+        let _turn = call.list_part(&part).await;
+
         // A revision is the same on every node, so the leader need not send further parts.
         if self.first.is_some() && self.is_local {
             let client = call.client.timeout(PART_MAX);
@@ -231,6 +233,16 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Messages,
     let call = call.unhurried();
     let source = Source::of(&request);
     let query = query(request)?;
+    if !matches!(query.keys, KeyRange::Key(_)) || query.looks_at_all() {
+        return Box::pin(list(call, query, source)).await;
+    }
+
+    // One key always fits into one reply of the store.
+    let answer = source.read(&call, query).await?;
+    whole(&call, &response(&call, answer))
+}
+
+async fn list(call: Call, query: Query, source: Source) -> Result<Messages, Status> {
     let answer = match query.sort_by {
         SortBy::Key => by_store(&call, &query, source).await?,
         _ => Some(read_all(&call, &query, source).await?),
@@ -440,6 +452,8 @@ async fn by_store(
     if !query.looks_at_all() {
         return Ok(None);
     }
+
+    let _turn = call.list_part(query).await;
     match source.read(call, query.clone()).await {
         Ok((header, found)) if !found.more || found.kvs.len() as u64 == query.limit => {
             Ok(Some((header, found)))

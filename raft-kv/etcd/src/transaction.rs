@@ -108,7 +108,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
             source.read(&call, nothing).await?;
         }
         let reads_all = reads_come_first(&transaction, &mut Writes::default());
-        return txn_then_read(&call, transaction, source, reads_all).await;
+        return Box::pin(txn_then_read(&call, transaction, source, reads_all)).await;
     }
 
     match execute(&call, transaction.clone(), source).await? {
@@ -117,7 +117,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
         Err(Refusal::ReplyTooLarge | Refusal::TooManyKeys | Refusal::ValuesTooLarge)
             if reads_come_first(&transaction, &mut Writes::default()) =>
         {
-            txn_then_read(&call, transaction, source, true).await
+            Box::pin(txn_then_read(&call, transaction, source, true)).await
         }
         Err(refusal) => Err(refusal.into()),
     }

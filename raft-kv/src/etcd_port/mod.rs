@@ -9,23 +9,25 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http_body_util::{BodyExt, Either, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use raft_core::Index;
 use raft_kv_api::Readability;
 use raft_kv_client::{Client, Options, raw};
 use raft_kv_etcd::{
-    Body, ClientConnection, FairIo, FrontEnd, GroupSlot, Groups, Identity, Login, PasswordSalt,
+    Arrivals, Batches, Body, ClientConnection, FairIo, FrontEnd, GroupSlot, Groups, Identity,
+    Login, PasswordSalt,
 };
 use raft_kv_service::KvService;
 use raft_net_tcp::Security;
 use raft_node_http::{
-    BoxFuture, Connection, HEAD_BYTES_MAX, Handler, LAST_RESPONSE_MAX, Respond, Site, UNKNOWN_HOST,
-    is_about_health, text,
+    BoxFuture, Connection, HEAD_BYTES_MAX, Handler, HttpResponse, LAST_RESPONSE_MAX, Respond, Site,
+    UNKNOWN_HOST, is_about_health, text,
 };
 use raft_node_runtime::monitoring::MonitorRequest;
 use raft_node_runtime::{HandshakePolicy, HttpPort, NodeSecurity};
@@ -189,50 +191,55 @@ impl Handler for Etcd {
     ) -> Respond {
         let client = client_of(connection, closing, Arc::default(), GroupSlot::default());
         Box::new(move |request| {
-            let answer = answer(
-                self.clone(),
-                site.clone(),
-                client.clone(),
-                request,
-                has_slot,
-            );
+            let answer = answer(&self, &site, &client, request, has_slot);
             Box::pin(async { answer.await.map(BodyExt::boxed_unsync) })
         })
     }
 }
 
 /// Answers any request.
-async fn answer(
-    etcd: Arc<Etcd>,
+fn answer(
+    etcd: &Etcd,
+    site: &Arc<Site>,
+    client: &Arc<ClientConnection>,
+    request: Request<Incoming>,
+    has_slot: bool,
+) -> impl Future<Output = Response<Either<Full<Bytes>, Body>>> + use<> {
+    match etcd.front_end(site) {
+        Some(front_end) if FrontEnd::serves(&request) => {
+            let answer = front_end.answer(request, client);
+            answer.map(|answer| answer.map(Either::Right)).left_future()
+        }
+        // In a box, or every etcd request would need the memory for a page.
+        front_end => {
+            let page = page(front_end, site.clone(), client.clone(), request, has_slot);
+            let page = Box::pin(page).map(|page| page.map(Either::Left));
+            page.right_future()
+        }
+    }
+}
+
+/// Answers a request that is not for the etcd API.
+async fn page(
+    front_end: Option<Arc<FrontEnd>>,
     site: Arc<Site>,
     client: Arc<ClientConnection>,
     mut request: Request<Incoming>,
     has_slot: bool,
-) -> Response<Either<Full<Bytes>, Body>> {
-    match etcd.front_end(&site) {
-        Some(front_end) if FrontEnd::serves(&request) => {
-            let answer = front_end.answer(request, &client).await;
-            answer.map(Either::Right)
-        }
-        // Requests for other pages take a slot too, because HTTP/2 lets one connection send many at
-        // once.
-        front_end => match client.own_slot() {
-            Some(_slot) => {
-                let needs_user = !is_about_health(request.uri().path());
-                if let Some(front_end) = front_end.filter(|_| needs_user) {
-                    Box::pin(front_end.replace_password(request.headers_mut(), &client)).await;
-                }
+) -> HttpResponse {
+    // These requests take a slot too, because HTTP/2 lets one connection send many at once.
+    let Some(_slot) = client.own_slot() else {
+        let why = "this connection has too many open requests";
+        return text(StatusCode::SERVICE_UNAVAILABLE, why);
+    };
 
-                // In a box, or every etcd request would need the memory for a page.
-                let answer = Box::pin(site.answer(&request, &client.security, has_slot));
-                answer.await.map(Either::Left)
-            }
-            None => {
-                let why = "this connection has too many open requests";
-                text(StatusCode::SERVICE_UNAVAILABLE, why).map(Either::Left)
-            }
-        },
+    let needs_user = !is_about_health(request.uri().path());
+    if let Some(front_end) = front_end.filter(|_| needs_user) {
+        front_end
+            .replace_password(request.headers_mut(), &client)
+            .await;
     }
+    site.answer(&request, &client.security, has_slot).await
 }
 
 /// What the requests of a connection have in common.
@@ -288,19 +295,18 @@ async fn serve(
         is_proven.clone(),
         group.clone(),
     );
-    let stream = FairIo::new(connection.stream, is_proven, group);
+    let mut batches = Batches::new(FairIo::new(connection.stream, is_proven, group));
     let answer = service_fn(|request| {
         client.begin_request();
-        let answer = answer(etcd.clone(), site.clone(), client.clone(), request, true);
-        async { Ok::<_, Infallible>(answer.await) }
+        answer(&etcd, &site, &client, request, true).map(Ok::<_, Infallible>)
     });
-    let builder = builder();
-    let connection = builder.serve_connection(TokioIo::new(stream), answer);
+    let builder = builder(batches.executor());
+    let connection = builder.serve_connection(TokioIo::new(batches.stream()), answer);
     tokio::pin!(connection);
 
     tokio::select! {
         // An error only concerns this client.
-        _ = connection.as_mut() => return,
+        () = batches.serve(connection.as_mut()) => return,
         _ = closing.changed() => {}
         () = outdated(site.security(), &client.security) => {}
         () = client.sends_unproven(UNPROVEN_MAX) => {}
@@ -312,15 +318,15 @@ async fn serve(
     // Open requests get a limited time to finish.
     connection.as_mut().graceful_shutdown();
     tokio::select! {
-        _ = timeout(LAST_RESPONSE_MAX, connection) => {}
+        _ = timeout(LAST_RESPONSE_MAX, batches.serve(connection)) => {}
         // The client keeps sending requests, although it was told to open another connection.
         () = client.sends_unproven(2 * UNPROVEN_MAX) => {}
     }
 }
 
 /// The limits of a connection, in both versions of HTTP.
-fn builder() -> auto::Builder<TokioExecutor> {
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+fn builder(executor: Arrivals) -> auto::Builder<Arrivals> {
+    let mut builder = auto::Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -330,6 +336,8 @@ fn builder() -> auto::Builder<TokioExecutor> {
     builder
         .http2()
         .timer(TokioTimer::new())
+        // No client of gRPC reads it.
+        .auto_date_header(false)
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEAD_BYTES_MAX as u32)
         // After a short pause of this process, many requests may have reached their time limit.

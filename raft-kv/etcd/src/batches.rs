@@ -1,0 +1,273 @@
+//! Serves the requests of a connection in batches, on the task of that connection.
+//!
+//! ```text
+//! encode all answers ─► HTTP reads and writes ─► start all new requests ─► one write to the socket
+//! ```
+//!
+//! Nothing else runs on the thread between the requests of a batch. So the client library passes
+//! them to the node together, and their answers return together.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice, Write};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::lock;
+
+/// A write waits while the buffer has this many bytes.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
+/// An idle connection keeps a buffer of at most this size.
+const IDLE_BYTES_MAX: usize = 8 << 10;
+
+/// Answers one request.
+type Request = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// The open requests of a connection, and their unsent answers.
+pub struct Batches<S> {
+    arrived: Arrivals,
+    running: FuturesUnordered<Request>,
+    stream: Buffered<S>,
+}
+
+impl<S: AsyncWrite + Unpin> Batches<S> {
+    /// Takes the socket of a connection.
+    pub fn new(stream: S) -> Self {
+        let buffer = Buffer {
+            stream,
+            bytes: Vec::new(),
+            sent: 0,
+        };
+        Self {
+            arrived: Arrivals::default(),
+            running: FuturesUnordered::new(),
+            stream: Buffered(Arc::new(Mutex::new(buffer))),
+        }
+    }
+
+    /// The executor for hyper's connection.
+    pub fn executor(&self) -> Arrivals {
+        self.arrived.clone()
+    }
+
+    /// The socket for hyper's connection.
+    pub fn stream(&self) -> Buffered<S> {
+        Buffered(self.stream.0.clone())
+    }
+
+    /// Runs hyper's connection and its requests until it ends, or the socket fails. After a
+    /// cancellation, another call continues.
+    pub async fn serve(&mut self, mut connection: Pin<&mut impl Future>) {
+        poll_fn(|cx| {
+            self.run_requests(cx);
+            let has_ended = connection.as_mut().poll(cx).is_ready();
+
+            self.running.extend(lock(&self.arrived.0).drain(..));
+            self.run_requests(cx);
+
+            let sent = lock(&self.stream.0).poll_send(cx);
+            if has_ended || matches!(sent, Poll::Ready(Err(_))) {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
+    }
+
+    fn run_requests(&mut self, cx: &mut Context<'_>) {
+        while let Poll::Ready(Some(())) = self.running.poll_next_unpin(cx) {}
+    }
+}
+
+/// Collects the requests that hyper has read, instead of starting a task for each.
+#[derive(Clone, Default)]
+pub struct Arrivals(Arc<Mutex<Vec<Request>>>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Arrivals {
+    fn execute(&self, request: F) {
+        lock(&self.0).push(Box::pin(request));
+    }
+}
+
+/// A socket that sends at the end of a batch, and not when it is flushed. `h2` flushes after each
+/// answer of 256 bytes or more.
+///
+/// Only the task of the connection takes the lock, so it never waits.
+pub struct Buffered<S>(Arc<Mutex<Buffer<S>>>);
+
+struct Buffer<S> {
+    stream: S,
+    bytes: Vec<u8>,
+    /// The socket has taken this many of them.
+    sent: usize,
+}
+
+impl<S: AsyncWrite + Unpin> Buffer<S> {
+    /// Ready when all bytes are sent.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while let Some(unsent @ [_, ..]) = self.bytes.get(self.sent..) {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, unsent))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                sent => self.sent += sent,
+            }
+        }
+
+        self.sent = 0;
+        self.bytes.clear();
+        self.bytes.shrink_to(IDLE_BYTES_MAX);
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Buffered<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut lock(&self.0).stream).poll_read(cx, to)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Buffered<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut buffer = lock(&self.0);
+        if buffer.bytes.len() >= BUFFER_BYTES_MAX {
+            ready!(buffer.poll_send(cx))?;
+        }
+
+        // Large answers would only be copied once more.
+        let length: usize = slices.iter().map(|slice| slice.len()).sum();
+        if length >= BUFFER_BYTES_MAX {
+            ready!(buffer.poll_send(cx))?;
+            return Pin::new(&mut buffer.stream).poll_write_vectored(cx, slices);
+        }
+        Poll::Ready(buffer.bytes.write_vectored(slices))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut buffer = lock(&self.0);
+        ready!(buffer.poll_send(cx))?;
+        Pin::new(&mut buffer.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::pin::pin;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::time::Duration;
+
+    use hyper::rt::Executor;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// A socket that records the length of each write.
+    #[derive(Clone, Default)]
+    struct Writes(Arc<Mutex<Vec<usize>>>);
+
+    impl AsyncWrite for Writes {
+        fn poll_write(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            lock(&self.0).push(bytes.len());
+            Poll::Ready(Ok(bytes.len()))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_answers_of_a_batch_share_one_write() {
+        let writes = Writes::default();
+        let mut batches = Batches::new(writes.clone());
+        for _ in 0..20 {
+            let mut stream = batches.stream();
+            batches.executor().execute(async move {
+                stream.write_all(&[0; 300]).await.unwrap();
+                stream.flush().await.unwrap();
+            });
+        }
+
+        let open = pin!(pending::<()>());
+        let served = timeout(Duration::from_secs(1), batches.serve(open));
+        served.await.unwrap_err();
+        assert_eq!(*lock(&writes.0), [20 * 300]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_gets_all_bytes_in_order_and_holds_few_of_them() {
+        let (socket, mut client) = duplex(1000);
+        let mut batches = Batches::new(socket);
+        let answers: Vec<u8> = (0..1_000_000_u32).map(|at| (at % 251) as u8).collect();
+        let written = AtomicUsize::new(0);
+
+        let mut stream = batches.stream();
+        let connection = pin!(async {
+            let (small, large) = answers.split_at(700_001);
+            for answer in small.chunks(5000).chain([large]) {
+                stream.write_all(answer).await.unwrap();
+                written.fetch_add(answer.len(), Ordering::Relaxed);
+            }
+            stream.write_all(b"end").await.unwrap();
+            stream.shutdown().await.unwrap();
+        });
+        let reading = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            assert!(written.load(Ordering::Relaxed) < 2 * BUFFER_BYTES_MAX);
+
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).await.unwrap();
+            received
+        };
+
+        let ((), received) = tokio::join!(batches.serve(connection), reading);
+        assert!(received == [&answers[..], b"end"].concat());
+    }
+
+    #[tokio::test]
+    async fn a_socket_that_fails_ends_the_connection() {
+        let (socket, client) = duplex(1000);
+        drop(client);
+        let mut batches = Batches::new(socket);
+        batches.stream().write_all(b"answer").await.unwrap();
+
+        batches.serve(pin!(pending::<()>())).await;
+    }
+}
