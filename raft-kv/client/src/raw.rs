@@ -2,6 +2,7 @@
 //! has no stable API. Other programs use [`Client`].
 
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use raft_kv_api::{Header, Kv, NodeStatus};
 use raft_net_tcp::Transport;
@@ -11,7 +12,7 @@ pub use crate::lease::{all_leases, lease_request};
 pub use crate::lock::key_changed;
 pub use crate::read::{NO_KEYS, Readable, read, read_first};
 pub use crate::write::write;
-use crate::{Client, ConnectError, EndpointState, Options};
+use crate::{Client, ConnectError, EndpointState, Options, Update, Watch, WatchError};
 
 /// The queue of a lock or an election.
 pub mod lock_queue {
@@ -41,6 +42,14 @@ pub fn in_process<E: Into<String>>(
 /// each request.
 pub fn lasting(client: &Client) -> Client {
     client.lasting()
+}
+
+/// Polls [`Watch::next_or_progress`], for a task that serves many watches.
+pub fn poll_watch(
+    watch: &mut Watch,
+    context: &mut Context<'_>,
+) -> Poll<Result<Update, WatchError>> {
+    watch.poll_update(context)
 }
 
 /// Like [`Client::status`], with the header of the answer.

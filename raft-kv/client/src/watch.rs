@@ -1,6 +1,8 @@
 //! Watches, which report changes of keys.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::task::{Context, Poll, ready};
 
 use raft_kv_api::{
     self as api, Change, Event, KeyRange, KvError, KvRequest, Query, RequestError, Revision,
@@ -176,27 +178,34 @@ impl Watch {
     /// # Errors
     /// See [`next`](Watch::next).
     pub async fn next_or_progress(&mut self) -> Result<Update, WatchError> {
+        poll_fn(|context| self.poll_update(context)).await
+    }
+
+    pub(crate) fn poll_update(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Update, WatchError>> {
         loop {
             if let Some(change) = self.changes.pop_front() {
                 // Only the last change of a message can continue in the next one.
                 let complete = !(self.changes.is_empty() && self.unfinished);
                 // A later watch starts after this revision, so it must not skip the rest.
                 self.seen = if complete { change.revision } else { self.seen };
-                return Ok(Update {
+                return Poll::Ready(Ok(Update {
                     revision: change.revision,
                     events: change.events,
                     complete,
-                });
+                }));
             }
 
             // Report the end only after all earlier changes have been returned.
             if let Some(error) = &self.ended {
-                return Err(error.clone());
+                return Poll::Ready(Err(error.clone()));
             }
 
             // The caller has processed the last message when it asks for more.
             self.report_taken();
-            let message = self.messages.recv().await;
+            let message = ready!(self.messages.poll_recv(context));
             self.message_bytes = message.as_ref().map_or(0, WatchMessage::bytes);
 
             match message {
@@ -209,11 +218,11 @@ impl Watch {
                 }
                 Some(WatchMessage::Progress { revision }) => {
                     self.seen = self.seen.max(revision);
-                    return Ok(Update {
+                    return Poll::Ready(Ok(Update {
                         revision: self.seen,
                         events: Vec::new(),
                         complete: true,
-                    });
+                    }));
                 }
                 Some(WatchMessage::Ended(failure)) => self.ended = Some(end(failure)),
                 // A watch always ends with a message, unless the machine has panicked.

@@ -28,7 +28,7 @@ const REQUEST_BYTES_MAX: usize = 3 << 20;
 const STREAM_MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Messages up to this size need no reservation. So they work even if there is no memory for larger
 /// ones, because clients do not read their answers.
-const SMALL_BYTES: usize = 4 << 10;
+pub(crate) const SMALL_BYTES: usize = 4 << 10;
 /// Larger requests in JSON are decoded on another thread.
 const LARGE_DOCUMENT_BYTES: usize = 64 << 10;
 /// The same for gRPC, whose decoding copies no values.
@@ -94,6 +94,10 @@ impl Requests {
             held: None,
             failed: None,
         }
+    }
+
+    pub(crate) fn is_grpc(&self) -> bool {
+        matches!(self.format, Format::Grpc)
     }
 
     /// Refuses requests that need a reservation.

@@ -1,6 +1,8 @@
 //! Leases. Only requests keep them alive.
 
 use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use raft_kv_api::{
@@ -9,22 +11,26 @@ use raft_kv_api::{
 };
 use raft_kv_client::ReadError;
 use raft_kv_client::raw::{all_leases, lease_request, write};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, sleep};
 
 use crate::error::{NO_SUCH_LEASE, READ_TOO_LARGE, Status, TTL_TOO_LARGE, UNEXPECTED};
 use crate::keys::at_least_0;
+use crate::outbox::Outbox;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use crate::range::READ_BYTES_MAX;
-use crate::{Call, Replies, Requests};
+use crate::{Call, Replies, Requests, lock};
 
 /// The shortest time to live in etcd, in seconds.
 const TTL_MIN: i64 = 2;
 /// The leases of a stream that are renewed at the same time.
 const RENEWALS_OF_STREAM: usize = 64;
+/// The time between two rounds of renewals, and the longest that a renewal waits for its round.
+const ROUND_INTERVAL: Duration = Duration::from_millis(15);
 /// The leases of a stream that wait to be renewed.
 const WAITING_MAX: usize = 4_000;
 /// The memory of a key in an answer, in addition to its bytes.
@@ -90,9 +96,14 @@ pub(crate) async fn keep_alive(
     mut requests: Requests,
     replies: Replies,
 ) -> Result<(), Status> {
+    let mut outbox = Outbox::new(replies, &requests);
+    // A renewal is collected until its round starts. Then it waits for capacity, and then it runs.
+    let mut collected = Vec::new();
     let mut waiting = VecDeque::new();
     let mut renewals = JoinSet::new();
+    let mut round = pin!(sleep(Duration::ZERO));
     let mut is_ended = false;
+
     loop {
         while renewals.len() < RENEWALS_OF_STREAM
             && let Some(lease) = waiting.pop_front()
@@ -101,18 +112,32 @@ pub(crate) async fn keep_alive(
         }
 
         tokio::select! {
-            Some(renewed) = renewals.join_next() => {
-                let renewed = renewed.map_err(|_| UNEXPECTED)??;
-                requests.receive_during(replies.send(&renewed)).await;
+            () = &mut round, if !collected.is_empty() => waiting.extend(collected.drain(..)),
+            Some(first) = renewals.join_next() => {
+                let answering = answer_renewals(first, &mut renewals, &mut outbox);
+                requests.receive_during(answering).await?;
             }
             // A client that sends faster than its leases are renewed is not read until there is
             // capacity.
             request = requests.next::<LeaseKeepAliveRequest>(),
-                if !is_ended && waiting.len() < WAITING_MAX =>
+                if !is_ended && waiting.len() + collected.len() < WAITING_MAX =>
             {
-                match request? {
-                    Some(request) => waiting.push_back(request.id),
-                    None => is_ended = true,
+                let Some(request) = request? else {
+                    is_ended = true;
+                    continue;
+                };
+                collected.push(request.id);
+
+                // More renewals of this stream would not fit into the round.
+                let mut is_due = collected.len() >= RENEWALS_OF_STREAM;
+                if collected.len() == 1 {
+                    match call.front_end.renewal_rounds.join(Instant::now()) {
+                        Some(start) => round.as_mut().reset(start),
+                        None => is_due = true,
+                    }
+                }
+                if is_due {
+                    waiting.extend(collected.drain(..));
                 }
             }
             // The client has sent all of its requests, and has all answers.
@@ -121,8 +146,56 @@ pub(crate) async fn keep_alive(
     }
 }
 
+/// The answer to a renewal, or the error that ends its stream.
+type Renewed = Result<LeaseKeepAliveResponse, Status>;
+
+/// Sends the answer to a renewal, together with all others that are ready.
+async fn answer_renewals(
+    first: Result<Renewed, JoinError>,
+    others: &mut JoinSet<Renewed>,
+    outbox: &mut Outbox,
+) -> Result<(), Status> {
+    let mut result = Ok(());
+    let mut next = Some(first);
+    while let Some(renewed) = next {
+        match renewed.unwrap_or(Err(UNEXPECTED)) {
+            Ok(renewed) => outbox.push(&renewed).await,
+            Err(error) => result = Err(error),
+        }
+        next = others.try_join_next();
+    }
+
+    outbox.flush().await;
+    result
+}
+
+/// Decides when the renewals of all streams of a node go to the leader. Those that go together
+/// share the round of heartbeats that confirms its leadership.
+///
+/// A renewal is only delayed. So its round still begins after its request.
+#[derive(Default)]
+pub(crate) struct RenewalRounds {
+    /// The start of the newest round, which may be in the future.
+    newest: Mutex<Option<Instant>>,
+}
+
+impl RenewalRounds {
+    /// Returns when the round of a renewal that arrives now starts. None if it starts at once.
+    fn join(&self, now: Instant) -> Option<Instant> {
+        let mut newest = lock(&self.newest);
+        let start = match *newest {
+            Some(planned) if planned > now => planned,
+            Some(started) => now.max(started + ROUND_INTERVAL),
+            None => now,
+        };
+
+        *newest = Some(start);
+        (start > now).then_some(start)
+    }
+}
+
 /// Renews a lease. A time to live of 0 says that it is gone, so this needs an answer of the store.
-async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+async fn renew(call: Call, id: i64) -> Renewed {
     let lease = id.cast_unsigned();
     // The semaphore is never closed.
     let _permit = call.front_end.renewals.acquire().await;
@@ -208,4 +281,24 @@ pub(crate) async fn leases(
         header: call.header(&header, header.revision),
         leases: leases.collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lone_renewal_does_not_wait_and_frequent_ones_share_a_round() {
+        let rounds = RenewalRounds::default();
+        let first = Instant::now();
+        let second = first + ROUND_INTERVAL;
+        let third = second + ROUND_INTERVAL;
+        let moment = Duration::from_millis(1);
+
+        assert_eq!(rounds.join(first), None);
+        assert_eq!(rounds.join(first + moment), Some(second));
+        assert_eq!(rounds.join(second - moment), Some(second));
+        assert_eq!(rounds.join(second + moment), Some(third));
+        assert_eq!(rounds.join(third + ROUND_INTERVAL), None);
+    }
 }

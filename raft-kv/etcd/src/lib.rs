@@ -26,6 +26,7 @@ mod login;
 mod maintenance;
 mod members;
 mod methods;
+mod outbox;
 mod password;
 pub mod proto;
 mod range;
@@ -33,6 +34,8 @@ mod recipes;
 mod transaction;
 mod users;
 mod watch;
+mod watch_events;
+mod watch_feeds;
 mod watch_progress;
 
 use std::net::IpAddr;
@@ -144,6 +147,8 @@ pub struct FrontEnd {
     list_permits: Semaphore,
     large_reads: Semaphore,
     renewals: Semaphore,
+    renewal_rounds: lease::RenewalRounds,
+    sharing_watches: Arc<Semaphore>,
     passwords: password::Turns,
     groups: Arc<Groups>,
     /// How often a watch without events reports its progress, if its client wants that.
@@ -283,6 +288,8 @@ impl FrontEnd {
             list_permits: Semaphore::new(RUNNING_MAX),
             large_reads: Semaphore::new(LARGE_READS_MAX),
             renewals: Semaphore::new(RENEWALS_MAX),
+            renewal_rounds: lease::RenewalRounds::default(),
+            sharing_watches: Arc::new(Semaphore::new(watch_feeds::SHARING_WATCHES_MAX)),
             passwords: password::Turns::new(),
             groups,
             progress_interval,

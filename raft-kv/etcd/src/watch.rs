@@ -1,35 +1,37 @@
-//! Watches. One stream carries many of them, and each has a task of its own.
+//! Watches. One stream carries many of them, and one task serves them all.
+//!
+//! The task takes turns between the requests of the client and the feeds that have news. It sends
+//! all messages of a turn before it begins the next. So nothing comes between the fragments of a
+//! revision, no event comes before `created` or after `canceled`, and progress overtakes no event.
+//! While the client does not read, the task waits, and the client library pauses the feeds.
+//!
+//! `watch_feeds` decides which watches share a feed, `watch_events` makes their messages, and
+//! `watch_progress` decides when a request for progress is answered.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-use raft_kv_api::{Event, Header, KeyRange, KeyValue, Query, Revision};
+use raft_kv_api::{Header, KeyRange, Query, Revision};
+use raft_kv_client::WatchError;
 use raft_kv_client::raw::{NO_KEYS, read};
-use raft_kv_client::{BeginWatch, Watch, WatchError};
-use tokio::sync::{Mutex, watch};
-use tokio::task::JoinSet;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::error::{COMPACTED, PERMISSION_DENIED, Status};
-use crate::keys::{key_range, key_value};
-use crate::proto::etcdserverpb::event::EventType;
-use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::keys::key_range;
+use crate::outbox::Outbox;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::{
-    Event as PbEvent, KeyValue as PbKeyValue, WatchCreateRequest, WatchRequest, WatchResponse,
-};
+use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::range::Source;
+use crate::watch_events::{Batch, EncodedChange, EventsResponse, Interruption, Selection};
+use crate::watch_feeds::{FeedId, Feeds, Watcher};
 use crate::watch_progress::Progress;
 use crate::{Call, Replies, Requests, TIMEOUT};
 
-/// The events of a revision come in one message, up to this size in bytes. Beyond it, they come in
-/// fragments, also for a client that has not asked for them.
-const REVISION_BYTES_MAX: usize = 16 << 20;
-/// Larger messages are split for clients that allow it, in bytes.
-const FRAGMENT_BYTES_MAX: usize = 3 << 19;
+/// The most feeds that get a turn between two requests.
+const TURNS_MAX: usize = 64;
 /// How long a stream waits for the revision of the leader, before it takes that of this node.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -38,41 +40,92 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 /// Serves a stream.
-pub(crate) async fn watch(
-    call: Call,
-    mut requests: Requests,
-    replies: Replies,
-) -> Result<(), Status> {
-    let mut stream = WatchStream {
-        sent: Arc::new(Mutex::new(Sent {
+pub(crate) async fn watch(call: Call, requests: Requests, replies: Replies) -> Result<(), Status> {
+    let (turn_sender, turns) = mpsc::unbounded_channel();
+    let stream = WatchStream {
+        feeds: Feeds::new(turn_sender),
+        sender: Sender {
             call: call.clone(),
-            replies,
+            header: Header::default(),
+            outbox: Outbox::new(replies, &requests),
             progress: Progress::new(),
-            ended: Vec::new(),
-        })),
-        call,
-        watches: HashMap::new(),
+        },
+        ended: BTreeSet::new(),
         next_id: 0,
     };
 
-    while let Some(request) = requests.next::<WatchRequest>().await? {
-        let served = async {
-            match request.request_union {
-                Some(RequestUnion::CreateRequest(create)) => stream.create(create).await,
-                Some(RequestUnion::CancelRequest(cancel)) => stream.cancel(cancel.watch_id).await,
-                Some(RequestUnion::ProgressRequest(_)) => stream.report_progress().await,
-                None => Ok(()),
-            }
-        };
-        requests.receive_during(served).await?;
+    // A request may wait for the leader, and events must not wait with it.
+    let (prepared_sender, prepared) = mpsc::channel(1);
+    tokio::select! {
+        served = stream.serve(prepared, turns) => served,
+        never = prepare_all(&call, requests, prepared_sender) => match never {},
+    }
+}
+
+/// A request, with the state of the cluster at a time after it has arrived.
+struct Prepared {
+    now: Header,
+    action: Action,
+}
+
+enum Action {
+    Create {
+        request: WatchCreateRequest,
+        keys: KeyRange,
+        is_allowed: bool,
+    },
+    Cancel(i64),
+    ReportProgress,
+}
+
+/// Passes on the requests of the client in order, up to the first error. Then closes the channel.
+async fn prepare_all(
+    call: &Call,
+    mut requests: Requests,
+    prepared: mpsc::Sender<Result<Prepared, Status>>,
+) -> Infallible {
+    let preparing = async {
+        while let Some(request) = requests.next::<WatchRequest>().await? {
+            let Some(request) = request.request_union else {
+                continue;
+            };
+
+            let request = requests.receive_during(prepare(call, request)).await?;
+            // The receiver lives as long as this future.
+            let _ = requests.receive_during(prepared.send(Ok(request))).await;
+        }
+        Ok(())
+    };
+    if let Err(error) = preparing.await {
+        let _ = prepared.send(Err(error)).await;
     }
 
-    // The watches continue after the client has sent its last request. A stream without watches
-    // ends here, so that it frees its slot.
-    for mut task in stream.watches.into_values() {
-        while task.join_next().await.is_some() {}
-    }
-    Ok(())
+    drop(prepared);
+    std::future::pending().await
+}
+
+async fn prepare(call: &Call, request: RequestUnion) -> Result<Prepared, Status> {
+    let (now, action) = match request {
+        RequestUnion::CreateRequest(request) => {
+            let keys = watched_keys(&request)?;
+            let (now, is_allowed) = match present(call, keys.clone()).await {
+                Err(error) if error == PERMISSION_DENIED => (call.now().await?, false),
+                now => (now?, true),
+            };
+            let create = Action::Create {
+                request,
+                keys,
+                is_allowed,
+            };
+            (now, create)
+        }
+        RequestUnion::CancelRequest(request) => {
+            let now = present(call, NO_KEYS).await?;
+            (now, Action::Cancel(request.watch_id))
+        }
+        RequestUnion::ProgressRequest(_) => (present(call, NO_KEYS).await?, Action::ReportProgress),
+    };
+    Ok(Prepared { now, action })
 }
 
 /// The keys that a watch is about.
@@ -112,29 +165,44 @@ async fn present(call: &Call, keys: KeyRange) -> Result<Header, Status> {
     Ok(Source::Stale.read(&call, nothing).await?.0)
 }
 
-struct WatchStream {
+/// Sends the messages of a stream, and keeps track of what they have told the client.
+struct Sender {
     call: Call,
-    sent: Arc<Mutex<Sent>>,
-    /// The task of each watch.
-    watches: HashMap<i64, JoinSet<()>>,
-    next_id: i64,
-}
-
-/// The messages of a stream. It is locked while one is sent, with all of its fragments. So progress
-/// and events are in the right order.
-struct Sent {
-    call: Call,
-    replies: Replies,
+    /// From the last request.
+    header: Header,
+    outbox: Outbox,
     progress: Progress,
-    /// The watches that have ended by themselves, and whose ids are not free yet.
-    ended: Vec<i64>,
 }
 
-impl Sent {
-    async fn send(&mut self, message: &WatchResponse) {
-        let revision = message.header.as_ref().map_or(0, |header| header.revision);
-        self.progress.note(revision.cast_unsigned());
-        self.replies.send(message).await;
+impl Sender {
+    /// Sends a message without events, with this revision in its header.
+    async fn send(&mut self, revision: Revision, mut message: WatchResponse) {
+        message.header = self.call.header(&self.header, revision);
+        self.progress.note(revision);
+        self.outbox.push(&message).await;
+    }
+
+    /// Sends messages with events to a watch. `newest` is the revision of the last one.
+    async fn send_events(
+        &mut self,
+        watch_id: i64,
+        messages: &mut [EventsResponse],
+        newest: Revision,
+    ) {
+        self.progress.note(newest);
+        for message in messages {
+            message.watch_id = watch_id;
+            self.outbox.push(message).await;
+        }
+    }
+
+    /// Tells the client that a watch has reached a revision. The id -1 means all watches.
+    async fn send_progress(&mut self, watch_id: i64, revision: Revision) {
+        let progress = WatchResponse {
+            watch_id,
+            ..WatchResponse::default()
+        };
+        self.send(revision, progress).await;
     }
 
     /// Answers a request for progress if all watches have reached it. Returns whether it has.
@@ -143,87 +211,121 @@ impl Sent {
             return false;
         };
 
-        self.send_progress(&reached).await;
+        self.send_progress(-1, reached).await;
         true
     }
 
-    /// Tells the client that all watches of the stream have reached a revision.
-    async fn send_progress(&mut self, reached: &Header) {
-        let progress = WatchResponse {
-            header: self.call.header(reached, reached.revision),
-            watch_id: -1,
-            ..WatchResponse::default()
-        };
-        self.send(&progress).await;
-    }
-
     /// Sends the last message of a watch.
-    async fn end(&mut self, watch_id: i64, message: &WatchResponse) {
-        self.send(message).await;
+    async fn end(&mut self, watch_id: i64, revision: Revision, mut message: WatchResponse) {
+        message.watch_id = watch_id;
+        message.canceled = true;
+        self.send(revision, message).await;
+
         self.progress.remove(watch_id);
         self.answer_progress().await;
     }
 }
 
+struct WatchStream {
+    feeds: Feeds,
+    sender: Sender,
+    /// The watches that have ended by themselves since the last one was created. As in etcd, the
+    /// client can still cancel them.
+    ended: BTreeSet<i64>,
+    next_id: i64,
+}
+
 impl WatchStream {
-    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
-        let keys = watched_keys(&request)?;
-        let (now, is_allowed) = match present(&self.call, keys.clone()).await {
-            Err(error) if error == PERMISSION_DENIED => (self.call.now().await?, false),
-            now => (now?, true),
-        };
+    async fn serve(
+        mut self,
+        mut requests: mpsc::Receiver<Result<Prepared, Status>>,
+        mut turns: mpsc::UnboundedReceiver<FeedId>,
+    ) -> Result<(), Status> {
+        let mut has_requests = true;
+        let mut feeds = Vec::new();
 
-        let mut sent = self.sent.clone().lock_owned().await;
-        for watch_id in sent.ended.drain(..) {
-            self.watches.remove(&watch_id);
+        // The watches continue after the client has sent its last request. A stream without watches
+        // ends then, so that it frees its slot.
+        while has_requests || !self.feeds.is_empty() {
+            tokio::select! {
+                request = requests.recv(), if has_requests => match request {
+                    Some(request) => self.serve_request(request?).await,
+                    None => has_requests = false,
+                },
+                _ = turns.recv_many(&mut feeds, TURNS_MAX) => {
+                    for feed in feeds.drain(..) {
+                        self.serve_feed(feed).await;
+                    }
+                }
+            }
+
+            if let Some(revision) = self.sender.progress.take_question() {
+                self.feeds.request_progress(revision);
+            }
+            self.sender.outbox.flush().await;
         }
+        Ok(())
+    }
 
+    async fn serve_request(&mut self, Prepared { now, action }: Prepared) {
+        self.sender.header = now;
+        match action {
+            Action::Create {
+                request,
+                keys,
+                is_allowed,
+            } => self.create(&request, &keys, is_allowed, now.revision).await,
+            Action::Cancel(watch_id) => {
+                if self.feeds.remove(watch_id) || self.ended.remove(&watch_id) {
+                    let canceled = WatchResponse::default();
+                    self.sender.end(watch_id, now.revision, canceled).await;
+                }
+            }
+            Action::ReportProgress => {
+                self.sender.progress.request(now.revision);
+                self.sender.answer_progress().await;
+            }
+        }
+    }
+
+    async fn create(
+        &mut self,
+        request: &WatchCreateRequest,
+        keys: &KeyRange,
+        is_allowed: bool,
+        now: Revision,
+    ) {
+        self.ended.clear();
         let mut created = WatchResponse {
-            header: self.call.header(&now, now.revision),
             created: true,
             ..WatchResponse::default()
         };
-        if let Some(reason) = self.refusal(&request, &keys, is_allowed) {
+        if let Some(reason) = self.refusal(request, keys, is_allowed) {
             // This is how etcd marks a watch that was not created.
             created.watch_id = -1;
             created.canceled = true;
             created.cancel_reason = reason;
-            sent.send(&created).await;
-            return Ok(());
+            return self.sender.send(now, created).await;
         }
 
         let watch_id = match request.watch_id {
             0 => self.free_id(),
             chosen => chosen,
         };
-        let from = match request.start_revision {
-            0 => now.revision + 1,
-            from => from.cast_unsigned(),
+        let start = match request.start_revision {
+            0 => now + 1,
+            start => start.cast_unsigned(),
         };
+
+        let permits = self.sender.call.front_end.sharing_watches.clone();
+        let permit = permits.try_acquire_owned().ok();
+        let watcher = Watcher::new(start, now, request.progress_notify, permit);
+        let selection = Selection::new(keys, request);
+        self.feeds.add(watch_id, watcher, selection);
+        self.sender.progress.add(watch_id, start);
+
         created.watch_id = watch_id;
-        // Sent before the watch begins, because no event may come first.
-        sent.send(&created).await;
-
-        let mut watch = self.call.client.watch(keys).from(from);
-        if request.prev_kv {
-            watch = watch.previous();
-        }
-        let sender = EventSender {
-            header: now,
-            watch_id,
-            requested: sent.progress.add(watch_id, from),
-            sent_at: Instant::now(),
-            wants_puts: !request.filters.contains(&(FilterType::Noput as i32)),
-            wants_deletes: !request.filters.contains(&(FilterType::Nodelete as i32)),
-            wants_previous: request.prev_kv,
-            wants_progress: request.progress_notify,
-            wants_fragments: request.fragment,
-        };
-
-        let mut task = JoinSet::new();
-        task.spawn(sender.run(watch, self.sent.clone()));
-        self.watches.insert(watch_id, task);
-        Ok(())
+        self.sender.send(now, created).await;
     }
 
     /// Why a watch is not created. The order of the reasons is etcd's.
@@ -239,7 +341,7 @@ impl WatchStream {
             Some(NOT_ALLOWED.to_owned())
         } else if matches!(keys, KeyRange::Range(from, Some(to)) if to <= from) {
             Some(EMPTY_RANGE.to_owned())
-        } else if request.watch_id != 0 && self.watches.contains_key(&request.watch_id) {
+        } else if request.watch_id != 0 && self.feeds.has_watch(request.watch_id) {
             Some(DUPLICATE_ID.to_owned())
         } else {
             None
@@ -248,269 +350,134 @@ impl WatchStream {
 
     /// The next id that the client has not chosen itself.
     fn free_id(&mut self) -> i64 {
-        while self.watches.contains_key(&self.next_id) {
+        while self.feeds.has_watch(self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
         self.next_id - 1
     }
 
-    async fn cancel(&mut self, watch_id: i64) -> Result<(), Status> {
-        let Some(mut task) = self.watches.remove(&watch_id) else {
-            return Ok(());
+    /// Gives a feed its turn.
+    async fn serve_feed(&mut self, id: FeedId) {
+        let Some(feed) = self.feeds.get_mut(id) else {
+            return;
         };
-        let now = present(&self.call, NO_KEYS).await?;
+        let wanted = self.sender.progress.wanted();
+        let batch = feed.read(&self.sender.call.client, wanted).await;
+        self.send_batch(id, &batch).await;
 
-        // No event may follow the answer. The lock comes first, so that the task does not stop
-        // between two fragments.
-        let mut sent = self.sent.lock().await;
-        task.shutdown().await;
-
-        let cancelled = WatchResponse {
-            header: self.call.header(&now, now.revision),
-            watch_id,
-            canceled: true,
-            ..WatchResponse::default()
-        };
-        sent.end(watch_id, &cancelled).await;
-        Ok(())
-    }
-
-    /// Reports progress as soon as all watches have reached the current revision.
-    async fn report_progress(&mut self) -> Result<(), Status> {
-        let now = present(&self.call, NO_KEYS).await?;
-        let mut sent = self.sent.lock().await;
-        sent.progress.request(now);
-        sent.answer_progress().await;
-        Ok(())
-    }
-}
-
-/// The events of a revision that the client wants, or as many of them as fit into a message.
-struct Part {
-    revision: Revision,
-    events: Vec<PbEvent>,
-    /// Whether no further events of the revision follow.
-    is_last: bool,
-    /// Whether the store has reported progress, and no changes.
-    is_progress: bool,
-}
-
-/// Sends the events of one watch.
-struct EventSender {
-    /// From the time when the watch was created.
-    header: Header,
-    watch_id: i64,
-    /// The request for progress that the stream has not answered yet.
-    requested: watch::Receiver<Option<Header>>,
-    /// When the last message of this watch was sent.
-    sent_at: Instant,
-    wants_puts: bool,
-    wants_deletes: bool,
-    wants_previous: bool,
-    wants_progress: bool,
-    wants_fragments: bool,
-}
-
-impl EventSender {
-    /// Sends events until the watch ends, and then the reason.
-    async fn run(mut self, watch: BeginWatch, stream: Arc<Mutex<Sent>>) {
-        let mut watch = match watch.await {
-            Ok(watch) => watch,
-            Err(error) => return self.end(&mut *stream.lock().await, error).await,
-        };
-
-        loop {
-            let first = self.next_part(&mut watch).await;
-            let mut sent = stream.lock().await;
-            let result = match first {
-                Ok(first) => self.send_revision(&mut sent, &mut watch, first).await,
-                Err(error) => Err(error),
-            };
-            if let Err(error) = result {
-                return self.end(&mut sent, error).await;
-            }
-        }
-    }
-
-    /// Waits for changes or progress. Meanwhile, passes requests for progress on to the store.
-    async fn next_part(&mut self, watch: &mut Watch) -> Result<Part, WatchError> {
-        let mut events = Vec::new();
-        let mut bytes = 0;
-        loop {
-            let update = tokio::select! {
-                update = watch.next_or_progress() => update?,
-                Ok(()) = self.requested.changed() => {
-                    let requested = *self.requested.borrow_and_update();
-                    if let Some(Header { revision, .. }) = requested && watch.seen() < revision {
-                        watch.request_progress(revision);
-                    }
-                    continue;
+        match batch.interruption {
+            None if batch.seen.is_some() => self.feeds.share(id),
+            None => {}
+            Some(Interruption::LargeRevision(first)) => {
+                if let Err(error) = self.send_large_revision(id, first).await {
+                    self.end_feed(id, error).await;
                 }
-            };
-
-            let is_progress = update.events.is_empty();
-            let wanted = update
-                .events
-                .into_iter()
-                .filter_map(|event| self.event(event, update.revision));
-            for event in wanted {
-                bytes += event.encoded_len();
-                events.push(event);
             }
+            Some(Interruption::Ended(error)) => self.end_feed(id, error).await,
+        }
+    }
 
-            if update.complete || bytes > REVISION_BYTES_MAX {
-                return Ok(Part {
-                    revision: update.revision,
-                    events,
-                    is_last: update.complete,
-                    is_progress,
-                });
+    /// Sends whole revisions to the watches of a feed. Those without events get progress instead,
+    /// when that is due.
+    async fn send_batch(&mut self, id: FeedId, batch: &Batch) {
+        let (Some(feed), Some(seen)) = (self.feeds.get_mut(id), batch.seen) else {
+            return;
+        };
+        let sender = &mut self.sender;
+        let interval = sender.call.front_end.progress_interval;
+        let now = Instant::now();
+
+        let messages_from = |skipped: usize, sender: &Sender| {
+            let changes = batch.changes.get(skipped..).unwrap_or_default();
+            let header = |revision| sender.call.header(&sender.header, revision);
+            feed.selection.messages(changes, header)
+        };
+        let mut messages = messages_from(0, sender);
+        let newest = batch.changes.last().map_or(0, |change| change.revision);
+
+        let mut idle = Vec::new();
+        for (&watch_id, watcher) in &mut feed.watchers {
+            let is_early = |change: &EncodedChange| change.revision < watcher.start;
+            let skipped = batch.changes.partition_point(is_early);
+            if skipped == batch.changes.len() {
+                if watcher.is_progress_due(seen, batch.is_progress, interval) {
+                    watcher.sent_at = now;
+                    idle.push(watch_id);
+                }
+            } else if skipped == 0 {
+                watcher.sent_at = now;
+                sender.send_events(watch_id, &mut messages, newest).await;
+            } else {
+                watcher.sent_at = now;
+                let mut later = messages_from(skipped, sender);
+                sender.send_events(watch_id, &mut later, newest).await;
+            }
+            sender.progress.advance(watch_id, seen);
+        }
+        feed.seen = seen;
+
+        // The answer to a request tells all watches their progress.
+        if !sender.answer_progress().await {
+            for watch_id in idle {
+                sender.send_progress(watch_id, seen).await;
             }
         }
     }
 
-    /// Sends the revision that begins with a part. If it has no events, reports progress instead,
-    /// when that is due.
-    async fn send_revision(
+    /// Sends a revision in parts, as they arrive. A client joins the fragments, so it never resumes
+    /// after a part of the revision.
+    async fn send_large_revision(
         &mut self,
-        sent: &mut Sent,
-        watch: &mut Watch,
-        mut part: Part,
+        id: FeedId,
+        mut part: EncodedChange,
     ) -> Result<(), WatchError> {
-        let has_events = !part.events.is_empty();
-        // A client joins the fragments, so it never resumes after a part of the revision.
-        while !part.is_last {
-            self.send(sent, part).await;
-            part = self.next_part(watch).await?;
-        }
-
-        if has_events {
-            self.send(sent, part).await;
-            sent.progress.advance(self.watch_id, watch.seen());
-            sent.answer_progress().await;
+        let revision = part.revision;
+        self.feeds.isolate(id, revision);
+        let Some(feed) = self.feeds.get_mut(id) else {
             return Ok(());
+        };
+        let sender = &mut self.sender;
+
+        loop {
+            if let Some((&watch_id, watcher)) = feed.watchers.first_key_value()
+                && watcher.start <= revision
+            {
+                let header = sender.call.header(&sender.header, revision);
+                let mut messages = feed.selection.fragments(&part, header);
+                sender.send_events(watch_id, &mut messages, revision).await;
+            }
+            if part.is_complete {
+                break;
+            }
+
+            sender.outbox.flush().await;
+            // Its memory is free while the next part arrives.
+            drop(part);
+            part = feed.next_part().await?;
         }
 
-        sent.progress.advance(self.watch_id, watch.seen());
-        let is_answered = sent.answer_progress().await;
-        if !is_answered && self.is_progress_due(&part, sent.call.front_end.progress_interval) {
-            self.send(sent, part).await;
+        feed.seen = revision;
+        for &watch_id in feed.watchers.keys() {
+            sender.progress.advance(watch_id, revision);
         }
+        sender.answer_progress().await;
         Ok(())
     }
 
-    /// Whether to report a part without events as progress.
-    fn is_progress_due(&self, part: &Part, interval: Duration) -> bool {
-        // As in etcd, a watch that is still reading the history reports none.
-        if !self.wants_progress || part.revision < self.header.revision {
-            return false;
-        }
-
-        // The store reports no progress while it sends changes, which the filters may remove.
-        part.is_progress || self.sent_at.elapsed() >= interval
-    }
-
-    fn event(&self, event: Event, revision: Revision) -> Option<PbEvent> {
-        let previous = |kv: KeyValue| {
-            if !self.wants_previous || kv.is_compacted() {
-                return None;
-            }
-            Some(key_value(kv))
-        };
-
-        match event {
-            Event::Put {
-                kv,
-                previous: before,
-            } if self.wants_puts => Some(PbEvent {
-                r#type: EventType::Put as i32,
-                kv: Some(key_value(kv)),
-                prev_kv: before.and_then(previous),
-            }),
-            Event::Deleted { previous: before } if self.wants_deletes => Some(PbEvent {
-                r#type: EventType::Delete as i32,
-                // etcd sends only these fields of a deleted key.
-                kv: Some(PbKeyValue {
-                    key: before.key.clone(),
-                    mod_revision: revision.cast_signed(),
-                    ..PbKeyValue::default()
-                }),
-                prev_kv: previous(before),
-            }),
-            _ => None,
-        }
-    }
-
-    async fn send(&mut self, sent: &mut Sent, part: Part) {
-        let mut response = WatchResponse {
-            header: sent.call.header(&self.header, part.revision),
-            watch_id: self.watch_id,
-            ..WatchResponse::default()
-        };
-
-        let mut bytes = 0;
-        for event in part.events {
-            bytes += event.encoded_len();
-            // A single event may be larger than a fragment.
-            if self.wants_fragments && bytes > FRAGMENT_BYTES_MAX && !response.events.is_empty() {
-                response.fragment = true;
-                sent.send(&response).await;
-                response.events.clear();
-                bytes = event.encoded_len();
-            }
-            response.events.push(event);
-        }
-
-        response.fragment = !part.is_last;
-        sent.send(&response).await;
-        self.sent_at = Instant::now();
-    }
-
-    /// Tells the client that the watch has ended.
-    async fn end(&self, sent: &mut Sent, error: WatchError) {
-        let mut ended = WatchResponse {
-            // etcd sends no revision here.
-            header: sent.call.header(&self.header, 0),
-            watch_id: self.watch_id,
-            canceled: true,
-            ..WatchResponse::default()
-        };
+    /// Tells the client which watches have ended with a feed, and why.
+    async fn end_feed(&mut self, id: FeedId, error: WatchError) {
+        let watch_ids = self.feeds.end(id, &error);
+        let mut ended = WatchResponse::default();
         match error {
             WatchError::Compacted { oldest } => ended.compact_revision = oldest.cast_signed(),
             error => ended.cancel_reason = Status::from(error).text.into_owned(),
         }
 
-        sent.ended.push(self.watch_id);
-        sent.end(self.watch_id, &ended).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn events_that_the_filters_remove_count_as_progress_once_in_an_interval() {
-        let sender = EventSender {
-            header: Header::default(),
-            watch_id: 0,
-            requested: Progress::new().add(0, 1),
-            sent_at: Instant::now(),
-            wants_puts: false,
-            wants_deletes: true,
-            wants_previous: false,
-            wants_progress: true,
-            wants_fragments: false,
-        };
-        let filtered = Part {
-            revision: 5,
-            events: Vec::new(),
-            is_last: true,
-            is_progress: false,
-        };
-
-        assert!(sender.is_progress_due(&filtered, Duration::ZERO));
-        assert!(!sender.is_progress_due(&filtered, Duration::MAX));
+        for watch_id in watch_ids {
+            self.ended.insert(watch_id);
+            // etcd sends no revision here.
+            self.sender.end(watch_id, 0, ended.clone()).await;
+        }
     }
 }

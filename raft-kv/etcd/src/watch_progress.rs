@@ -8,16 +8,17 @@
 
 use std::collections::HashMap;
 
-use raft_kv_api::{Header, Revision};
-use tokio::sync::watch;
+use raft_kv_api::Revision;
 
 /// The progress of the watches of a stream.
 pub(crate) struct Progress {
     watches: HashMap<i64, Position>,
     /// The newest revision that a message of the stream has named.
     newest: Revision,
-    /// The client waits until all watches have reached the revision of this header.
-    requested: watch::Sender<Option<Header>>,
+    /// The client waits until all watches have reached this revision.
+    requested: Option<Revision>,
+    /// Whether the store was asked for that revision.
+    is_asked: bool,
     /// The number of watches that have not reached it.
     behind: usize,
 }
@@ -34,23 +35,19 @@ impl Progress {
         Self {
             watches: HashMap::new(),
             newest: 0,
-            requested: watch::Sender::new(None),
+            requested: None,
+            is_asked: false,
             behind: 0,
         }
     }
 
-    /// Adds a watch that starts at a revision above 0. Returns the requests that it has to reach.
-    pub(crate) fn add(&mut self, id: i64, start: Revision) -> watch::Receiver<Option<Header>> {
+    /// Adds a watch that starts at a revision above 0.
+    pub(crate) fn add(&mut self, id: i64, start: Revision) {
         let seen = start - 1;
         self.watches.insert(id, Position { start, seen });
         if seen < self.wanted() {
             self.behind += 1;
         }
-
-        let mut requested = self.requested.subscribe();
-        // The client may already wait for progress.
-        requested.mark_changed();
-        requested
     }
 
     /// Records that a watch has sent all events up to a revision.
@@ -79,49 +76,49 @@ impl Progress {
         self.newest = self.newest.max(revision);
     }
 
-    /// Asks all watches to reach the revision of a header, or the newest one of the stream.
-    pub(crate) fn request(&mut self, header: Header) {
-        let revision = header.revision.max(self.newest);
+    /// Asks all watches to reach a revision, or the newest one of the stream.
+    pub(crate) fn request(&mut self, revision: Revision) {
+        let revision = revision.max(self.newest);
         let behind = self.watches.values().filter(|it| it.seen < revision);
         self.behind = behind.count();
-        self.requested
-            .send_replace(Some(Header { revision, ..header }));
+        self.requested = Some(revision);
+        self.is_asked = false;
     }
 
-    /// Returns the header of the answer to the request, if it must be sent now.
-    pub(crate) fn take_answer(&mut self) -> Option<Header> {
-        let requested = (*self.requested.borrow())?;
+    /// Returns the revision that the store must be asked for, once for each request.
+    pub(crate) fn take_question(&mut self) -> Option<Revision> {
+        if std::mem::replace(&mut self.is_asked, true) {
+            return None;
+        }
+        self.requested
+    }
+
+    /// Returns the revision of the answer to the request, if it must be sent now.
+    pub(crate) fn take_answer(&mut self) -> Option<Revision> {
+        let requested = self.requested?;
         if self.behind > 0 {
             return None;
         }
 
         // One watch has sent newer events meanwhile, so the others have to catch up with it.
-        if self.newest > requested.revision {
+        if self.newest > requested {
             self.request(requested);
             return self.take_answer();
         }
 
-        self.clear_request();
+        self.requested = None;
 
         // As in etcd, there is no answer while a watch is in the future. The client asks again.
-        let is_in_future = |position: &Position| position.start > requested.revision + 1;
+        let is_in_future = |position: &Position| position.start > requested + 1;
         if self.watches.values().any(is_in_future) {
             return None;
         }
         Some(requested)
     }
 
-    /// Forgets the request without waking the watches, because there is nothing new for them.
-    fn clear_request(&self) {
-        self.requested.send_if_modified(|requested| {
-            *requested = None;
-            false
-        });
-    }
-
     /// The requested revision. Without a request it is 0, which every watch has reached.
-    fn wanted(&self) -> Revision {
-        self.requested.borrow().map_or(0, |header| header.revision)
+    pub(crate) fn wanted(&self) -> Revision {
+        self.requested.unwrap_or(0)
     }
 }
 
@@ -129,20 +126,15 @@ impl Progress {
 mod tests {
     use super::*;
 
-    fn at(revision: Revision) -> Header {
-        Header {
-            revision,
-            ..Header::default()
-        }
-    }
-
     #[test]
     fn the_answer_waits_for_all_watches_and_does_not_go_back() {
         let mut progress = Progress::new();
         progress.add(1, 2);
-        progress.request(at(5));
+        progress.request(5);
         progress.add(2, 3);
         progress.add(3, 3);
+        assert_eq!(progress.take_question(), Some(5));
+        assert_eq!(progress.take_question(), None);
 
         progress.advance(1, 5);
         progress.advance(1, 7);
@@ -152,9 +144,10 @@ mod tests {
 
         progress.advance(2, 5);
         assert_eq!(progress.take_answer(), None);
+        assert_eq!(progress.take_question(), Some(7));
 
         progress.advance(2, 7);
-        assert_eq!(progress.take_answer(), Some(at(7)));
+        assert_eq!(progress.take_answer(), Some(7));
         assert_eq!(progress.take_answer(), None);
     }
 
@@ -162,8 +155,8 @@ mod tests {
     fn there_is_no_answer_before_the_start_of_a_watch() {
         let mut progress = Progress::new();
         progress.add(1, 10);
-        for (revision, answer) in [(1, None), (8, None), (9, Some(at(9)))] {
-            progress.request(at(revision));
+        for (revision, answer) in [(1, None), (8, None), (9, Some(9))] {
+            progress.request(revision);
             assert_eq!(progress.take_answer(), answer);
         }
     }
@@ -174,7 +167,7 @@ mod tests {
         const WATCHES: i64 = 200_000;
         let mut progress = Progress::new();
         progress.add(0, 1);
-        progress.request(at(5));
+        progress.request(5);
 
         for id in 1..WATCHES {
             progress.add(id, 1);
@@ -187,6 +180,6 @@ mod tests {
         }
 
         progress.advance(0, 5);
-        assert_eq!(progress.take_answer(), Some(at(5)));
+        assert_eq!(progress.take_answer(), Some(5));
     }
 }

@@ -425,6 +425,44 @@ async fn unread_lists_block_no_write() {
     block_in_place(|| etcd.put("a", "1"));
 }
 
+/// The messages of many watches share chunks, and their revisions share messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn equal_watches_are_one_for_the_node_and_each_gets_all_events() {
+    const WATCHES: usize = 50;
+    const PUTS: usize = 40;
+    let (nodes, etcd) = alone().await;
+    let client = nodes.client();
+    let mut grpc = Grpc::connect(&etcd.address).await;
+
+    let create = WatchCreateRequest {
+        key: "k".into(),
+        ..WatchCreateRequest::default()
+    };
+    let request_union = Some(RequestUnion::CreateRequest(create));
+    let request = WatchRequest { request_union };
+    let mut stream = grpc.call("etcdserverpb.Watch/Watch", &[], &request).await;
+    for _ in 1..WATCHES {
+        let requests = stream.requests.as_mut().unwrap();
+        requests.send_data(frame(&request)).await.unwrap();
+    }
+    for _ in 0..WATCHES {
+        assert!(stream.next::<WatchResponse>().await.unwrap().created);
+    }
+
+    for _ in 0..PUTS {
+        client.put("k", vec![0; 1000]).await.unwrap();
+    }
+    let mut versions = vec![Vec::new(); WATCHES];
+    while versions.iter().any(|versions| versions.len() < PUTS) {
+        let message: WatchResponse = stream.next().await.unwrap();
+        let kvs = message.events.into_iter().map(|event| event.kv.unwrap());
+        versions[message.watch_id as usize].extend(kvs.map(|kv| kv.version));
+    }
+
+    assert_eq!(versions, vec![Vec::from_iter(1..=PUTS as i64); WATCHES]);
+    assert_eq!(client.status(&etcd.address).await.unwrap().watches(), 1);
+}
+
 /// Otherwise the streams of closed watches would take all places.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_without_watches_ends_with_its_requests() {

@@ -1,12 +1,15 @@
 //! What etcd guarantees about watches.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv::ServerConfig;
+use raft_kv::api::KvStatus;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
+use tokio::time::sleep;
 
-use super::client::{Etcd, b64, number};
+use super::client::{Etcd, Stream, b64, number};
 use crate::nodes::{Nodes, soon};
 
 /// A cluster of one node, which reports progress often.
@@ -95,6 +98,127 @@ async fn a_watch_that_has_ended_frees_its_id() {
         assert_eq!(watch.next()["result"]["watch_id"], "7");
         etcd.put("a", "3");
         assert_eq!(watch.events(1)[0]["kv"]["value"], b64("3"));
+    });
+}
+
+/// Reads a stream until each of these watches has the event of a revision. Returns the revisions of
+/// the events of each watch.
+fn events_up_to(stream: &mut Stream, watch_ids: &[u64], last: u64) -> BTreeMap<u64, Vec<u64>> {
+    let mut received: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+    let mut missing = watch_ids.to_vec();
+    while !missing.is_empty() {
+        let message = stream.next();
+        let result = &message["result"];
+        assert_eq!(result.get("canceled"), None, "{message}");
+
+        let watch_id = number(&result["watch_id"]);
+        for event in result["events"].as_array().into_iter().flatten() {
+            let revision = number(&event["kv"]["mod_revision"]);
+            received.entry(watch_id).or_default().push(revision);
+            missing.retain(|&id| id != watch_id || revision != last);
+        }
+    }
+    received
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_that_come_to_share_a_feed_get_each_event_once() {
+    let (nodes, etcd) = reporting().await;
+    let mut stream = block_in_place(|| {
+        // The watches start in the past, at the present and in the future, between writes.
+        let mut stream = etcd.stream("watch", &[json!({})]);
+        let starts: [(u64, u64); 6] = [(1, 5), (2, 2), (3, 18), (4, 60), (5, 3), (6, 32)];
+        for (watch_id, start) in starts {
+            let create = json!({ "key": b64("a"), "watch_id": watch_id, "start_revision": start });
+            stream.send(&json!({ "create_request": create }));
+            for _ in 0..6 {
+                etcd.put("a", "1");
+            }
+        }
+        while etcd.put("a", "1") < 70 {}
+
+        let received = events_up_to(&mut stream, &[1, 2, 3, 4, 5, 6], 70);
+        for (watch_id, start) in starts {
+            assert_eq!(
+                received[&watch_id],
+                Vec::from_iter(start..=70),
+                "{watch_id}"
+            );
+        }
+        stream
+    });
+
+    let client = nodes.client();
+    soon(async {
+        while client.status(&etcd.address).await.unwrap().watches() != 1 {
+            sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+
+    // The feed does not end with the watch that has opened it.
+    block_in_place(|| {
+        stream.send(&json!({ "cancel_request": { "watch_id": 1 } }));
+        assert_eq!(stream.next()["result"]["canceled"], true);
+        let revision = etcd.put("a", "2");
+        let others = [2, 3, 4, 5, 6];
+        let received = events_up_to(&mut stream, &others, revision);
+        assert_eq!(
+            received,
+            BTreeMap::from(others.map(|id| (id, vec![revision])))
+        );
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_compacted_watch_ends_alone() {
+    let (_nodes, etcd) = reporting().await;
+    block_in_place(|| {
+        let mut stream = etcd.watch(json!({ "key": b64("a"), "watch_id": 1 }));
+        stream.next();
+        while etcd.put("other", "1") < 5 {}
+        etcd.ok("kv/compaction", json!({ "revision": 5 }));
+
+        let create = json!({ "key": b64("a"), "watch_id": 2, "start_revision": 3 });
+        stream.send(&json!({ "create_request": create }));
+        stream.next();
+        let ended = stream.next();
+        assert_eq!(ended["result"]["watch_id"], "2", "{ended}");
+        assert_eq!(ended["result"]["compact_revision"], "5", "{ended}");
+
+        etcd.put("a", "1");
+        assert_eq!(stream.events(1)[0]["watch_id"], "1");
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_of_one_key_keep_their_own_options() {
+    let (_nodes, etcd) = reporting().await;
+    block_in_place(|| {
+        etcd.put("a", "1");
+        let creates = [
+            json!({ "key": b64("a"), "watch_id": 1 }),
+            json!({ "key": b64("a"), "watch_id": 2, "prev_kv": true }),
+            json!({ "key": b64("a"), "watch_id": 3, "filters": ["NOPUT"] }),
+        ];
+        let creates = creates.map(|create| json!({ "create_request": create }));
+        let mut stream = etcd.stream("watch", &creates);
+        for _ in creates {
+            assert_eq!(stream.next()["result"]["created"], true);
+        }
+
+        // For each event: its watch, and whether it has the previous value.
+        let mut next_events = |count: usize| {
+            let events = (0..count).flat_map(|_| stream.events(1));
+            let summary = |it: Value| (number(&it["watch_id"]), it.get("prev_kv").is_some());
+            let mut events: Vec<_> = events.map(summary).collect();
+            events.sort_unstable();
+            events
+        };
+        etcd.put("a", "2");
+        assert_eq!(next_events(2), [(1, false), (2, true)]);
+        etcd.ok("kv/deleterange", json!({ "key": b64("a") }));
+        assert_eq!(next_events(3), [(1, false), (2, true), (3, false)]);
     });
 }
 

@@ -1,0 +1,106 @@
+//! Lets the small messages of a stream share a chunk of the HTTP body, because HTTP/2 costs about
+//! as much for each chunk, whatever it contains.
+//!
+//! A shared chunk is never larger than a message that needs no reservation. So a client that does
+//! not read holds no more memory than with single messages.
+
+use bytes::{BufMut, BytesMut};
+use prost::Message;
+
+use crate::Replies;
+use crate::body::{HEAD_BYTES, Requests, SMALL_BYTES};
+
+/// Sends the messages of a stream in order. Call [`flush`](Self::flush) before waiting for more.
+pub(crate) struct Outbox {
+    replies: Replies,
+    /// False for JSON, whose clients expect one message in each chunk.
+    shares_chunks: bool,
+    chunk: BytesMut,
+}
+
+impl Outbox {
+    pub(crate) fn new(replies: Replies, requests: &Requests) -> Self {
+        Self {
+            replies,
+            shares_chunks: requests.is_grpc(),
+            chunk: BytesMut::new(),
+        }
+    }
+
+    /// Adds a message. Waits while the client is behind.
+    pub(crate) async fn push(&mut self, message: &impl Message) {
+        let length = message.encoded_len();
+        if self.chunk.len() + HEAD_BYTES + length > SMALL_BYTES {
+            self.flush().await;
+        }
+        if !self.shares_chunks || HEAD_BYTES + length > SMALL_BYTES {
+            return self.replies.send(message).await;
+        }
+
+        if self.chunk.is_empty() {
+            self.chunk.reserve(SMALL_BYTES);
+        }
+        // The message is not compressed.
+        self.chunk.put_u8(0);
+        self.chunk.put_u32(length as u32);
+        // This fails only if the buffer cannot grow.
+        let _ = message.encode(&mut self.chunk);
+    }
+
+    /// Sends the messages that were added.
+    pub(crate) async fn flush(&mut self) {
+        if !self.chunk.is_empty() {
+            let chunk = std::mem::take(&mut self.chunk);
+            self.replies.send_encoded(chunk.freeze()).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use tokio::sync::{Semaphore, mpsc};
+
+    use super::*;
+    use crate::body::{ResponseCapacity, frame};
+
+    /// The chunks in which messages of about these lengths are sent, and the single messages.
+    async fn send(lengths: &[usize], shares_chunks: bool) -> (Vec<Bytes>, Vec<Bytes>) {
+        let (messages, mut sent) = mpsc::channel(lengths.len());
+        let capacity = ResponseCapacity {
+            left: Arc::new(Semaphore::new(1 << 20)),
+            unread: Arc::default(),
+        };
+        let mut outbox = Outbox {
+            replies: Replies { messages, capacity },
+            shares_chunks,
+            chunk: BytesMut::new(),
+        };
+
+        let mut single = Vec::new();
+        for &length in lengths {
+            let message = "x".repeat(length);
+            outbox.push(&message).await;
+            single.push(frame(&message));
+        }
+        outbox.flush().await;
+
+        let chunks = std::iter::from_fn(|| sent.try_recv().ok());
+        (chunks.map(Result::unwrap).collect(), single)
+    }
+
+    #[tokio::test]
+    async fn small_messages_share_a_chunk_and_keep_their_order() {
+        let (chunks, single) = send(&[1, 2, 3000, 2000, 3, 5000, 4], true).await;
+        let shared = [&single[..3], &single[3..5], &single[5..6], &single[6..]];
+        assert_eq!(chunks, shared.map(<[Bytes]>::concat));
+    }
+
+    #[tokio::test]
+    async fn each_json_message_has_its_own_chunk() {
+        let (chunks, single) = send(&[1, 2, 5000, 3], false).await;
+        assert_eq!(chunks, single);
+    }
+}

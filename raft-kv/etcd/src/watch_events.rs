@@ -1,0 +1,381 @@
+//! Reads the events of a feed, encodes each of them once, and divides them into messages.
+//!
+//! Small revisions that wait share a message. A revision is divided only into fragments, which a
+//! client joins, and which contain no other revision.
+
+use std::hash::{Hash, Hasher};
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use prost::Message;
+use raft_kv_api::{Event, KeyRange, KeyValue, Revision};
+use raft_kv_client::raw::poll_watch;
+use raft_kv_client::{Client, Update, Watch, WatchError};
+
+use crate::body::SMALL_BYTES;
+use crate::keys::key_value;
+use crate::proto::etcdserverpb::event::EventType;
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::proto::etcdserverpb::{
+    Event as PbEvent, KeyValue as PbKeyValue, ResponseHeader, WatchCreateRequest,
+};
+
+/// The events of a revision come in one message, up to this size in bytes. Beyond it, they come in
+/// fragments, also for a client that has not asked for them.
+const REVISION_BYTES_MAX: usize = 16 << 20;
+/// Larger messages are split for clients that allow it, in bytes.
+const FRAGMENT_BYTES_MAX: usize = 3 << 19;
+/// Revisions share a message up to this size, in bytes. With its other fields, it then needs no
+/// reservation.
+const SHARED_BYTES_MAX: usize = SMALL_BYTES - 128;
+/// A feed reads about this many bytes of events, before the others get a turn.
+const BATCH_BYTES: usize = 64 << 10;
+/// The most bytes that the tag and the length of an event take in a message.
+const EVENT_HEAD_BYTES: usize = 5;
+
+/// Which events a watch gets, and in which form. Watches with the same selection can share a feed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Selection {
+    keys: KeyRange,
+    wants_puts: bool,
+    wants_deletes: bool,
+    wants_previous: bool,
+    wants_fragments: bool,
+}
+
+impl Hash for Selection {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.keys.bounds().hash(state);
+    }
+}
+
+impl Selection {
+    pub(crate) fn new(keys: &KeyRange, request: &WatchCreateRequest) -> Self {
+        Self {
+            // A watch may last for days, so do not keep the received frame in memory.
+            keys: keys.copied(),
+            wants_puts: !request.filters.contains(&(FilterType::Noput as i32)),
+            wants_deletes: !request.filters.contains(&(FilterType::Nodelete as i32)),
+            wants_previous: request.prev_kv,
+            wants_fragments: request.fragment,
+        }
+    }
+
+    /// The event as etcd sends it. None if a filter removes it.
+    fn event(&self, event: Event, revision: Revision) -> Option<PbEvent> {
+        let previous = |kv: KeyValue| {
+            if !self.wants_previous || kv.is_compacted() {
+                return None;
+            }
+            Some(key_value(kv))
+        };
+
+        match event {
+            Event::Put {
+                kv,
+                previous: before,
+            } if self.wants_puts => Some(PbEvent {
+                r#type: EventType::Put as i32,
+                kv: Some(key_value(kv)),
+                prev_kv: before.and_then(previous),
+            }),
+            Event::Deleted { previous: before } if self.wants_deletes => Some(PbEvent {
+                r#type: EventType::Delete as i32,
+                // etcd sends only these fields of a deleted key.
+                kv: Some(PbKeyValue {
+                    key: before.key.clone(),
+                    mod_revision: revision.cast_signed(),
+                    ..PbKeyValue::default()
+                }),
+                prev_kv: previous(before),
+            }),
+            _ => None,
+        }
+    }
+
+    /// Divides whole revisions into messages. `header` makes the header for a revision.
+    pub(crate) fn messages(
+        &self,
+        changes: &[EncodedChange],
+        header: impl Fn(Revision) -> Option<ResponseHeader>,
+    ) -> Vec<EventsResponse> {
+        let mut messages: Vec<EventsResponse> = Vec::new();
+        // The size of the revisions that have gone into the last message.
+        let mut bytes = 0;
+        for change in changes {
+            bytes += change.bytes;
+            if bytes <= SHARED_BYTES_MAX
+                && let Some(last) = messages.last_mut()
+            {
+                last.header = header(change.revision);
+                last.events.extend_from_slice(&change.events);
+            } else {
+                messages.extend(self.fragments(change, header(change.revision)));
+                bytes = change.bytes;
+            }
+        }
+        messages
+    }
+
+    /// The messages for one revision, or for a part of it. There is at least one.
+    pub(crate) fn fragments(
+        &self,
+        change: &EncodedChange,
+        header: Option<ResponseHeader>,
+    ) -> Vec<EventsResponse> {
+        let message = |events, fragment| EventsResponse {
+            header,
+            watch_id: 0,
+            fragment,
+            events,
+        };
+
+        let mut messages = Vec::new();
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        for event in &change.events {
+            bytes += event.len();
+            // A single event may be larger than a fragment.
+            if self.wants_fragments && bytes > FRAGMENT_BYTES_MAX && !events.is_empty() {
+                messages.push(message(std::mem::take(&mut events), true));
+                bytes = event.len();
+            }
+            events.push(event.clone());
+        }
+
+        messages.push(message(events, !change.is_complete));
+        messages
+    }
+}
+
+/// A `WatchResponse` whose events are encoded already. Both have the same encoding.
+#[derive(Message)]
+pub(crate) struct EventsResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
+    #[prost(int64, tag = "2")]
+    pub(crate) watch_id: i64,
+    #[prost(bool, tag = "7")]
+    fragment: bool,
+    #[prost(bytes = "bytes", repeated, tag = "11")]
+    events: Vec<Bytes>,
+}
+
+/// The selected events of a revision, or of a part of it.
+#[derive(Default)]
+pub(crate) struct EncodedChange {
+    pub(crate) revision: Revision,
+    /// Whether no further events of the revision follow.
+    pub(crate) is_complete: bool,
+    events: Vec<Bytes>,
+    /// The size of the events in a message.
+    bytes: usize,
+}
+
+impl EncodedChange {
+    /// Adds an update of the same revision. Returns whether the change must be sent now.
+    fn add(&mut self, update: Update, selection: &Selection) -> bool {
+        self.revision = update.revision;
+        self.is_complete = update.complete;
+        for event in update.events {
+            if let Some(event) = selection.event(event, update.revision) {
+                let event = event.encode_to_vec();
+                self.bytes += EVENT_HEAD_BYTES + event.len();
+                self.events.push(event.into());
+            }
+        }
+
+        self.is_complete || self.bytes > REVISION_BYTES_MAX
+    }
+}
+
+/// What a feed has received since its last turn.
+#[derive(Default)]
+pub(crate) struct Batch {
+    /// The whole revisions that have selected events, in order.
+    pub(crate) changes: Vec<EncodedChange>,
+    /// The revision up to which the feed has now read everything. None if there is no news.
+    pub(crate) seen: Option<Revision>,
+    /// Whether the store has reported that revision as progress, and not with changes.
+    pub(crate) is_progress: bool,
+    /// What follows these changes, if it needs more than another turn.
+    pub(crate) interruption: Option<Interruption>,
+}
+
+pub(crate) enum Interruption {
+    /// The first part of a revision that is too large to keep. See [`Reader::next_part`].
+    LargeRevision(EncodedChange),
+    Ended(WatchError),
+}
+
+/// A watch of the client library, and the revision that it has received only in part.
+pub(crate) struct Reader {
+    watch: Watch,
+    unfinished: EncodedChange,
+}
+
+impl Reader {
+    /// Starts to watch at a revision above 0. This does not wait for a node.
+    pub(crate) async fn open(
+        client: &Client,
+        selection: &Selection,
+        from: Revision,
+    ) -> Result<Self, WatchError> {
+        let mut watch = client.watch(selection.keys.clone()).from(from);
+        if selection.wants_previous {
+            watch = watch.previous();
+        }
+
+        Ok(Self {
+            watch: watch.await?,
+            unfinished: EncodedChange::default(),
+        })
+    }
+
+    /// Asks the store for progress, unless the watch has reached this revision.
+    pub(crate) fn request_progress(&self, revision: Revision) {
+        if self.watch.seen() < revision {
+            self.watch.request_progress(revision);
+        }
+    }
+
+    /// Takes what has arrived. Unless the batch is interrupted, `waker` tells when there is more.
+    pub(crate) fn read(&mut self, selection: &Selection, waker: &Waker) -> Batch {
+        let mut context = Context::from_waker(waker);
+        let mut batch = Batch::default();
+        let mut bytes = 0;
+
+        while bytes < BATCH_BYTES {
+            let update = match poll_watch(&mut self.watch, &mut context) {
+                Poll::Ready(Ok(update)) => update,
+                Poll::Ready(Err(error)) => {
+                    batch.interruption = Some(Interruption::Ended(error));
+                    return batch;
+                }
+                Poll::Pending => return batch,
+            };
+
+            let is_progress = update.events.is_empty();
+            if !self.unfinished.add(update, selection) {
+                continue;
+            }
+            let change = std::mem::take(&mut self.unfinished);
+            if !change.is_complete {
+                batch.interruption = Some(Interruption::LargeRevision(change));
+                return batch;
+            }
+
+            batch.seen = Some(change.revision);
+            batch.is_progress = is_progress;
+            bytes += change.bytes;
+            if !change.events.is_empty() {
+                batch.changes.push(change);
+            }
+        }
+
+        waker.wake_by_ref();
+        batch
+    }
+
+    /// Waits for the next part of a large revision.
+    pub(crate) async fn next_part(
+        &mut self,
+        selection: &Selection,
+    ) -> Result<EncodedChange, WatchError> {
+        let mut part = EncodedChange::default();
+        while !part.add(self.watch.next().await?, selection) {}
+        Ok(part)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb::WatchResponse;
+
+    fn selection(fragment: bool) -> Selection {
+        let request = WatchCreateRequest {
+            fragment,
+            ..WatchCreateRequest::default()
+        };
+        Selection::new(&KeyRange::Key("k".into()), &request)
+    }
+
+    /// A revision with events whose values have these sizes.
+    fn change(revision: Revision, sizes: &[usize]) -> EncodedChange {
+        let put = |&size: &usize| Event::Put {
+            kv: KeyValue {
+                key: "k".into(),
+                value: vec![0; size].into(),
+                create_revision: 1,
+                mod_revision: revision,
+                version: 1,
+                lease: 0,
+            },
+            previous: None,
+        };
+        let update = Update {
+            revision,
+            events: sizes.iter().map(put).collect(),
+            complete: true,
+        };
+
+        let mut change = EncodedChange::default();
+        assert!(change.add(update, &selection(false)));
+        change
+    }
+
+    /// What a client decodes: the revisions of the events in each message, and whether it is a
+    /// fragment.
+    fn received(changes: &[EncodedChange], wants_fragments: bool) -> Vec<(Vec<i64>, bool)> {
+        let header = |revision: Revision| {
+            Some(ResponseHeader {
+                revision: revision.cast_signed(),
+                ..ResponseHeader::default()
+            })
+        };
+
+        let mut received = Vec::new();
+        for mut message in selection(wants_fragments).messages(changes, header) {
+            message.watch_id = 7;
+            let response = WatchResponse::decode(&*message.encode_to_vec()).unwrap();
+            let kvs = response.events.into_iter().map(|event| event.kv.unwrap());
+            let revisions: Vec<i64> = kvs.map(|kv| kv.mod_revision).collect();
+
+            assert_eq!(response.watch_id, 7);
+            assert_eq!(Some(&response.header.unwrap().revision), revisions.last());
+            received.push((revisions, response.fragment));
+        }
+        received
+    }
+
+    #[test]
+    fn small_revisions_share_a_message_and_none_is_divided() {
+        let changes = [
+            change(2, &[10]),
+            change(3, &[10, 3000]),
+            change(5, &[10, 3000]),
+            change(6, &[10]),
+            change(7, &[1 << 20, 1 << 20]),
+        ];
+        let expected = [vec![2, 3, 3], vec![5, 5, 6], vec![7, 7]];
+        assert_eq!(received(&changes, false), expected.map(|it| (it, false)));
+    }
+
+    #[test]
+    fn fragments_contain_no_other_revision() {
+        let changes = [
+            change(2, &[10]),
+            change(3, &[10, 1 << 20, 2 << 20, 10]),
+            change(4, &[10]),
+        ];
+        let expected = [
+            (vec![2], false),
+            (vec![3, 3], true),
+            (vec![3], true),
+            (vec![3], false),
+            (vec![4], false),
+        ];
+        assert_eq!(received(&changes, true), expected);
+    }
+}
