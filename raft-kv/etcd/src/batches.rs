@@ -9,13 +9,14 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice, Write};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::coop::unconstrained;
 
 use crate::lock;
 
@@ -64,12 +65,12 @@ impl<S: AsyncWrite + Unpin> Batches<S> {
     pub async fn serve(&mut self, mut connection: Pin<&mut impl Future>) {
         poll_fn(|cx| {
             self.run_requests(cx);
-            let has_ended = connection.as_mut().poll(cx).is_ready();
+            let has_ended = poll_always(connection.as_mut(), cx).is_ready();
 
             self.running.extend(lock(&self.arrived.0).drain(..));
             self.run_requests(cx);
 
-            let sent = lock(&self.stream.0).poll_send(cx);
+            let sent = poll_always(poll_fn(|cx| lock(&self.stream.0).poll_send(cx)), cx);
             if has_ended || matches!(sent, Poll::Ready(Err(_))) {
                 Poll::Ready(())
             } else {
@@ -82,6 +83,12 @@ impl<S: AsyncWrite + Unpin> Batches<S> {
     fn run_requests(&mut self, cx: &mut Context<'_>) {
         while let Poll::Ready(Some(())) = self.running.poll_next_unpin(cx) {}
     }
+}
+
+/// Polls even if the requests have used up the turn that tokio gives to a task. Otherwise, a few
+/// busy streams could keep their connection from its socket.
+fn poll_always<F: Future>(future: F, cx: &mut Context<'_>) -> Poll<F::Output> {
+    pin!(unconstrained(future)).poll(cx)
 }
 
 /// Collects the requests that hyper has read, instead of starting a task for each.
@@ -180,7 +187,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Buffered<S> {
 #[cfg(test)]
 mod tests {
     use std::future::pending;
-    use std::pin::pin;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 

@@ -1,11 +1,12 @@
 //! Lets many connections share a thread fairly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
+use std::thread::{self, ThreadId};
 
 use raft_kv_api::access::{has_limited_share, is_fair};
 use raft_net_tcp::Security;
@@ -27,15 +28,30 @@ const UNPROVEN_BYTES_MAX: usize = 1 << 10;
 
 type Turn = oneshot::Sender<()>;
 
-/// Connections that share their turns. While the thread runs all other tasks once, only one of them
-/// reads. Otherwise, a user could get more time with more connections.
-#[derive(Clone, Debug)]
-pub(crate) struct Group(mpsc::UnboundedSender<Turn>);
+/// The connections of a user. Each of them holds this once.
+#[derive(Debug, Default)]
+struct Group {
+    by_thread: Mutex<HashMap<ThreadId, Turns>>,
+}
 
 impl Group {
+    /// Must be called on the thread that serves the connection.
+    fn turn(&self) -> oneshot::Receiver<()> {
+        let mut by_thread = lock(&self.by_thread);
+        let turns = by_thread.entry(thread::current().id());
+        turns.or_insert_with(Turns::new).next()
+    }
+}
+
+/// The turns of a group's connections on one thread. While the thread runs all other tasks once,
+/// only one of them reads. Otherwise, a user could get more time with more connections.
+#[derive(Debug)]
+struct Turns(mpsc::UnboundedSender<Turn>);
+
+impl Turns {
     fn new() -> Self {
         // Each connection waits for one turn at a time, so this is bounded.
-        let (group, mut waiting) = mpsc::unbounded_channel::<Turn>();
+        let (turns, mut waiting) = mpsc::unbounded_channel::<Turn>();
         tokio::spawn(async move {
             while let Some(next) = waiting.recv().await {
                 // This fails if the connection has ended.
@@ -43,11 +59,11 @@ impl Group {
                 yield_now().await;
             }
         });
-        Self(group)
+        Self(turns)
     }
 
     /// The next turn of a connection.
-    fn turn(&self) -> oneshot::Receiver<()> {
+    fn next(&self) -> oneshot::Receiver<()> {
         let (turn, next) = oneshot::channel();
         // This fails only if the thread is ending.
         let _ = self.0.send(turn);
@@ -61,7 +77,7 @@ impl Group {
 pub struct Groups {
     /// The slots for further connections.
     capacity: Arc<Semaphore>,
-    by_user: Mutex<BTreeMap<Option<String>, mpsc::WeakUnboundedSender<Turn>>>,
+    by_user: Mutex<BTreeMap<Option<String>, Weak<Group>>>,
 }
 
 impl Groups {
@@ -87,9 +103,8 @@ impl Groups {
         }))))
     }
 
-    /// The group of a user, or that of clients without a proof. None if there is no limit. Must be
-    /// called on the thread that serves the connections.
-    fn of(&self, user: Option<&str>) -> Result<Option<Group>, Status> {
+    /// The group of a user, or that of clients without a proof. None if there is no limit.
+    fn of(&self, user: Option<&str>) -> Result<Option<Arc<Group>>, Status> {
         if user.is_some_and(|user| !has_limited_share(user.as_bytes())) {
             return Ok(None);
         }
@@ -97,21 +112,21 @@ impl Groups {
         let user = user.map(str::to_owned);
         let mut by_user = lock(&self.by_user);
         let open = by_user.get(&user);
-        if let Some(group) = open.and_then(mpsc::WeakUnboundedSender::upgrade) {
+        if let Some(group) = open.and_then(Weak::upgrade) {
             // Each connection holds its group once, and `group` is one more.
-            let connections = group.strong_count() - 1;
+            let connections = Arc::strong_count(&group) - 1;
             let left = self.capacity.available_permits();
             let is_fair = |user: String| is_fair(user.as_bytes(), connections, left);
             // The number of connections without a proof is limited elsewhere.
             if !user.is_none_or(is_fair) {
                 return Err(TOO_MANY_REQUESTS);
             }
-            return Ok(Some(Group(group)));
+            return Ok(Some(group));
         }
 
         by_user.retain(|_, group| group.strong_count() > 0);
-        let group = Group::new();
-        by_user.insert(user, group.0.downgrade());
+        let group = Arc::new(Group::default());
+        by_user.insert(user, Arc::downgrade(&group));
         Ok(Some(group))
     }
 }
@@ -125,7 +140,7 @@ struct Current {
     /// None if the client has not proven who it is.
     user: Option<String>,
     /// None if the turns of the connection depend on no other one.
-    group: Option<Group>,
+    group: Option<Arc<Group>>,
     _slot: Option<OwnedSemaphorePermit>,
 }
 
@@ -141,7 +156,7 @@ impl GroupSlot {
     }
 
     fn turn(&self) -> Option<oneshot::Receiver<()>> {
-        lock(&self.0).group.as_ref().map(Group::turn)
+        lock(&self.0).group.as_deref().map(Group::turn)
     }
 }
 

@@ -63,7 +63,7 @@ use body::{Encoded, Format, Messages, Requests, ResponseCapacity, encode, encode
 use error::{
     CATCHING_UP, INVALID_TOKEN, NO_LEADER, REMOVED, STOPPING, Status, TOO_MANY_REQUESTS, USER_EMPTY,
 };
-use login::{Agent, Clients};
+use login::{Agent, Clients, ListParts};
 use proto::etcdserverpb::ResponseHeader;
 
 pub use batches::{Arrivals, Batches, Buffered};
@@ -252,8 +252,7 @@ struct Call {
     decoding: Arc<Semaphore>,
     /// The sender's share of [`Queue::Lists`].
     lists: Arc<Semaphore>,
-    /// Held while the node reads a part of a list for the sender.
-    list_parts: Arc<Semaphore>,
+    list_parts: Arc<ListParts>,
     ends: Instant,
     /// When the caller stops waiting, if it has said so.
     deadline: Option<Instant>,
@@ -559,15 +558,6 @@ impl Call {
     async fn large_read(&self) -> Option<SemaphorePermit<'_>> {
         // The semaphore is never closed.
         self.front_end.large_reads.acquire().await.ok()
-    }
-
-    /// Waits until the node may read a part of a list for the sender. A count needs no turn.
-    async fn list_part(&self, query: &Query) -> Option<SemaphorePermit<'_>> {
-        if query.count_only {
-            return None;
-        }
-        // The semaphore is never closed.
-        self.list_parts.acquire().await.ok()
     }
 
     /// Whether this node shows its own state.

@@ -30,9 +30,9 @@ use crate::{Call, ClientConnection, RUNNING_MAX, lock, metadata, password};
 /// The most clients that are kept for further requests. The one that was used least recently is
 /// dropped first.
 const CLIENTS_MAX: usize = 256;
-/// The most parts of lists that a user reads at the same time. For each, the node reserves 2 MiB of
-/// the 32 MiB of the user's connection. If they took all of it, writes would wait behind them.
-const LIST_PARTS_MAX: usize = 8;
+/// The permits of each kind in [`ListParts`]. For each part, the node reserves 2 MiB of the 32 MiB
+/// of the user's connection. If they took all of it, writes would wait behind them.
+const LIST_PARTS_MAX: usize = 7;
 /// How often a stream checks whether its token is still valid.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -151,8 +151,14 @@ pub(crate) struct Agent {
     pub(crate) decoding: Arc<Semaphore>,
     /// One permit for each list of the user that may be read at the same time.
     pub(crate) lists: Arc<Semaphore>,
-    /// [`LIST_PARTS_MAX`] permits.
-    pub(crate) list_parts: Arc<Semaphore>,
+    pub(crate) list_parts: Arc<ListParts>,
+}
+
+/// One permit for each part of a list that the node may read for a user at the same time.
+pub(crate) struct ListParts {
+    pub(crate) linearizable: Semaphore,
+    /// These must not wait behind the others, which wait while there is no majority.
+    pub(crate) stale: Semaphore,
 }
 
 impl Agent {
@@ -161,7 +167,10 @@ impl Agent {
             client,
             decoding: Arc::new(Semaphore::new(1)),
             lists: Arc::new(Semaphore::new(RUNNING_MAX / 4)),
-            list_parts: Arc::new(Semaphore::new(LIST_PARTS_MAX)),
+            list_parts: Arc::new(ListParts {
+                linearizable: Semaphore::new(LIST_PARTS_MAX),
+                stale: Semaphore::new(LIST_PARTS_MAX),
+            }),
         }
     }
 }

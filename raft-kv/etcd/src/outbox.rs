@@ -4,7 +4,7 @@
 //! A shared chunk is never larger than a message that needs no reservation. So a client that does
 //! not read holds no more memory than with single messages.
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use crate::Replies;
@@ -37,9 +37,6 @@ impl Outbox {
             return self.replies.send(message).await;
         }
 
-        if self.chunk.is_empty() {
-            self.chunk.reserve(SMALL_BYTES);
-        }
         // The message is not compressed.
         self.chunk.put_u8(0);
         self.chunk.put_u32(length as u32);
@@ -50,8 +47,10 @@ impl Outbox {
     /// Sends the messages that were added.
     pub(crate) async fn flush(&mut self) {
         if !self.chunk.is_empty() {
-            let chunk = std::mem::take(&mut self.chunk);
-            self.replies.send_encoded(chunk.freeze()).await;
+            // A copy, because HTTP/2 limits the length of what waits, and not its capacity.
+            let chunk = Bytes::copy_from_slice(&self.chunk);
+            self.chunk.clear();
+            self.replies.send_encoded(chunk).await;
         }
     }
 }
@@ -60,7 +59,6 @@ impl Outbox {
 mod tests {
     use std::sync::Arc;
 
-    use bytes::Bytes;
     use tokio::sync::{Semaphore, mpsc};
 
     use super::*;

@@ -15,7 +15,7 @@ use raft_kv_api::{
 };
 use raft_kv_client::ReadError;
 use raft_kv_client::raw::{Readable, read, read_first};
-use tokio::sync::mpsc;
+use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::time::Instant;
 
 use crate::body::{Messages, encode, first_part, without_head};
@@ -93,6 +93,21 @@ impl Source {
             }
         }
         read(&call.client, query, true).await
+    }
+
+    /// Waits until the node may read a part of a list for the sender. A count needs no turn.
+    async fn list_part<'a>(self, call: &'a Call, query: &Query) -> Option<SemaphorePermit<'a>> {
+        if query.count_only {
+            return None;
+        }
+
+        let permits = if matches!(self, Self::Stale | Self::ThisNode) {
+            &call.list_parts.stale
+        } else {
+            &call.list_parts.linearizable
+        };
+        // The semaphore is never closed.
+        permits.acquire().await.ok()
     }
 }
 
@@ -179,7 +194,7 @@ impl Parts {
     }
 
     async fn read(&mut self, call: &Call, part: Query) -> Result<QueryReply, ReadError> {
-        let _turn = call.list_part(&part).await;
+        let _turn = self.source.list_part(call, &part).await;
 
         // A revision is the same on every node, so the leader need not send further parts.
         if self.first.is_some() && self.is_local {
@@ -453,7 +468,7 @@ async fn by_store(
         return Ok(None);
     }
 
-    let _turn = call.list_part(query).await;
+    let _turn = source.list_part(call, query).await;
     match source.read(call, query.clone()).await {
         Ok((header, found)) if !found.more || found.kvs.len() as u64 == query.limit => {
             Ok(Some((header, found)))

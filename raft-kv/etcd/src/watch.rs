@@ -17,6 +17,7 @@ use raft_kv_api::{Header, KeyRange, Query, Revision};
 use raft_kv_client::WatchError;
 use raft_kv_client::raw::{NO_KEYS, read};
 use tokio::sync::mpsc;
+use tokio::task::coop::consume_budget;
 use tokio::time::Instant;
 
 use crate::error::{COMPACTED, PERMISSION_DENIED, Status};
@@ -398,6 +399,9 @@ impl WatchStream {
 
         let mut idle = Vec::new();
         for (&watch_id, watcher) in &mut feed.watchers {
+            // Thousands of watches may get no message, and so never wait.
+            consume_budget().await;
+
             let is_early = |change: &EncodedChange| change.revision < watcher.start;
             let skipped = batch.changes.partition_point(is_early);
             if skipped == batch.changes.len() {

@@ -4,10 +4,12 @@
 //! client joins, and which contain no other revision.
 
 use std::hash::{Hash, Hasher};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
-use prost::Message;
+use bytes::{Buf, BufMut, Bytes};
+use prost::encoding::{DecodeContext, WireType, skip_field};
+use prost::{DecodeError, Message};
 use raft_kv_api::{Event, KeyRange, KeyValue, Revision};
 use raft_kv_client::raw::poll_watch;
 use raft_kv_client::{Client, Update, Watch, WatchError};
@@ -134,11 +136,11 @@ impl Selection {
         let mut events = Vec::new();
         let mut bytes = 0;
         for event in &change.events {
-            bytes += event.len();
+            bytes += event.encoded_len();
             // A single event may be larger than a fragment.
             if self.wants_fragments && bytes > FRAGMENT_BYTES_MAX && !events.is_empty() {
                 messages.push(message(std::mem::take(&mut events), true));
-                bytes = event.len();
+                bytes = event.encoded_len();
             }
             events.push(event.clone());
         }
@@ -157,8 +159,54 @@ pub(crate) struct EventsResponse {
     pub(crate) watch_id: i64,
     #[prost(bool, tag = "7")]
     fragment: bool,
-    #[prost(bytes = "bytes", repeated, tag = "11")]
-    events: Vec<Bytes>,
+    #[prost(message, repeated, tag = "11")]
+    events: Vec<SharedEvent>,
+}
+
+/// An event for all watches of a feed.
+#[derive(Clone, Debug)]
+enum SharedEvent {
+    Encoded(Bytes),
+    /// It refers to the values of the store. They are copied only into a message, which needs a
+    /// reservation. So streams that are not read hold no copies of large revisions.
+    Large(Arc<PbEvent>),
+}
+
+impl Default for SharedEvent {
+    fn default() -> Self {
+        Self::Encoded(Bytes::new())
+    }
+}
+
+impl Message for SharedEvent {
+    fn encode_raw(&self, out: &mut impl BufMut) {
+        match self {
+            Self::Encoded(event) => out.put_slice(event),
+            Self::Large(event) => event.encode_raw(out),
+        }
+    }
+
+    fn encoded_len(&self) -> usize {
+        match self {
+            Self::Encoded(event) => event.len(),
+            Self::Large(event) => event.encoded_len(),
+        }
+    }
+
+    /// Events are only sent, so this ignores the field.
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        kind: WireType,
+        from: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        skip_field(kind, tag, from, context)
+    }
+
+    fn clear(&mut self) {
+        *self = Self::default();
+    }
 }
 
 /// The selected events of a revision, or of a part of it.
@@ -167,7 +215,7 @@ pub(crate) struct EncodedChange {
     pub(crate) revision: Revision,
     /// Whether no further events of the revision follow.
     pub(crate) is_complete: bool,
-    events: Vec<Bytes>,
+    events: Vec<SharedEvent>,
     /// The size of the events in a message.
     bytes: usize,
 }
@@ -179,9 +227,12 @@ impl EncodedChange {
         self.is_complete = update.complete;
         for event in update.events {
             if let Some(event) = selection.event(event, update.revision) {
-                let event = event.encode_to_vec();
-                self.bytes += EVENT_HEAD_BYTES + event.len();
-                self.events.push(event.into());
+                self.bytes += EVENT_HEAD_BYTES + event.encoded_len();
+                self.events.push(if self.bytes <= BATCH_BYTES {
+                    SharedEvent::Encoded(event.encode_to_vec().into())
+                } else {
+                    SharedEvent::Large(Arc::new(event))
+                });
             }
         }
 
@@ -360,6 +411,17 @@ mod tests {
         ];
         let expected = [vec![2, 3, 3], vec![5, 5, 6], vec![7, 7]];
         assert_eq!(received(&changes, false), expected.map(|it| (it, false)));
+    }
+
+    #[test]
+    fn a_large_revision_is_not_copied_while_it_waits() {
+        for sizes in [vec![1 << 20], vec![1000; 1000]] {
+            let events = change(2, &sizes).events;
+            let copies = events
+                .iter()
+                .filter(|it| matches!(it, SharedEvent::Encoded(_)));
+            assert!(copies.map(Message::encoded_len).sum::<usize>() <= BATCH_BYTES);
+        }
     }
 
     #[test]

@@ -15,13 +15,14 @@ mod host;
 mod metrics;
 mod page;
 mod routes;
+mod threads;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{io, thread};
 
 use http_body_util::BodyExt;
 use hyper::server::conn::http1;
@@ -40,13 +41,12 @@ pub use cluster::Members;
 pub use handler::{BoxBody, BoxFuture, Handler, Respond};
 pub use host::KnownHosts;
 pub use routes::{HttpResponse, Site, UNKNOWN_HOST, is_about_health, text};
+use threads::HandlerThreads;
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-/// Limit on the threads for a [`Handler`]. More would only wait for the node loop.
-const THREADS_MAX: usize = 4;
 /// Limit on open connections. Further connections get 503.
 const CONNECTIONS_MAX: usize = 64;
 /// Limit on further connections, and on those of clients without a certificate.
@@ -131,7 +131,7 @@ pub fn spawn(
 /// Starts the thread when the first connection arrives, and waits for its end.
 async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>) {
     while let Some(first) = connections.recv().await {
-        match start_threads(&site) {
+        match RuntimeThread::start("http") {
             Ok(thread) => {
                 let _ = thread
                     .runtime
@@ -143,20 +143,6 @@ async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connec
             Err(error) => warn!(%error, "cannot start the thread for HTTP; a connection is closed"),
         }
     }
-}
-
-/// Starts one thread for pages. A [`Handler`] may carry all the load of the node, so it gets half
-/// of the cores. The others are for the node loop and the disk.
-fn start_threads(site: &Site) -> io::Result<RuntimeThread> {
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    let threads = (cores / 2).min(THREADS_MAX);
-    if site.handler.is_none() || threads <= 1 {
-        return RuntimeThread::start("http");
-    }
-
-    let mut builder = runtime::Builder::new_multi_thread();
-    builder.worker_threads(threads).thread_name("http");
-    RuntimeThread::start_with("http", builder)
 }
 
 /// Answers health checks, and passes all other connections on.
@@ -214,6 +200,7 @@ async fn serve_all(site: Arc<Site>, first: Connection, mut further: mpsc::Receiv
     let (open, closing) = watch::channel(());
     let mut all = JoinSet::new();
     let mut replaceable = Replaceable::new(REPLACEABLE_MAX);
+    let mut threads = HandlerThreads::for_this_machine();
 
     let mut first = Some(first);
     let mut next = async || match first.take() {
@@ -223,18 +210,23 @@ async fn serve_all(site: Arc<Site>, first: Connection, mut further: mpsc::Receiv
 
     while let Some(mut connection) = next().await {
         while all.try_join_next().is_some() {}
-        if let Err(error) = connection.stream.get_mut().socket().enter_runtime() {
+
+        let takes = |handler: &Arc<dyn Handler>| handler.takes(connection.stream.buffer());
+        let handler = site.handler.clone().filter(takes);
+        let runtime = match handler {
+            Some(_) => threads.next(),
+            None => runtime::Handle::current(),
+        };
+        if let Err(error) = move_to(&runtime, &mut connection) {
             debug!(%error, "an HTTP connection cannot be served");
             continue;
         }
 
         let is_stranger = site.is_stranger(&connection.security);
-        if let Some(handler) = site.handler.clone()
-            && handler.takes(connection.stream.buffer())
-        {
+        if let Some(handler) = handler {
             let is_proven = Arc::new(AtomicBool::new(!is_stranger));
             let task = handler.serve(site.clone(), connection, closing.clone(), is_proven.clone());
-            let task = all.spawn(task);
+            let task = all.spawn_on(task, &runtime);
             if is_stranger {
                 replaceable.add(task, is_proven);
                 yield_now().await;
@@ -262,6 +254,12 @@ async fn serve_all(site: Arc<Site>, first: Connection, mut further: mpsc::Receiv
 
     drop(open);
     while all.join_next().await.is_some() {}
+}
+
+/// Lets the thread of a runtime wait for the socket of a connection.
+fn move_to(runtime: &runtime::Handle, connection: &mut Connection) -> io::Result<()> {
+    let _entered = runtime.enter();
+    connection.stream.get_mut().socket().enter_runtime()
 }
 
 /// Serves one connection until either side ends it. Without a `slot`, it answers one request. That

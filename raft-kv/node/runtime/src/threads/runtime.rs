@@ -7,7 +7,7 @@ use std::{io, thread};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-/// A tokio runtime on its own thread. Dropping this ends it, with all its tasks.
+/// A tokio runtime with one thread. Dropping this ends it, with all its tasks.
 #[derive(Debug)]
 pub struct RuntimeThread {
     pub runtime: Handle,
@@ -17,11 +17,6 @@ pub struct RuntimeThread {
 
 impl RuntimeThread {
     pub fn start(name: &str) -> io::Result<Self> {
-        Self::start_with(name, Builder::new_current_thread())
-    }
-
-    /// Like [`start`](Self::start), for a runtime that may have further threads.
-    pub fn start_with(name: &str, mut builder: Builder) -> io::Result<Self> {
         let (keep, dropped) = oneshot::channel();
         let (give, take) = mpsc::channel::<Runtime>();
 
@@ -35,7 +30,7 @@ impl RuntimeThread {
             }
         })?;
 
-        let runtime = builder.enable_all().build()?;
+        let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         give.send(runtime).expect("the thread waits for it");
         Ok(Self {

@@ -1,0 +1,73 @@
+//! The threads for the connections of a [`Handler`](crate::Handler), which may carry all the load
+//! of a node.
+//!
+//! A connection stays on one thread, with all tasks that it starts. So these tasks run between two
+//! of its reads, and the limits on reads also limit what waits for them.
+
+use std::thread;
+
+use raft_node_runtime::RuntimeThread;
+use tokio::runtime::Handle;
+use tracing::warn;
+
+/// More threads would only wait for the node loop.
+const THREADS_MAX: usize = 4;
+
+/// The current thread, and further ones that start with their first connection.
+pub(crate) struct HandlerThreads {
+    count: usize,
+    further: Vec<RuntimeThread>,
+    connections: usize,
+}
+
+impl HandlerThreads {
+    /// Takes half of the cores. The others are for the node loop and the disk.
+    pub(crate) fn for_this_machine() -> Self {
+        Self::for_cores(thread::available_parallelism().map_or(1, usize::from))
+    }
+
+    fn for_cores(cores: usize) -> Self {
+        Self {
+            count: (cores / 2).clamp(1, THREADS_MAX),
+            further: Vec::new(),
+            connections: 0,
+        }
+    }
+
+    /// The runtime for the next connection. The threads take turns.
+    pub(crate) fn next(&mut self) -> Handle {
+        let turn = self.connections % self.count;
+        self.connections += 1;
+
+        if turn > self.further.len() {
+            match RuntimeThread::start("http") {
+                Ok(thread) => self.further.push(thread),
+                Err(error) => warn!(%error, "cannot start another thread for HTTP"),
+            }
+        }
+        let thread = turn.checked_sub(1).and_then(|at| self.further.get(at));
+        thread.map_or_else(Handle::current, |thread| thread.runtime.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_spread_evenly_over_half_of_the_cores() {
+        for (cores, expected) in [(1, 1), (3, 1), (6, 3), (64, THREADS_MAX)] {
+            let mut threads = HandlerThreads::for_cores(cores);
+            let mut connections = HashMap::new();
+            for _ in 0..12 {
+                let served = threads.next().spawn(async { thread::current().id() });
+                *connections.entry(served.await.unwrap()).or_insert(0) += 1;
+            }
+
+            let counts: Vec<usize> = connections.into_values().collect();
+            assert_eq!(counts, vec![12 / expected; expected], "{cores} cores");
+        }
+    }
+}
