@@ -3,8 +3,6 @@
 //! Each benchmark is a package outside of the workspace, so that the libraries that it compares
 //! with are not in the workspace's lock file. It prints tables and does not judge them.
 
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 
@@ -41,7 +39,6 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let mut command = cargo::command(&["run", "--release", "--locked"]);
     let package = match arguments.benchmark {
         Benchmark::Cluster => {
-            ensure_protoc()?;
             // Only the shipped programs have TLS and the etcd API.
             let programs = Binaries::build_shipped(true)?;
             command.env("BENCH_RAFT_KV", programs.server);
@@ -60,17 +57,6 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     ensure!(
         status.success(),
         "the benchmark ended with {status}; see above"
-    );
-    Ok(())
-}
-
-/// The client of etcd needs protoc to compile.
-fn ensure_protoc() -> Result<()> {
-    let protoc = std::env::var_os("PROTOC").unwrap_or_else(|| "protoc".into());
-    ensure!(
-        Command::new(protoc).arg("--version").output().is_ok(),
-        "the benchmark needs protoc to compile a client of etcd\n\
-         hint: `apt-get install protobuf-compiler`, or set PROTOC to its path"
     );
     Ok(())
 }

@@ -29,9 +29,9 @@ const ARRIVE_WITHIN: Duration = Duration::from_secs(30);
 /// Clients that wait for their first answer.
 type Arriving = JoinSet<(Backend, Result<(), RequestFailure>)>;
 
-/// Measures one round.
-pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
-    for side in run.sides(round) {
+/// Measures one turn.
+pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
+    for side in run.sides(turn) {
         let shape = Shape {
             keys: KEYS,
             ..Shape::of(run)

@@ -19,9 +19,9 @@ const GIVE_UP: Duration = Duration::from_secs(120);
 /// always on their way.
 const NEAR: u64 = 2000;
 
-/// Measures one round.
-pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
-    for side in run.sides(round) {
+/// Measures one turn.
+pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
+    for side in run.sides(turn) {
         let (mut cluster, keys) = Shape::of(run).filled(run, side).await?;
         table.add("put", side, rates(run, &mut cluster, &keys).await?);
     }

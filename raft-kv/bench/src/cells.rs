@@ -1,9 +1,9 @@
 //! Measures loads with different operations and numbers of nodes, clients and keys, and different
 //! sizes of values.
 //!
-//! Each round starts with empty directories and writes every key once. Then the sides take turns
-//! for each cell, and the first side alternates. While one side is measured, the processes of the
-//! other one are suspended (SIGSTOP), so they use no resources.
+//! Each turn starts with empty directories and writes every key once. Then each cell is measured
+//! on all sides, and the first side changes. While one side is measured, the processes of the
+//! others are suspended (SIGSTOP), so they use no resources.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,8 +58,8 @@ impl Shape {
     }
 }
 
-/// Measures one round of a part.
-pub(crate) async fn measure(run: &Run, part: Part, round: u32, table: &mut Table) -> Result<()> {
+/// Measures one turn of a part.
+pub(crate) async fn measure(run: &Run, part: Part, turn: u32, table: &mut Table) -> Result<()> {
     let usual = Shape::of(run);
     let (shapes, clients): (Vec<Shape>, &[u32]) = match part {
         Part::Nodes => (
@@ -82,7 +82,7 @@ pub(crate) async fn measure(run: &Run, part: Part, round: u32, table: &mut Table
         _ => (vec![usual], &run.clients),
     };
     for shape in shapes {
-        compare(run, shape, clients, round, table).await?;
+        compare(run, shape, clients, turn, table).await?;
     }
     match part {
         Part::Load => machine::measure(run, table),
@@ -90,12 +90,12 @@ pub(crate) async fn measure(run: &Run, part: Part, round: u32, table: &mut Table
     }
 }
 
-/// Measures each operation with each number of clients on one pair of clusters.
+/// Measures each operation with each number of clients on one cluster of each side.
 async fn compare(
     run: &Run,
     shape: Shape,
     clients: &[u32],
-    round: u32,
+    turn: u32,
     table: &mut Table,
 ) -> Result<()> {
     let name = format!(
@@ -103,15 +103,15 @@ async fn compare(
         shape.nodes, shape.keys, shape.value_size
     );
     let mut clusters = BTreeMap::new();
-    for side in run.sides(round) {
+    for side in run.sides(turn) {
         let (cluster, keys) = shape.filled(run, side).await?;
         let memory = cluster.resident_mib()?;
         cluster.pause()?;
         clusters.insert(side, (cluster, keys, memory));
     }
     let with_clients = |op| clients.iter().map(move |clients| (op, *clients));
-    for (turn, (op, clients)) in (round..).zip(run.ops.iter().copied().flat_map(with_clients)) {
-        for side in run.sides(turn) {
+    for (order, (op, clients)) in (turn..).zip(run.ops.iter().copied().flat_map(with_clients)) {
+        for side in run.sides(order) {
             let (cluster, keys, memory) = clusters.get_mut(&side).expect("it was started");
             let mut sample = cell(run, cluster, keys, op, clients).await?;
             sample.push(("MiB a node, filled", *memory));
@@ -190,7 +190,7 @@ pub(crate) fn errors(counts: &Counts) -> Result<(&'static str, f64)> {
         bail!("a wrong answer: {wrong}");
     }
     if let Some(error) = &counts.first_error {
-        // A median would hide the errors of a single round.
+        // A median would hide the errors of a single turn.
         println!("A request failed: {error}");
     }
     Ok(("errors", (counts.errors + counts.unknown) as f64))

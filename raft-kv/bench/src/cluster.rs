@@ -1,5 +1,6 @@
-//! Runs a cluster of either side on this machine, with the default settings of its program.
+//! Runs a cluster of any side on this machine, with the default settings of its program.
 
+use std::fmt::{self, Display, Formatter};
 use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use xtask_process::{Process, usage};
 
-use crate::backend::{Backend, etcd_options};
+use crate::backend::{Backend, Etcd};
 use crate::load::Connection;
 use crate::run::{self, Run};
 use crate::server::Server;
@@ -27,13 +28,29 @@ const REQUEST_WITHIN: Duration = Duration::from_secs(10);
 /// all versions of a key.
 const LARGE_VALUE_BYTES: usize = 4096;
 
-/// The program that a cluster runs.
+/// What is measured. In a ratio, the earlier side is divided by the later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Side {
     RaftKv,
-    Etcd,
+    /// An earlier build of raft-kv.
+    Before,
     /// raft-kv with certificates.
     Tls,
+    Etcd,
+    /// The physical limit of the machine. It has no [`Cluster`].
+    Limit,
+}
+
+impl Display for Side {
+    fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Side::RaftKv => "raft-kv",
+            Side::Before => "before",
+            Side::Tls => "with TLS",
+            Side::Etcd => "etcd",
+            Side::Limit => "limit",
+        })
+    }
 }
 
 /// The status of a node.
@@ -129,7 +146,7 @@ impl Cluster<'_> {
         });
         self.start_node(node)?;
 
-        let mut add = Command::new(&self.run.raft_cli);
+        let mut add = Command::new(&self.run.programs.raft_cli);
         add.args(["--endpoints", &endpoints, "member", "add"]);
         add.args([(node + 1).to_string(), self.endpoint(node)]);
         let output = add.output().context("cannot run raft-cli")?;
@@ -189,21 +206,22 @@ impl Cluster<'_> {
             }
             ensure!(begun.elapsed() < READY_WITHIN, "leadership does not move");
             // Both sides have etcd's API. The transfer fails while the target is far behind.
-            let connect = |node| etcd_client::Client::connect([self.endpoint(node)], None);
+            let connect = |node| Etcd::connect(self.endpoint(node), REQUEST_WITHIN);
             let status = connect(to).await?.status().await?;
-            let id = status.header().context("no header")?.member_id();
+            let id = status.header.context("the status has no header")?.member_id;
             let _ = connect(leader).await?.move_leader(id).await;
         }
     }
 
     /// Starts a node as the argument of another command, which may be empty.
     fn start_under(&mut self, node: usize, wrapper: &str) -> Result<()> {
-        let (program, arguments) = match (self.side, &self.run.against) {
-            (Side::Etcd, Some(etcd)) => (etcd, self.etcd_arguments(node)),
-            _ => (&self.run.raft_kv, self.raft_kv_arguments(node)),
+        let program = self.run.program(self.side);
+        let arguments = match self.side {
+            Side::Etcd => self.etcd_arguments(node),
+            _ => self.raft_kv_arguments(node),
         };
         let log = self.dir.join(format!("n{}.log", node + 1));
-        let server = Server::start(wrapper, program, &arguments, &log)?;
+        let server = Server::start(wrapper, &program, &arguments, &log)?;
         self.nodes[node].server = Some(server);
         Ok(())
     }
@@ -294,23 +312,29 @@ impl Cluster<'_> {
         Ok(backends)
     }
 
-    /// Opens connections to all nodes in turn.
-    pub(crate) async fn connect_to_all(&self, connections: u32) -> Result<Vec<Backend>> {
-        let nodes = (0..self.len()).cycle();
-        let mut backends = Vec::new();
-        for (_, node) in (0..connections).zip(nodes) {
-            backends.push(self.connect_to(node, REQUEST_WITHIN).await?);
-        }
-        Ok(backends)
+    /// Creates clients of raft-kv's own protocol, each with its own connection.
+    pub(crate) fn own_clients(&self, count: u32) -> Result<Vec<Client>> {
+        let connect = |_| {
+            Ok(Client::connect(
+                self.endpoints(),
+                self.options(REQUEST_WITHIN),
+            )?)
+        };
+        (0..count).map(connect).collect()
     }
 
     /// Opens a connection. Our client finds the leader itself. The client of etcd stays with this
     /// node.
     pub(crate) async fn connect_to(&self, node: usize, timeout: Duration) -> Result<Backend> {
-        if self.side == Side::Etcd || (self.side == Side::RaftKv && self.run.etcd_api) {
-            Backend::etcd(&self.endpoint(node), timeout).await
+        if self.side == Side::Etcd {
+            Ok(Backend::Etcd(
+                Etcd::connect(self.endpoint(node), timeout).await?,
+            ))
         } else {
-            Backend::raft_kv(&self.endpoints(), self.options(timeout))
+            Ok(Backend::RaftKv(Client::connect(
+                self.endpoints(),
+                self.options(timeout),
+            )?))
         }
     }
 
@@ -333,7 +357,7 @@ impl Cluster<'_> {
             }
             ensure!(
                 begun.elapsed() < within,
-                "no node of {:?} leads after {within:?}",
+                "no node of {} leads after {within:?}",
                 self.side
             );
             sleep(Duration::from_millis(20)).await;
@@ -350,8 +374,8 @@ impl Cluster<'_> {
         let mut all = 0.0;
         for node in 0..self.nodes.len() {
             all += match self.side {
-                Side::RaftKv | Side::Tls => self.view(node).await?.syncs as f64,
                 Side::Etcd => self.metric(node, ETCD_SYNCS).await?,
+                _ => self.view(node).await?.syncs as f64,
             };
         }
         Ok(all)
@@ -392,14 +416,12 @@ impl Cluster<'_> {
                 syncs: status.syncs,
             });
         }
-        let options = etcd_options(ASK_WITHIN);
-        let mut client = etcd_client::Client::connect([&endpoint], Some(options)).await?;
-        let status = client.status().await?;
-        let me = status.header().map_or(0, |header| header.member_id());
+        let status = Etcd::connect(endpoint, ASK_WITHIN).await?.status().await?;
+        let me = status.header.map_or(0, |header| header.member_id);
         Ok(View {
             // Without a leader, etcd reports the leader 0.
-            leads: me != 0 && status.leader() == me,
-            applied: status.raft_applied_index(),
+            leads: me != 0 && status.leader == me,
+            applied: status.raft_applied_index,
             syncs: 0,
         })
     }
@@ -443,7 +465,8 @@ impl Cluster<'_> {
         }
     }
 
-    fn processes(&self) -> impl Iterator<Item = &Process> {
+    /// The processes of the nodes that run.
+    pub(crate) fn processes(&self) -> impl Iterator<Item = &Process> {
         let servers = self.nodes.iter().filter_map(|node| node.server.as_ref());
         servers.map(|server| &server.process)
     }

@@ -16,9 +16,9 @@ const GIVE_UP: Duration = Duration::from_secs(60);
 /// The time of puts before the deletion and after it. Nodes write their history afterwards.
 const AROUND: Duration = Duration::from_secs(2);
 
-/// Measures one round.
-pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
-    for side in run.sides(round) {
+/// Measures one turn.
+pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
+    for side in run.sides(turn) {
         let (mut cluster, _) = Shape::of(run).filled(run, side).await?;
         let sample = delete(&mut cluster, run.keys.into()).await?;
         table.add(&format!("{} keys", run.keys), side, sample);

@@ -32,9 +32,9 @@ const BEFORE: Duration = Duration::from_secs(1);
 const AFTER: Duration = Duration::from_secs(2);
 const GIVE_UP: Duration = Duration::from_secs(60);
 
-/// Measures one round.
-pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
-    for side in run.sides(round) {
+/// Measures one turn.
+pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
+    for side in run.sides(turn) {
         let shape = Shape {
             keys: KEYS,
             ..Shape::of(run)

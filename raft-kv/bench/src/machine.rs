@@ -32,9 +32,9 @@ const STOP_MIN: Duration = Duration::from_millis(3);
 /// Adds rows for plain loops of syncs and of round trips.
 pub(crate) fn measure(run: &Run, table: &mut Table) -> Result<()> {
     let one = syncs(run, 1)?;
-    table.add("plain loop of write and fdatasync", Side::RaftKv, one);
-    table.add("three such loops at once", Side::RaftKv, syncs(run, 3)?);
-    table.add("round trip over TCP", Side::RaftKv, round_trips(run)?);
+    table.add("plain loop of write and fdatasync", Side::Limit, one);
+    table.add("three such loops at once", Side::Limit, syncs(run, 3)?);
+    table.add("round trip over TCP", Side::Limit, round_trips(run)?);
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! Compares whole clusters on this machine, under the same load, in turns: raft-kv with etcd, or
-//! raft-kv with and without TLS.
+//! Compares whole clusters on this machine, under the same load, in turns: raft-kv with etcd, with
+//! an earlier build, or with and without TLS.
 //!
 //! It prints a table after each part, and does not judge it. `cargo xtask bench cluster` runs it.
 
@@ -7,6 +7,7 @@ mod arrivals;
 mod backend;
 mod catch_up;
 mod cells;
+mod clients;
 mod cluster;
 mod coordination;
 mod deletion;
@@ -14,6 +15,7 @@ mod failover;
 #[path = "../../../raft-cli/src/commands/bench/load/mod.rs"]
 mod load;
 mod machine;
+mod programs;
 mod restart;
 mod run;
 mod server;
@@ -37,7 +39,7 @@ async fn main() -> Result<()> {
     for &part in &run.only {
         let mut table = Table::default();
         let outcome = measure(&run, part, &mut table).await;
-        // After an error too, because earlier rounds may have taken long.
+        // After an error too, because earlier turns may have taken long.
         println!("\n## {}\n\n{table}", part.title());
         let data = run.data_dir();
         outcome.with_context(|| format!("the files of the servers are in {}", data.display()))?;
@@ -46,21 +48,23 @@ async fn main() -> Result<()> {
 }
 
 async fn measure(run: &Run, part: Part, table: &mut Table) -> Result<()> {
-    for round in 0..run.rounds {
-        eprintln!("{part:?}: round {} of {}", round + 1, run.rounds);
+    for turn in 0..run.turns {
         match part {
+            // It keeps its clusters, and so it takes all turns itself.
+            Part::Clients => return clients::measure(run, table).await,
             Part::Load | Part::Nodes | Part::Values | Part::Keys => {
-                cells::measure(run, part, round, table).await?;
+                cells::measure(run, part, turn, table).await?;
             }
-            Part::Failover => failover::measure(run, round, table).await?,
-            Part::Restart => restart::measure(run, round, table).await?,
-            Part::CatchUp => catch_up::measure(run, round, table).await?,
+            Part::Failover => failover::measure(run, turn, table).await?,
+            Part::Restart => restart::measure(run, turn, table).await?,
+            Part::CatchUp => catch_up::measure(run, turn, table).await?,
             Part::Transfer => transfer::measure(run, table).await?,
-            Part::SlowNode => slow_node::measure(run, round, table).await?,
-            Part::Coordination => coordination::measure(run, round, table).await?,
-            Part::Deletion => deletion::measure(run, round, table).await?,
-            Part::Arrivals => arrivals::measure(run, round, table).await?,
+            Part::SlowNode => slow_node::measure(run, turn, table).await?,
+            Part::Coordination => coordination::measure(run, turn, table).await?,
+            Part::Deletion => deletion::measure(run, turn, table).await?,
+            Part::Arrivals => arrivals::measure(run, turn, table).await?,
         }
+        eprintln!("{part:?}: turn {} of {} is done", turn + 1, run.turns);
     }
     Ok(())
 }

@@ -19,9 +19,9 @@ const GIVE_UP: Duration = Duration::from_secs(120);
 const ATTEMPT: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_millis(20);
 
-/// Measures one round.
-pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
-    for side in run.sides(round) {
+/// Measures one turn.
+pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
+    for side in run.sides(turn) {
         let (mut cluster, _) = Shape::of(run).filled(run, side).await?;
         (0..cluster.len()).for_each(|node| cluster.kill(node));
         let took = started(&mut cluster).await?;

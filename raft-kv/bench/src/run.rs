@@ -8,61 +8,80 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum, value_parser};
 
+use crate::clients::{self, Load};
 use crate::cluster::Side;
 use crate::load::Op;
+use crate::programs::{Programs, Tool, printed};
+
+const CLIENTS: &str = "Options of the part \"clients\"";
+const OTHERS: &str = "Options of the other parts";
 
 /// Measure clusters on this machine
 #[derive(Parser)]
 #[command(bin_name = "cargo xtask bench cluster")]
 pub(crate) struct Run {
-    /// Compare with `etcd`, with an etcd at this path, or with `tls`: raft-kv with TLS [default:
-    /// measure only raft-kv]
-    #[arg(long, value_name = "etcd|tls|PATH")]
-    pub(crate) against: Option<PathBuf>,
-    /// Use etcd's client for raft-kv too, through its etcd API
-    #[arg(long)]
-    pub(crate) etcd_api: bool,
+    /// Compare raft-kv with this
+    #[arg(long, value_enum, default_value = "etcd")]
+    against: Against,
     /// Parts to measure, separated by commas
-    #[arg(long, value_delimiter = ',', value_enum, default_values_t = Part::value_variants().to_vec())]
+    #[arg(long, value_delimiter = ',', value_enum, default_value = "clients")]
     pub(crate) only: Vec<Part>,
-    /// Number of rounds; medians are printed
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
-    pub(crate) rounds: u32,
+    /// Number of times that each side is measured
+    #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
+    pub(crate) turns: u32,
     /// Duration of each measurement in seconds
-    #[arg(long = "seconds", default_value = "10", value_parser = seconds)]
+    #[arg(long = "seconds", value_name = "SECONDS", default_value = "2", value_parser = seconds)]
     pub(crate) time: Duration,
     /// Seconds of load before each measurement
-    #[arg(long, default_value = "2", value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = "0.5", value_parser = seconds)]
     pub(crate) warm_up: Duration,
-    /// Numbers of clients, separated by commas
-    #[arg(long, value_delimiter = ',', default_value = "1,16,64,256,1000", value_parser = value_parser!(u32).range(1..))]
-    pub(crate) clients: Vec<u32>,
-    /// Operations, separated by commas; a get is linearizable, a mix is nine gets per put
-    #[arg(long, value_delimiter = ',', default_value = "put,get,mix", value_parser = op)]
-    pub(crate) ops: Vec<Op>,
-    /// Number of keys
-    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..))]
-    pub(crate) keys: u32,
-    /// Size of each value in bytes
-    #[arg(long, default_value_t = 256)]
-    pub(crate) value_size: usize,
-    /// Number of times that the leader is killed in each round
-    #[arg(long, default_value_t = 7)]
-    pub(crate) kills: u32,
     /// Directory for the data of the servers, not on a tmpfs
     #[arg(long, default_value = "target/bench")]
     dir: PathBuf,
-    /// Path of the program raft-kv
-    #[arg(long, env = "BENCH_RAFT_KV")]
-    pub(crate) raft_kv: PathBuf,
-    /// Path of the program raft-cli
-    #[arg(long, env = "BENCH_RAFT_CLI")]
-    pub(crate) raft_cli: PathBuf,
+
+    /// Loads to measure, separated by commas [default: all]
+    #[arg(long, help_heading = CLIENTS, value_delimiter = ',', value_enum)]
+    #[arg(default_values_t = Load::value_variants().to_vec(), hide_default_value = true)]
+    pub(crate) loads: Vec<Load>,
+    /// Write the chart to this file [default: compared-with-etcd.svg in --dir]
+    #[arg(long, help_heading = CLIENTS, value_name = "PATH")]
+    chart: Option<PathBuf>,
+
+    /// Numbers of clients, separated by commas
+    #[arg(long, help_heading = OTHERS, value_delimiter = ',', default_value = "1,16,64,256,1000", value_parser = value_parser!(u32).range(1..))]
+    pub(crate) clients: Vec<u32>,
+    /// Operations, separated by commas; a get is linearizable, a mix is nine gets per put
+    #[arg(long, help_heading = OTHERS, value_delimiter = ',', default_value = "put,get,mix", value_parser = op)]
+    pub(crate) ops: Vec<Op>,
+    /// Number of keys
+    #[arg(long, help_heading = OTHERS, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..))]
+    pub(crate) keys: u32,
+    /// Size of each value in bytes
+    #[arg(long, help_heading = OTHERS, default_value_t = 256)]
+    pub(crate) value_size: usize,
+    /// Number of times that the leader is killed in each turn
+    #[arg(long, help_heading = OTHERS, default_value_t = 7)]
+    pub(crate) kills: u32,
+
+    #[command(flatten)]
+    pub(crate) programs: Programs,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Against {
+    /// etcd, with its default settings
+    Etcd,
+    /// raft-kv with TLS; not for the part "clients"
+    Tls,
+    /// Nothing, except for --before
+    None,
 }
 
 /// A part of the benchmark. Its help is also the title of its table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Part {
+    /// etcd's Go client at all nodes, and raft-kv's own client next to the physical limit
+    Clients,
     /// Each operation with each number of clients, and the limits of the machine
     Load,
     /// The longest time without an acknowledged write around a SIGKILL of the leader
@@ -75,7 +94,7 @@ pub(crate) enum Part {
     Transfer,
     /// Puts with one slow node, compared with the healthy cluster; needs strace
     SlowNode,
-    /// 10,000 leases, and 10,000 watches: from sending a put to its last event
+    /// 10,000 leases, and 10,000 watches: from sending a put to its last event; not for etcd
     Coordination,
     /// 1,000 clients connect while 64 others write
     Arrivals,
@@ -107,22 +126,41 @@ fn op(text: &str) -> Result<Op> {
 }
 
 impl Run {
-    fn other_side(&self) -> Option<Side> {
-        if self.against.as_deref()? == Path::new("tls") {
-            Some(Side::Tls)
-        } else {
-            Some(Side::Etcd)
+    /// The sides in the order of a turn.
+    pub(crate) fn sides(&self, turn: u32) -> Vec<Side> {
+        let mut sides = vec![Side::RaftKv];
+        if self.programs.before.is_some() {
+            sides.push(Side::Before);
+        }
+        match self.against {
+            Against::Etcd => sides.push(Side::Etcd),
+            Against::Tls => sides.push(Side::Tls),
+            Against::None => {}
+        }
+        in_turn(sides, turn)
+    }
+
+    /// The program that a side runs.
+    pub(crate) fn program(&self, side: Side) -> PathBuf {
+        match side {
+            Side::RaftKv | Side::Tls => self.programs.raft_kv.clone(),
+            Side::Before => self
+                .programs
+                .before
+                .clone()
+                .expect("--before adds this side"),
+            Side::Etcd => self.tool(Tool::Etcd),
+            Side::Limit => self.tool(Tool::Floor),
         }
     }
 
-    /// The sides in the order of a turn. The first one alternates.
-    pub(crate) fn sides(&self, turn: u32) -> Vec<Side> {
-        let mut sides = vec![Side::RaftKv];
-        sides.extend(self.other_side());
-        if turn % 2 == 1 {
-            sides.reverse();
-        }
-        sides
+    pub(crate) fn tool(&self, tool: Tool) -> PathBuf {
+        self.programs.path(tool, &self.dir)
+    }
+
+    pub(crate) fn chart_path(&self) -> PathBuf {
+        let default = || self.dir.join("compared-with-etcd.svg");
+        self.chart.clone().unwrap_or_else(default)
     }
 
     /// The directory with the files of all servers.
@@ -135,9 +173,20 @@ impl Run {
         self.data_dir().join("certificates").join(owner)
     }
 
-    /// Empties the data directory, and makes the certificates. Returns a lock, which must be kept.
+    /// Checks the options, empties the data directory, and makes the tools and the certificates.
+    /// Returns a lock, which must be kept.
     pub(crate) fn prepare(&self) -> Result<File> {
         const TMPFS: i64 = 0x0102_1994;
+
+        ensure!(
+            self.time >= Duration::from_millis(1),
+            "--seconds must be at least 0.001"
+        );
+        ensure!(
+            self.against != Against::Tls || !self.only.contains(&Part::Clients),
+            "the part \"clients\" does not use TLS\nhint: choose other parts, such as `--only load`"
+        );
+
         let dir = self.dir.display();
         fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {dir}"))?;
         ensure!(
@@ -150,9 +199,11 @@ impl Run {
             "another benchmark is using {dir}; wait for it, or choose another --dir"
         );
         empty(&self.data_dir())?;
-        if self.other_side() == Some(Side::Tls) {
+
+        self.build_tools()?;
+        if self.against == Against::Tls {
             for owners in ["ca", "node 1 2 3 4 5 6 7", "client bench"] {
-                let mut command = Command::new(&self.raft_cli);
+                let mut command = Command::new(&self.programs.raft_cli);
                 command.arg("certs").args(owners.split(' '));
                 printed(command.arg("--dir").arg(self.certificate("")))?;
             }
@@ -160,30 +211,50 @@ impl Run {
         Ok(lock)
     }
 
+    fn build_tools(&self) -> Result<()> {
+        let mut tools = Vec::new();
+        if self.only.contains(&Part::Clients) {
+            tools.extend(clients::tools(self));
+        }
+        // Last, because it takes minutes. An error should not wait for that.
+        if self.against == Against::Etcd {
+            tools.push(Tool::Etcd);
+        }
+        tools
+            .into_iter()
+            .try_for_each(|tool| self.programs.build(tool, &self.dir))
+    }
+
+    /// The first line that the program of a side prints for `--version`.
+    pub(crate) fn version(&self, side: Side) -> Result<String> {
+        let text = printed(Command::new(self.program(side)).arg("--version"))?;
+        Ok(text.lines().next().unwrap_or_default().to_owned())
+    }
+
     /// Says what is compared, and how.
     pub(crate) fn describe(&self) -> Result<String> {
-        let version = |program: &Path| -> Result<String> {
-            let text = printed(Command::new(program).arg("--version"))?;
-            Ok(text.lines().next().unwrap_or_default().to_owned())
-        };
-        let other = match (self.other_side(), &self.against) {
-            (Some(Side::Etcd), Some(etcd)) => {
-                let hint = "etcd is missing; try `apt-get install etcd-server`, or --against PATH";
-                format!(" / {}", version(etcd).context(hint)?)
-            }
-            (Some(_), _) => " / the same with TLS".to_owned(),
-            (None, _) => String::new(),
-        };
-        Ok(format!(
-            "{}{other}, on {} cores. Medians of {} rounds of {:?}, after {:?} of warm-up. \
-             The ratio compares the first column, with its range over the rounds.",
-            version(&self.raft_kv)?,
+        let mut text = String::new();
+        for side in self.sides(0) {
+            text += &format!("- {side}: {}\n", self.version(side)?);
+        }
+
+        text += &format!(
+            "\nCores: {}. Turns: {}, of {:?} after {:?} of warm-up. \
+             Each cell has the median, and the quartiles in parentheses.",
             std::thread::available_parallelism()?,
-            self.rounds,
+            self.turns,
             self.time,
             self.warm_up,
-        ))
+        );
+        Ok(text)
     }
+}
+
+/// Puts sides in the order of a turn. Each turn starts with another one.
+pub(crate) fn in_turn(mut sides: Vec<Side>, turn: u32) -> Vec<Side> {
+    let first = turn as usize % sides.len();
+    sides.rotate_left(first);
+    sides
 }
 
 /// Creates a directory, or removes its content.
@@ -192,12 +263,4 @@ pub(crate) fn empty(dir: &Path) -> Result<()> {
         fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))?;
     }
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))
-}
-
-fn printed(command: &mut Command) -> Result<String> {
-    let output = command.output();
-    let output = output.with_context(|| format!("cannot run {command:?}"))?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?} failed: {errors}");
-    Ok(String::from_utf8(output.stdout)?)
 }

@@ -27,10 +27,10 @@ const AT_ONCE: Duration = Duration::from_secs(1);
 const SETTLED: Duration = Duration::from_secs(5);
 const ELECTED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Measures one round.
-pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
+/// Measures one turn.
+pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
     for clients in CLIENTS {
-        for side in run.sides(round) {
+        for side in run.sides(turn) {
             let (cluster, keys) = Shape::of(run).filled(run, side).await?;
             let mut puts = Puts {
                 cluster,

@@ -1,10 +1,23 @@
-//! Collects the samples of all rounds, and prints their medians as a Markdown table.
+//! Collects the samples of all turns, and prints them as a Markdown table.
+//!
+//! Each case has a row for each side, and a row of ratios for each pair of sides. A cell has the
+//! median and the quartiles. A ratio compares samples of the same turn, because the speed of a
+//! machine changes less within a turn than between turns.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 
 use hdrhistogram::Histogram;
 
 use crate::cluster::Side;
+
+/// The columns that say how far a measurement can be trusted. Their ratios would mean nothing.
+const WITHOUT_RATIO: [&str; 4] = [
+    "errors",
+    "other cores",
+    "machine stops/s",
+    "longest stop µs",
+];
 
 /// The results of one measurement, by column.
 pub(crate) type Sample = Vec<(&'static str, f64)>;
@@ -16,23 +29,22 @@ pub(crate) fn quantiles(latencies: &Histogram<u64>) -> Sample {
     quantiles.map(column).into()
 }
 
-/// Rows and columns are in the order of their first sample.
+/// Cases and columns are in the order of their first sample.
 #[derive(Default)]
 pub(crate) struct Table {
     columns: Vec<&'static str>,
-    rows: Vec<Row>,
+    cases: Vec<Case>,
 }
 
-struct Row {
+struct Case {
     name: String,
-    /// The samples of raft-kv, and those of the other side.
-    sides: [Vec<Sample>; 2],
+    samples: BTreeMap<Side, Vec<Sample>>,
 }
 
 impl Table {
     /// Adds a sample, and prints it as progress.
     pub(crate) fn add(&mut self, name: &str, side: Side, sample: Sample) {
-        let mut progress = format!("  {name}, {side:?}");
+        let mut progress = format!("  {name}, {side}");
         for &(column, value) in &sample {
             progress += &format!("; {column}: {}", short(value));
             if !self.columns.contains(&column) {
@@ -40,68 +52,120 @@ impl Table {
             }
         }
         eprintln!("{progress}");
-        let known = self.rows.iter().position(|row| row.name == name);
-        let row = known.unwrap_or_else(|| {
-            let name = name.to_owned();
-            let sides = Default::default();
-            self.rows.push(Row { name, sides });
-            self.rows.len() - 1
+
+        let known = self.cases.iter().position(|case| case.name == name);
+        let position = known.unwrap_or_else(|| {
+            self.cases.push(Case {
+                name: name.to_owned(),
+                samples: BTreeMap::new(),
+            });
+            self.cases.len() - 1
         });
-        self.rows[row].sides[usize::from(side != Side::RaftKv)].push(sample);
+        self.cases[position]
+            .samples
+            .entry(side)
+            .or_default()
+            .push(sample);
+    }
+
+    /// The median of a cell, if it was measured.
+    pub(crate) fn median(&self, name: &str, side: Side, column: &str) -> Option<f64> {
+        let case = self.cases.iter().find(|case| case.name == name)?;
+        let [_, median, _] = quartiles(case.values(side, column))?;
+        Some(median)
+    }
+
+    fn write_row(
+        &self,
+        out: &mut Formatter<'_>,
+        name: &str,
+        label: &str,
+        values: impl Fn(&str) -> Vec<f64>,
+    ) -> fmt::Result {
+        write!(out, "| {name} | {label} |")?;
+        for column in &self.columns {
+            write!(out, " {} |", cell(values(column)))?;
+        }
+        writeln!(out)
     }
 }
 
-impl Row {
-    /// The values of a column in all rounds, for each side.
-    fn values(&self, column: &str) -> [Vec<f64>; 2] {
-        self.sides.each_ref().map(|samples| {
-            let cells = samples.iter().flatten().filter(|(name, _)| *name == column);
-            cells.map(|(_, value)| *value).collect()
-        })
+impl Case {
+    /// The values of a column in all turns.
+    fn values(&self, side: Side, column: &str) -> Vec<f64> {
+        let cells = self.samples.get(&side).into_iter().flatten().flatten();
+        let cells = cells.filter(|(name, _)| *name == column);
+        cells.map(|(_, value)| *value).collect()
     }
 
-    /// The ratio of the medians, then the lowest and the highest ratio within a round.
-    fn ratio(&self, column: &str) -> Option<String> {
-        let [ours, theirs] = self.values(column);
-        let rounds = ours.iter().zip(&theirs).map(|(ours, theirs)| ours / theirs);
-        let least = short(rounds.clone().reduce(f64::min)?);
-        let most = short(rounds.reduce(f64::max)?);
-        let ratio = short(median(ours)? / median(theirs)?);
-        Some(format!("{ratio} ({least}–{most})"))
+    /// The ratios of a column in all turns.
+    fn ratios(&self, side: Side, other: Side, column: &str) -> Vec<f64> {
+        if WITHOUT_RATIO.contains(&column) {
+            return Vec::new();
+        }
+
+        let pairs = self
+            .values(side, column)
+            .into_iter()
+            .zip(self.values(other, column));
+        let ratios = pairs.map(|(value, other)| value / other);
+        ratios.filter(|ratio| ratio.is_finite()).collect()
     }
 }
 
 impl Display for Table {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
-        writeln!(out, "| | ratio | {} |", self.columns.join(" | "))?;
+        writeln!(out, "| | side | {} |", self.columns.join(" | "))?;
         writeln!(out, "|{}", " --- |".repeat(self.columns.len() + 2))?;
-        for row in &self.rows {
-            let ratio = self.columns.first().and_then(|first| row.ratio(first));
-            write!(out, "| {} | {} |", row.name, ratio.unwrap_or_default())?;
-            for column in &self.columns {
-                let medians = row.values(column).into_iter().filter_map(median);
-                let medians: Vec<String> = medians.map(short).collect();
-                write!(out, " {} |", medians.join(" / "))?;
+
+        for case in &self.cases {
+            let sides: Vec<Side> = case.samples.keys().copied().collect();
+            for (number, &side) in sides.iter().enumerate() {
+                let name = if number == 0 { &case.name } else { "" };
+                self.write_row(out, name, &side.to_string(), |column| {
+                    case.values(side, column)
+                })?;
             }
-            writeln!(out)?;
+
+            for (number, &side) in sides.iter().enumerate() {
+                for &other in &sides[number + 1..] {
+                    let label = format!("{side} ÷ {other}");
+                    self.write_row(out, "", &label, |column| case.ratios(side, other, column))?;
+                }
+            }
         }
         Ok(())
     }
 }
 
-/// For an even number of values, the median is the mean of the middle two.
-fn median(mut values: Vec<f64>) -> Option<f64> {
-    values.sort_by(f64::total_cmp);
-    let upper = values.get(values.len() / 2)?;
-    Some((upper + values[(values.len() - 1) / 2]) / 2.0)
+fn cell(values: Vec<f64>) -> String {
+    match quartiles(values).map(|values| values.map(short)) {
+        None => String::new(),
+        Some([lower, median, upper]) if lower == upper => median,
+        Some([lower, median, upper]) => format!("{median} ({lower}–{upper})"),
+    }
 }
 
-/// Formats a number with at least three digits.
+/// The lower quartile, the median and the upper quartile. Between two values, it interpolates.
+fn quartiles(mut values: Vec<f64>) -> Option<[f64; 3]> {
+    values.sort_by(f64::total_cmp);
+    let last = values.len().checked_sub(1)?;
+
+    Some([0.25, 0.5, 0.75].map(|share| {
+        let position = share * last as f64;
+        let below = values[position.floor() as usize];
+        let above = values[position.ceil() as usize];
+        below + (above - below) * position.fract()
+    }))
+}
+
+/// Formats a number with about three digits, or with all digits before the point.
 fn short(value: f64) -> String {
     match value {
         0.0 | 100.0.. => format!("{value:.0}"),
         10.0.. => format!("{value:.1}"),
-        _ => format!("{value:.2}"),
+        1.0.. => format!("{value:.2}"),
+        _ => format!("{value:.3}"),
     }
 }
 
@@ -110,18 +174,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ratio_compares_medians_and_its_range_compares_rounds() {
+    fn a_ratio_compares_samples_of_the_same_turn() {
         let mut table = Table::default();
-        for (ours, theirs) in [(10.0, 10.0), (30.0, 5.0), (20.0, 10.0)] {
-            table.add("put", Side::RaftKv, vec![("x", ours)]);
-            table.add("put", Side::Etcd, vec![("x", theirs)]);
+        for (ours, theirs) in [(10.0, 10.0), (30.0, 5.0), (20.0, 5.0)] {
+            table.add("put", Side::Etcd, vec![("x", theirs), ("errors", 1.0)]);
+            table.add("put", Side::RaftKv, vec![("x", ours), ("errors", 0.0)]);
         }
-        table.add("sync", Side::RaftKv, vec![("x", 1.0), ("y", 400.0)]);
-        table.add("sync", Side::RaftKv, vec![("x", 4.0), ("y", 400.0)]);
+        table.add("sync", Side::Limit, vec![("x", 1.0)]);
+        table.add("sync", Side::Limit, vec![("x", 5.0)]);
+
         assert_eq!(
             table.to_string(),
-            "| | ratio | x | y |\n| --- | --- | --- | --- |\n\
-             | put | 2.00 (1.00–6.00) | 20.0 / 10.0 |  |\n| sync |  | 2.50 | 400 |\n"
+            "| | side | x | errors |\n\
+             | --- | --- | --- | --- |\n\
+             | put | raft-kv | 20.0 (15.0–25.0) | 0 |\n\
+             |  | etcd | 5.00 (5.00–7.50) | 1.00 |\n\
+             |  | raft-kv ÷ etcd | 4.00 (2.50–5.00) |  |\n\
+             | sync | limit | 3.00 (2.00–4.00) |  |\n"
         );
     }
 }

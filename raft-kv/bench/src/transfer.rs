@@ -19,7 +19,7 @@ const GIVE_UP: Duration = Duration::from_secs(300);
 const MIB: f64 = (1 << 20) as f64;
 const OLDEST_REVISION: &str = "raft_kv_history_oldest_revision";
 
-/// Measures one round.
+/// Measures one turn.
 pub(crate) async fn measure(run: &Run, table: &mut Table) -> Result<()> {
     let side = Side::RaftKv;
     let (mut cluster, keys) = Shape::of(run).filled(run, side).await?;

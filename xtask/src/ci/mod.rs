@@ -165,7 +165,7 @@ const PARTS: [Part; 23] = [
     },
     Part {
         name: "bench",
-        what: "the benchmarks compile (only on request; needs protoc)",
+        what: "the benchmarks compile (only on request; needs Go)",
         run: bench,
     },
 ];
@@ -464,7 +464,22 @@ fn bench() -> Result<()> {
     package_compiles("raft-core/bench/Cargo.toml", &[])?;
     // Without its node of hiqlite, which takes minutes and uses none of our crates.
     package_compiles("raft-kv/node/sqlite/bench/Cargo.toml", &[])?;
-    package_compiles("raft-kv/bench/Cargo.toml", &[])
+    package_compiles("raft-kv/bench/Cargo.toml", &[])?;
+
+    tool_passes("cc", "-fsyntax-only -Wall -Werror raft-kv/bench/floor.c")?;
+    tool_passes("go", "vet -C raft-kv/bench/etcd-load")
+}
+
+/// Runs a program other than cargo in the repository.
+fn tool_passes(program: &str, arguments: &str) -> Result<()> {
+    println!("   {program} {arguments}");
+    let status = Command::new(program)
+        .args(arguments.split(' '))
+        .current_dir(cargo::workspace_root())
+        .status()
+        .with_context(|| format!("cannot run `{program}`; is it installed?"))?;
+    ensure!(status.success(), "`{program}` ended with {status}");
+    Ok(())
 }
 
 /// Builds the programs without test-only features. Then something may be unused that the tests

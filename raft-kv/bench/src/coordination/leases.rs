@@ -1,17 +1,16 @@
-//! Measures leases that are renewed after each third of their time to live, by the client of each
-//! side.
+//! Measures leases that are renewed after each third of their time to live.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
+use raft_kv_client::Client;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
 use super::{MANY, Measured, Meter};
-use crate::backend::Lessor;
 use crate::cells::connections;
 use crate::cluster::Cluster;
 use crate::load::{Counts, RequestFailure};
@@ -32,16 +31,15 @@ struct Held {
 }
 
 pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Measured> {
-    let backends = cluster.connect(connections(MANY)).await?;
-    let mut lessors: Vec<Lessor> = backends.iter().map(Lessor::new).collect();
+    let clients = cluster.own_clients(connections(MANY))?;
     let held = Arc::new(Held::default());
     let (stop, stopped) = watch::channel(false);
     let mut holders = JoinSet::new();
     let mut ticks = interval(GRANT_EVERY);
     for number in 0..MANY as usize {
         ticks.tick().await;
-        let lessor = lessors[number % lessors.len()].clone();
-        holders.spawn(hold(lessor, held.clone(), stopped.clone()));
+        let client = clients[number % clients.len()].clone();
+        holders.spawn(hold(client, held.clone(), stopped.clone()));
     }
     while held.answered.load(Ordering::Relaxed) < MANY.into() {
         sleep(Duration::from_millis(20)).await;
@@ -52,8 +50,11 @@ pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Meas
     sleep(run.time).await;
     let mut sample = meter.end(cluster, held.renewed.load(Ordering::Relaxed) - before)?;
     let mut counts = Counts::default();
-    let there = lessors[0].count().await;
-    let there = there.map_err(|failed| anyhow!("cannot list the leases: {}", failed.message))?;
+    let there = clients[0]
+        .leases()
+        .await
+        .context("cannot list the leases")?
+        .len();
     stop.send_replace(true);
     let mut alive = 0;
     let mut lost = 0;
@@ -76,24 +77,26 @@ pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Meas
 
 /// Holds a lease until the measurement ends. Returns false if the lease is lost before.
 async fn hold(
-    mut lessor: Lessor,
+    client: Client,
     held: Arc<Held>,
     mut stopped: watch::Receiver<bool>,
 ) -> Result<bool, RequestFailure> {
-    let granted = lessor.grant(TTL_SECONDS).await;
+    let granted = client.grant(Duration::from_secs(TTL_SECONDS.into())).await;
     held.answered.fetch_add(1, Ordering::Relaxed);
-    let mut lease = granted?;
+    let lease = granted?;
     loop {
         tokio::select! {
-                    renewed = lease.renewed() => if renewed {
-        held.renewed.fetch_add(1, Ordering::Relaxed)
-        } else {
-        return Ok(false);
-        },
-                    _ = stopped.wait_for(|stopped| *stopped) => {
-                        lease.leave();
-                        return Ok(true);
-                    }
-                };
+            _ = lease.renewed() => {}
+            _ = stopped.wait_for(|stopped| *stopped) => {
+                // The cluster is about to end, so the lease need not be revoked.
+                lease.into_id();
+                return Ok(true);
+            }
+        }
+
+        if lease.is_lost() {
+            return Ok(false);
+        }
+        held.renewed.fetch_add(1, Ordering::Relaxed);
     }
 }

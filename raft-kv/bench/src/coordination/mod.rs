@@ -1,8 +1,8 @@
 //! Measures coordination: ten thousand leases that are renewed, and ten thousand watches with the
 //! latency of their events.
 //!
-//! Each cell has a new cluster without other data. The sides take turns, and the first side
-//! alternates between rounds.
+//! Each cell has a new cluster without other data. It uses raft-kv's own protocol. The part
+//! "clients" compares watches and renewals with etcd.
 
 mod leases;
 mod watches;
@@ -14,7 +14,7 @@ use xtask_process::usage;
 
 use self::watches::Watched;
 use crate::cells::errors;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Side};
 use crate::load::Counts;
 use crate::run::Run;
 use crate::table::{Sample, Table};
@@ -22,14 +22,18 @@ use crate::table::{Sample, Table};
 /// The number of leases, and the number of watches.
 const MANY: u32 = 10_000;
 
-/// Measures one round.
-pub(crate) async fn measure(run: &Run, round: u32, table: &mut Table) -> Result<()> {
+/// Measures one turn.
+pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
     for (row, watched) in [
         ("leases", None),
         ("watches on different keys", Some(Watched::KeyEach)),
         ("watches on one key", Some(Watched::OneKey)),
     ] {
-        for side in run.sides(round) {
+        for side in run.sides(turn) {
+            if side == Side::Etcd {
+                continue;
+            }
+
             let mut cluster = Cluster::start(run, side, 3, 0).await?;
             let (mut sample, counts) = match watched {
                 None => leases::measure(run, &mut cluster).await?,

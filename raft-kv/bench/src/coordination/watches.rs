@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
@@ -129,18 +129,11 @@ async fn watch(
     watched: Watched,
     shared: &Arc<Shared>,
 ) -> Result<JoinSet<()>> {
-    let mut backends = cluster.connect_to_all(connections(MANY)).await?;
-    let keys: Vec<u64> = (0..MANY.into())
-        .map(|number| number % watched.keys())
-        .collect();
+    let clients = cluster.own_clients(connections(MANY))?;
     let mut watchers = JoinSet::new();
-    let each = keys.len().div_ceil(backends.len());
-    for (backend, keys) in backends.iter_mut().zip(keys.chunks(each)) {
-        let watches = backend.watch(keys).await;
-        let watches = watches.map_err(|failed| anyhow!("cannot watch: {}", failed.message))?;
-        for watch in watches {
-            watchers.spawn(listen(watch, shared.clone()));
-        }
+    for (number, client) in (0..u64::from(MANY)).zip(clients.iter().cycle()) {
+        let watch = Watch::start(client, number % watched.keys()).await;
+        watchers.spawn(listen(watch.context("cannot watch")?, shared.clone()));
     }
     Ok(watchers)
 }

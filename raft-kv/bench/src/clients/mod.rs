@@ -1,0 +1,117 @@
+//! Measures what users see: etcd's Go client at all three nodes of each side, and raft-kv's own
+//! client next to the physical limit.
+//!
+//! Each side has one cluster for all loads. For each load, the sides take turns, and the first side
+//! changes. The other clusters are idle meanwhile. They are not suspended, because that would move
+//! their background work from one load into the next.
+
+mod chart;
+mod generators;
+mod loads;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+pub(crate) use self::loads::Load;
+use self::loads::{Generator, LARGE_VALUE_BYTES, LISTS};
+use crate::backend::Etcd;
+use crate::cluster::{Cluster, Side};
+use crate::programs::Tool;
+use crate::run::{self, Run};
+use crate::table::{Sample, Table};
+
+/// The tools that the chosen loads need.
+pub(crate) fn tools(run: &Run) -> Vec<Tool> {
+    let mut tools = Vec::new();
+    if run.loads.iter().any(|load| load.limit().is_some()) {
+        tools.push(Tool::Floor);
+    }
+    tools.push(Tool::EtcdLoad);
+    tools
+}
+
+/// Measures all turns, and draws the chart.
+pub(crate) async fn measure(run: &Run, table: &mut Table) -> Result<()> {
+    let mut clusters = BTreeMap::new();
+    for side in run.sides(0) {
+        let cluster = Cluster::start(run, side, 3, LARGE_VALUE_BYTES).await?;
+        check_etcd_api(&cluster).await.with_context(|| {
+            let hint = "hint: build raft-kv with `--features etcd`";
+            format!("the side \"{side}\" does not serve etcd's API\n{hint}")
+        })?;
+        generators::fill(run, &cluster)?;
+        clusters.insert(side, cluster);
+    }
+
+    let mut loads = run.loads.clone();
+    loads.sort();
+    loads.dedup();
+    for load in loads {
+        for turn in 0..run.turns {
+            for side in run::in_turn(sides(run, load), turn) {
+                let sample = match load.limit() {
+                    Some(operation) if side == Side::Limit => generators::floor(run, operation),
+                    _ => generate(run, &clusters[&side], load),
+                };
+                let sample = sample.with_context(|| format!("{}, {side}", load.title()))?;
+                table.add(&load.title(), side, sample);
+            }
+        }
+    }
+
+    write_chart(run, table)
+}
+
+/// etcd's client would wait for a minute, and then report only a timeout.
+async fn check_etcd_api(cluster: &Cluster<'_>) -> Result<()> {
+    let endpoint = cluster.endpoints().remove(0);
+    let connection = Etcd::connect(endpoint, Duration::from_secs(10)).await?;
+    connection.status().await.map(drop)
+}
+
+/// The sides that a load applies to.
+fn sides(run: &Run, load: Load) -> Vec<Side> {
+    let mut sides = run.sides(0);
+    if matches!(load.generator(), Generator::RaftCli { .. }) {
+        sides.retain(|&side| side != Side::Etcd);
+    }
+    if load.limit().is_some() {
+        sides.push(Side::Limit);
+    }
+    sides
+}
+
+fn generate(run: &Run, cluster: &Cluster<'_>, load: Load) -> Result<Sample> {
+    match load.generator() {
+        Generator::EtcdLoad(options) if load == Load::PutBesideLists => {
+            generators::etcd_load_beside(run, cluster, options, LISTS)
+        }
+        Generator::EtcdLoad(options) => generators::etcd_load(run, cluster, options),
+        Generator::RaftCli { op, clients } => generators::raft_cli(run, cluster, op, clients),
+    }
+}
+
+fn write_chart(run: &Run, table: &Table) -> Result<()> {
+    let Some(panels) = chart::panels(table) else {
+        eprintln!("There is no chart. It needs etcd, and the puts and gets of both protocols.");
+        return Ok(());
+    };
+
+    // Such as "etcd Version: 3.7.4".
+    let version = run.version(Side::Etcd)?;
+    let etcd = version.replace(" Version:", "");
+    let cores = std::thread::available_parallelism()?.get();
+
+    let path = run.chart_path();
+    let written = fs::write(&path, chart::draw(&panels, &etcd, cores));
+    written.with_context(|| format!("cannot write {}", path.display()))?;
+    println!(
+        "\nThe chart is in {}. Its alternative text:\n",
+        path.display()
+    );
+    println!("{}", chart::describe(&panels));
+    Ok(())
+}
