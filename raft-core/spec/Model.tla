@@ -1,10 +1,10 @@
 ------------------------------------------- MODULE Model -------------------------------------------
-(* A small cluster for TLC: the steps of `Raft` and `Healing`, within the limits of `models.toml`.
+(* A small cluster for TLC: the steps of `Raft`, `Healing` and `Reads`, within `models.toml`.
 
    To save states, it merges steps that only enable others. A node sends all that it may, at once.
    The network drops a message when it can have no more effect. A write is a single step, because a
    crash during a write leaves the same disk as one before or after it. *)
-EXTENDS Healing, TLC
+EXTENDS Reads, TLC
 
 CONSTANTS
     FirstVoters,
@@ -83,6 +83,7 @@ ModelInit ==
         /\ messages = UNION {Outbox(n) : n \in Leaders}
         /\ elected = IF Leaders = {} THEN <<>> ELSE <<2>>
         /\ committed = <<>>
+        /\ request = NoRequest
         /\ faults = 0
 
 ModelStep(n) ==
@@ -123,7 +124,7 @@ Fault(n) ==
 
 Save(n) == disk' = [disk EXCEPT ![n] = Persistent(node'[n])]
 
-ModelNext ==
+ClusterNext ==
     \E n \in Nodes :
         /\ IF ~With("slow disks") /\ \E o \in Nodes : claim[o] # NoClaim /\ MayEndClaim(o)
            THEN EndClaim(n) /\ UNCHANGED <<node, disk, faults>>
@@ -135,5 +136,13 @@ ModelNext ==
         /\ UNCHANGED writes
         /\ RecordHistory(n)
         /\ SendAll(n)
+
+(* Before the first commit, every answer would be right. *)
+ModelRead ==
+    /\ With("reads") /\ committed # <<>>
+    /\ \E n \in Nodes : Ask(n)
+    /\ UNCHANGED <<node, disk, writes, messages, history, claim, faults>>
+
+ModelNext == (ClusterNext /\ UNCHANGED request) \/ ModelRead
 
 ====================================================================================================

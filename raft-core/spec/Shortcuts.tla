@@ -1,7 +1,7 @@
 ----------------------------------------- MODULE Shortcuts -----------------------------------------
-(* Wrong rules that look right. `models.toml` replaces a rule of `Raft` or `Healing` with each, and
-   TLC must find a counterexample. This shows that the rule is needed, and that the models are large
-   enough to notice. *)
+(* Wrong rules that look right. `models.toml` replaces a rule of `Raft`, `Healing` or `Reads` with
+   each, and TLC must find a counterexample. This shows that the rule is needed, and that the models
+   are large enough to notice. *)
 EXTENDS Model
 
 Always(n) == TRUE
@@ -43,11 +43,26 @@ BoundOfTerm(d, term) == [last |-> [index |-> 0, term |-> term + 1], log |-> d.lo
 
 BoundOfFirstEntry(d, term) == BoundOfTerm(d, d.log[1].term)
 
+(* Reads *)
+
+CountsAnyAsker(n, asker) ==
+    \A half \in Halves(Members(node[n].log)) :
+        2 * Cardinality(({n} \cap half) \cup {asker}) > Cardinality(half)
+
+CountsAnyLeader(n, asker) ==
+    \A half \in Halves(Members(node[n].log)) :
+        2 * Cardinality({n} \cup ({asker} \cap half)) > Cardinality(half)
+
+OfNewVoters(n, asker) == IsMajority({n, asker}, Members(node[n].log).voters)
+
 ----------------------------------------------------------------------------------------------------
 (* Some counterexamples are long. These conditions leave out states that do not lead to them. *)
 
 (* The first leader commits an entry, and there is a fault, before the next election begins. *)
 FaultBeforeElection == \A n \in Nodes : node[n].term > 2 => committed # <<>> /\ faults > 0
+
+(* The first leader commits an entry before the next election begins. *)
+CommitBeforeElection == \A n \in Nodes : node[n].term > 2 => committed # <<>>
 
 (* The first leader reaches nobody and proposes nothing. Faults come after the next election. *)
 FirstLeaderIsAlone ==

@@ -13,7 +13,7 @@ use crate::cargo;
 pub(super) const LIST: &str = "raft-core/spec/models.toml";
 
 const PROPERTIES: &str = "ElectionSafety LogMatching LeaderCompleteness StateMachineSafety \
-    LostLogMatching LeaderCanHeal";
+    LostLogMatching LeaderCanHeal ReadsAreCurrent";
 
 /// The length of a random walk.
 const WALK_STEPS: u32 = 100;
