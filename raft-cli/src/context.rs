@@ -112,6 +112,14 @@ pub(crate) struct Context {
 
 /// Creates a client for the members in `--endpoints`. Must be called within a tokio runtime.
 pub(crate) fn connect(global: &Global) -> Result<Client, Failure> {
+    Ok(Client::connect(
+        global.endpoints.iter().cloned(),
+        options(global)?,
+    )?)
+}
+
+/// The options of a client, as the global ones say.
+pub(crate) fn options(global: &Global) -> Result<Options, Failure> {
     let token = global.token_file.as_ref().map(|path| read_token(path));
     // With a token, `ca.crt` is enough.
     if token.is_none()
@@ -130,7 +138,7 @@ pub(crate) fn connect(global: &Global) -> Result<Client, Failure> {
     options.tls_dir = global.tls_dir.clone();
     options.tunnels = global.tunnel.clone().map(crate::tunnel::tunnels);
     options.token = token.transpose()?;
-    Ok(Client::connect(global.endpoints.iter().cloned(), options)?)
+    Ok(options)
 }
 
 /// The factor for the two time limits above. A user whose cluster is far away raises `--timeout`.

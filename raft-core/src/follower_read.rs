@@ -3,6 +3,10 @@
 //! The node asks the leader for an index. The read is answered when this node's state machine has
 //! applied everything up to there. A read that the leader does not confirm in time fails, and so do
 //! all unconfirmed reads when the leader changes.
+//!
+//! The leader needs no round of heartbeats if it is a majority together with the node that asks.
+//! The request proves what an answer to a heartbeat would: its sender was in the leader's term after
+//! the reads had arrived. `spec/Reads.tla` has this rule.
 
 use alloc::collections::VecDeque;
 use alloc::vec;
@@ -10,6 +14,7 @@ use alloc::vec::Vec;
 
 use crate::effect::{Effect, ReadId};
 use crate::message::{Message, RequestId};
+use crate::quorum;
 use crate::raft::Raft;
 use crate::read_index::ReadOrigin;
 use crate::role::Role;
@@ -19,31 +24,31 @@ use crate::types::{Index, MemberId, Term};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ForwardedReads {
     /// Reads that arrived after the last request to the leader.
-    waiting: Vec<u64>,
+    pub(crate) waiting: Vec<u64>,
     /// The request that waits for the leader's answer.
-    asked: Option<Asked>,
+    pub(crate) asked: Option<Asked>,
     /// Reads that wait until their index is applied.
-    confirmed: VecDeque<Confirmed>,
+    pub(crate) confirmed: VecDeque<Confirmed>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Asked {
-    reads: Vec<u64>,
+pub(crate) struct Asked {
+    pub(crate) reads: Vec<u64>,
     /// The request numbers of all attempts. All were sent after these reads arrived, so an answer
     /// to any of them confirms the reads.
-    attempts: Vec<u64>,
+    pub(crate) attempts: Vec<u64>,
     /// When the last attempt was sent.
-    asked_at: u64,
+    pub(crate) asked_at: u64,
     /// When the reads fail.
-    until: u64,
+    pub(crate) until: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Confirmed {
+pub(crate) struct Confirmed {
     index: Index,
-    reads: Vec<u64>,
+    pub(crate) reads: Vec<u64>,
     /// When the reads fail.
-    until: u64,
+    pub(crate) until: u64,
 }
 
 impl ForwardedReads {
@@ -174,21 +179,30 @@ impl Raft {
             return;
         };
 
-        match index {
-            Some(index) => self.forwarded.confirmed.push_back(Confirmed {
-                index,
-                reads: asked.reads,
-                until: asked.until,
-            }),
-            // The leader refuses. The client should not wait until the request times out.
-            None => self.fail_reads(asked.reads),
-        }
+        // The leader refuses. The client should not wait until the request times out.
+        let Some(index) = index else {
+            return self.fail_reads(asked.reads);
+        };
+
+        // Otherwise the reads would wait for the next append or heartbeat. Entries after `verified`
+        // may differ from the leader's.
+        self.commit_to(index.min(self.verified));
+        self.forwarded.confirmed.push_back(Confirmed {
+            index,
+            reads: asked.reads,
+            until: asked.until,
+        });
     }
 
     /// Handles another member's request for an index to read at.
     pub(crate) fn on_read_request(&mut self, from: MemberId, term: Term, id: RequestId) {
         // A leader must not confirm reads for a later term: it may have been replaced there.
         let accepted = term == self.term && self.membership().contains(from);
+        if accepted && self.may_skip_round(from) {
+            let index = Some(self.commit);
+            return self.send(from, Message::ReadResponse { id, index }, None);
+        }
+
         let until = self.now + u64::from(self.config.election_timeout_ticks);
 
         match &mut self.role {
@@ -200,5 +214,18 @@ impl Raft {
             // Refuse at once, so that the member does not wait for its timeout.
             _ => self.send(from, Message::ReadResponse { id, index: None }, None),
         }
+    }
+
+    /// Whether this node leads, and a request of `asker` in this term confirms that.
+    fn may_skip_round(&self, asker: MemberId) -> bool {
+        let Role::Leader(leadership) = &self.role else {
+            return false;
+        };
+
+        // A later leader needs the vote of one of the two, so none was elected before the request
+        // was sent. Only voters count, and this node may no longer be one.
+        let is_in_term = |node| u64::from(node == asker.node || node == self.me().node);
+        let are_majority = quorum::reached(self.membership(), is_in_term) == 1;
+        are_majority && self.knows_commit(leadership)
     }
 }

@@ -139,8 +139,8 @@ pub enum Message {
     ReadResponse {
         /// The request.
         id: RequestId,
-        /// The commit index when the request arrived. A majority has confirmed the leadership since
-        /// then. None if the sender does not lead, or has too many reads.
+        /// A commit index from after the request arrived. A majority has been in this term since
+        /// the request was sent. None if the sender does not lead, or has too many reads.
         index: Option<Index>,
     },
     /// Tells a candidate that a committed membership no longer contains it. This is true in every

@@ -14,7 +14,7 @@ use crate::effect::{Effect, ReadId};
 use crate::message::{Message, RequestId};
 use crate::quorum;
 use crate::raft::Raft;
-use crate::role::Role;
+use crate::role::{Leadership, Role};
 use crate::types::{Index, MemberId, NodeId};
 
 /// Where a read comes from.
@@ -192,10 +192,13 @@ impl Raft {
             return false;
         };
 
-        // A new leader has all committed entries, but does not know which ones are committed. It
-        // knows when it has committed an entry of its own term (thesis §6.4).
-        let knows_commit = self.commit >= leadership.term_start;
-        leadership.reads.wants_round() && knows_commit
+        leadership.reads.wants_round() && self.knows_commit(leadership)
+    }
+
+    /// A new leader has all committed entries, but does not know which ones are committed. It knows
+    /// when it has committed an entry of its own term (thesis §6.4).
+    pub(crate) fn knows_commit(&self, leadership: &Leadership) -> bool {
+        self.commit >= leadership.term_start
     }
 
     /// Fails the reads that would otherwise wait forever. A majority that answers heartbeats may

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 use raft_kv_api::access::Caller;
 use raft_kv_api::{
-    Command, Header, KvReply, KvRequest, KvStatus, LeaderHint, LeaseReply, LeaseRequest,
+    Command, Freshness, Header, KvReply, KvRequest, KvStatus, LeaderHint, LeaseReply, LeaseRequest,
     MemberStatus, NodeStatus, Operation, Reply, Request, RequestError, Response, Watch, WatchReply,
     validate_command, validate_query, validate_range, wire,
 };
@@ -434,11 +434,15 @@ impl FakeState {
     fn read(&mut self, node: u64, request: KvRequest) -> Fate {
         let early = match request {
             KvRequest::Read {
-                stale, min_applied, ..
+                freshness,
+                min_applied,
+                ..
             }
             | KvRequest::ReadTransaction {
-                stale, min_applied, ..
-            } => self.before_read(node, stale, min_applied),
+                freshness,
+                min_applied,
+                ..
+            } => self.before_read(node, freshness == Freshness::Stale, min_applied),
             _ => self.before_read(node, false, 0),
         };
         if let Some(fate) = early {

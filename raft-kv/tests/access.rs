@@ -200,7 +200,7 @@ impl Raw {
 fn read(keys: KeyRange, min_applied: u64) -> Request {
     Request::App(KvRequest::Read {
         query: Query::new(keys),
-        stale: true,
+        freshness: Freshness::Stale,
         min_applied,
     })
 }

@@ -7,8 +7,8 @@ use raft_kv::Exit;
 use raft_kv::client::{WriteError, WriteRefusal};
 use raft_kv_api::wire::{self, kind};
 use raft_kv_api::{
-    Command, Grant, KeyRange, KvReply, KvRequest, LeaseReply, LeaseRequest, Operation, Put, Query,
-    Reply, Request, RequestError, Response, SessionReply, Step, Watch, WatchReply,
+    Command, Freshness, Grant, KeyRange, KvReply, KvRequest, LeaseReply, LeaseRequest, Operation,
+    Put, Query, Reply, Request, RequestError, Response, SessionReply, Step, Watch, WatchReply,
 };
 use raft_kv_service::{KvService, StoreConfig};
 use raft_kv_store::{Settings, with_sessions};
@@ -133,7 +133,7 @@ async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
     let ask = |number, key: &'static str| {
         let request = wire::encode_request(&Request::App(KvRequest::Read {
             query: Query::new(KeyRange::Key(key.into())),
-            stale: true,
+            freshness: Freshness::Stale,
             min_applied: 0,
         }));
         link.sender.try_send(kind::REQUEST, number, request)

@@ -12,6 +12,8 @@ use crate::{bugs, cargo, ci};
 const CI_SEEDS: u64 = 160;
 /// How many it runs with a database.
 const CI_DATABASE_SEEDS: u64 = 60;
+/// How many it runs with reads at all nodes.
+const CI_READ_SEEDS: u64 = 12;
 
 /// Optimize our crates, because simulations are long. The dependencies stay as they are for the
 /// programs of a cluster, so that cargo need not compile them again.
@@ -91,6 +93,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 pub(crate) fn ci() -> Result<()> {
     let program = bugs::programs()?.simulator;
     simulate(Command::new(&program).args(["--seeds", &CI_SEEDS.to_string(), "--marks"]))?;
+
+    let seeds = CI_READ_SEEDS.to_string();
+    simulate(Command::new(&program).args(["--reads-at-all-nodes", "--seeds", &seeds]))?;
 
     let seeds = CI_DATABASE_SEEDS.to_string();
     simulate(Command::new(&program).args(["--database", "--seeds", &seeds]))

@@ -292,7 +292,7 @@ impl Node {
                 }
             }
             Input::Read => {
-                if self.raft.status().role != RoleName::Leader || self.raft.read().is_err() {
+                if self.raft.read().is_err() {
                     return false;
                 }
             }

@@ -7,7 +7,7 @@ use raft_core::{
 };
 
 use crate::node::{Disk, Node, member};
-use crate::world::{Action, Bounds, Reduced, State, World};
+use crate::world::{Action, Bounds, MESSAGES_MAX, Reduced, State, World};
 
 /// The logs of the nodes, and the membership before their first entries.
 pub struct Start {
@@ -20,6 +20,8 @@ pub struct Start {
     pub commit: usize,
     /// The real commit index.
     pub committed: usize,
+    /// Whether the elected leader has already committed its no-op, on all nodes.
+    pub is_settled: bool,
 }
 
 /// A search.
@@ -52,6 +54,14 @@ impl Scenario {
 
         let state = world.begin(nodes.collect(), start.committed);
         let state = match self.elected {
+            Some((leader, by)) if start.is_settled => {
+                // No message is lost before the search begins.
+                world.bounds.messages = MESSAGES_MAX;
+                let state = elect(&mut world, state, leader, by);
+                let state = settle(&mut world, state);
+                world.bounds.messages = self.bounds.messages;
+                state
+            }
             Some((leader, by)) => elect(&mut world, state, leader, by),
             None => state,
         };
@@ -63,12 +73,6 @@ impl Scenario {
 /// Elects a leader. Afterwards, only its first appends are in flight.
 fn elect(world: &mut World, state: State, leader: usize, by: &[usize]) -> State {
     let mask = by.iter().fold(0, |mask, node| mask | 1 << node);
-    let act = |world: &mut World, state: &State, action| {
-        let outcome = world.act(state, action);
-        let outcome = outcome.unwrap_or_else(|| panic!("{action:?} cannot happen"));
-        outcome.unwrap()[0]
-    };
-
     let mut state = act(world, &state, Action::Campaign(leader, mask));
     state = act(world, &state, Action::Persist(leader));
 
@@ -111,6 +115,31 @@ fn elect(world: &mut World, state: State, leader: usize, by: &[usize]) -> State 
     state
 }
 
+/// Delivers all messages and completes all writes.
+fn settle(world: &mut World, mut state: State) -> State {
+    loop {
+        let delivery = world
+            .messages(&state)
+            .next()
+            .map(|(message, _)| Action::Deliver {
+                message,
+                stays: false,
+            });
+        let writer = (0..world.nodes()).find(|&at| world.facts(&state, at).jobs > 0);
+
+        match delivery.or(writer.map(Action::Persist)) {
+            Some(action) => state = act(world, &state, action),
+            None => return state,
+        }
+    }
+}
+
+fn act(world: &mut World, state: &State, action: Action) -> State {
+    let outcome = world.act(state, action);
+    let outcome = outcome.unwrap_or_else(|| panic!("{action:?} cannot happen"));
+    outcome.unwrap()[0]
+}
+
 pub fn membership(voters: &[usize], learners: &[usize]) -> Membership {
     let role = |&id: &usize| {
         let MemberId { node, incarnation } = member(id);
@@ -138,6 +167,7 @@ pub fn calm(terms: u64) -> Bounds {
         prevotes: false,
         supporters: &[1],
         reads: 0,
+        readers: &[],
         changes: Vec::new(),
         changes_max: 0,
         wipes: None,
@@ -162,6 +192,7 @@ pub fn empty(nodes: usize) -> Start {
         term: 0,
         commit: 0,
         committed: 0,
+        is_settled: false,
     }
 }
 

@@ -19,7 +19,7 @@ fn log(terms: &[u64]) -> Vec<Entry> {
 }
 
 /// All searches of this file.
-pub fn all() -> [Scenario; 10] {
+pub fn all() -> [Scenario; 14] {
     [
         figure_8(),
         elections(),
@@ -28,6 +28,10 @@ pub fn all() -> [Scenario; 10] {
         diverged(),
         pre_votes(),
         reads(),
+        diverged_reader(),
+        learner_reads(),
+        joint_reads(),
+        damaged_reader(),
         changes(),
         wiped(),
         damaged(),
@@ -133,7 +137,7 @@ fn pre_votes() -> Scenario {
     }
 }
 
-/// A read on a new leader.
+/// A read on a new leader, or on one of its followers.
 fn reads() -> Scenario {
     Scenario {
         name: "reads",
@@ -147,9 +151,84 @@ fn reads() -> Scenario {
         },
         bounds: Bounds {
             reads: 1,
+            readers: &[1, 2],
             ..few(2, 3)
         },
         elected: Some((0, &[2])),
+    }
+}
+
+/// The answer to a read tells the commit index to a follower with other entries.
+fn diverged_reader() -> Scenario {
+    let diverged = diverged();
+    Scenario {
+        name: "diverged reader",
+        about: "a follower whose log is not the leader's asks for the index to read at",
+        bounds: Bounds {
+            reads: 1,
+            readers: &[2],
+            ..diverged.bounds
+        },
+        ..diverged
+    }
+}
+
+/// A learner still follows a leader that the other voters have replaced.
+fn learner_reads() -> Scenario {
+    Scenario {
+        name: "learner reads",
+        about: "a learner asks a leader that may have been replaced",
+        start: Start {
+            learners: &[4],
+            is_settled: true,
+            ..empty(4)
+        },
+        bounds: Bounds {
+            campaigners: &[1],
+            messages: 2,
+            reads: 1,
+            readers: &[3],
+            ..few(2, 2)
+        },
+        elected: Some((0, &[1])),
+    }
+}
+
+/// The same, while the first leader makes itself the only voter.
+fn joint_reads() -> Scenario {
+    let steps = vec![ChangeStep::Remove(member(2)), ChangeStep::Remove(member(3))];
+    let learner_reads = learner_reads();
+    Scenario {
+        name: "joint reads",
+        about: "the leader is a majority of the new voters, and the old ones elect another",
+        bounds: Bounds {
+            changes: vec![(0, MembershipChange { steps })],
+            changes_max: 1,
+            messages: 1,
+            ..learner_reads.bounds
+        },
+        ..learner_reads
+    }
+}
+
+/// A voter reads, helps to elect the next leader, and is damaged, in any order.
+fn damaged_reader() -> Scenario {
+    Scenario {
+        name: "damaged reader",
+        about: "a voter that may have lost its vote asks a leader that may have been replaced",
+        start: Start {
+            is_settled: true,
+            ..empty(3)
+        },
+        bounds: Bounds {
+            campaigners: &[1],
+            damages: 1,
+            messages: 2,
+            reads: 1,
+            readers: &[2],
+            ..few(2, 2)
+        },
+        elected: Some((0, &[1])),
     }
 }
 
@@ -171,6 +250,7 @@ pub fn changes() -> Scenario {
             term: 1,
             commit: 1,
             committed: 1,
+            is_settled: false,
         },
         bounds: Bounds {
             campaigners: &[0],

@@ -88,6 +88,8 @@ pub struct Bounds {
     pub supporters: &'static [u32],
     /// How many reads may occur, one at a time.
     pub reads: u8,
+    /// The nodes that may read although they do not lead.
+    pub readers: &'static [usize],
     /// The membership change that each node requests when it leads. At most this many in total.
     pub changes: Vec<(usize, raft_core::MembershipChange)>,
     pub changes_max: u8,

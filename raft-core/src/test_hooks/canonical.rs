@@ -10,6 +10,7 @@
 
 use alloc::vec::Vec;
 
+use crate::follower_read::ForwardedReads;
 use crate::message::{AppendResult, Envelope, Message, RequestId};
 use crate::progress::{Mode, Progress};
 use crate::raft::Raft;
@@ -143,14 +144,12 @@ impl Raft {
     /// way.
     ///
     /// # Panics
-    /// If effects are waiting, or a transfer, a snapshot, a fetch or a read on a follower is in
-    /// progress.
+    /// If effects are waiting, or a transfer, a snapshot or a fetch is in progress.
     pub fn canonicalize(&mut self) -> RequestNumbers {
         let transfers =
             matches!(&self.role, Role::Leader(leadership) if leadership.transfer.is_some());
         // These parts contain times and numbers that are not renamed.
         let supported = self.outbox.is_drained()
-            && self.forwarded.count() == 0
             && self.apply.fetches.is_empty()
             && self.snapshots.taking().is_none()
             && self.snapshots.installing().is_none()
@@ -295,6 +294,16 @@ impl Raft {
         for held in &mut self.outbox.held {
             held.envelope.rename(member, boot, request);
         }
+
+        if let Role::Leader(leadership) = &mut self.role {
+            for origin in origins(&mut leadership.reads) {
+                if let ReadOrigin::Remote(asker, id) = origin
+                    && *asker == member
+                {
+                    request(id);
+                }
+            }
+        }
     }
 
     /// Moves the clock to [`NOW`], and keeps only ages and remaining times.
@@ -320,6 +329,7 @@ impl Raft {
 
         future(&mut self.apply.fetch_not_before);
         future(&mut self.snapshots.retry_at);
+        restart_forwarded_reads(&mut self.forwarded, NOW + timeout);
 
         if let Role::Leader(leadership) = &mut self.role {
             future(&mut leadership.heartbeat_at);
@@ -375,6 +385,12 @@ impl Raft {
     /// Visits every number of a request that this node sent and may compare with a later message.
     /// The node is the peer that received the request, or none if all peers received it.
     fn each_number(&mut self, visit: &mut dyn FnMut(Option<NodeId>, &mut u64)) {
+        if let (Some(asked), Some(leader)) = (&mut self.forwarded.asked, self.leader) {
+            for number in &mut asked.attempts {
+                visit(Some(leader.node), number);
+            }
+        }
+
         match &mut self.role {
             Role::Follower => {}
             Role::PreCandidate(Campaign { number, .. })
@@ -420,9 +436,14 @@ fn each_number_of_peer(peer: &mut Progress, visit: &mut dyn FnMut(&mut u64)) {
     visit(&mut peer.shown_at);
 }
 
-fn forget_read_ids(reads: &mut Reads) {
+/// Where the unconfirmed reads of a leader come from.
+pub(super) fn origins(reads: &mut Reads) -> impl Iterator<Item = &mut ReadOrigin> {
     let round = reads.round.iter_mut().flat_map(|round| &mut round.reads);
-    for (_, origin) in round.chain(&mut reads.waiting) {
+    round.chain(&mut reads.waiting).map(|(_, origin)| origin)
+}
+
+fn forget_read_ids(reads: &mut Reads) {
+    for origin in origins(reads) {
         if let ReadOrigin::Local(number) = origin {
             *number = 0;
         }
@@ -444,5 +465,19 @@ fn restart_reads(reads: &mut Reads, until: u64) {
     let round = reads.round.iter_mut().flat_map(|round| &mut round.reads);
     for (read_until, _) in round.chain(&mut reads.waiting) {
         *read_until = until;
+    }
+}
+
+/// The same for the reads of a follower. Also forgets their ids.
+fn restart_forwarded_reads(reads: &mut ForwardedReads, until: u64) {
+    reads.waiting.fill(0);
+    if let Some(asked) = &mut reads.asked {
+        asked.reads.fill(0);
+        asked.asked_at = NOW;
+        asked.until = until;
+    }
+    for batch in &mut reads.confirmed {
+        batch.reads.fill(0);
+        batch.until = until;
     }
 }

@@ -7,9 +7,11 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use super::canonical::origins;
 use crate::invariants::Checked;
 use crate::message::Envelope;
 use crate::raft::Raft;
+use crate::read_index::ReadOrigin;
 use crate::role::{Campaign, Role};
 use crate::types::{MemberId, NodeId};
 
@@ -85,6 +87,11 @@ impl Raft {
                     leadership.peers.insert(permutation.node(node), peer);
                 }
                 permutation.keys(&mut leadership.catching_up);
+                for origin in origins(&mut leadership.reads) {
+                    if let ReadOrigin::Remote(asker, _) = origin {
+                        *asker = permutation.member(*asker);
+                    }
+                }
             }
         }
 

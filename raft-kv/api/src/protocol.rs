@@ -1,7 +1,7 @@
 //! What the store adds to the requests, replies and errors of every node.
 
 use bytes::Bytes;
-use raft_node_protocol::{AppError, Protocol};
+use raft_node_protocol::{AppError, Freshness, Protocol};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::{DecodeError, KEY_VALUES_MAX, packed};
@@ -53,9 +53,8 @@ pub enum KvRequest {
     Read {
         /// The keys to read.
         query: Query,
-        /// Whether to read the current state of this node, which may be old. Otherwise the leader
-        /// answers, and the read is linearizable.
-        stale: bool,
+        /// How recent the answer must be, and whether a follower gives it.
+        freshness: Freshness,
         /// Wait until this node has applied this index; 0 to answer at once.
         min_applied: u64,
     },
@@ -84,7 +83,7 @@ pub enum KvRequest {
         /// The transaction.
         transaction: Transaction,
         /// As in [`KvRequest::Read`].
-        stale: bool,
+        freshness: Freshness,
         /// As in [`KvRequest::Read`].
         min_applied: u64,
     },

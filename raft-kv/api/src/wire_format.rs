@@ -62,13 +62,25 @@
 //!
 //! | variant | request | fields |
 //! |---|---|---|
-//! | 0 | read | query; stale `bool`; least applied index `u64` |
+//! | 0 | read | query; freshness; least applied index `u64` |
 //! | 1 | a query of leases | 0 a lease: lease `u64`, after: bytes; 1 leases: after `u64`, limit `u64`; 2 keep alive: lease `u64` |
 //! | 2 | watch | keys; from revision `u64`, where 0 means the next change; want previous `bool` |
 //! | 3 | end a watch | the number of the frame that began it `u64` |
 //! | 4 | the access document | |
 //! | 5 | the progress of a watch, which sends it when the node has applied a revision | the number of the frame that began it `u64`; revision `u64` |
-//! | 6 | a transaction that only reads, without a log entry | the transaction, as in a command; stale `bool`; least applied index `u64` |
+//! | 6 | a transaction that only reads, without a log entry | the transaction, as in a command; freshness; least applied index `u64` |
+//!
+//! The freshness is one of these variants, without fields:
+//!
+//! | variant | the read is | a follower |
+//! |---|---|---|
+//! | 0 | linearizable | names the leader |
+//! | 1 | stale | answers from its present state |
+//! | 2 | linearizable | answers when it has applied the leader's commit index; refuses soon if it lags |
+//! | 3 | linearizable | does the same, but waits for up to an election timeout |
+//!
+//! A follower may not know a new right yet, or may have a shorter history. So after any error for
+//! variant 2, a client should ask the leader.
 //!
 //! A watch gets many responses with its own request id, until one of them is an error or says that
 //! the watch has ended.

@@ -14,6 +14,7 @@
 //!   deletes its key or revokes its lease, the client learns that a moment later.
 //! - Reads are linearizable by default. Stale reads may be old, but never older than what this
 //!   client has already seen.
+//! - The leader answers linearizable reads. With [`Options::read_from`], followers do too.
 //! - Concurrent requests may be applied in any order.
 
 pub mod access;
@@ -50,7 +51,7 @@ pub use get::{Found, Get};
 pub use lease::{Lease, LeaseError, Revoked};
 pub use lock::{Acquire, Lock, LockError};
 pub use put::{Put, Written};
-pub use raft_node_client::machine::Config as MachineConfig;
+pub use raft_node_client::machine::{Config as MachineConfig, ReadFrom};
 pub use raft_node_client::{Comparison, ConnectError, Health, MemberProblem, Options};
 pub use range::{Listed, Range};
 pub use read::ReadError;

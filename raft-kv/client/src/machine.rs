@@ -1,6 +1,6 @@
 //! The request machine of `raft-node-client`, with the reads and watches of the store.
 
-use raft_kv_api::{Kv, KvReply, KvRequest, LeaseRequest, Query, Transaction};
+use raft_kv_api::{Freshness, Kv, KvReply, KvRequest, LeaseRequest, Query, Transaction};
 use raft_node_client::machine::{self, Extension};
 pub use raft_node_client::machine::{
     Config, ConnectionId, NotSent, RequestKey, StreamKey as WatchKey, Time,
@@ -40,21 +40,26 @@ pub enum Read {
 }
 
 impl machine::Read<Kv> for Read {
-    fn request(&self, stale: bool, min_applied: u64) -> KvRequest {
+    fn request(&self, freshness: Freshness, min_applied: u64) -> KvRequest {
         match self.clone() {
             Read::Query(query) => KvRequest::Read {
                 query,
-                stale,
+                freshness,
                 min_applied,
             },
             Read::Transaction(transaction) => KvRequest::ReadTransaction {
                 transaction,
-                stale,
+                freshness,
                 min_applied,
             },
             Read::Lease(request) => KvRequest::Lease(request),
             Read::Access => KvRequest::Access,
         }
+    }
+
+    /// Only the leader knows how long a lease still lasts, and counts what the rules would refuse.
+    fn needs_leader(&self) -> bool {
+        matches!(self, Read::Lease(_) | Read::Access)
     }
 
     fn accepts(&self, reply: &KvReply) -> bool {

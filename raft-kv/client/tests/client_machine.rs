@@ -2,6 +2,7 @@
 
 mod access;
 mod contact;
+mod follower_reads;
 mod replaced;
 mod slow;
 mod watch;
@@ -13,9 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use raft_kv_api::{
-    Command, CommandReply, Header, KeyRange, KvError, KvReply, KvRequest, LeaderHint, MemberStatus,
-    NodeStatus, Operation, Put, PutReply, Query, QueryReply, Reply, Request, RequestError,
-    Response, SessionReply,
+    Command, CommandReply, Freshness, Header, KeyRange, KvError, KvReply, KvRequest, LeaderHint,
+    MemberStatus, NodeStatus, Operation, Put, PutReply, Query, QueryReply, Reply, Request,
+    RequestError, Response, SessionReply,
 };
 use raft_kv_client::raw::machine::{
     Ask, Config, ConnectionId, End, Machine, NotSent, Output, Read, RequestKey, Time, WatchKey,
@@ -478,7 +479,7 @@ fn stale_reads_use_any_node_and_never_return_older_data() {
         matches!(
             r,
             Request::App(KvRequest::Read {
-                stale: true,
+                freshness: Freshness::Stale,
                 min_applied: 50,
                 ..
             })
@@ -546,7 +547,7 @@ fn a_read_of_one_node_can_take_any_state() {
             has_seen,
         };
         let key = script.submit(ask, 5000);
-        let is_read = |request: &Request| matches!(request, Request::App(KvRequest::Read { stale: true, min_applied, .. }) if *min_applied == applied);
+        let is_read = |request: &Request| matches!(request, Request::App(KvRequest::Read { freshness: Freshness::Stale, min_applied, .. }) if *min_applied == applied);
         let (id, _) = script.take(b, is_read).expect("the node was not asked");
         let error = RequestError::ReadFailed;
         script.answer(b, id, Err(error.clone()));

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::{Index, LogId, Term};
 use raft_kv_api::{
-    Command, Header, KeyRange, KvReply, KvRequest, LeaderHint, NodeStatus, Operation, Put, Query,
-    Reply, Request, RequestError, Response, validate_command,
+    Command, Freshness, Header, KeyRange, KvReply, KvRequest, LeaderHint, NodeStatus, Operation,
+    Put, Query, Reply, Request, RequestError, Response, validate_command,
 };
 use raft_kv_client::raw::machine::{
     Ask, Config, ConnectionId, End, Machine, NotSent, Output, Read, RequestKey, Time,
@@ -251,7 +251,9 @@ impl World {
     fn at_node(&mut self, connection: ConnectionId, node: u64, id: u64, request: Request) {
         let body = match request {
             Request::Status => Ok(Reply::Status(Box::new(self.status(node)))),
-            Request::App(KvRequest::Read { stale, .. }) if !stale && self.leader != Some(node) => {
+            Request::App(KvRequest::Read { freshness, .. })
+                if freshness == Freshness::Linearizable && self.leader != Some(node) =>
+            {
                 Err(self.not_leader())
             }
             Request::App(KvRequest::Read { query, .. }) => Ok(Reply::App(KvReply::Query(

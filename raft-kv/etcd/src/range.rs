@@ -46,8 +46,8 @@ const PART_MAX: Duration = Duration::from_secs(1);
 /// Which node answers a read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The leader, linearizably.
-    Leader,
+    /// This node, when it has applied the leader's commit index. If it lags, the leader.
+    Linearizable,
     /// This node if it can, because it may be cut off from the others.
     Stale,
     /// Only this node.
@@ -59,7 +59,7 @@ impl Source {
         if request.serializable {
             Self::Stale
         } else {
-            Self::Leader
+            Self::Linearizable
         }
     }
 
@@ -69,11 +69,17 @@ impl Source {
         query: R,
     ) -> Result<(Header, R::Reply), ReadError> {
         match self {
-            Self::Leader => return read(&call.client, query, false).await,
-            Self::ThisNode => return read_first(&call.client, query, true).await,
-            Self::Stale => {}
+            Self::Linearizable => read(&call.client, query, false).await,
+            // In boxes, so that they do not enlarge the future of every read.
+            Self::ThisNode => Box::pin(read_first(&call.client, query, true)).await,
+            Self::Stale => Box::pin(Self::read_stale(call, query)).await,
         }
+    }
 
+    async fn read_stale<R: Readable>(
+        call: &Call,
+        query: R,
+    ) -> Result<(Header, R::Reply), ReadError> {
         // Another follower may be behind what this node had shown before its start.
         if call.readability() != Readability::Readable {
             tokio::select! {

@@ -92,7 +92,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
     let source = if is_serializable(&request) {
         Source::Stale
     } else {
-        Source::Leader
+        Source::Linearizable
     };
     let transaction = translate(request, OPERATIONS_MAX, 1)?;
     Writes::of(&transaction)?;

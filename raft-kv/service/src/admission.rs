@@ -1,8 +1,8 @@
 //! Checks the rights and the content of requests, before they reach the node loop.
 
 use raft_kv_api::{
-    Command, Kv, KvRequest, Operation, Request, RequestError, Revision, Watch, validate_command,
-    validate_query, validate_range,
+    Command, Freshness, Kv, KvRequest, Operation, Request, RequestError, Revision, Watch,
+    validate_command, validate_query, validate_range,
 };
 use raft_kv_store::access::Rules;
 use raft_kv_store::access::need::{self, Need};
@@ -97,23 +97,23 @@ impl Admit for KvService {
     }
 
     fn admit(request: KvRequest) -> Result<Admitted<Self>, RequestError> {
-        let linearizable = |request| Admitted::read(request, false, 0);
+        let linearizable = |request| Admitted::read(request, Freshness::Linearizable, 0);
         Ok(match request {
             KvRequest::Read {
                 query,
-                stale,
+                freshness,
                 min_applied,
             } => {
                 validate_query(&query)?;
-                Admitted::read(StoreRead::Query(query), stale, min_applied)
+                Admitted::read(StoreRead::Query(query), freshness, min_applied)
             }
             KvRequest::ReadTransaction {
                 transaction,
-                stale,
+                freshness,
                 min_applied,
             } => {
                 transaction.validate_read()?;
-                Admitted::read(StoreRead::Transaction(transaction), stale, min_applied)
+                Admitted::read(StoreRead::Transaction(transaction), freshness, min_applied)
             }
             KvRequest::Lease(request) => linearizable(StoreRead::Lease(request)),
             KvRequest::Access => linearizable(StoreRead::Access),
@@ -168,9 +168,13 @@ fn needs_current_rights(request: &Request) -> bool {
     matches!(
         request,
         Request::App(
-            KvRequest::Read { stale: true, .. }
-                | KvRequest::ReadTransaction { stale: true, .. }
-                | KvRequest::Watch(_)
+            KvRequest::Read {
+                freshness: Freshness::Stale,
+                ..
+            } | KvRequest::ReadTransaction {
+                freshness: Freshness::Stale,
+                ..
+            } | KvRequest::Watch(_)
         ) | Request::Confirm { stale: true, .. }
             | Request::Admin(_)
             | Request::Backup { id: 0, .. }

@@ -53,7 +53,7 @@ impl LongReads {
     /// Adds a read that can be answered from the current state.
     pub(super) fn add(&self, read: PendingRead<KvService>) {
         let waiting = &mut *self.waiting();
-        let user = read.user.clone();
+        let user = read.caller.user.clone();
         waiting.reads.push(&user, (waiting.copies, read));
     }
 
@@ -108,9 +108,7 @@ impl Running {
         {
             if !read.responder.is_closed() {
                 let PendingRead {
-                    request,
-                    user,
-                    responder,
+                    request, responder, ..
                 } = read;
                 let body = read_store(view.term, &mut copy, archive, &user, &request, Ok(()));
                 responder.send(header(&view, &copy), body);
@@ -152,6 +150,7 @@ mod tests {
     use raft_core::{ClusterId, Index, NodeId, RoleName, Term};
     use raft_kv_api::{KeyRange, KvReply, Operation, Put, Query, Reply};
     use raft_kv_store::Settings;
+    use raft_node_protocol::access::Caller;
     use raft_node_runtime::PreparedResponse;
     use raft_node_runtime::testing::TestConnection;
 
@@ -177,7 +176,7 @@ mod tests {
             store.execute(Index(number), &Operation::Put(put, vec![]));
             reads.add(PendingRead {
                 request: StoreRead::Query(Query::new(KeyRange::Prefix("k".into()))),
-                user: "web".into(),
+                caller: Caller::default(),
                 responder: client.responder(number),
             });
             // The thread may still be busy with earlier reads.
@@ -203,7 +202,7 @@ mod tests {
 
         reads.add(PendingRead {
             request: StoreRead::Access,
-            user: "web".into(),
+            caller: Caller::default(),
             responder: client.responder(11),
         });
         reads.stop(header(&view, &store));

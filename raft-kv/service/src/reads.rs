@@ -105,7 +105,8 @@ pub(crate) fn read_from_memory(
     store: &mut Store,
     archive: &Archive,
 ) -> (Result<KvReply, RequestError>, Vec<Item>) {
-    without_evicted(|fetch| read_store_with(term, store, archive, &read.user, &read.request, fetch))
+    let user = &read.caller.user;
+    without_evicted(|fetch| read_store_with(term, store, archive, user, &read.request, fetch))
 }
 
 /// Like [`read_store`], but lets the caller supply evicted values.

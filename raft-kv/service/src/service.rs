@@ -149,6 +149,14 @@ impl Service for KvService {
         has_time: impl FnOnce() -> bool,
     ) -> Option<PendingRead<Self>> {
         let store: &mut Store = context.machine;
+
+        // A follower may have learned only while the read waited that the token was revoked.
+        if let Err(error) = store.rules().admit(&pending.caller) {
+            let header = header(&context.view, store);
+            pending.responder.send(header, Err(error));
+            return None;
+        }
+
         if pending.request.is_long(store, has_time) {
             self.long_reads.add(pending);
             return None;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_api::access::{Caller, Token};
 use raft_kv_api::{
-    CommandReply, Header, KeyRange, KeyValue, KvReply, KvRequest, PutReply, Query, QueryReply,
-    Refusal, Reply, RequestError, Response, TransactionReply, Watch,
+    CommandReply, Freshness, Header, KeyRange, KeyValue, KvReply, KvRequest, PutReply, Query,
+    QueryReply, Refusal, Reply, RequestError, Response, TransactionReply, Watch,
 };
 use raft_kv_store::{Settings, Store};
 use raft_node_machine::EntryReply;
@@ -22,7 +22,7 @@ fn only_range_reads_count_memory_for_their_reply() {
     let reply_bytes = |query| {
         let read = KvRequest::Read {
             query,
-            stale: true,
+            freshness: Freshness::Stale,
             min_applied: 0,
         };
         let admitted = KvService::admit(read).unwrap_or_else(|e| panic!("{e:?}"));

@@ -40,7 +40,7 @@ impl ValueReads {
     }
 
     pub(super) fn add(&self, read: ValueRead) {
-        let user = read.pending.user.clone();
+        let user = read.pending.caller.user.clone();
         let mut waiting = self.waiting();
         waiting.reads.push(&user, read);
         if waiting.threads < THREADS_MAX {

@@ -25,6 +25,8 @@ pub struct Setup {
     pub clients: usize,
     /// The clients that use more than single keys.
     pub coordination: Coordination,
+    /// Whether the clients send their linearizable reads to all nodes.
+    pub reads_at_all_nodes: bool,
     /// The classes of faults that may occur.
     pub faults: Faults,
     /// If set, only these single faults occur. It does not affect classes without single faults,
@@ -160,6 +162,7 @@ impl Setup {
             },
             clients: rng.usize(3..=6),
             coordination: Coordination::draw(seed),
+            reads_at_all_nodes: false,
             faults,
             only: None,
             horizon: Duration::from_secs(60),
@@ -194,6 +197,9 @@ impl Setup {
 
         if self.has_database {
             add("--database".into());
+        }
+        if self.reads_at_all_nodes {
+            add("--reads-at-all-nodes".into());
         }
         if self.nodes != drawn.nodes {
             add(format!("--nodes {}", self.nodes));

@@ -58,6 +58,23 @@ fn runs_without_faults_have_no_violations() {
     }
 }
 
+#[test]
+fn reads_at_all_nodes_are_linearizable() {
+    let at_leader = Setup {
+        nodes: 3,
+        faults: Faults::NONE,
+        ..short(11)
+    };
+    let at_all = Setup {
+        reads_at_all_nodes: true,
+        ..at_leader.clone()
+    };
+
+    let report = run_kv(&at_all, false);
+    good(&report);
+    assert_ne!(report.hash, run_kv(&at_leader, false).hash);
+}
+
 /// Each purpose has its own random numbers.
 #[test]
 fn other_faults_stay_the_same_when_a_class_is_left_out() {

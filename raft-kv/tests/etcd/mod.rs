@@ -5,6 +5,7 @@ mod certificates;
 pub(crate) mod client;
 mod conformance;
 mod document;
+mod follower_reads;
 mod grpc;
 #[cfg(feature = "tls")]
 mod login;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use raft_kv_client::api::KeyRange;
-use raft_kv_client::{Client, WriteError};
+use raft_kv_client::{Client, ReadFrom, WriteError};
 use tokio::time::{Instant, sleep};
 
 use self::load::{Connection, Found, Keys, Load, Op, RequestFailure, Results, value};
@@ -47,6 +47,9 @@ pub(crate) struct BenchArgs {
     /// Number of connections [default: one per 64 clients, at most 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     connections: Option<u32>,
+    /// Send reads to all nodes in turn, not only to the leader
+    #[arg(long)]
+    all_nodes: bool,
     /// Duration in seconds
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
@@ -197,8 +200,13 @@ fn connect(
         timeout: args.timeout.unwrap_or(context.global.timeout),
         ..context.global.clone()
     };
+    let mut options = context::options(&global)?;
+    if args.all_nodes {
+        options = options.read_from(ReadFrom::AllNodes);
+    }
+
     let connect = |_| {
-        let client = context::connect(&global)?;
+        let client = Client::connect(global.endpoints.iter().cloned(), options.clone())?;
         let prefix = prefix.clone();
         Ok(BenchClient { client, prefix })
     };

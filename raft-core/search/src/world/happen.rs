@@ -82,12 +82,14 @@ impl World {
             if history.heartbeats < bounds.heartbeats {
                 actions.push(Action::Heartbeat(at));
             }
-            if history.reads < bounds.reads && history.read.is_none() {
-                actions.push(Action::Read(at));
-            }
             if history.changes < bounds.changes_max {
                 actions.push(Action::Change(at));
             }
+        }
+
+        let may_read = node.leads() || bounds.readers.contains(&at);
+        if may_read && history.reads < bounds.reads && history.read.is_none() {
+            actions.push(Action::Read(at));
         }
 
         if bounds.wipes == Some(at) && !history.wiped {
@@ -244,8 +246,8 @@ impl World {
             ));
         }
 
-        // A former leader answers no reads.
-        if !facts[at].leads() {
+        // The read has failed, or was lost with its node.
+        if facts[at].status.open_reads == 0 {
             draft.history.read.take_if(|read| read.0 == at);
         }
 

@@ -95,6 +95,15 @@ fn sort_by() -> impl Strategy<Value = SortBy> {
     ])
 }
 
+fn freshness() -> impl Strategy<Value = Freshness> {
+    prop_oneof![
+        Just(Freshness::Linearizable),
+        Just(Freshness::Stale),
+        Just(Freshness::LinearizableAnywhere),
+        Just(Freshness::LinearizableHere),
+    ]
+}
+
 fn query() -> impl Strategy<Value = Query> {
     (
         key_range(),
@@ -179,8 +188,8 @@ proptest! {
     }
 
     #[test]
-    fn reads(query in query(), stale in any::<bool>(), min_applied in any::<u64>()) {
-        let request = Request::App(KvRequest::Read { query, stale, min_applied });
+    fn reads(query in query(), freshness in freshness(), min_applied in any::<u64>()) {
+        let request = Request::App(KvRequest::Read { query, freshness, min_applied });
         let decoded = wire::decode_request(join(&wire::encode_request(&request)));
         prop_assert_eq!(decoded, Ok(request));
     }

@@ -19,10 +19,12 @@ fn a_stale_read_that_a_follower_refuses_goes_to_the_leader() {
         stale: true,
     };
     let key = script.submit(ask, 5000);
-    let is_read = |stale| move |r: &Request| matches!(r, Request::App(KvRequest::Read { stale: s, .. }) if *s == stale);
-    let (id, _) = script.take(leader, is_read(true)).unwrap();
+    let is_read = |freshness| move |r: &Request| matches!(r, Request::App(KvRequest::Read { freshness: f, .. }) if *f == freshness);
+    let (id, _) = script.take(leader, is_read(Freshness::Stale)).unwrap();
     script.answer(leader, id, Err(forbidden()));
-    let (id, _) = script.take(leader, is_read(false)).unwrap();
+    let (id, _) = script
+        .take(leader, is_read(Freshness::Linearizable))
+        .unwrap();
     assert!(!script.ends.contains_key(&key));
     // The leader knows all rights.
     script.answer(leader, id, Err(forbidden()));

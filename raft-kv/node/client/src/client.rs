@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::failure::{Cause, Failure};
 use crate::in_process::LocalNode;
 use crate::io::{ClientIo, Connector};
-use crate::machine::{self, Ask, End, Extension, Machine, Message, StreamKey};
+use crate::machine::{self, Ask, End, Extension, Machine, Message, ReadFrom, StreamKey};
 
 /// How often a caller that waits for a reason to stop asks the machine.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -76,6 +76,13 @@ impl Options {
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Options {
         self.seed = Some(seed);
+        self
+    }
+
+    /// Sets which node is asked first for linearizable reads.
+    #[must_use]
+    pub fn read_from(mut self, nodes: ReadFrom) -> Options {
+        self.machine.read_from = nodes;
         self
     }
 
@@ -201,7 +208,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 
     /// Creates a client in the process of a node, with the node's transport. The node's certificate
-    /// says who it is, so it needs no user.
+    /// says who it is, so it needs no user. The node must be the first endpoint, and is asked first
+    /// for reads.
     pub fn in_process<E>(
         node: Arc<dyn LocalNode<P>>,
         transport: Arc<dyn Transport>,
@@ -211,6 +219,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     where
         E: Into<String>,
     {
+        let options = options.read_from(ReadFrom::FirstEndpoint);
         Self::over(transport, Some(node), endpoints, options)
     }
 

@@ -433,7 +433,9 @@ impl Site {
     pub(super) async fn shared_read(self: &Arc<Self>, freshness: Freshness) -> Verdict {
         let shared = match freshness {
             Freshness::Stale => &self.stale_read,
-            Freshness::Linearizable | Freshness::LinearizableHere => &self.linearizable_read,
+            Freshness::Linearizable
+            | Freshness::LinearizableAnywhere
+            | Freshness::LinearizableHere => &self.linearizable_read,
         };
         let site = self.clone();
         let read = || async move { health::read(&site.send, freshness).await };

@@ -4,6 +4,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Admin, Command, Protocol};
 
+/// How recent the answer to a read must be, and which node gives it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Freshness {
+    /// It includes every write that was acknowledged before the request arrived. A follower
+    /// redirects the client to the leader.
+    Linearizable,
+    /// It may come from an older state of this node, if that is [readable](crate::Readability).
+    Stale,
+    /// As `LinearizableHere`, but a follower that lags refuses soon. After any error of a follower,
+    /// the client should ask the leader.
+    LinearizableAnywhere,
+    /// As `Linearizable`, but a follower does not redirect to the leader. It asks the leader for
+    /// the commit index, applies the log up to there, and answers (thesis §6.4).
+    LinearizableHere,
+}
+
 /// A client's request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(bound = "")]

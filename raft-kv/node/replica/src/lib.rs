@@ -30,8 +30,9 @@ pub use action::{
 pub use parts::addresses::addresses;
 pub use parts::defragment::Defragmentation;
 pub use parts::fetch_server::{LogEnd, ObjectToRead};
-pub use parts::reads::{Freshness, ReadRequest};
+pub use parts::reads::ReadRequest;
 pub use parts::standby::{pause_replacements, standbys};
+pub use raft_node_protocol::Freshness;
 pub use replica::events::{DiskEvent, FoundDamage, PeerEvent, WorkerResult, Written};
 pub use replica::persist::encode_fallback;
 pub use replica::start::{FormedDisk, Origin, REPLACE_AFTER, ReplicaConfig, ReplicaError, Start};

@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use raft_kv_api::access::{NAMES_MAX, Token};
+use raft_node_runtime::testing::TestConnection;
+use raft_node_runtime::{Context, PendingRead, PreparedResponse, Service};
 
 use super::*;
-use crate::status;
+use crate::reads::StoreRead;
+use crate::{StoreConfig, status};
 
 #[test]
 fn only_admin_changes_the_document_even_while_access_is_open() {
@@ -161,6 +164,37 @@ fn a_revoked_or_expired_token_is_refused_at_once() {
     }
 }
 
+/// A follower admits a read by the rules that it knows, and applies further entries before it
+/// answers.
+#[tokio::test]
+async fn a_token_that_is_revoked_while_a_read_waits_reads_nothing() {
+    let mut node = Node::closed(&["r:/a"]);
+    let mut client = TestConnection::new();
+    let pending = PendingRead {
+        request: StoreRead::Query(Query::new(KeyRange::Key("/a".into()))),
+        caller: Caller {
+            token: Some(Token::generate("web").unwrap().hash()),
+            ..caller("web")
+        },
+        responder: client.responder(1),
+    };
+
+    let application = KvService::application(&StoreConfig::default(), None);
+    let mut context = Context {
+        view: node.view(),
+        machine: &mut node.machine,
+        storage: &application.storage,
+    };
+    let waiting = (application.service).answer_read(pending, &mut context, || true);
+    assert!(waiting.is_none());
+
+    let answer = client.responses.recv().await.unwrap();
+    let PreparedResponse::Response(response) = answer.response else {
+        panic!("{answer:?}");
+    };
+    assert_eq!(response.body, Err(RequestError::Unauthenticated));
+}
+
 #[test]
 fn open_access_counts_what_would_be_refused() {
     let mut node = Node::closed(&["rw:/web"]);
@@ -173,7 +207,7 @@ fn open_access_counts_what_would_be_refused() {
     }
     let read = Request::App(KvRequest::Read {
         query: Query::new(KeyRange::Prefix("/".into())),
-        stale: false,
+        freshness: Freshness::Linearizable,
         min_applied: 0,
     });
     assert!(node.read("other", &read).is_ok());

@@ -12,10 +12,10 @@ enum Needs {
     Admin,
 }
 
-fn read_transaction(transaction: Transaction, stale: bool) -> Request {
+fn read_transaction(transaction: Transaction, freshness: Freshness) -> Request {
     Request::App(KvRequest::ReadTransaction {
         transaction,
-        stale,
+        freshness,
         min_applied: 0,
     })
 }
@@ -29,10 +29,10 @@ fn otherwise(step: Step) -> Transaction {
 }
 
 fn requests() -> Vec<(&'static str, Request, Needs)> {
-    let read = |keys, stale| {
+    let read = |keys, freshness| {
         Request::App(KvRequest::Read {
             query: Query::new(keys),
-            stale,
+            freshness,
             min_applied: 0,
         })
     };
@@ -52,17 +52,34 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
     };
     let nested = otherwise(Step::Transaction(otherwise(Step::Get(Query::new(key())))));
     let mut all = vec![
-        ("read", read(key(), false), Needs::Read("r:/s")),
-        ("stale read", read(key(), true), Needs::Read("r:/s")),
-        ("read to the end", read(rest(), false), Needs::Read("r:*")),
+        (
+            "read",
+            read(key(), Freshness::Linearizable),
+            Needs::Read("r:/s"),
+        ),
+        (
+            "read anywhere",
+            read(key(), Freshness::LinearizableAnywhere),
+            Needs::Read("r:/s"),
+        ),
+        (
+            "stale read",
+            read(key(), Freshness::Stale),
+            Needs::Read("r:/s"),
+        ),
+        (
+            "read to the end",
+            read(rest(), Freshness::Linearizable),
+            Needs::Read("r:*"),
+        ),
         (
             "compare",
-            read_transaction(compares, false),
+            read_transaction(compares, Freshness::Linearizable),
             Needs::Read("r:/s"),
         ),
         (
             "nested read",
-            read_transaction(nested, true),
+            read_transaction(nested, Freshness::Stale),
             Needs::Read("r:/s"),
         ),
         ("watch", watch(key(), 0), Needs::Read("r:/s")),
@@ -193,7 +210,7 @@ fn a_leader_refuses_early_what_its_state_forbids() {
 #[test]
 fn a_transaction_that_writes_is_refused_as_a_read() {
     let writes = otherwise(Step::Transaction(otherwise(Step::Put(put("/a")))));
-    let request = read_transaction(writes, false);
+    let request = read_transaction(writes, Freshness::Linearizable);
     let refused = Node::open().admit(Some(&caller(ADMIN)), &request, true);
     assert!(matches!(refused, Err(RequestError::Invalid(_))));
 }
@@ -201,10 +218,10 @@ fn a_transaction_that_writes_is_refused_as_a_read() {
 /// A node may start with a state from before the closing.
 #[test]
 fn a_node_that_may_not_know_all_rights_reveals_nothing() {
-    let read = |stale| {
+    let read = |freshness| {
         Request::App(KvRequest::Read {
             query: Query::new(KeyRange::Key("/a".into())),
-            stale,
+            freshness,
             min_applied: 0,
         })
     };
@@ -230,10 +247,10 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
         hears_leader: false,
         ..observed(false)
     };
-    let transaction = read_transaction(Transaction::default(), true);
+    let transaction = read_transaction(Transaction::default(), Freshness::Stale);
     for node in [Node::open(), Node::closed(&["rw:/a"])] {
         for request in [
-            &read(true),
+            &read(Freshness::Stale),
             &transaction,
             &watch,
             &backup(0),
@@ -245,12 +262,22 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
             assert_eq!(refuses(&node, isolated, ADMIN, request), is_closed);
         }
         // These are checked against the state that answers them.
-        assert!(!refuses(&node, started, ADMIN, &read(false)));
+        assert!(!refuses(
+            &node,
+            started,
+            ADMIN,
+            &read(Freshness::Linearizable)
+        ));
         assert!(!refuses(&node, started, ADMIN, &backup(1)));
     }
     // A node that changes to TLS also has clients without it.
-    assert!(refuses(&Node::open(), started, "", &read(true)));
-    assert!(!refuses(&Node::open(), observed(false), "", &read(true)));
+    assert!(refuses(&Node::open(), started, "", &read(Freshness::Stale)));
+    assert!(!refuses(
+        &Node::open(),
+        observed(false),
+        "",
+        &read(Freshness::Stale)
+    ));
 }
 
 #[test]

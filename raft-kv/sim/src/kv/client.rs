@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_api as api;
 use raft_kv_api::wire::{self, kind};
+use raft_kv_client::ReadFrom;
 use raft_kv_client::raw::machine::{Ask, ConnectionId, End, Machine, Output, RequestKey};
 use raft_net_tcp::Frame;
 
@@ -61,6 +62,9 @@ impl Client {
         let name = rights::name(setup, number);
         let mut config = user.config();
         config.user = name.clone();
+        if setup.reads_at_all_nodes {
+            config.read_from = ReadFrom::AllNodes;
+        }
 
         Self {
             machine: Machine::new(config, given.clone(), machine_seed),

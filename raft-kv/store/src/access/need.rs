@@ -74,12 +74,12 @@ fn of_store_request<'a>(request: &'a KvRequest, check: Check<'_, 'a>) -> Result<
     match request {
         KvRequest::Read {
             query,
-            stale: _,
+            freshness: _,
             min_applied: _,
         } => of_query(query, check),
         KvRequest::ReadTransaction {
             transaction,
-            stale: _,
+            freshness: _,
             min_applied: _,
         } => of_transaction(transaction, check),
         KvRequest::Access => check(Need::Admin),

@@ -88,7 +88,7 @@ pub(super) fn requests() -> Vec<Sample> {
             max_mod_revision: 301,
             revision: 0,
         },
-        stale: true,
+        freshness: Freshness::Stale,
         min_applied: 8,
     });
     vec![

@@ -169,7 +169,7 @@ pub(super) fn read_transactions() -> Vec<Sample> {
                     conditions: vec![Condition::exists("k")],
                     ..Transaction::default()
                 },
-                stale: true,
+                freshness: Freshness::Stale,
                 min_applied: 300,
             })),
             "010201 06 0100016b030300000001ac02",

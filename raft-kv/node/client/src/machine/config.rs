@@ -4,6 +4,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+/// Which node a client asks first for a linearizable read of the state.
+///
+/// The answer is the same: a follower gets the commit index from the leader, and waits until it has
+/// applied it. If the follower lags or fails, the client asks the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReadFrom {
+    /// The leader. The client needs only one connection.
+    Leader,
+    /// All nodes in turn, so that more nodes serve more reads.
+    AllNodes,
+    /// The first endpoint, for example because it is the nearest one.
+    FirstEndpoint,
+}
+
 /// Limits and waiting times. The defaults are for a local network and an election timeout of about
 /// a second.
 #[derive(Clone, Debug)]
@@ -29,6 +44,12 @@ pub struct Config {
     pub suspect_after: Duration,
     /// A stale read is sent to another node if it is not answered within this time. Default 500 ms.
     pub stale_retry_after: Duration,
+    /// Which node is asked first for a linearizable read. Default [`ReadFrom::Leader`].
+    pub read_from: ReadFrom,
+    /// If a follower does not answer a linearizable read within this time, or half of the read's
+    /// time limit, the leader is asked. The follower then gets no such reads for five times as
+    /// long. Default 1 s.
+    pub pass_on_after: Duration,
     /// The first and the longest wait between two rounds of asking all nodes who leads. Default 10
     /// ms and 250 ms.
     pub seek_wait: (Duration, Duration),
@@ -70,6 +91,8 @@ impl Default for Config {
             session_window: 1_000,
             suspect_after: Duration::from_millis(500),
             stale_retry_after: Duration::from_millis(500),
+            read_from: ReadFrom::Leader,
+            pass_on_after: Duration::from_secs(1),
             seek_wait: (Duration::from_millis(10), Duration::from_millis(250)),
             busy_wait: (Duration::from_millis(5), Duration::from_millis(500)),
             idle_close: Duration::from_secs(10),

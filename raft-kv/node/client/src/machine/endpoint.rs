@@ -49,6 +49,10 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) known_applied: u64,
     /// The time of the next check. Only valid while it has streams.
     pub(super) check_at: Time,
+    /// The earliest time to send a linearizable read, unless the node leads.
+    pub(super) reads_paused_until: Time,
+    /// The earliest time to connect for such reads.
+    pub(super) connect_for_reads_at: Time,
     /// Requests for this endpoint only, which wait for the connection.
     pub(super) waiting: Vec<RequestKey>,
 }
@@ -69,6 +73,8 @@ impl<E: AppError> Endpoint<E> {
             wanted_applied: 0,
             known_applied: 0,
             check_at: Time::ZERO,
+            reads_paused_until: Time::ZERO,
+            connect_for_reads_at: Time::ZERO,
             waiting: Vec::new(),
         }
     }
@@ -222,6 +228,11 @@ impl<E: AppError> Endpoints<E> {
     /// The next endpoint that is not connected, in turn.
     pub(super) fn rotate_down(&mut self) -> Option<EndpointIndex> {
         self.rotate_to(|_, endpoint| endpoint.link == Link::Down)
+    }
+
+    /// The next member or given endpoint, in turn, whether it is connected or not.
+    pub(super) fn rotate_all(&mut self) -> Option<EndpointIndex> {
+        self.rotate_to(|_, endpoint| endpoint.member || endpoint.given)
     }
 
     fn rotate_to(

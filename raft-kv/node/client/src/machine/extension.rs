@@ -4,7 +4,7 @@
 
 use std::fmt::Debug;
 
-use raft_node_protocol::{Never, Protocol, RequestError};
+use raft_node_protocol::{Freshness, Never, Protocol, RequestError};
 
 use crate::failure::Failure;
 
@@ -21,9 +21,11 @@ pub type Message<P, X> = <<X as Extension<P>>::Stream as Stream<P>>::Message;
 
 /// A request with one reply, which is safe to repeat.
 pub trait Read<P: Protocol>: Clone + Send + Sync + 'static {
-    /// The request. With `stale`, a node answers from its own state, as soon as it has applied the
-    /// index `min_applied`. Otherwise only the leader answers.
-    fn request(&self, stale: bool, min_applied: u64) -> P::Request;
+    /// The request. A node answers only when it has applied the index `min_applied`.
+    fn request(&self, freshness: Freshness, min_applied: u64) -> P::Request;
+
+    /// Whether the answer depends on more than the replicated state, such as the leader's clock.
+    fn needs_leader(&self) -> bool;
 
     /// Whether this is the kind of reply that the request must get.
     fn accepts(&self, reply: &P::Reply) -> bool;
@@ -89,7 +91,11 @@ impl<P: Protocol> Extension<P> for () {
 }
 
 impl<P: Protocol> Read<P> for Never {
-    fn request(&self, _: bool, _: u64) -> P::Request {
+    fn request(&self, _: Freshness, _: u64) -> P::Request {
+        match *self {}
+    }
+
+    fn needs_leader(&self) -> bool {
         match *self {}
     }
 

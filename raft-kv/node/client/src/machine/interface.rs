@@ -28,8 +28,8 @@ pub enum Ask<P: Protocol, R = Never> {
         /// What to read.
         read: R,
         /// Whether any connected node may answer from its own state. The answer is never older than
-        /// what this machine has already received. Otherwise the leader answers, and the read is
-        /// linearizable.
+        /// what this machine has already received. Otherwise the read is linearizable, and
+        /// [`Config::read_from`](super::Config::read_from) says which node is asked.
         stale: bool,
     },
     /// Read the state of the node at an address, once. It may be old.

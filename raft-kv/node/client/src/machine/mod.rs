@@ -12,7 +12,8 @@
 //!
 //! - Every request ends exactly once, at its deadline at the latest.
 //! - While the leader is unknown, requests wait and the machine asks all endpoints for it, at
-//!   increasing intervals. It never tries requests on nodes that do not lead.
+//!   increasing intervals. It never tries writes on nodes that do not lead.
+//! - A linearizable read may go to a follower first. After any failure, it goes to the leader.
 //! - Writes have sequence numbers within a session, so that retries are applied once. A write ends
 //!   as "not applied" only if no attempt can ever be applied.
 //! - A stream continues on any connected endpoint, without gaps or repetitions, until it is ended.
@@ -26,6 +27,7 @@ mod backoff;
 mod config;
 mod endpoint;
 mod extension;
+mod follower_reads;
 mod interface;
 mod keep_connected;
 mod leader;
@@ -42,7 +44,7 @@ use fastrand::Rng;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, SessionReply};
 
 use self::backoff::Backoff;
-pub use self::config::Config;
+pub use self::config::{Config, ReadFrom};
 use self::endpoint::{Endpoint, EndpointIndex, Endpoints, Link};
 pub use self::extension::{Extension, Message, Read, Stream, StreamReply};
 pub use self::interface::{Ask, ConnectionId, End, NotSent, Output, RequestKey};
@@ -226,13 +228,24 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return key;
         }
 
+        // No expired request is sent.
+        let to_follower = if now < deadline {
+            self.follower_attempt(now, key, &ask)
+        } else {
+            None
+        };
+        let timer = match to_follower {
+            Some(_) => self.pass_on_at(now, deadline),
+            None => deadline,
+        };
+
         let bytes = ask.bytes();
-        self.timers.insert((deadline, key));
+        self.timers.insert((timer, key));
         let open = Open {
             ask,
             bytes,
             deadline,
-            timer: deadline,
+            timer,
             maybe_applied: false,
             number: None,
             attempt: None,
@@ -264,7 +277,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             Ask::Write(_) | Ask::EndSession | Ask::Read { .. } | Ask::Confirm => {
                 self.requests.insert(key, open);
-                self.enqueue(key);
+                match to_follower {
+                    Some((attempt, request)) => _ = self.start(now, attempt, request),
+                    None => self.enqueue(key),
+                }
             }
         }
 
@@ -490,10 +506,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.note_maybe_applied(key, attempt.is_some());
                 self.fail(key, cause);
             } else {
-                // Only stale reads have a timer before their deadline.
+                // Only reads that any node may answer have a timer before their deadline.
                 self.set_timer(key, deadline);
-                if let Some(id) = attempt {
-                    self.move_stale_read(now, key, id);
+                match attempt {
+                    Some(id) if self.is_linearizable_read(key) => {
+                        self.pass_on_late_read(now, key, id);
+                    }
+                    Some(id) => self.move_stale_read(now, key, id),
+                    None => {}
                 }
             }
         }

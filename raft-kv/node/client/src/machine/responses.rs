@@ -114,7 +114,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 if *stale {
                     // Any node may have answered, so this says nothing about the leader.
                     self.stale_backoff.reset();
-                } else {
+                } else if attempt.to_leader {
                     self.note_leader_answer();
                 }
                 self.answer(key, header, Reply::App(reply));
@@ -310,6 +310,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         self.note_error(attempt.endpoint, &error);
         if !attempt.to_leader {
+            // Only the leader's error is final for a linearizable read.
+            if let Some(key) = key.filter(|key| self.is_linearizable_read(*key)) {
+                return self.requeue(key, false);
+            }
             self.hold_stale(now);
         }
 

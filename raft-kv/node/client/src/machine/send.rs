@@ -1,6 +1,6 @@
 //! Sends requests, and counts those in flight.
 
-use raft_node_protocol::{Command, Protocol, Request};
+use raft_node_protocol::{Command, Freshness, Protocol, Request};
 
 use super::extension::Read;
 use super::session::{Number, Session};
@@ -108,7 +108,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 };
                 Request::Write(self.command(number, operation))
             }
-            Ask::Read { read, .. } => Request::App(read.request(false, 0)),
+            Ask::Read { read, .. } => Request::App(read.request(Freshness::Linearizable, 0)),
             Ask::Confirm => Request::Confirm {
                 stale: false,
                 min_applied: 0,
@@ -210,7 +210,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // This keeps the answer from being older than an earlier one.
             _ => self.applied_max,
         };
-        Some(Request::App(read.request(true, min_applied)))
+        Some(Request::App(read.request(Freshness::Stale, min_applied)))
     }
 
     /// Sends a stale read to another node, because the answer takes long. If no other node is

@@ -1,26 +1,22 @@
 //! Takes the reads of clients. A read waits until the core confirms it, then until the index that
 //! it needs is applied.
+//!
+//! A follower *lags* if it cannot answer a read within a few heartbeats. It may be disconnected,
+//! behind, or busy with a snapshot. It then refuses the reads that can go to the leader. It keeps
+//! asking the leader for an index, and takes reads again when it reaches one in time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::{Index, ReadError, ReadId, RoleName};
+use raft_node_protocol::Freshness;
 
 use super::addresses::Addresses;
 use super::{LocalNode, Outbox};
 use crate::{Action, NotDone};
 
-/// How recent an answer must be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Freshness {
-    /// It includes every write that was acknowledged before the request arrived.
-    Linearizable,
-    /// As `Linearizable`, but a follower does not redirect to the leader. It asks the leader for
-    /// the commit index, applies the log up to there, and answers (thesis §6.4).
-    LinearizableHere,
-    /// It may come from an older state of this node, if that is
-    /// [readable](crate::Replica::readability).
-    Stale,
-}
+/// For how many heartbeat intervals a read waits on a follower, if it can go to the leader instead.
+/// It needs up to three round trips, and an interval is longer than one.
+const LAG_HEARTBEATS: u64 = 3;
 
 /// A question to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +36,11 @@ pub(crate) struct Reads<R> {
     /// Batches that the core has not confirmed yet.
     confirming: BTreeMap<ReadId, Vec<ReadRequest<R>>>,
     confirming_len: usize,
+    /// The batches of a follower that show whether it lags, with their deadlines in ticks. Later
+    /// batches have later deadlines.
+    timed: BTreeMap<ReadId, u64>,
+    /// Whether the last of them that has ended was late.
+    lags: bool,
     /// Requests that wait for an index, with their deadline in ticks. The number distinguishes
     /// those for the same index, and keeps their order.
     waiting: BTreeMap<(Index, u64), (u64, ReadRequest<R>)>,
@@ -54,6 +55,8 @@ impl<R> Reads<R> {
             now_ticks: 0,
             confirming: BTreeMap::new(),
             confirming_len: 0,
+            timed: BTreeMap::new(),
+            lags: false,
             waiting: BTreeMap::new(),
             deadlines: BTreeSet::new(),
             next_number: 0,
@@ -72,28 +75,41 @@ impl<R> Reads<R> {
         local: &mut LocalNode,
         out: &mut impl Outbox<Read = R>,
     ) {
-        // A follower could answer too, but it would have to ask the leader first. It redirects the
-        // client instead.
-        if local.role() != RoleName::Leader {
-            let elsewhere = linearizable.extract_if(.., |request| {
-                request.freshness != Freshness::LinearizableHere
-            });
-            let elsewhere = elsewhere.collect();
-            let why = addresses.not_leader(local);
-            fail_reads(elsewhere, &why, out);
+        let follows = local.role() != RoleName::Leader;
+        if follows {
+            let for_leader = take(&mut linearizable, Freshness::Linearizable);
+            if !for_leader.is_empty() {
+                fail_reads(for_leader, &addresses.not_leader(local), out);
+            }
+        }
+
+        let is_timed = follows
+            && (linearizable.iter()).any(|read| read.freshness == Freshness::LinearizableAnywhere);
+        if is_timed && self.lags {
+            pass_on(&mut linearizable, out);
         }
 
         let capacity = local.config.reads_max.saturating_sub(self.len());
         let excess = linearizable.split_off(capacity.min(linearizable.len()));
         fail_reads(excess, &NotDone::Busy, out);
-        if linearizable.is_empty() {
+
+        // An empty batch finds out whether the lag has ended. One at a time is enough.
+        let probes = is_timed && self.lags && self.timed.is_empty();
+        if linearizable.is_empty() && !probes {
             return;
         }
 
+        let heartbeat_ticks = u64::from(local.config.core.heartbeat_ticks);
         let Some(core) = local.raft_mut() else { return };
         // One read of the core covers the whole batch, because all requests arrived before it.
         match core.read() {
-            Ok(id) => self.add_batch(id, linearizable),
+            Ok(id) => {
+                self.add_batch(id, linearizable);
+                if is_timed {
+                    let deadline = self.now_ticks + LAG_HEARTBEATS * heartbeat_ticks;
+                    self.timed.insert(id, deadline);
+                }
+            }
             Err(error) => {
                 let why = match error {
                     ReadError::NotLeader { .. } => addresses.not_leader(local),
@@ -131,12 +147,17 @@ impl<R> Reads<R> {
         local: &LocalNode,
         out: &mut impl Outbox<Read = R>,
     ) {
+        if self.timed.remove(&id).is_some() {
+            self.lags = false;
+        }
+
         let requests = self.take_batch(id);
         self.admit(requests, local, out);
     }
 
     /// The core could not confirm a batch.
     pub(crate) fn on_failed(&mut self, id: ReadId, out: &mut impl Outbox<Read = R>) {
+        self.timed.remove(&id);
         fail_reads(self.take_batch(id), &NotDone::Failed, out);
     }
 
@@ -187,6 +208,7 @@ impl<R> Reads<R> {
     /// Fails the requests that have waited too long for an index that this node has not applied.
     pub(crate) fn tick(&mut self, elapsed_ticks: u32, out: &mut impl Outbox<Read = R>) {
         self.now_ticks += u64::from(elapsed_ticks);
+        self.pass_on_late_reads(out);
 
         while let Some(&(deadline, index, number)) = self.deadlines.first()
             && deadline <= self.now_ticks
@@ -199,8 +221,24 @@ impl<R> Reads<R> {
         }
     }
 
+    fn pass_on_late_reads(&mut self, out: &mut impl Outbox<Read = R>) {
+        while let Some(first) = self.timed.first_entry()
+            && *first.get() <= self.now_ticks
+        {
+            let (id, _) = first.remove_entry();
+            self.lags = true;
+
+            // The other reads of the batch wait on.
+            let mut requests = self.take_batch(id);
+            pass_on(&mut requests, out);
+            self.add_batch(id, requests);
+        }
+    }
+
     pub(crate) fn ticks_until_deadline(&self) -> u32 {
-        let Some(&(deadline, ..)) = self.deadlines.first() else {
+        let for_index = self.deadlines.first().map(|&(deadline, ..)| deadline);
+        let for_lag = self.timed.values().next().copied();
+        let Some(deadline) = for_index.into_iter().chain(for_lag).min() else {
             return u32::MAX;
         };
         u32::try_from(deadline.saturating_sub(self.now_ticks)).unwrap_or(u32::MAX)
@@ -209,6 +247,7 @@ impl<R> Reads<R> {
     /// Fails all requests, because the node stops.
     pub(crate) fn stop(&mut self, out: &mut impl Outbox<Read = R>) {
         self.deadlines.clear();
+        self.timed.clear();
         self.confirming_len = 0;
 
         let confirming = std::mem::take(&mut self.confirming).into_values();
@@ -218,6 +257,20 @@ impl<R> Reads<R> {
             .chain(waiting.map(|(_, request)| request));
         fail_reads(requests.collect(), &NotDone::Stopping, out);
     }
+}
+
+/// Refuses the reads that can go to the leader instead.
+pub(crate) fn pass_on<R>(requests: &mut Vec<ReadRequest<R>>, out: &mut impl Outbox<Read = R>) {
+    let passed = take(requests, Freshness::LinearizableAnywhere);
+    if !passed.is_empty() {
+        let why = NotDone::NotNow("this node lags behind the leader; ask the leader".into());
+        fail_reads(passed, &why, out);
+    }
+}
+
+fn take<R>(requests: &mut Vec<ReadRequest<R>>, freshness: Freshness) -> Vec<ReadRequest<R>> {
+    let taken = requests.extract_if(.., |request| request.freshness == freshness);
+    taken.collect()
 }
 
 pub(crate) fn fail_reads<R>(
@@ -236,7 +289,7 @@ mod tests {
     use raft_core::Effect;
 
     use super::*;
-    use crate::parts::testing::{Actions, Cluster, node, summary};
+    use crate::parts::testing::{Actions, Cluster, TIMEOUT, node, summary};
 
     fn read(waiter: u32, freshness: Freshness, min_applied: u64) -> ReadRequest<u32> {
         ReadRequest {
@@ -288,6 +341,45 @@ mod tests {
         };
         reads.on_confirmed(id, cluster.follower(), &mut out);
         assert_eq!(summary(&mut out), ["2 ready"]);
+    }
+
+    /// Lets the leader answer, and passes on what the follower's core has confirmed.
+    fn settle(cluster: &mut Cluster, reads: &mut Reads<u32>, out: &mut Actions) {
+        cluster.settle();
+        for effect in std::mem::take(&mut cluster.effects) {
+            if let Effect::ReadReady(id) = effect {
+                reads.on_confirmed(id, cluster.follower(), out);
+            }
+        }
+    }
+
+    #[test]
+    fn a_follower_that_lags_passes_reads_on_until_it_is_in_time_again() {
+        let mut cluster = Cluster::new();
+        let addresses = Addresses::default();
+        let mut reads = Reads::new();
+        let mut out = Actions::new();
+        let anywhere = |waiter| read(waiter, Freshness::LinearizableAnywhere, 0);
+
+        let batch = vec![anywhere(1), read(2, Freshness::LinearizableHere, 0)];
+        reads.confirm(batch, &addresses, cluster.follower(), &mut out);
+        let ticks = reads.ticks_until_deadline();
+        assert!(ticks < TIMEOUT);
+        reads.tick(ticks - 1, &mut out);
+        assert!(out.is_empty());
+        reads.tick(1, &mut out);
+        assert_eq!(summary(&mut out), ["1 NotNow"]);
+
+        // A late answer does not end the lag, so the next read does not wait.
+        settle(&mut cluster, &mut reads, &mut out);
+        reads.confirm(vec![anywhere(3)], &addresses, cluster.follower(), &mut out);
+        assert_eq!(summary(&mut out), ["2 ready", "3 NotNow"]);
+
+        settle(&mut cluster, &mut reads, &mut out);
+        reads.confirm(vec![anywhere(4)], &addresses, cluster.follower(), &mut out);
+        settle(&mut cluster, &mut reads, &mut out);
+        assert_eq!(summary(&mut out), ["4 ready"]);
+        assert_eq!((reads.len(), reads.ticks_until_deadline()), (0, u32::MAX));
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! Takes the writes and reads of clients, or refuses them if the node as a whole cannot serve them.
 
 use bytes::Bytes;
-use raft_core::RoleName;
+use raft_core::{Raft, RoleName};
 use raft_node_protocol::{DISK_HANGS, Readability};
 
 use super::Replica;
-use crate::parts::reads::fail_reads;
+use crate::parts::reads::{fail_reads, pass_on};
 use crate::parts::writes::refuse_writes;
 use crate::{Freshness, NotDone, ReadRequest, Storage};
 
@@ -87,7 +87,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             return fail_reads(batch, &self.not_leader(), &mut self.actions);
         }
 
-        let (stale, linearizable): (Vec<_>, Vec<_>) = batch
+        let (stale, mut linearizable): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .partition(|request| request.freshness == Freshness::Stale);
         match self.reason_not_to_show() {
@@ -95,12 +95,23 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             None => self.reads.admit(stale, &self.local, &mut self.actions),
         }
 
+        if self.is_unfit_follower() {
+            pass_on(&mut linearizable, &mut self.actions);
+        }
         self.reads.confirm(
             linearizable,
             &self.addresses,
             &mut self.local,
             &mut self.actions,
         );
+    }
+
+    /// Whether it is known beforehand that the leader would answer a read sooner.
+    fn is_unfit_follower(&self) -> bool {
+        self.local.role() != RoleName::Leader
+            && (self.readability() != Readability::Readable
+                || self.storage.is_blocked()
+                || self.local.raft().is_some_and(Raft::is_disk_stalled))
     }
 
     /// Why the node does not show its own state to clients now, if so. They ask another node then.

@@ -45,10 +45,10 @@ pub enum Admitted<A: Admit> {
 
 impl<A: Admit> Admitted<A> {
     /// A read that waits until this node has applied the entry `min_applied`.
-    pub fn read(request: A::Read, stale: bool, min_applied: u64) -> Self {
+    pub fn read(request: A::Read, freshness: Freshness, min_applied: u64) -> Self {
         Self::Read {
             request,
-            freshness: freshness(stale),
+            freshness,
             min_applied: Index(min_applied),
         }
     }

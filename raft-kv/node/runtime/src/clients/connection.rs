@@ -326,7 +326,7 @@ impl<S: Service> Connection<S> {
     fn reader(&self, request: S::Read, responder: Responder<S>) -> ClientRead<S> {
         ClientRead::Client(PendingRead {
             request,
-            user: self.user(),
+            caller: self.caller(),
             responder,
         })
     }

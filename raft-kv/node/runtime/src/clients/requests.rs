@@ -144,8 +144,7 @@ pub enum ClientRead<S: Service> {
 #[derive(Debug)]
 pub struct PendingRead<S: Service> {
     pub request: S::Read,
-    /// Empty without TLS.
-    pub user: Bytes,
+    pub caller: Caller,
     pub responder: Responder<S>,
 }
 

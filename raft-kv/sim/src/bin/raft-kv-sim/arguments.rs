@@ -42,6 +42,9 @@ pub(crate) struct Arguments {
     /// Simulate a database on disk instead of the key-value store
     #[arg(long, conflicts_with = "coordination")]
     pub(crate) database: bool,
+    /// Let the clients send linearizable reads to all nodes
+    #[arg(long, conflicts_with_all = ["database", "tla"])]
+    pub(crate) reads_at_all_nodes: bool,
     /// Number of nodes [default: 1, 3 or 5, chosen by the seed]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
     pub(crate) nodes: Option<u8>,
@@ -167,6 +170,7 @@ impl Arguments {
             setup.has_database = true;
             setup.coordination = Coordination::NONE;
         }
+        setup.reads_at_all_nodes = self.reads_at_all_nodes;
         if let Some(nodes) = self.nodes {
             setup.nodes = nodes.into();
         }

@@ -1,0 +1,89 @@
+//! Sends linearizable reads to nodes that need not lead. See [`ReadFrom`].
+//!
+//! A read gets one such attempt, and never waits for it to become possible. Whatever goes wrong, the
+//! read then goes to the leader. So no error of a follower is final: it may lag, have a shorter
+//! history, or not know a new right yet.
+
+use raft_node_protocol::{Freshness, Protocol, Request};
+
+use super::extension::Read;
+use super::{Ask, Attempt, Extension, Machine, Purpose, ReadFrom, RequestKey, Time};
+
+/// A silent follower gets no reads for this multiple of `Config::pass_on_after`.
+const PAUSE_FACTOR: u32 = 5;
+
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
+    /// The first attempt of a new request, if that is for a follower.
+    pub(super) fn follower_attempt(
+        &mut self,
+        now: Time,
+        key: RequestKey,
+        ask: &Ask<P, X::Read>,
+    ) -> Option<(Attempt, Request<P>)> {
+        let Ask::Read { read, stale: false } = ask else {
+            return None;
+        };
+        if read.needs_leader() {
+            return None;
+        }
+
+        let index = match self.config.read_from {
+            ReadFrom::Leader => return None,
+            ReadFrom::AllNodes => self.endpoints.rotate_all()?,
+            ReadFrom::FirstEndpoint => 0,
+        };
+        if self.leader.is_some_and(|leader| leader.endpoint == index) {
+            return None;
+        }
+
+        let endpoint = self.endpoints.get_mut(index)?;
+        let Some(connection) = endpoint.connection() else {
+            // For later reads.
+            if now >= endpoint.connect_for_reads_at {
+                endpoint.connect_for_reads_at = now + self.config.pass_on_after;
+                self.connect(index);
+            }
+            return None;
+        };
+
+        let is_full = endpoint.in_flight >= endpoint.streams + self.config.in_flight_max;
+        if is_full || now < endpoint.reads_paused_until {
+            return None;
+        }
+
+        let attempt = Attempt {
+            endpoint: index,
+            connection,
+            purpose: Purpose::Request(key),
+            bytes: 0,
+            to_leader: false,
+        };
+        let request = read.request(Freshness::LinearizableAnywhere, 0);
+        Some((attempt, Request::App(request)))
+    }
+
+    /// When to give up on a follower. The leader gets at least half of the time.
+    pub(super) fn pass_on_at(&self, now: Time, deadline: Time) -> Time {
+        let half = deadline.saturating_sub(now) / 2;
+        now + half.min(self.config.pass_on_after)
+    }
+
+    pub(super) fn is_linearizable_read(&self, key: RequestKey) -> bool {
+        let open = self.requests.get(&key);
+        open.is_some_and(|open| matches!(open.ask, Ask::Read { stale: false, .. }))
+    }
+
+    /// Sends a read to the leader, because a follower is silent. One that only lags says so.
+    pub(super) fn pass_on_late_read(&mut self, now: Time, key: RequestKey, id: u64) {
+        // The read may have gone to the leader already.
+        let Some(&attempt) = self.attempts.get(&id).filter(|attempt| !attempt.to_leader) else {
+            return;
+        };
+
+        if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
+            endpoint.reads_paused_until = now + self.config.pass_on_after * PAUSE_FACTOR;
+        }
+        self.drop_attempt(id);
+        self.requeue(key, false);
+    }
+}

@@ -1,0 +1,37 @@
+//! Followers answer linearizable reads, through both protocols.
+
+use std::collections::BTreeSet;
+
+use raft_kv::client::{Client, Options, ReadFrom};
+use serde_json::json;
+use tokio::task::block_in_place;
+
+use super::client::{Etcd, b64, number};
+use crate::nodes::{Nodes, soon};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_answers_reads_with_the_last_write() {
+    let (nodes, writer) = Nodes::working(3).await;
+    let options = Options::default().read_from(ReadFrom::AllNodes);
+    let reader = Client::connect(nodes.cluster.values().cloned(), options).unwrap();
+
+    // The first reads go to the leader, until the client has all its connections.
+    let mut answering = BTreeSet::new();
+    soon(async {
+        while answering.len() < 3 {
+            let written = writer.put("k", "w").await.unwrap();
+            let found = reader.get("k").await.unwrap();
+            assert_eq!(found.kv.unwrap().mod_revision, written.revision);
+            answering.insert(found.header.node);
+        }
+    })
+    .await;
+
+    // The first read of a front end opens its connections too.
+    for address in nodes.cluster.values().cycle().take(9).cloned() {
+        let written = writer.put("k", "w").await.unwrap();
+        let etcd = Etcd { address };
+        let found = block_in_place(|| etcd.ok("kv/range", json!({ "key": b64("k") })));
+        assert_eq!(number(&found["kvs"][0]["mod_revision"]), written.revision);
+    }
+}
