@@ -110,7 +110,7 @@ impl QueuedKey {
         }
     }
 
-    /// Reads until a leader answers. An error would cost the client its position in the queue.
+    /// Reads until there is an answer. An error would cost the client its position in the queue.
     async fn read_patiently(&self, query: &Query) -> Result<(Header, QueryReply), Status> {
         loop {
             match read(&self.client, query.clone(), false).await {

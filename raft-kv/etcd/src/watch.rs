@@ -140,11 +140,11 @@ fn watched_keys(request: &WatchCreateRequest) -> Result<KeyRange, Status> {
     key_range(key, request.range_end.clone())
 }
 
-/// The present state, if the sender may read these keys. It is the leader's, so that a new watch
-/// gets no event from before its request. If no leader answers soon, it is this node's, as always
+/// The present state, if the sender may read these keys. The read is linearizable, so that a new
+/// watch gets no event from before its request. If no leader confirms it soon, it is stale, as always
 /// in etcd.
 async fn present(call: &Call, keys: KeyRange) -> Result<Header, Status> {
-    // Only the leader knows for certain which rights are in force.
+    // A stale state may have rights that are no longer in force.
     if (call.front_end.clients.login().is_closed)() {
         return call.count(keys).await;
     }

@@ -76,6 +76,12 @@ impl Admit for KvService {
             return Err(RequestError::NotNow(why.into()));
         }
 
+        // Before access is closed, operators ask the leader what would have been refused.
+        if !observed.leads && !rules.is_closed() && !rules.is_idle() && is_follower_read(request) {
+            let why = "the leader answers reads while access is open and rights are defined";
+            return Err(RequestError::NotNow(why.into()));
+        }
+
         // Reads of a removed user must not keep the leader busy.
         if observed.leads && rules.is_closed() && !matches!(request, Request::Write(_)) {
             rules.authorize(&caller.user, &owns, |check| check(Need::KnownUser))?;
@@ -199,4 +205,15 @@ fn decides(admission: &Admission<'_, KvService>, request: &Request) -> bool {
             | KvRequest::Access,
         ) => false,
     }
+}
+
+/// Whether it is a linearizable read that the client would otherwise send to the leader.
+fn is_follower_read(request: &Request) -> bool {
+    let Request::App(
+        KvRequest::Read { freshness, .. } | KvRequest::ReadTransaction { freshness, .. },
+    ) = request
+    else {
+        return false;
+    };
+    *freshness == Freshness::LinearizableAnywhere
 }

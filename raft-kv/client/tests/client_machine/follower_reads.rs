@@ -77,11 +77,11 @@ fn only_an_error_of_the_leader_is_final() {
 #[test]
 fn a_silent_follower_loses_its_read_and_gets_none_for_some_time() {
     let (mut script, follower, leader) = connected(ReadFrom::FirstEndpoint);
-    script.get(400);
+    script.get(5000);
     assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
 
-    script.advance(200);
-    script.get(400);
+    script.advance(1000);
+    script.get(5000);
     for _ in 0..2 {
         let id = take_read(&mut script, leader, Freshness::Linearizable).unwrap();
         script.answer(leader, id, Ok(nothing_found()));
@@ -89,6 +89,19 @@ fn a_silent_follower_loses_its_read_and_gets_none_for_some_time() {
 
     script.advance(5000);
     script.get(400);
+    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+}
+
+#[test]
+fn a_read_with_a_short_time_limit_keeps_no_others_from_a_follower() {
+    let (mut script, follower, leader) = connected(ReadFrom::FirstEndpoint);
+    script.get(4);
+    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+
+    script.advance(2);
+    assert!(take_read(&mut script, leader, Freshness::Linearizable).is_some());
+
+    script.get(5000);
     assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
 }
 

@@ -195,6 +195,25 @@ async fn a_token_that_is_revoked_while_a_read_waits_reads_nothing() {
     assert_eq!(response.body, Err(RequestError::Unauthenticated));
 }
 
+/// Otherwise, the leader would not count them, and closing access could lock their users out.
+#[test]
+fn a_follower_passes_reads_on_while_rights_are_tried_out() {
+    let read = Request::App(KvRequest::Read {
+        query: Query::new(KeyRange::Key("/a".into())),
+        freshness: Freshness::LinearizableAnywhere,
+        min_applied: 0,
+    });
+    let admits = |node: &Node, leads| node.admit(Some(&caller("web")), &read, leads).is_ok();
+
+    let mut node = Node::open();
+    assert!(admits(&node, false));
+
+    node.set_access(access(false, [("web", &["r:/a"])]));
+    assert!(!admits(&node, false) && admits(&node, true));
+
+    assert!(admits(&Node::closed(&["r:/a"]), false));
+}
+
 #[test]
 fn open_access_counts_what_would_be_refused() {
     let mut node = Node::closed(&["rw:/web"]);

@@ -51,6 +51,8 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) check_at: Time,
     /// The earliest time to send a linearizable read, unless the node leads.
     pub(super) reads_paused_until: Time,
+    /// When the first such read since the node's last response was sent.
+    pub(super) silent_since: Option<Time>,
     /// The earliest time to connect for such reads.
     pub(super) connect_for_reads_at: Time,
     /// Requests for this endpoint only, which wait for the connection.
@@ -74,6 +76,7 @@ impl<E: AppError> Endpoint<E> {
             known_applied: 0,
             check_at: Time::ZERO,
             reads_paused_until: Time::ZERO,
+            silent_since: None,
             connect_for_reads_at: Time::ZERO,
             waiting: Vec::new(),
         }

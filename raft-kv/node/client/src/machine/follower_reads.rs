@@ -51,6 +51,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return None;
         }
 
+        endpoint.silent_since.get_or_insert(now);
         let attempt = Attempt {
             endpoint: index,
             connection,
@@ -73,16 +74,21 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         open.is_some_and(|open| matches!(open.ask, Ask::Read { stale: false, .. }))
     }
 
-    /// Sends a read to the leader, because a follower is silent. One that only lags says so.
+    /// Sends a read to the leader, because a follower has not answered it in time.
     pub(super) fn pass_on_late_read(&mut self, now: Time, key: RequestKey, id: u64) {
         // The read may have gone to the leader already.
         let Some(&attempt) = self.attempts.get(&id).filter(|attempt| !attempt.to_leader) else {
             return;
         };
 
-        if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
-            endpoint.reads_paused_until = now + self.config.pass_on_after * PAUSE_FACTOR;
+        // A short time limit, or one long read, says nothing about the follower.
+        let patience = self.config.pass_on_after;
+        if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint)
+            && endpoint.silent_since.is_some_and(|at| now >= at + patience)
+        {
+            endpoint.reads_paused_until = now + patience * PAUSE_FACTOR;
         }
+
         self.drop_attempt(id);
         self.requeue(key, false);
     }

@@ -25,6 +25,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return self.on_announcement(now, connection, &response);
         }
 
+        // Also a late response shows that the node works.
+        let index = self.endpoints.by_connection(connection);
+        if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
+            endpoint.silent_since = None;
+        }
+
         let Some(&attempt) = self.attempts.get(&request_id) else {
             return;
         };
