@@ -52,6 +52,20 @@ async fn filled(count: u64) -> (Nodes, Client, PathBuf) {
 
     let dir = nodes.config(1).node.data_dir;
     until(async || !files(&dir, "history-").is_empty() && files(&dir, "data-").len() > 1).await;
+
+    // Tests damage the first snapshot file. A stop during a snapshot may leave the earlier one too.
+    let address = nodes.cluster[&1].clone();
+    until(async || {
+        let status = client.status(&address).await;
+        let has_applied = status.is_ok_and(|status| status.applied == status.last);
+        let names = fs::read_dir(&dir)
+            .unwrap()
+            .map(|it| it.unwrap().file_name());
+        let snapshots = names.filter(|name| name.to_string_lossy().contains(".snap"));
+        has_applied && snapshots.count() == 1
+    })
+    .await;
+
     nodes.stop_all().await;
     (nodes, client, dir)
 }
