@@ -53,9 +53,10 @@ async fn a_node_that_starts_on_a_full_disk_asks_for_space_and_not_for_a_backup()
     faults.is_too_full_to_open.store(true, Ordering::Relaxed);
 
     cluster.start(0).await;
-    cluster.until(0, NodeStatus::has_no_space).await;
+    let asks_for_space = |status: &NodeStatus| status.error.contains("free some space");
+    cluster.until(0, asks_for_space).await;
     let status = cluster.status(0).await;
-    assert!(status.error.contains("free some space"), "{status:?}");
+    assert!(status.has_no_space(), "{status:?}");
     assert!(!status.error.contains("restore a backup"), "{status:?}");
 
     faults.is_too_full_to_open.store(false, Ordering::Relaxed);
