@@ -29,8 +29,10 @@ mod methods;
 mod outbox;
 mod password;
 pub mod proto;
+mod queue;
 mod range;
 mod recipes;
+mod stream;
 mod transaction;
 mod users;
 mod watch;
@@ -44,27 +46,25 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::Either;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
-use prost::Message;
 use raft_kv_api::{Header, KeyRange, Query, Readability, Revision};
 use raft_kv_client::Client;
 use raft_kv_client::raw::{NO_KEYS, lasting, read};
 use raft_net_tcp::Security;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use body::{Encoded, Format, Messages, Requests, ResponseCapacity, encode, encode_later};
-use error::{
-    CATCHING_UP, INVALID_TOKEN, NO_LEADER, REMOVED, STOPPING, Status, TOO_MANY_REQUESTS, USER_EMPTY,
-};
+use body::{Format, Messages, Requests, ResponseCapacity};
+use error::{CATCHING_UP, REMOVED, STOPPING, Status, TOO_MANY_REQUESTS, USER_EMPTY};
 use login::{Agent, Clients, ListParts};
 use proto::etcdserverpb::ResponseHeader;
+use queue::{Queue, one, queued};
+use stream::{Replies, spawn_stream, stream};
 
 pub use batches::{Arrivals, Batches, Buffered};
 pub use body::{Body, HEAD_BYTES, frame};
@@ -99,8 +99,6 @@ const AUTH_STATUS: &str = "etcdserverpb.Auth/AuthStatus";
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a refusal waits until the request has arrived.
 const ARRIVAL_MAX: Duration = Duration::from_secs(1);
-/// The messages of a stream that wait for the client.
-const WAITING_MAX: usize = 16;
 /// A stream whose client asks for a leader ends after this time without one.
 const WITHOUT_LEADER_MAX: Duration = Duration::from_secs(3);
 /// How often such a stream looks for a leader.
@@ -599,154 +597,6 @@ impl Call {
             }
         }
     }
-}
-
-/// With which others a request waits until it is carried out.
-#[derive(Clone, Copy)]
-enum Queue {
-    /// Those that may wait for a leader, or for space on a disk.
-    Cluster,
-    /// Those that this node answers alone. Programs send them just when the cluster does not work.
-    Node,
-    /// Reads of many keys, which may take long.
-    Lists,
-    /// None, because it may wait for days, or for something else.
-    None,
-}
-
-/// Answers a request that has one message.
-fn one<R, A, F>(
-    call: Call,
-    requests: Requests,
-    method: impl FnOnce(Call, R) -> F + Send + 'static,
-) -> Answer
-where
-    R: Message + Default + 'static,
-    A: IntoMessages,
-    F: Future<Output = Result<A, Status>> + Send,
-{
-    queued(|_| Queue::Cluster, call, requests, method)
-}
-
-/// Like [`one`], for a method whose requests may wait in another queue.
-fn queued<R, A, F>(
-    queue: fn(&R) -> Queue,
-    call: Call,
-    mut requests: Requests,
-    method: impl FnOnce(Call, R) -> F + Send + 'static,
-) -> Answer
-where
-    R: Message + Default + 'static,
-    A: IntoMessages,
-    F: Future<Output = Result<A, Status>> + Send,
-{
-    Box::pin(async move {
-        let front_end = call.front_end.clone();
-        let response_capacity = call.response_capacity.clone();
-        let request = requests.only().await?;
-
-        let (_permit, _share) = match queue(&request) {
-            Queue::Cluster => (call.permit(&front_end.permits).await?, None),
-            Queue::Node => (call.permit(&front_end.local_permits).await?, None),
-            // A list waits until its client leaves.
-            Queue::Lists => {
-                let share = call.lists.clone().acquire_owned().await.ok();
-                (front_end.list_permits.acquire().await.ok(), share)
-            }
-            Queue::None => (None, None),
-        };
-
-        let answer = method(call, request).await?;
-        answer.into_messages(&response_capacity)
-    })
-}
-
-/// What a method returns: a message, or messages that it has encoded itself.
-trait IntoMessages {
-    fn into_messages(self, capacity: &ResponseCapacity) -> Result<Messages, Status>;
-}
-
-impl<M: Message> IntoMessages for M {
-    fn into_messages(self, capacity: &ResponseCapacity) -> Result<Messages, Status> {
-        encode(&self, capacity).map(Messages::One)
-    }
-}
-
-impl IntoMessages for Messages {
-    fn into_messages(self, _: &ResponseCapacity) -> Result<Messages, Status> {
-        Ok(self)
-    }
-}
-
-/// Sends the messages of a stream.
-#[derive(Clone)]
-struct Replies {
-    messages: mpsc::Sender<Result<Bytes, Status>>,
-    capacity: ResponseCapacity,
-}
-
-impl Replies {
-    /// Waits until there is space for the message.
-    async fn send(&self, message: &impl Message) {
-        let message = encode_later(message, &self.capacity).await;
-        self.send_encoded(message).await;
-    }
-
-    async fn send_encoded(&self, message: Bytes) {
-        // If the client has gone, the stream is about to end.
-        let _ = self.messages.send(Ok(message)).await;
-    }
-}
-
-/// Answers a request whose messages are a stream too.
-fn stream<F>(
-    call: Call,
-    requests: Requests,
-    method: impl FnOnce(Call, Requests, Replies) -> F,
-) -> Answer
-where
-    F: Future<Output = Result<(), Status>> + Send + 'static,
-{
-    let method = |call, replies| method(call, requests, replies);
-    let messages = spawn_stream(call, WAITING_MAX, method);
-    Box::pin(std::future::ready(Ok(Messages::Stream(messages))))
-}
-
-/// Starts a stream, which ends with the method or when the client leaves. `waiting_max` messages
-/// can wait for the client.
-fn spawn_stream<F>(
-    call: Call,
-    waiting_max: usize,
-    method: impl FnOnce(Call, Replies) -> F,
-) -> Encoded
-where
-    F: Future<Output = Result<(), Status>> + Send + 'static,
-{
-    let call = call.lasting();
-    let (replies, messages) = mpsc::channel(waiting_max);
-    let sender = Replies {
-        messages: replies.clone(),
-        capacity: call.response_capacity.clone(),
-    };
-    let serving = method(call.clone(), sender);
-
-    tokio::spawn(async move {
-        let mut closing = call.closing.clone();
-        let ended = tokio::select! {
-            ended = serving => ended,
-            // The client has left.
-            () = replies.closed() => return,
-            _ = closing.changed() => Err(STOPPING),
-            true = call.is_removed_later() => Err(REMOVED),
-            () = call.leader_lost() => Err(NO_LEADER),
-            () = call.token_ended() => Err(INVALID_TOKEN),
-        };
-        if let Err(error) = ended {
-            // After the messages that are still in the queue, so the client gets those first.
-            let _ = replies.send(Err(error)).await;
-        }
-    });
-    messages
 }
 
 /// Never poisoned, because no code panics while it holds the lock.
