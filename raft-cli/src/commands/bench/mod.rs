@@ -47,7 +47,7 @@ pub(crate) struct BenchArgs {
     /// Number of connections [default: one per 64 clients, at most 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     connections: Option<u32>,
-    /// Send reads to all nodes in turn, not only to the leader
+    /// With --op get or mix: send reads to all nodes in turn, not only to the leader
     #[arg(long)]
     all_nodes: bool,
     /// Duration in seconds

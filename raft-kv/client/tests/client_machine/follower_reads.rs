@@ -106,6 +106,22 @@ fn a_read_with_a_short_time_limit_keeps_no_others_from_a_follower() {
 }
 
 #[test]
+fn a_long_read_keeps_no_others_from_a_follower_that_answers() {
+    let (mut script, follower, leader) = connected(ReadFrom::FirstEndpoint);
+    script.get(5000);
+    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+
+    script.get(5000);
+    let short = take_read(&mut script, follower, Freshness::LinearizableAnywhere).unwrap();
+    script.answer(follower, short, Ok(nothing_found()));
+
+    script.advance(1000);
+    assert!(take_read(&mut script, leader, Freshness::Linearizable).is_some());
+    script.get(5000);
+    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+}
+
+#[test]
 fn the_time_of_a_lease_comes_from_the_leader() {
     let (mut script, _, leader) = connected(ReadFrom::FirstEndpoint);
     let read = Read::Lease(LeaseRequest::Info {

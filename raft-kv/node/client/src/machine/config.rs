@@ -47,8 +47,8 @@ pub struct Config {
     /// Which node is asked first for a linearizable read. Default [`ReadFrom::Leader`].
     pub read_from: ReadFrom,
     /// If a follower does not answer a linearizable read within this time, or half of the read's
-    /// time limit, the leader is asked. The follower then gets no such reads for five times as
-    /// long. Default 1 s.
+    /// time limit, the leader is asked. A follower that has answered nothing for this whole time
+    /// gets no such reads for five times as long. Default 1 s.
     pub pass_on_after: Duration,
     /// The first and the longest wait between two rounds of asking all nodes who leads. Default 10
     /// ms and 250 ms.

@@ -1,7 +1,7 @@
 //! Sends linearizable reads to nodes that need not lead. See [`ReadFrom`].
 //!
-//! A read gets one such attempt, and never waits for it to become possible. Whatever goes wrong, the
-//! read then goes to the leader. So no error of a follower is final: it may lag, have a shorter
+//! A read gets one such attempt, and never waits for it to become possible. Whatever goes wrong,
+//! the read then goes to the leader. So no error of a follower is final: it may lag, have a shorter
 //! history, or not know a new right yet.
 
 use raft_node_protocol::{Freshness, Protocol, Request};
@@ -81,7 +81,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
 
-        // A short time limit, or one long read, says nothing about the follower.
+        // A short time limit says nothing about the follower. Nor does a long read, if others are
+        // answered meanwhile.
         let patience = self.config.pass_on_after;
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint)
             && endpoint.silent_since.is_some_and(|at| now >= at + patience)

@@ -246,6 +246,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             endpoint.link = Link::Down;
             endpoint.state = state.clone();
             endpoint.used_at = now;
+            endpoint.silent_since = None;
             waiting = std::mem::take(&mut endpoint.waiting);
         }
 
