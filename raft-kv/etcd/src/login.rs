@@ -157,7 +157,7 @@ pub(crate) struct Agent {
 /// One permit for each part of a list that the node may read for a user at the same time.
 pub(crate) struct ListParts {
     pub(crate) linearizable: Semaphore,
-    /// These must not wait behind the others, which wait while there is no majority.
+    /// Stale lists work without a majority, so they must not wait behind linearizable ones.
     pub(crate) stale: Semaphore,
 }
 

@@ -1,7 +1,7 @@
 //! Tunnels between the nodes, as HTTP requests that are upgraded.
 //!
-//! A secret proves that the caller is one of our nodes. It is sent to whoever holds the port.
-//! So between machines, and on one with other users, use HTTPS, which proves who answers.
+//! A secret proves that the caller is one of our nodes. Plain HTTP reveals it to any program that
+//! listens on the port. So use HTTPS between machines, and on a machine with other users.
 
 use std::error::Error;
 use std::io;
