@@ -51,9 +51,9 @@ async fn a_single_node_is_a_cluster() {
         ("leader", Some(1), "")
     );
     assert_eq!((status.members.len(), status.first, status.boot), (1, 1, 1));
-    // The first log file exists from the start, and the next one is prepared in the background.
+    // The first log file exists from the start. The next one may not be prepared yet.
     assert!(
-        status.syncs > 0 && status.disk_bytes >= 1 << 20,
+        status.syncs > 0 && status.disk_bytes >= 512 << 10,
         "{status:?}"
     );
     nodes.stop_all().await;
