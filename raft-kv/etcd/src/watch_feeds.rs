@@ -25,6 +25,8 @@ use crate::watch_events::{Batch, EncodedChange, Interruption, Reader, Selection}
 /// The most watches of a node that may share feeds. Each further one has its own feed, so the
 /// node's limits on watches apply to it.
 pub(crate) const SHARING_WATCHES_MAX: usize = 50_000;
+/// A store is new below this revision.
+const NEW_STORE_REVISIONS: Revision = 64;
 
 /// Identifies a feed of a stream. It is never used again.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -75,8 +77,15 @@ impl Watcher {
             return false;
         }
 
+        // The store reports early if the writes are many for its history, and in a new store all
+        // are. Clients of etcd do not expect that: Kubernetes' tests would find their cache ahead.
+        let silence = self.sent_at.elapsed();
+        if seen < NEW_STORE_REVISIONS && silence < interval / 2 {
+            return false;
+        }
+
         // The store reports no progress while it sends changes, which the filters may remove.
-        is_progress || self.sent_at.elapsed() >= interval
+        is_progress || silence >= interval
     }
 }
 
@@ -380,6 +389,20 @@ mod tests {
     fn watcher(start: Revision, created: Revision) -> Watcher {
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().ok();
         Watcher::new(start, created, true, permit)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_first_writes_of_a_store_cause_no_early_progress() {
+        let interval = Duration::from_secs(5);
+        let watcher = watcher(2, 1);
+
+        tokio::time::advance(Duration::from_millis(80)).await;
+        assert!(!watcher.is_progress_due(5, true, interval));
+        assert!(watcher.is_progress_due(1000, true, interval));
+
+        // The store's regular report comes a little earlier than an interval after the last message.
+        tokio::time::advance(Duration::from_secs(4)).await;
+        assert!(watcher.is_progress_due(5, true, interval));
     }
 
     /// Feeds for watches of one key, with ids from 0 on, which are created at revision 10.
