@@ -215,5 +215,5 @@ fn is_follower_read(request: &Request) -> bool {
     else {
         return false;
     };
-    *freshness == Freshness::LinearizableAnywhere
+    *freshness == Freshness::LinearizableUnlessLagging
 }

@@ -99,7 +99,7 @@ fn freshness() -> impl Strategy<Value = Freshness> {
     prop_oneof![
         Just(Freshness::Linearizable),
         Just(Freshness::Stale),
-        Just(Freshness::LinearizableAnywhere),
+        Just(Freshness::LinearizableUnlessLagging),
         Just(Freshness::LinearizableHere),
     ]
 }

@@ -41,7 +41,7 @@ fn all_nodes_get_reads_in_turn() {
     let keys = [(); 4].map(|()| script.get(5000));
 
     for (node, freshness) in [
-        (follower, Freshness::LinearizableAnywhere),
+        (follower, Freshness::LinearizableUnlessLagging),
         (leader, Freshness::Linearizable),
     ] {
         for _ in 0..2 {
@@ -64,7 +64,7 @@ fn only_an_error_of_the_leader_is_final() {
         RequestError::Busy,
     ] {
         let key = script.get(5000);
-        let id = take_read(&mut script, follower, Freshness::LinearizableAnywhere).unwrap();
+        let id = take_read(&mut script, follower, Freshness::LinearizableUnlessLagging).unwrap();
         script.answer(follower, id, Err(error));
 
         let id = take_read(&mut script, leader, Freshness::Linearizable).unwrap();
@@ -78,7 +78,7 @@ fn only_an_error_of_the_leader_is_final() {
 fn a_silent_follower_loses_its_read_and_gets_none_for_some_time() {
     let (mut script, follower, leader) = connected(ReadFrom::FirstEndpoint);
     script.get(5000);
-    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+    assert!(take_read(&mut script, follower, Freshness::LinearizableUnlessLagging).is_some());
 
     script.advance(1000);
     script.get(5000);
@@ -89,36 +89,36 @@ fn a_silent_follower_loses_its_read_and_gets_none_for_some_time() {
 
     script.advance(5000);
     script.get(400);
-    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+    assert!(take_read(&mut script, follower, Freshness::LinearizableUnlessLagging).is_some());
 }
 
 #[test]
 fn a_read_with_a_short_time_limit_keeps_no_others_from_a_follower() {
     let (mut script, follower, leader) = connected(ReadFrom::FirstEndpoint);
     script.get(4);
-    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+    assert!(take_read(&mut script, follower, Freshness::LinearizableUnlessLagging).is_some());
 
     script.advance(2);
     assert!(take_read(&mut script, leader, Freshness::Linearizable).is_some());
 
     script.get(5000);
-    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+    assert!(take_read(&mut script, follower, Freshness::LinearizableUnlessLagging).is_some());
 }
 
 #[test]
 fn a_long_read_keeps_no_others_from_a_follower_that_answers() {
     let (mut script, follower, leader) = connected(ReadFrom::FirstEndpoint);
     script.get(5000);
-    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+    assert!(take_read(&mut script, follower, Freshness::LinearizableUnlessLagging).is_some());
 
     script.get(5000);
-    let short = take_read(&mut script, follower, Freshness::LinearizableAnywhere).unwrap();
+    let short = take_read(&mut script, follower, Freshness::LinearizableUnlessLagging).unwrap();
     script.answer(follower, short, Ok(nothing_found()));
 
     script.advance(1000);
     assert!(take_read(&mut script, leader, Freshness::Linearizable).is_some());
     script.get(5000);
-    assert!(take_read(&mut script, follower, Freshness::LinearizableAnywhere).is_some());
+    assert!(take_read(&mut script, follower, Freshness::LinearizableUnlessLagging).is_some());
 }
 
 #[test]

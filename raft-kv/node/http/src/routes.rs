@@ -434,7 +434,7 @@ impl Site {
         let shared = match freshness {
             Freshness::Stale => &self.stale_read,
             Freshness::Linearizable
-            | Freshness::LinearizableAnywhere
+            | Freshness::LinearizableUnlessLagging
             | Freshness::LinearizableHere => &self.linearizable_read,
         };
         let site = self.clone();

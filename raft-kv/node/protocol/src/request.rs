@@ -14,7 +14,7 @@ pub enum Freshness {
     Stale,
     /// As `LinearizableHere`, but a follower that lags refuses soon. After any error of a follower,
     /// the client should ask the leader.
-    LinearizableAnywhere,
+    LinearizableUnlessLagging,
     /// As `Linearizable`, but a follower does not redirect to the leader. It asks the leader for
     /// the commit index, applies the log up to there, and answers (thesis §6.4).
     LinearizableHere,

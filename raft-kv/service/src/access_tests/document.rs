@@ -200,7 +200,7 @@ async fn a_token_that_is_revoked_while_a_read_waits_reads_nothing() {
 fn a_follower_passes_reads_on_while_rights_are_tried_out() {
     let read = Request::App(KvRequest::Read {
         query: Query::new(KeyRange::Key("/a".into())),
-        freshness: Freshness::LinearizableAnywhere,
+        freshness: Freshness::LinearizableUnlessLagging,
         min_applied: 0,
     });
     let admits = |node: &Node, leads| node.admit(Some(&caller("web")), &read, leads).is_ok();

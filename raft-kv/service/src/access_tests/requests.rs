@@ -59,7 +59,7 @@ fn requests() -> Vec<(&'static str, Request, Needs)> {
         ),
         (
             "read anywhere",
-            read(key(), Freshness::LinearizableAnywhere),
+            read(key(), Freshness::LinearizableUnlessLagging),
             Needs::Read("r:/s"),
         ),
         (

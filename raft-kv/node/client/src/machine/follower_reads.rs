@@ -59,7 +59,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             bytes: 0,
             to_leader: false,
         };
-        let request = read.request(Freshness::LinearizableAnywhere, 0);
+        let request = read.request(Freshness::LinearizableUnlessLagging, 0);
         Some((attempt, Request::App(request)))
     }
 

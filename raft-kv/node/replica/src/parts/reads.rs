@@ -84,7 +84,8 @@ impl<R> Reads<R> {
         }
 
         let is_timed = follows
-            && (linearizable.iter()).any(|read| read.freshness == Freshness::LinearizableAnywhere);
+            && (linearizable.iter())
+                .any(|read| read.freshness == Freshness::LinearizableUnlessLagging);
         if is_timed && self.lags {
             pass_on(&mut linearizable, out);
         }
@@ -261,7 +262,7 @@ impl<R> Reads<R> {
 
 /// Refuses the reads that can go to the leader instead.
 pub(crate) fn pass_on<R>(requests: &mut Vec<ReadRequest<R>>, out: &mut impl Outbox<Read = R>) {
-    let passed = take(requests, Freshness::LinearizableAnywhere);
+    let passed = take(requests, Freshness::LinearizableUnlessLagging);
     if !passed.is_empty() {
         let why = NotDone::NotNow("this node lags behind the leader; ask the leader".into());
         fail_reads(passed, &why, out);
@@ -359,9 +360,9 @@ mod tests {
         let addresses = Addresses::default();
         let mut reads = Reads::new();
         let mut out = Actions::new();
-        let anywhere = |waiter| read(waiter, Freshness::LinearizableAnywhere, 0);
+        let unless_lagging = |waiter| read(waiter, Freshness::LinearizableUnlessLagging, 0);
 
-        let batch = vec![anywhere(1), read(2, Freshness::LinearizableHere, 0)];
+        let batch = vec![unless_lagging(1), read(2, Freshness::LinearizableHere, 0)];
         reads.confirm(batch, &addresses, cluster.follower(), &mut out);
         let ticks = reads.ticks_until_deadline();
         assert!(ticks < TIMEOUT);
@@ -372,11 +373,21 @@ mod tests {
 
         // A late answer does not end the lag, so the next read does not wait.
         settle(&mut cluster, &mut reads, &mut out);
-        reads.confirm(vec![anywhere(3)], &addresses, cluster.follower(), &mut out);
+        reads.confirm(
+            vec![unless_lagging(3)],
+            &addresses,
+            cluster.follower(),
+            &mut out,
+        );
         assert_eq!(summary(&mut out), ["2 ready", "3 NotNow"]);
 
         settle(&mut cluster, &mut reads, &mut out);
-        reads.confirm(vec![anywhere(4)], &addresses, cluster.follower(), &mut out);
+        reads.confirm(
+            vec![unless_lagging(4)],
+            &addresses,
+            cluster.follower(),
+            &mut out,
+        );
         settle(&mut cluster, &mut reads, &mut out);
         assert_eq!(summary(&mut out), ["4 ready"]);
         assert_eq!((reads.len(), reads.ticks_until_deadline()), (0, u32::MAX));
