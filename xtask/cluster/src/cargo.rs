@@ -73,7 +73,14 @@ pub fn metadata() -> Result<Value> {
 
 /// The packages with the programs of a cluster. One command for both compiles `raft-kv` only once:
 /// alone, `raft-cli` would need it without its default features.
-pub const PROGRAMS: [&str; 4] = ["--package", "raft-kv", "--package", "raft-cli"];
+///
+/// TLS and the etcd API are left out, so that the first `cargo xtask cluster` compiles fast.
+pub const PROGRAMS: [&str; 4] = [
+    "--package=raft-kv",
+    "--package=raft-cli",
+    "--no-default-features",
+    "--features=raft-kv/server",
+];
 
 /// The features with which the programs are shipped.
 pub const SHIPPED: [&str; 2] = ["--features", "tls,etcd,man"];
@@ -88,7 +95,7 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Builds both programs with their default features, and with cargo's progress on standard
+    /// Builds both programs without TLS and the etcd API, and with cargo's progress on standard
     /// error.
     ///
     /// # Errors
@@ -177,7 +184,7 @@ impl Binaries {
         for program in [&binaries.server, &binaries.client] {
             ensure!(
                 program.is_file(),
-                "{} is missing; build it with `cargo build -p raft-kv -p raft-cli --features tls,etcd,man`",
+                "{} is missing; build it with `cargo build -p raft-kv -p raft-cli --features man`",
                 program.display()
             );
         }

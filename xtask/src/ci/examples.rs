@@ -7,8 +7,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cargo;
 
-/// The crates that other programs can use.
-const CRATES: [&str; 9] = [
+/// The root of the repository, and the crates that other programs can use.
+const FOLDERS: [&str; 10] = [
+    ".",
     "raft-core",
     "raft-log",
     "raft-log/sim",
@@ -29,7 +30,7 @@ pub(super) fn check() -> Result<()> {
     let folder = root.join("target/examples");
     // An example may have been removed.
     let _ = fs::remove_dir_all(&folder);
-    for name in CRATES {
+    for name in FOLDERS {
         let readme = read(&root.join(name).join("README.md"))?;
         let project =
             Project::of_readme(&readme, &root).with_context(|| format!("{name}/README.md"))?;
@@ -44,7 +45,7 @@ pub(super) fn check() -> Result<()> {
     let place = ["--target-dir", "target", "--manifest-path", &manifest];
 
     // In one call for all, cargo would give each project the features of the others.
-    CRATES.into_iter().try_for_each(|name| {
+    FOLDERS.into_iter().try_for_each(|name| {
         let check = ["check", "--quiet", "--package", &package_name(name)];
         super::cargo_passes(&[&check[..], &place].concat(), &[])
     })
@@ -52,7 +53,7 @@ pub(super) fn check() -> Result<()> {
 
 /// The name of the project for the README in a folder.
 fn package_name(folder: &str) -> String {
-    format!("{}-examples", folder.replace('/', "-"))
+    format!("examples-{}", folder.replace('/', "-").replace('.', "root"))
 }
 
 /// The manifest of a workspace with all projects, so that cargo checks a common dependency once.

@@ -132,12 +132,6 @@ fn package_faults(package: &Value) -> Vec<String> {
     let name = package["name"].as_str().unwrap_or_default();
     let mut wrong = Vec::new();
 
-    if package["publish"]
-        .as_array()
-        .is_none_or(|registries| !registries.is_empty())
-    {
-        wrong.push(format!("{name}: has no `publish = false`"));
-    }
     for field in ["license", "description"] {
         if package[field].as_str().is_none_or(str::is_empty) {
             wrong.push(format!("{name}: has no `{field}`"));
@@ -151,11 +145,9 @@ fn package_faults(package: &Value) -> Vec<String> {
             continue;
         }
 
-        // With a version, a packaging step would fetch a crate of the same name from the registry.
-        if dependency["path"].as_str().is_none() || dependency["req"].as_str() != Some("*") {
-            wrong.push(format!(
-                "{name}: depends on {on} other than by path without a version"
-            ));
+        // Without a path, cargo would fetch a crate of the same name from the registry.
+        if dependency["path"].as_str().is_none() {
+            wrong.push(format!("{name}: depends on {on} other than by path"));
         }
 
         // A package names itself to enable its own features in tests.
@@ -266,7 +258,7 @@ mod tests {
     use serde_json::json;
 
     fn package(name: &str, dependencies: &Value) -> Value {
-        json!({ "name": name, "publish": [], "license": "MIT", "description": "d", "dependencies": dependencies })
+        json!({ "name": name, "license": "MIT", "description": "d", "dependencies": dependencies })
     }
 
     #[test]
@@ -324,20 +316,13 @@ mod tests {
         assert_eq!(
             package_faults(&package("raft-log", &strange)),
             [
-                "raft-log: depends on raft-core other than by path without a version",
+                "raft-log: depends on raft-core other than by path",
                 "raft-log: must not depend on raft-core"
             ]
         );
 
-        let mut published = package("raft-core", &json!([]));
-        published["publish"] = Value::Null;
-        published["license"] = Value::Null;
-        assert_eq!(
-            package_faults(&published),
-            [
-                "raft-core: has no `publish = false`",
-                "raft-core: has no `license`"
-            ]
-        );
+        let mut unlicensed = package("raft-core", &json!([]));
+        unlicensed["license"] = Value::Null;
+        assert_eq!(package_faults(&unlicensed), ["raft-core: has no `license`"]);
     }
 }

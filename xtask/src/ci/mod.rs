@@ -11,6 +11,7 @@ mod bare;
 mod examples;
 mod graph;
 pub(crate) mod needs;
+mod packages;
 mod programs;
 mod references;
 mod test_program;
@@ -52,7 +53,7 @@ struct Part {
     run: fn() -> Result<()>,
 }
 
-const PARTS: [Part; 23] = [
+const PARTS: [Part; 24] = [
     Part {
         name: "fmt",
         what: "formatting",
@@ -134,6 +135,11 @@ const PARTS: [Part; 23] = [
         run: install,
     },
     Part {
+        name: "packages",
+        what: "`cargo package` works, and each package has the licences",
+        run: packages::check,
+    },
+    Part {
         name: "features",
         what: "each crate compiles alone, without features and with each feature",
         run: alone::features,
@@ -198,6 +204,7 @@ const STAGES: [Stage; 3] = [
             &[
                 "bare",
                 "install",
+                "packages",
                 "features",
                 "oldest-rust",
                 "doc",
@@ -381,10 +388,9 @@ fn has_no_warnings(arguments: &[&str]) -> Result<()> {
 /// Checks the programs one at a time. So each has only the features that it needs itself, and none
 /// for tests.
 fn install() -> Result<()> {
-    ["raft-kv", "raft-cli"].into_iter().try_for_each(|program| {
-        let one = ["check", "--bins", "--package", program];
-        has_no_warnings(&[&one[..], &cargo::SHIPPED].concat())
-    })
+    ["raft-kv", "raft-cli"]
+        .into_iter()
+        .try_for_each(|program| has_no_warnings(&["check", "--bins", "--package", program]))
 }
 
 fn doc() -> Result<()> {

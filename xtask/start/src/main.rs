@@ -9,8 +9,13 @@ use std::process::{Command, exit};
 use std::{env, fs, io};
 
 /// Cargo chooses the features of common dependencies for all named packages together. With these
-/// packages each time, it compiles the dependencies only once.
-const PROGRAMS: [&str; 4] = ["-p", "raft-kv", "-p", "raft-cli"];
+/// packages and features each time, it compiles the dependencies only once.
+const PROGRAMS: [&str; 4] = [
+    "--package=raft-kv",
+    "--package=raft-cli",
+    "--no-default-features",
+    "--features=raft-kv/server",
+];
 
 /// The variable that tells cargo whether to compile incrementally.
 const INCREMENTAL: &str = "CARGO_INCREMENTAL";
