@@ -4,8 +4,6 @@
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,12 +13,12 @@ use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::access::Token;
 use raft_kv_client::{Client, ConnectError, Options};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Output};
+use crate::system::{self, StopSignals};
 use crate::values::duration;
 
 /// How long a member may take to answer a question about its status. So with the default
@@ -159,9 +157,9 @@ fn read_token(path: &Path) -> Result<Token, Failure> {
         ))
     };
 
-    let mode = fs::metadata(path).map_err(unreadable)?.mode();
+    let found = fs::metadata(path).map_err(unreadable)?;
     // The group may read it, because Kubernetes needs that for its secrets.
-    if mode & 0o007 != 0 {
+    if system::is_open_to_all(&found) {
         let message = format!("all users of this machine can read {}", path.display());
         return Err(Failure::usage(message).hint("run `chmod 600` on it"));
     }
@@ -222,10 +220,10 @@ impl Context {
     /// Reads a value: from a file for `@FILE`, from standard input for `-`, otherwise the argument
     /// itself.
     pub(crate) fn read_value(&mut self, argument: OsString) -> Result<Bytes, Failure> {
-        match argument.as_bytes() {
+        match argument.as_encoded_bytes() {
             b"-" => self.read_input("use @FILE instead"),
-            [b'@', path @ ..] => self.read_file(OsStr::from_bytes(path)),
-            _ => Ok(argument.into_vec().into()),
+            [b'@', path @ ..] => self.read_file(&system::os_string(path.to_vec())),
+            _ => Ok(argument.into_encoded_bytes().into()),
         }
     }
 
@@ -272,10 +270,6 @@ fn read_all(source: impl Read, name: &str) -> Result<Bytes, Failure> {
     Ok(value.into())
 }
 
-/// The signals and their numbers. SIGHUP is not among them, so that `nohup` works.
-const SIGNALS: [(fn() -> SignalKind, i32); 2] =
-    [(SignalKind::interrupt, 2), (SignalKind::terminate, 15)];
-
 /// Decides what a signal does.
 #[derive(Clone, Default)]
 pub(crate) struct Interrupt {
@@ -289,19 +283,18 @@ impl Interrupt {
     /// # Panics
     /// Outside of a tokio runtime.
     pub(crate) fn handle_signals(&self) -> io::Result<()> {
-        for (kind, number) in SIGNALS {
-            let mut signals = signal(kind())?;
-            let interrupt = self.clone();
-            tokio::spawn(async move {
-                while signals.recv().await.is_some() {
-                    match interrupt.take() {
-                        Some(catcher) => catcher.notify_one(),
-                        // The exit status with which a shell reports a process that a signal ended.
-                        None => process::exit(128 + number),
-                    }
+        let mut signals = StopSignals::catch()?;
+        let interrupt = self.clone();
+        tokio::spawn(async move {
+            loop {
+                let number = signals.next().await;
+                match interrupt.take() {
+                    Some(catcher) => catcher.notify_one(),
+                    // The exit status with which a shell reports a process that a signal ended.
+                    None => process::exit(128 + number),
                 }
-            });
-        }
+            }
+        });
         Ok(())
     }
 

@@ -10,6 +10,7 @@
 //! - `values` parses arguments that several commands have.
 //! - `failure` has the exit statuses and error messages.
 //! - `output` is standard output, as text or as JSON.
+//! - `system` is what depends on the operating system.
 
 mod command_line;
 mod commands;
@@ -17,6 +18,7 @@ mod context;
 mod failure;
 mod output;
 mod shell;
+mod system;
 mod tunnel;
 mod values;
 
@@ -35,6 +37,10 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Format, Output};
 
 fn main() -> ExitCode {
+    system::with_large_stack(run_program)
+}
+
+fn run_program() -> ExitCode {
     // `raft-cli lock` starts this program again for its helper processes.
     if let Some(code) = lock::run_helper(std::env::args_os()) {
         return code;

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use raft_kv_api::{KeyValue, base64, escape, escape_json};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::system;
 use crate::values::format_lease_id;
 
 /// How often to check whether somebody still reads standard output.
@@ -125,19 +125,9 @@ impl Output {
 /// Waits until nobody reads standard output any more. In `watch a | head -1`, this ends the watch
 /// before the next change, which may come days later.
 pub(crate) async fn reader_gone() {
-    while has_reader() {
+    while system::stdout_has_reader() {
         sleep(READER_CHECK_INTERVAL).await;
     }
-}
-
-/// Whether somebody may still read standard output. Always true for a file.
-fn has_reader() -> bool {
-    let out = io::stdout();
-    // `poll` always reports an error and a closed pipe, also if it is asked for no events.
-    let mut polled = [PollFd::new(&out, PollFlags::empty())];
-    let result = poll(&mut polled, Some(&Timespec::default()));
-    let [polled] = polled;
-    result.is_err() || !polled.revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
 /// Replaces control characters. Text from a node must stay on one line, and must not control the

@@ -18,6 +18,7 @@ use crate::command_line::{ShellLine, parse_line, usage_failure};
 use crate::commands::ShellCommand;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::system;
 
 const PROMPT: &str = "raft> ";
 /// Limit on the length of a line. The largest value that servers accept by default fits, however it
@@ -202,9 +203,7 @@ async fn run_command(context: &mut Context, command: ShellCommand) -> Outcome {
 }
 
 fn history_file() -> Option<PathBuf> {
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    let state = variable("XDG_STATE_HOME").map(PathBuf::from);
-    let state = state.or_else(|| Some(PathBuf::from(variable("HOME")?).join(".local/state")))?;
+    let state = system::state_dir()?;
     std::fs::create_dir_all(&state).ok()?;
 
     let file = state.join("raft-cli-history");

@@ -2,7 +2,6 @@
 //! keys.
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,7 +41,7 @@ fn lock_token() -> impl TypedValueParser<Value = (Bytes, Token)> {
 }
 
 fn split_lock(text: &OsStr) -> Option<(Bytes, Token)> {
-    let mut parts = text.as_bytes().rsplitn(2, |&byte| byte == b':');
+    let mut parts = text.as_encoded_bytes().rsplitn(2, |&byte| byte == b':');
     let token = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
     let key = parts.next().filter(|key| !key.is_empty())?;
     (token > 0).then(|| (Bytes::copy_from_slice(key), token))
@@ -125,8 +124,11 @@ pub(crate) fn key_range(from: Bytes, to: Option<Bytes>) -> Result<KeyRange, Fail
 mod tests {
     use super::*;
 
+    #[cfg(unix)]
     #[test]
     fn a_lock_is_a_key_and_a_token() {
+        use std::os::unix::ffi::OsStrExt;
+
         let split = |text: &[u8]| split_lock(OsStr::from_bytes(text));
         assert_eq!(split(b"a:b:7"), Some(("a:b".into(), 7)));
         let key = Bytes::from_static(b"\xff/1f");

@@ -26,6 +26,8 @@ mod etcd_port;
 #[cfg(feature = "test-util")]
 pub mod fake;
 mod server;
+#[cfg(feature = "etcd")]
+mod system;
 
 pub use config::{ServerConfig, ServerConfigError};
 pub use raft_kv_client as client;

@@ -13,6 +13,7 @@ pub use batch::{InvalidBatch, Oversized};
 use crate::options::OptionsError;
 use crate::position::Position;
 use crate::snapshot::{SnapshotDamage, SnapshotReadError};
+use crate::system;
 
 /// Why a log could not be opened. Nothing was changed on the disk, unless it is [`OpenError::Io`].
 #[derive(Debug, Error)]
@@ -282,9 +283,8 @@ impl Failure {
     /// Whether a later attempt may succeed, and this one did no harm. True for a full disk, and if
     /// the process has too many open files.
     pub(crate) fn is_temporary(&self) -> bool {
-        const TOO_MANY_FILES: [i32; 2] = [23, 24]; // ENFILE, EMFILE
         let code = self.source.raw_os_error();
-        self.is_full() || code.is_some_and(|code| TOO_MANY_FILES.contains(&code))
+        self.is_full() || code.is_some_and(|code| system::TOO_MANY_FILES.contains(&code))
     }
 
     /// Whether the failure leaves the content of the disk unknown.
@@ -322,9 +322,8 @@ impl Failure {
 }
 
 pub(crate) fn is_bad_sector(error: &io::Error) -> bool {
-    /// Has this number on all Unix systems.
-    const EIO: i32 = 5;
-    error.raw_os_error() == Some(EIO)
+    let code = error.raw_os_error();
+    code.is_some_and(|code| system::BAD_SECTOR.contains(&code))
 }
 
 /// Why a batch was not written.

@@ -10,7 +10,7 @@ use std::io;
 use std::path::Path;
 
 pub(crate) use os::LOCK_FILE;
-pub use os::{OsFiles, OsLock};
+pub use os::{OsDirectory, OsFiles, OsLock};
 
 /// A file system. Clones refer to the same one.
 pub trait Files: Clone + Send + Sync + 'static {

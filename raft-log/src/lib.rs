@@ -88,6 +88,7 @@ mod segment;
 mod shared;
 mod snapshot;
 mod superblock;
+mod system;
 mod tail;
 
 pub use batch::{Batch, OwnedRecord, Record};

@@ -1,5 +1,5 @@
 //! The contract of [`Files`], for every implementation. To test your own, call `keeps_the_contract`
-//! with it.
+//! and `frees_the_name_of_an_open_file` with it.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -13,9 +13,18 @@ fn the_operating_systems_files() {
     keeps_the_contract(&OsFiles, &home.path().join("new"));
 }
 
+/// Windows needs NTFS for this. It fails under Wine, which keeps the name until the file is closed.
+#[test]
+fn the_operating_system_frees_the_name_of_an_open_file() {
+    let home = tempfile::tempdir().unwrap();
+    frees_the_name_of_an_open_file(&OsFiles, home.path());
+}
+
 #[test]
 fn the_simulated_disk() {
-    keeps_the_contract(&SimDisk::new(), Path::new("/new"));
+    let disk = SimDisk::new();
+    keeps_the_contract(&disk, Path::new("/new"));
+    frees_the_name_of_an_open_file(&disk, Path::new("/new"));
 }
 
 /// `dir` must not exist. What must survive a power failure is tested in `raft-log/sim`.
@@ -68,10 +77,10 @@ fn creating<F: Files>(files: &F, dir: &Path) {
     let old = files.create(&path).unwrap();
     assert_eq!((old.len().unwrap(), old.is_empty().unwrap()), (0, true));
     old.write_all_at(b"old", 0).unwrap();
+    drop(old);
     let new = files.create(&path).unwrap();
     assert!(new.is_empty().unwrap());
     new.write_all_at(b"new", 0).unwrap();
-    assert_eq!(content(&old), b"old", "the old handle keeps the old file");
     assert_eq!(content(&files.open(&path).unwrap()), b"new");
 }
 
@@ -118,12 +127,25 @@ fn renaming_and_removing<F: Files>(files: &F, dir: &Path) {
     assert!(names.contains(&"to".to_owned()) && !names.contains(&"from".to_owned()));
 
     files.remove(&to).unwrap();
-    assert_missing(files.open(&to));
-    assert_missing(files.remove(&to));
     file.write_all_at(b"M", 0).unwrap();
     assert_eq!(content(&file), b"Moved", "an open handle stays usable");
     file.sync_all().unwrap();
+    drop(file);
+    assert_missing(files.open(&to));
+    assert_missing(files.remove(&to));
     files.sync_dir(dir).unwrap();
+}
+
+fn frees_the_name_of_an_open_file<F: Files>(files: &F, dir: &Path) {
+    let path = dir.join("open");
+    let old = create(files, &path, b"old");
+    let _new = create(files, &path, b"new");
+    assert_eq!(content(&old), b"old", "the old handle keeps the old file");
+    assert_eq!(content(&files.open(&path).unwrap()), b"new");
+
+    files.remove(&path).unwrap();
+    assert_missing(files.open(&path));
+    assert_missing(files.remove(&path));
 }
 
 fn locking<F: Files>(files: &F, dir: &Path) {

@@ -270,7 +270,7 @@ impl fmt::Debug for Dial {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use rustix::net::{AddressFamily, SocketType, bind, getsockname, listen, socket};
 

@@ -24,6 +24,7 @@ mod send_queue;
 mod slots;
 mod socket;
 mod sync;
+mod system;
 #[cfg(feature = "tls")]
 pub mod tls;
 mod transport;

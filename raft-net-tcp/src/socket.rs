@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::coop;
 use tokio::time::Instant;
 
+use crate::system;
 use crate::tunnel::{ByteStream, Remote, Tunnel};
 
 /// The task of a connection moves about this number of bytes before others get a turn. They may
@@ -158,19 +158,7 @@ impl Socket {
     /// # Errors
     /// Those of the socket. A tunnel does not support this.
     pub fn end_after_silence(&mut self, silence_max: Duration) -> io::Result<()> {
-        let tcp = self.tcp()?;
-        // The first probe comes after half of the time, and up to three more in the rest.
-        sockopt::set_tcp_keepidle(&*tcp, silence_max / 2)?;
-        sockopt::set_tcp_keepintvl(&*tcp, silence_max / 6)?;
-
-        // Also covers sent data without an acknowledgement, which keepalive does not check.
-        #[cfg(target_os = "linux")]
-        {
-            let ms = u32::try_from(silence_max.as_millis()).unwrap_or(u32::MAX);
-            sockopt::set_tcp_user_timeout(&*tcp, ms)?;
-        }
-
-        Ok(sockopt::set_socket_keepalive(&*tcp, true)?)
+        system::end_after_silence(self.tcp()?, silence_max)
     }
 
     /// Lets the connection read and write more before others get a turn.

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -526,9 +525,13 @@ fn unsafe_and_missing_files_are_named() {
         for_node_2.contains("1.node.raft-kv.internal") && for_node_2.contains("not for node 2")
     );
     let key = dir.join("tls.key");
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o604)).unwrap();
-    assert!(error(&dir, 1).contains("chmod 600"));
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o640)).unwrap();
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::PermissionsExt;
+        fs::set_permissions(&key, fs::Permissions::from_mode(0o604)).unwrap();
+        assert!(error(&dir, 1).contains("chmod 600"));
+        fs::set_permissions(&key, fs::Permissions::from_mode(0o640)).unwrap();
+    }
     Tls::for_node(&dir, 1, false, HTTP).unwrap();
     fs::write(&key, "-----BEGIN PRIVATE KEY-----\nsecret\n").unwrap();
     let invalid = error(&dir, 1);

@@ -1,7 +1,6 @@
 //! `cas`.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use clap::Args;
@@ -34,8 +33,8 @@ pub(crate) struct CasArgs {
 
 pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
     let new = context.read_value(args.new)?;
-    let key = Bytes::from(args.key.into_vec());
-    let old = Bytes::from(args.old.into_vec());
+    let key = Bytes::from(args.key.into_encoded_bytes());
+    let old = Bytes::from(args.old.into_encoded_bytes());
     let conditions = Conditions {
         value: Some(old.clone()),
         lock: args.lock.if_lock,

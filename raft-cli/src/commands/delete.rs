@@ -1,7 +1,6 @@
 //! `delete`.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use clap::Args;
@@ -49,7 +48,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
         ));
     }
 
-    let key = Bytes::from(args.key.unwrap_or_default().into_vec());
+    let key = Bytes::from(args.key.unwrap_or_default().into_encoded_bytes());
     if args.all && !key.is_empty() {
         return Err(Failure::usage("--all cannot be combined with a KEY"));
     }

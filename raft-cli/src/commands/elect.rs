@@ -3,7 +3,6 @@
 
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use raft_kv_client::api::KeyValue;
@@ -68,7 +67,9 @@ pub(super) async fn observe(context: &mut Context, args: ElectArgs) -> Outcome {
         return Err(Failure::usage(message));
     }
 
-    let mut observer = context.patient_client().observe(args.name.into_vec());
+    let mut observer = context
+        .patient_client()
+        .observe(args.name.into_encoded_bytes());
     let mut outages = OutageReporter::new(context);
     let mut leader = observer.next().await?;
     loop {

@@ -1,7 +1,6 @@
 //! `get`.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use clap::Args;
@@ -34,7 +33,7 @@ pub(crate) struct GetArgs {
 }
 
 pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
-    let key = Bytes::from(args.key.into_vec());
+    let key = Bytes::from(args.key.into_encoded_bytes());
     let mut get = context.client().get(key.clone());
     if args.stale {
         get = get.stale();

@@ -1,7 +1,6 @@
 //! `put`.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -63,11 +62,11 @@ pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
     // Read the value before creating the request, because reading standard input restarts the time
     // limit.
     let value = context.read_value(args.value)?;
-    let key = Bytes::from(args.key.into_vec());
+    let key = Bytes::from(args.key.into_encoded_bytes());
     let conditions = Conditions {
         absent: args.if_absent,
         revision: args.if_rev,
-        value: args.if_value.map(|value| value.into_vec().into()),
+        value: args.if_value.map(|value| value.into_encoded_bytes().into()),
         lock: args.lock.if_lock,
     };
 

@@ -1,7 +1,6 @@
 //! `range`.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use clap::Args;
@@ -64,7 +63,7 @@ impl RangeArgs {
 }
 
 pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
-    let bytes = |key: &OsString| Bytes::from(key.clone().into_vec());
+    let bytes = |key: &OsString| Bytes::from(key.clone().into_encoded_bytes());
     // The keys that are not listed yet. One reply may not have space for all of them.
     let mut rest = match (&args.prefix, &args.from, &args.to) {
         (Some(prefix), ..) => KeyRange::Prefix(bytes(prefix)),

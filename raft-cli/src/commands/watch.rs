@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStringExt;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -54,11 +53,11 @@ pub(crate) struct WatchArgs {
 }
 
 pub(super) async fn watch(context: &mut Context, args: WatchArgs) -> Outcome {
-    let key = Bytes::from(args.key.into_vec());
+    let key = Bytes::from(args.key.into_encoded_bytes());
     let keys = if args.prefix {
         KeyRange::Prefix(key)
     } else if let Some(to) = args.to {
-        key_range(key, Some(to.into_vec().into()))?
+        key_range(key, Some(to.into_encoded_bytes().into()))?
     } else if key.is_empty() {
         let failure = Failure::usage("a key must not be empty");
         return Err(failure.hint("to watch every key, use `watch --prefix ''`"));

@@ -24,6 +24,7 @@ use super::machine::{Ask, End, Read};
 use super::read::{ReadError, refused};
 use super::write::{WriteError, WriteRefusal, unexpected_reply, write};
 use super::{Cause, Failure};
+use crate::system::boottime;
 
 /// The clocks of the client and the leader may differ by one part in this number.
 const MARGIN: u32 = 50;
@@ -514,23 +515,4 @@ pub async fn lease_request(
         End::Replied { .. } => Err(ReadError::Unavailable(Cause::Protocol.into())),
         End::NotApplied(failure) | End::Unknown(failure) => Err(refused(failure)),
     }
-}
-
-/// The time since the machine started. It includes the time when the machine was suspended, like
-/// the clock of the cluster's leader.
-#[cfg(target_os = "linux")]
-fn boottime() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
-    Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or_default())
-}
-
-/// The time since the first call. Whether it includes the time when the machine was suspended
-/// depends on the operating system.
-#[cfg(not(target_os = "linux"))]
-fn boottime() -> Duration {
-    use std::sync::OnceLock;
-    use std::time::Instant;
-    static START: OnceLock<Instant> = OnceLock::new();
-    START.get_or_init(Instant::now).elapsed()
 }

@@ -36,6 +36,7 @@ mod range;
 #[doc(hidden)]
 pub mod raw;
 mod read;
+mod system;
 mod transaction;
 mod watch;
 mod watch_cursor;

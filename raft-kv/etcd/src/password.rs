@@ -3,9 +3,7 @@
 //! The access document has the salt, and the hash of the token. A thief has to compute Argon2id for
 //! each guess. A client that knows the password gets the token when it logs in.
 
-use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
-use std::io::Read;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -41,8 +39,7 @@ pub(crate) async fn new_token(
     let derived = spawn_blocking(move || {
         let _turn = turn;
         let mut salt = [0; 16];
-        let random = File::open("/dev/urandom");
-        random.ok()?.read_exact(&mut salt).ok()?;
+        getrandom::fill(&mut salt).ok()?;
         let salt = u128::from_le_bytes(salt);
 
         Some(AccessToken {

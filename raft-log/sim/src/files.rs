@@ -227,8 +227,9 @@ impl FileHandle for SimFile {
         let pages =
             (inode, offset / 4096 * 4096)..(inode, (offset + len as u64).next_multiple_of(4096));
         if len > 0 && state.bad_bytes.range(pages).next().is_some() {
-            // EIO
-            return Err(io::Error::from_raw_os_error(5));
+            // `ERROR_CRC` or `EIO`.
+            let code = if cfg!(windows) { 23 } else { 5 };
+            return Err(io::Error::from_raw_os_error(code));
         }
 
         if let (Some(to), Some(from)) = (buf.get_mut(..len), bytes.get(..len)) {

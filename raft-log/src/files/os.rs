@@ -5,13 +5,36 @@ use std::io;
 use std::path::Path;
 
 use super::{FileHandle, Files};
+use crate::system;
 
 /// The file system of the operating system.
 ///
-/// Durability is tested on Linux. Other systems depend on `File::sync_data`, and Windows does not
-/// sync directories.
+/// Durability is tested on Linux. The README says what the log relies on in macOS and Windows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OsFiles;
+
+/// An open directory of [`OsFiles`], for callers that must tell a failure to open it from a failed
+/// sync. [`Files::sync_dir`] takes both steps.
+#[derive(Debug)]
+pub struct OsDirectory(File);
+
+impl OsDirectory {
+    /// Opens a directory.
+    ///
+    /// # Errors
+    /// Any error of the file system.
+    pub fn open(dir: &Path) -> io::Result<Self> {
+        system::open_dir(dir).map(Self)
+    }
+
+    /// Makes all changes of names in the directory durable.
+    ///
+    /// # Errors
+    /// Any error of the file system.
+    pub fn sync(&self) -> io::Result<()> {
+        system::sync_dir(&self.0)
+    }
+}
 
 /// The empty file that a process locks together with the directory.
 pub(crate) const LOCK_FILE: &str = "lock";
@@ -82,18 +105,6 @@ impl OsFiles {
     }
 }
 
-/// Whether a directory is on another file system than its parent.
-#[cfg(unix)]
-fn is_mount_point(dir: &Path, parent: &Path) -> io::Result<bool> {
-    use std::os::unix::fs::MetadataExt;
-    Ok(fs::symlink_metadata(dir)?.dev() != fs::metadata(parent)?.dev())
-}
-
-#[cfg(not(unix))]
-fn is_mount_point(_: &Path, _: &Path) -> io::Result<bool> {
-    Ok(false)
-}
-
 impl Files for OsFiles {
     type Handle = File;
     type Lock = OsLock;
@@ -107,7 +118,7 @@ impl Files for OsFiles {
 
         if dir.is_dir() {
             // The files do not depend on the file system above theirs, which may even hang.
-            if is_mount_point(dir, parent).unwrap_or(false) {
+            if system::is_mount_point(dir, parent).unwrap_or(false) {
                 return Ok(());
             }
             // Another process may have created the directory without syncing the parent.
@@ -117,10 +128,7 @@ impl Files for OsFiles {
         // `create_dir_all` would create the parents too, but not sync them.
         self.create_dir(parent)?;
 
-        let mut builder = fs::DirBuilder::new();
-        #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-        match builder.create(dir) {
+        match system::create_private_dir(dir) {
             // Another process may have created it just now.
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -131,10 +139,8 @@ impl Files for OsFiles {
 
     fn lock(&self, dir: &Path) -> io::Result<Option<OsLock>> {
         // NFS gives an exclusive lock only to a process that has opened the file for writing.
-        let mut options = OpenOptions::new();
+        let mut options = system::private_file();
         options.read(true).write(true).create(true).truncate(false);
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
 
         let file = options.open(dir.join(LOCK_FILE))?;
         OsLock::take(dir, Some(file), File::try_lock)
@@ -164,10 +170,8 @@ impl Files for OsFiles {
             _ => {}
         }
 
-        let mut options = OpenOptions::new();
+        let mut options = system::private_file();
         options.read(true).write(true).create_new(true);
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         options.open(file)
     }
 
@@ -188,11 +192,7 @@ impl Files for OsFiles {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        #[cfg(unix)]
-        File::open(dir)?.sync_all()?;
-        #[cfg(not(unix))]
-        let _ = dir;
-        Ok(())
+        OsDirectory::open(dir)?.sync()
     }
 }
 
@@ -203,11 +203,7 @@ impl FileHandle for File {
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         loop {
-            #[cfg(unix)]
-            let result = std::os::unix::fs::FileExt::read_at(self, buf, offset);
-            #[cfg(windows)]
-            let result = std::os::windows::fs::FileExt::seek_read(self, buf, offset);
-            match result {
+            match system::read_at(self, buf, offset) {
                 // A signal has arrived. Read again, because callers do not expect this error.
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 result => return result,
@@ -215,22 +211,8 @@ impl FileHandle for File {
         }
     }
 
-    #[cfg(unix)]
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        std::os::unix::fs::FileExt::write_all_at(self, bytes, offset)
-    }
-
-    #[cfg(windows)]
-    fn write_all_at(&self, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let written = std::os::windows::fs::FileExt::seek_write(self, bytes, offset)?;
-            if written == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
-            }
-            bytes = bytes.get(written..).unwrap_or_default();
-            offset += written as u64;
-        }
-        Ok(())
+        system::write_all_at(self, bytes, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {

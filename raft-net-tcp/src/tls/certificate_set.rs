@@ -1,8 +1,8 @@
 //! Loads the files of a directory, and builds the settings of both sides from them.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 use std::{fs, io};
 
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -18,6 +18,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use super::certificate::CertificateInfo;
 use super::errors::{TlsError, explain};
 use super::short_chains::ShortChains;
+use crate::system;
 
 /// The name of this crate's protocol in ALPN.
 pub(super) const OURS: &str = "raft-kv/1";
@@ -54,9 +55,8 @@ pub(super) struct FileTimes([Option<FileTime>; 3]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FileTime {
     bytes: u64,
-    modified_seconds: i64,
-    modified_nanos: i64,
-    inode: u64,
+    modified: Option<SystemTime>,
+    number: u64,
 }
 
 impl FileTimes {
@@ -65,9 +65,8 @@ impl FileTimes {
             let file = fs::metadata(dir.join(name)).ok()?;
             Some(FileTime {
                 bytes: file.len(),
-                modified_seconds: file.mtime(),
-                modified_nanos: file.mtime_nsec(),
-                inode: file.ino(),
+                modified: file.modified().ok(),
+                number: system::file_number(&file),
             })
         }))
     }
@@ -247,8 +246,8 @@ fn chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
     }
 
     let chain = certificates(&certificate)?;
-    let mode = fs::metadata(&key).map_err(|error| TlsError::new(&key, error))?;
-    if mode.mode() & 0o007 != 0 {
+    let found = fs::metadata(&key).map_err(|error| TlsError::new(&key, error))?;
+    if system::is_open_to_all(&found) {
         let why = "all users of this machine can use this key; run `chmod 600` on it";
         return Err(TlsError::new(&key, why));
     }

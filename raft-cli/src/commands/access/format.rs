@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use raft_kv_client::access::TokenHash;
@@ -13,7 +12,7 @@ use serde_json::Value;
 /// Parses a grant in an argument.
 pub(in crate::commands) fn grant() -> impl TypedValueParser<Value = KeyGrant> {
     OsStringValueParser::new().try_map(|text: OsString| {
-        KeyGrant::parse(text.as_bytes())
+        KeyGrant::parse(text.as_encoded_bytes())
             .ok_or("expected r:, w: or rw: and a key, such as 'rw:/app/*'")
     })
 }

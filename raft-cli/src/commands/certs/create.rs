@@ -1,11 +1,11 @@
 //! Creates certificates, and writes their files.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use raft_log::{Files, OsFiles};
 use raft_net_tcp::tls::CertificateInfo;
 use raft_net_tcp::{ANY_NODE, user_name};
 use rcgen::{
@@ -15,6 +15,7 @@ use rcgen::{
 
 use super::{NodeId, show};
 use crate::failure::{Exit, Failure, Outcome};
+use crate::system;
 
 /// Clocks differ, so certificates are valid from an hour ago.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
@@ -252,14 +253,12 @@ fn read_ca_file(file: &Path) -> Result<String, Failure> {
 /// none is replaced.
 fn write_files(dir: &Path, files: &[(&str, String, u32)]) -> Outcome {
     let write = || -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        system::create_private_dir(dir)?;
         let draft = |name: &str| dir.join(format!(".{name}.new"));
         for (name, text, mode) in files {
             // An interrupted command may have left one.
             let _ = fs::remove_file(draft(name));
-            let mut options = OpenOptions::new();
-            options.write(true).create_new(true).mode(*mode);
-            let mut file = options.open(draft(name))?;
+            let mut file = system::create_file(&draft(name), *mode)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
         }
@@ -268,7 +267,7 @@ fn write_files(dir: &Path, files: &[(&str, String, u32)]) -> Outcome {
             fs::rename(draft(name), dir.join(name))?;
         }
         // Otherwise, the renames could get lost in a power failure.
-        File::open(dir)?.sync_all()
+        OsFiles.sync_dir(dir)
     };
 
     write().map_err(|error| {

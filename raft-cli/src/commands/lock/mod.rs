@@ -1,69 +1,33 @@
 //! `lock`: holds a lock, alone or while a command runs. `elect` uses it too.
 //!
-//! With a command, there are three processes:
-//!
-//! ```text
-//! holder (raft-cli lock ...)  acquires the lock, renews its lease and forwards signals;
-//!  |                          releases the lock when all processes of the command are gone
-//!  +- watchdog (raft-cli)     ends the command before the lock can be lost
-//!      +- command             leads its own process group
-//! ```
-//!
-//! While a process of the command's group runs, the lock is held, by the holder's clock. This also
-//! holds in these cases:
-//!
-//! - **The holder is stopped or disconnected.** The watchdog learns of no renewal, and ends the
-//!   command in time.
-//! - **The holder is killed.** Its socket closes, and the watchdog ends the command at once.
-//! - **The watchdog is killed.** The kernel kills the command. The holder kills the other processes
-//!   of the group. On systems other than Linux, the command survives, and the lock is not released.
-//! - **All are stopped, or the machine is suspended.** Each of them first checks the clock when it
-//!   continues.
-//! - **The command is another `raft-cli lock`.** Its own command is in another process group. Its
-//!   watchdog kills that at once when its holder is killed.
-//!
-//! There are two exceptions: processes that left the group, and a watchdog that is stopped or
-//! killed together with the holder.
-//!
-//! `deadlines` says when to end a command. `messages` are exchanged between the holder and the
-//! watchdog. `holder` and `signals` run in the first process. `watchdog` is the second one, and
-//! `launch` starts both lower processes.
+//! `command` runs a command under the lock, and catches signals. Windows has `no_command.rs`
+//! in its place.
 
-mod deadlines;
-mod holder;
-mod launch;
-mod messages;
-mod process_group;
-mod signals;
-mod watchdog;
+#[cfg_attr(windows, path = "no_command.rs")]
+mod command;
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
-use std::pin::pin;
-use std::process::ExitCode;
+use std::io;
 use std::time::Duration;
-use std::{io, mem};
 
 use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::{Acquire, Lock, LockError};
-use rustix::system::uname;
 use serde_json::json;
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use self::deadlines::Moment;
-use self::holder::{End, EndReason, HeldUntil, Task};
-use self::launch::{AT_ONCE, FAILED, LAUNCHER, NOT_ACQUIRED, WATCHDOG};
-use self::process_group::Status;
-use self::signals::Signals;
+use self::command::Signals;
+pub(crate) use self::command::run_helper;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, refused_write};
 use crate::output::{Output, add, bytes_json};
+use crate::system;
 use crate::values::{duration, format_lease_id, name, ttl};
 
-/// The longest time between two checks for a renewal.
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Exit statuses in addition to those of the command. `env`, `nice` and `timeout` use the same.
+const NOT_ACQUIRED: u8 = 124;
+const FAILED: u8 = 125;
+
 /// How long the process may take to end the lease of a lost lock.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -127,21 +91,6 @@ pub(super) struct HoldArgs {
     command: Vec<OsString>,
 }
 
-/// Runs a helper process, if `arguments` are those of one. Returns its exit status.
-pub(crate) fn run_helper(arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
-    let words: Vec<OsString> = arguments.skip(1).collect();
-    let (helper, rest) = words.split_first()?;
-    if helper == WATCHDOG {
-        let (at_end, command) = rest.split_first()?;
-        Some(watchdog::run(command, at_end == AT_ONCE))
-    } else if helper == LAUNCHER {
-        let (parent, command) = rest.split_first()?;
-        Some(launch::execute(parent, command))
-    } else {
-        None
-    }
-}
-
 /// The exit status of the process, or a failure to report.
 pub(super) type ExitResult = Result<u8, Failure>;
 
@@ -163,6 +112,10 @@ impl Request {
     /// Acquires the lock, and holds it.
     pub(super) async fn run(self, context: &mut Context) -> ExitResult {
         let has_command = !self.hold.command.is_empty();
+        if has_command && let Err(failure) = command::check_supported() {
+            return report_failure(context, failure, FAILED);
+        }
+
         // Without this check, a script whose variable is not set would hold the lock forever.
         let last_argument = std::env::args_os().next_back();
         if !has_command && last_argument.is_some_and(|last| last == "--") {
@@ -209,7 +162,7 @@ impl Request {
 
     /// Waits for the lock. If a signal arrives first, leaves the queue.
     async fn acquire(&self, context: &Context, signals: &mut Signals) -> Result<Acquired, Failure> {
-        let bytes = |word: &OsString| Bytes::from(word.clone().into_vec());
+        let bytes = |word: &OsString| Bytes::from(word.clone().into_encoded_bytes());
         let mut acquire: Acquire = context
             .patient_client()
             .lock(bytes(&self.name))
@@ -284,132 +237,6 @@ impl Request {
         // A script may wait for the token, while this process continues to hold the lock.
         output.flush()
     }
-
-    /// Runs the command, and releases the lock when all of its processes are gone.
-    async fn run_command(
-        &self,
-        context: &mut Context,
-        lock: Lock,
-        mut early_signals: Signals,
-    ) -> ExitResult {
-        let signals = Signals::forwarded().map_err(|error| cannot("catch signals", error))?;
-        // Signals that arrive from now on are also in `signals`, so none is missed.
-        if let Some(signal) = early_signals.arrived() {
-            lock.release().await?;
-            return Ok(status_of_signal(signal));
-        }
-        drop(early_signals);
-
-        let task = Task {
-            words: &self.hold.command,
-            environment: self.environment(&lock, context),
-            ttl: self.hold.ttl,
-        };
-        let (renewals, until) = watch::channel(held_until(&lock));
-        let end = {
-            let mut run = pin!(holder::run(task, until, signals));
-            tokio::select! {
-                end = &mut run => end,
-                // The lock is lost, so the watchdog ends the command now.
-                () = report_renewals(&lock, &renewals) => run.await,
-            }
-        };
-
-        let End { reason, gone } = match end {
-            Ok(end) => end,
-            Err(error) => {
-                lock.release().await?;
-                return Err(cannot("start the watchdog of the command", error));
-            }
-        };
-
-        let released = match (gone, reason) {
-            // A process may still run, so the lock is held until its lease expires.
-            (false, _) => {
-                mem::forget(lock);
-                Ok(())
-            }
-            (true, EndReason::LockLost) => {
-                abandon(lock).await;
-                Ok(())
-            }
-            (true, _) => lock.release().await.map(drop),
-        };
-
-        end_at_signals(context);
-        if !gone {
-            let message =
-                "some processes of the command could not be stopped, so the lock is not released";
-            let failure = Failure::new(Exit::Other, message).answered().hint(
-                "the lock becomes free when its lease expires, even if they are still running",
-            );
-            failure.print(&mut context.output)?;
-        }
-
-        match reason {
-            EndReason::Exited(status) => {
-                // The command has succeeded, even if the lock is only free when its lease expires.
-                if let Err(error) = released {
-                    Failure::from(error).answered().print(&mut context.output)?;
-                }
-                Ok(status)
-            }
-            EndReason::LockLost => Err(lost(
-                context,
-                "the lock was lost, so the command was stopped",
-            )),
-            EndReason::WatchdogKilled => Err(Failure::new(
-                Exit::Other,
-                "the command's watchdog was killed, so the command was killed too",
-            )),
-            // The watchdog has reported why.
-            EndReason::NotStarted => Ok(FAILED),
-        }
-    }
-
-    /// The additional environment variables of the command.
-    fn environment(&self, lock: &Lock, context: &Context) -> Vec<(&'static str, OsString)> {
-        // The members may have changed while this process waited for the lock.
-        let mut endpoints = context.global.endpoints.clone();
-        let mut known = context.client().known_addresses();
-        known.retain(|address| !endpoints.contains(address));
-        endpoints.append(&mut known);
-
-        // With these variables, a `raft-cli` in the command uses the same cluster.
-        let mut environment = vec![("RAFT_ENDPOINTS", endpoints.join(",").into())];
-        if let Some(command) = &context.global.tunnel {
-            environment.push(("RAFT_TUNNEL", command.into()));
-        }
-        let files = [
-            ("RAFT_TLS_DIR", &context.global.tls_dir),
-            ("RAFT_TOKEN_FILE", &context.global.token_file),
-        ];
-        for (name, path) in files {
-            if let Some(path) = path {
-                // The command may change its directory.
-                let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
-                environment.push((name, path.into()));
-            }
-        }
-
-        let name = self.name.clone();
-        let key = OsString::from_vec(lock.key().into());
-        let token = lock.token().to_string().into();
-        environment.extend(match &self.value {
-            None => vec![
-                ("RAFT_LOCK_NAME", name),
-                ("RAFT_LOCK_KEY", key),
-                ("RAFT_LOCK_TOKEN", token),
-            ],
-            Some(value) => vec![
-                ("RAFT_ELECTION_NAME", name),
-                ("RAFT_ELECTION_VALUE", value.clone()),
-                ("RAFT_ELECTION_KEY", key),
-                ("RAFT_ELECTION_TOKEN", token),
-            ],
-        });
-        environment
-    }
 }
 
 /// Ends the lease of a lost lock. If only the lock's key was deleted, the lease is still alive, and
@@ -436,12 +263,7 @@ fn cannot(what: &str, error: io::Error) -> Failure {
 
 /// Tells other clients who holds the lock: the machine and the process.
 fn describe_holder() -> String {
-    let host = uname();
-    format!(
-        "{}:{}",
-        host.nodename().to_string_lossy(),
-        std::process::id()
-    )
+    format!("{}:{}", system::host_name(), std::process::id())
 }
 
 /// The result of waiting for a lock.
@@ -453,33 +275,7 @@ enum Acquired {
 
 /// The exit status of a process that a signal ended, as a shell reports it.
 fn status_of_signal(signal: i32) -> u8 {
-    Status::Signaled(signal).code()
-}
-
-fn held_until(lock: &Lock) -> HeldUntil {
-    // Read the clock first. If the process is stopped between the two lines, the result is too
-    // early and not too late.
-    let now = Moment::now();
-    let remaining = lock.remaining();
-    (!remaining.is_zero()).then(|| now.plus(remaining))
-}
-
-/// Reports every renewal, until the lock is lost.
-async fn report_renewals(lock: &Lock, renewals: &watch::Sender<HeldUntil>) {
-    let mut last = None;
-    while !lock.is_lost() {
-        let until = held_until(lock);
-        if until.is_some_and(|until| last.is_none_or(|last| until > last)) {
-            last = until;
-            renewals.send_replace(until);
-        }
-        tokio::select! {
-            () = lock.renewed() => {}
-            // `renewed` misses a renewal that came before it was called.
-            () = sleep(RENEWAL_CHECK_INTERVAL) => {}
-        }
-    }
-    renewals.send_replace(None);
+    u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }
 
 /// Lets signals end this process again. The caught ones are no longer handled, and writing the last

@@ -3,7 +3,6 @@
 mod format;
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use clap::Args;
@@ -66,7 +65,7 @@ pub(crate) struct TxnArgs {
 pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
     let file = args.file.unwrap_or_else(|| "-".into());
     // Otherwise, the error would be about a missing file with a strange name.
-    if file.as_bytes().starts_with(b"{") {
+    if file.as_encoded_bytes().starts_with(b"{") {
         let message = "the transaction is read from a file or standard input, not from an argument";
         return Err(Failure::usage(message).hint("type: echo '{…}' | raft-cli txn"));
     }

@@ -9,7 +9,7 @@ use raft_node_protocol::FileKind;
 use raft_node_replica::{FoundDamage, convert};
 
 use crate::repair::describe;
-use crate::{NodeFiles, StorageFiles, lacks_resources, members_file};
+use crate::{NodeFiles, StorageFiles, lacks_resources, members_file, system};
 
 /// A check pauses after this many bytes.
 pub const BURST_BYTES: u64 = 1 << 20;
@@ -49,7 +49,7 @@ impl<S: StorageFiles> NodeFiles<S> {
         expected: &ExpectedFiles<S>,
         observer: &mut impl CheckObserver,
     ) {
-        empty_cache(dir);
+        system::empty_cache(dir);
 
         let members = check_members(&self.files, dir, expected.has_members);
         observer.add_files(members.is_some().into());
@@ -158,16 +158,3 @@ fn read_snapshot<F: Files>(
         }
     }
 }
-
-/// Removes the files of a directory from the page cache, which hides what the disk has lost. If
-/// this fails, the check only proves less.
-#[cfg(target_os = "linux")]
-fn empty_cache(dir: &Path) {
-    let names = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    for file in names.filter_map(|name| std::fs::File::open(name.path()).ok()) {
-        let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-fn empty_cache(_: &Path) {}

@@ -1,9 +1,7 @@
 //! Opens the data directory, and loads its state.
 
-use std::fs::Permissions;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use raft_core::{Boot, Incarnation, MemberId, NodeId};
@@ -19,7 +17,7 @@ use tracing::{info, warn};
 use crate::repair::{self, Found};
 use crate::{
     DirectoryError, LoadedState, StorageFiles, WatchedFiles, check, members_file, recovered,
-    restored_state, snapshot, space, verify,
+    restored_state, snapshot, space, system, verify,
 };
 
 /// An open data directory.
@@ -78,7 +76,7 @@ pub fn open<S: StorageFiles>(
         })?;
     }
 
-    make_private(dir);
+    system::make_private(dir);
     Ok((directory, loaded))
 }
 
@@ -141,24 +139,6 @@ pub fn load<S: StorageFiles, F: Files>(
         repairs += 1;
         // It may contain the start of a damaged snapshot.
         *machine = machine.empty();
-    }
-}
-
-/// Takes an existing directory away from the other users of the machine, because it holds all data.
-fn make_private(dir: &Path) {
-    let mode = std::fs::metadata(dir).map_or(0, |found| found.permissions().mode());
-    if mode & 0o007 == 0 {
-        return;
-    }
-
-    match std::fs::set_permissions(dir, Permissions::from_mode(0o700)) {
-        Ok(()) => {
-            info!(dir = %dir.display(), "all users could open the data directory; now only its owner can");
-        }
-        // For example, because another user owns the mounted disk.
-        Err(error) => {
-            warn!(dir = %dir.display(), %error, "all users can open the data directory; run `chmod 700` on it");
-        }
     }
 }
 

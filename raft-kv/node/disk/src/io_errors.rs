@@ -2,12 +2,12 @@
 
 use std::io::{self, ErrorKind};
 
-use rustix::io::Errno;
+use crate::system;
 
 /// Whether the process has too many open files, or no memory. That says nothing about the disk.
 pub fn lacks_resources(error: &io::Error) -> bool {
-    let errno = Errno::from_io_error(error);
-    matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+    let code = error.raw_os_error();
+    code.is_some_and(|code| system::NO_RESOURCES.contains(&code))
 }
 
 /// Whether an error means that the disk is full.

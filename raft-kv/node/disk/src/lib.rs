@@ -31,6 +31,7 @@ pub mod restored_state;
 pub mod snapshot;
 mod space;
 mod storage_files;
+mod system;
 pub mod verify;
 mod watched_files;
 mod worker;

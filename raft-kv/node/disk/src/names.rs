@@ -5,7 +5,6 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use raft_log::{Files, Reader, SUPERBLOCK, SnapshotReadError, Snapshots};
@@ -13,7 +12,7 @@ use raft_node_protocol::FileKind;
 use raft_node_replica::{DiskEvent, FoundDamage, Storage, convert};
 
 use crate::check::{check_members, members_finding};
-use crate::{ExpectedFiles, Finding, StorageFiles, WatchedFiles};
+use crate::{ExpectedFiles, Finding, StorageFiles, WatchedFiles, system};
 
 /// Tells whether the data directory was deleted or replaced. The log writes to open files, so
 /// writes succeed until it needs a new one.
@@ -30,10 +29,9 @@ impl OpenedDirectory {
     }
 
     fn is_lost(&self) -> bool {
-        let inode = |found: std::fs::Metadata| (found.dev(), found.ino());
-        let now = std::fs::metadata(self.path.join(SUPERBLOCK)).map(inode);
+        let now = system::inode_at(&self.path.join(SUPERBLOCK));
         // Another inode means that the directory was replaced, for example by an empty volume.
-        match (now, self.superblock.metadata().map(inode)) {
+        match (now, system::inode_of(&self.superblock)) {
             (Ok(now), Ok(opened)) => now != opened,
             (Err(error), _) => {
                 matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)

@@ -3,6 +3,8 @@
 use std::fs::DirEntry;
 use std::path::Path;
 
+use crate::system;
+
 /// Disk space of the data directory.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskSpace {
@@ -14,16 +16,9 @@ pub struct DiskSpace {
 
 /// Measures the files in a directory and the free space of its file system.
 pub fn space(dir: &Path) -> DiskSpace {
-    // Some FUSE file systems report no size. `f_bavail` leaves out the blocks that only root may
-    // use.
-    let disk = rustix::fs::statvfs(dir)
-        .ok()
-        .filter(|disk| disk.f_blocks > 0);
-    let free = disk.map(|disk| disk.f_bavail * disk.f_frsize);
-
     DiskSpace {
         used_bytes: size_of_files(dir),
-        free_bytes: free,
+        free_bytes: system::free_bytes(dir),
     }
 }
 

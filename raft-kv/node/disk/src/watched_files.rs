@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, Thread};
 
+use raft_log::files::OsDirectory;
 use raft_log::{FileHandle, Files, OsFiles};
 
 /// The file system. Clones share what they know.
@@ -227,7 +228,11 @@ impl Files for WatchedFiles {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         // If the directory cannot be opened, nothing was synced, and nothing is lost.
-        self.open_read(dir)?.sync_all()
+        let opened = self.watch("open", dir, || OsDirectory::open(dir))?;
+        let synced = self.sync(dir.into(), || opened.sync());
+
+        self.watch("close", dir, || drop(opened));
+        synced
     }
 }
 
@@ -273,8 +278,6 @@ impl Drop for Running {
 
 #[cfg(test)]
 mod tests {
-    use rustix::io::Errno;
-
     use super::*;
 
     #[test]
@@ -309,7 +312,9 @@ mod tests {
         file.sync_all().unwrap();
 
         // NFS and FUSE may return any error.
-        let failed = files.sync(Path::new("other").into(), || Err(Errno::ACCESS.into()));
+        let failed = files.sync(Path::new("other").into(), || {
+            Err(ErrorKind::PermissionDenied.into())
+        });
         assert!(failed.is_err());
         assert!(files.failed_sync().unwrap().starts_with("other: "));
         assert!(file.sync_all().is_err() && file.sync_data().is_err());

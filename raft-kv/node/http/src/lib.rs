@@ -15,6 +15,7 @@ mod host;
 mod metrics;
 mod page;
 mod routes;
+mod system;
 mod threads;
 
 use std::collections::VecDeque;

@@ -14,6 +14,7 @@ mod hosted;
 mod sessions;
 mod state;
 mod state_machine;
+mod system;
 pub mod wire;
 #[cfg(doc)]
 pub mod wire_format;

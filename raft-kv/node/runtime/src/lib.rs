@@ -26,6 +26,7 @@ mod node_loop;
 mod peers;
 mod port;
 mod service;
+mod system;
 mod threads;
 
 use std::hash::{BuildHasher, Hasher, RandomState};

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_log::{Files as _, OsFiles};
 use raft_node::database::{Fault, Image};
 use rusqlite::Connection;
 
@@ -75,8 +76,7 @@ impl Files {
         };
 
         // SQLite may just have created the WAL.
-        #[cfg(unix)]
-        File::open(dir)?.sync_all()?;
+        OsFiles.sync_dir(dir)?;
         Ok(files)
     }
 

@@ -21,7 +21,7 @@ const SALT: &str = "salt";
 const JOURNAL: &str = "journal";
 
 /// The error of a read from a bad sector.
-const EIO: i32 = 5;
+const EIO: i32 = if cfg!(windows) { 23 } else { 5 };
 
 /// The open files. A clone has the transactions up to its own moment.
 #[derive(Clone, Debug)]

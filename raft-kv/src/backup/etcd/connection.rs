@@ -14,11 +14,12 @@ use raft_kv_etcd::proto::etcdserverpb::{
 };
 use raft_kv_etcd::{HEAD_BYTES, frame};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::MoveError;
 use super::endpoint::{Endpoint, EtcdLogin, EtcdOptions};
+use crate::system;
 
 /// Works whatever keeps this client from connecting: a proxy, or a rare kind of key or certificate.
 const WAY_AROUND: &str = "check the scheme, the port and the certificates. If etcdctl can connect with them, add \
@@ -60,7 +61,7 @@ impl Connection {
 
     async fn open_member(endpoint: Endpoint, options: &EtcdOptions) -> Result<Self, Failed> {
         let requests = if endpoint.is_unix {
-            let stream = UnixStream::connect(&endpoint.address).await?;
+            let stream = system::connect_unix(&endpoint.address).await?;
             start(stream, &endpoint, options).await?
         } else {
             let stream = TcpStream::connect(&endpoint.address).await?;
@@ -220,7 +221,7 @@ async fn start_http(
     Ok(requests)
 }
 
-#[cfg(test)]
+#[cfg(all(test, unix))]
 mod tests {
     use std::convert::Infallible;
     use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,8 +1,7 @@
 //! The file of the audit log.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::thread;
@@ -11,6 +10,7 @@ use raft_kv::Server;
 use tracing::error;
 
 use crate::lines::LineQueue;
+use crate::system;
 
 /// The records that are not in the file yet.
 pub(crate) static LINES: LineQueue = LineQueue::new();
@@ -53,6 +53,5 @@ fn report(why: String) {
 }
 
 fn open(path: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.append(true).create(true).mode(0o600).open(path)
+    system::private_file().append(true).create(true).open(path)
 }

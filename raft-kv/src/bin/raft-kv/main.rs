@@ -16,6 +16,7 @@ mod recovery_report;
 mod serve;
 mod settings;
 mod stderr;
+mod system;
 mod systemd;
 
 use std::io::Write;
@@ -25,10 +26,10 @@ use std::thread;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
 use raft_kv_command_line::documentation;
-use tokio::signal::unix::{SignalKind, signal};
 
 use flags::{Cli, LogVerb, Verb};
 use settings::Settings;
+use system::StopSignals;
 
 // Every put allocates and frees memory. With many clients, mimalloc is 11 % faster than the
 // allocator of glibc, and needs as much memory. See docs/decisions.md.
@@ -61,7 +62,7 @@ impl Failure {
 }
 
 fn main() -> ExitCode {
-    match run() {
+    match system::with_large_stack(run) {
         Ok(()) => {
             // Other threads write these lines.
             stderr::LINES.flush();
@@ -223,17 +224,11 @@ pub(crate) fn exit_on_signal(
         .map_err(unwatched)?;
 
     let guard = runtime.enter();
-    let mut interrupted = signal(SignalKind::interrupt()).map_err(unwatched)?;
-    let mut terminated = signal(SignalKind::terminate()).map_err(unwatched)?;
+    let mut signals = StopSignals::catch().map_err(unwatched)?;
     drop(guard);
 
     thread::spawn(move || {
-        let number = runtime.block_on(async {
-            tokio::select! {
-                _ = interrupted.recv() => 2,
-                _ = terminated.recv() => 15,
-            }
-        });
+        let (_, number) = runtime.block_on(signals.next());
 
         let result = clean();
         // Do not block if standard error is a pipe that is not being read.

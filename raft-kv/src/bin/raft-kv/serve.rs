@@ -7,7 +7,6 @@ use clap::ArgMatches;
 use raft_kv::{Exit, Fatal, NodeConfigError, NodeStartError, ReplicaError, Server, StartError};
 use raft_kv_api::access::AUDIT;
 use raft_node_replica::bootstrap::BootstrapError;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 use tracing::level_filters::LevelFilter;
 use tracing::{info, warn};
@@ -18,6 +17,7 @@ use tracing_subscriber::{Layer, fmt};
 
 use crate::flags::{LogFormat, with_options};
 use crate::settings::Settings;
+use crate::system::{self, ReloadSignal, StopSignals};
 use crate::systemd::Supervisor;
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, etcd_options, stderr};
 
@@ -28,12 +28,7 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
         warn!("{warning}");
     }
 
-    // With huge pages, the store needs up to 40 % more memory and is not faster. If an old kernel
-    // refuses, it only costs memory.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
-    #[cfg(target_os = "linux")]
-    raise_open_files_limit();
+    system::prepare_for_node();
 
     // Connections and the node loop share one thread. They wait for each other most of the time,
     // and waking another thread would take longer than its work. See docs/performance.md. The log
@@ -50,28 +45,16 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
     result
 }
 
-/// Allows as many open files as possible. The default of most systems is 1,024, which is too low
-/// for thousands of clients.
-#[cfg(target_os = "linux")]
-fn raise_open_files_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let current = maximum;
-    // If it fails, the node accepts fewer connections.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
-}
-
 async fn run(settings: Settings) -> Result<(), Failure> {
     // Handle signals before anything that takes long, so that none is lost.
     let unable = |error| Failure::new(EXIT_OTHER, format!("cannot receive signals: {error}"));
-    let mut terminate = signal(SignalKind::terminate()).map_err(unable)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(unable)?;
+    let mut stop_signals = StopSignals::catch().map_err(unable)?;
     // Without certificates, the signal keeps its effect, so that a terminal that closes ends the
     // node. A service has no terminal, and must survive `systemctl reload`.
     let reloads =
         settings.server.node.tls_dir.is_some() || std::env::var_os("NOTIFY_SOCKET").is_some();
     let mut hangup = if reloads {
-        Some(signal(SignalKind::hangup()).map_err(unable)?)
+        Some(ReloadSignal::catch().map_err(unable)?)
     } else {
         None
     };
@@ -96,8 +79,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     let exit = loop {
         let signal = tokio::select! {
             exit = server.ended() => break exit,
-            _ = terminate.recv() => Some("SIGTERM"),
-            _ = interrupt.recv() => Some("SIGINT"),
+            (name, _) = stop_signals.next() => Some(name),
             () = &mut stdin_ended, if !stopping => None,
             () = received(&mut hangup) => {
                 // The disk may hang, and the node must still react to signals.
@@ -139,9 +121,9 @@ async fn run(settings: Settings) -> Result<(), Failure> {
 }
 
 /// Waits for a signal. Waits forever without one.
-async fn received(signal: &mut Option<Signal>) {
+async fn received(signal: &mut Option<ReloadSignal>) {
     match signal {
-        Some(signal) => drop(signal.recv().await),
+        Some(signal) => signal.next().await,
         None => std::future::pending().await,
     }
 }

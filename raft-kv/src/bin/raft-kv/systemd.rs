@@ -1,6 +1,5 @@
 //! Messages to systemd (`sd_notify(3)`), for a unit with `Type=notify`.
 
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 use std::{env, io};
 
@@ -8,11 +7,13 @@ use raft_kv::Server;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::warn;
 
+use crate::system::NotifySocket;
+
 /// How often to check the node's status.
 const STATUS_EVERY: Duration = Duration::from_millis(500);
 
 /// The supervisor of this process, usually systemd. None if the process was started without one.
-pub(crate) struct Supervisor(Option<UnixDatagram>);
+pub(crate) struct Supervisor(Option<NotifySocket>);
 
 impl Supervisor {
     /// Connects to the socket in `$NOTIFY_SOCKET`.
@@ -24,7 +25,7 @@ impl Supervisor {
         let socket = name
             .to_str()
             .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidFilename))
-            .and_then(connect);
+            .and_then(NotifySocket::connect);
         if let Err(error) = &socket {
             warn!(%error, "NOTIFY_SOCKET cannot be used");
         }
@@ -34,7 +35,7 @@ impl Supervisor {
     /// Sends a message. Errors are ignored, because the node works without its supervisor too.
     pub(crate) fn notify(&self, message: &str) {
         if let Some(socket) = &self.0 {
-            let _ = socket.send(message.as_bytes());
+            let _ = socket.send(message);
         }
     }
 
@@ -73,20 +74,6 @@ impl Supervisor {
 
         tokio::join!(report, feed);
     }
-}
-
-fn connect(name: &str) -> io::Result<UnixDatagram> {
-    let address = match name.strip_prefix('@') {
-        #[cfg(target_os = "linux")]
-        Some(name) => <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?,
-        _ => SocketAddr::from_pathname(name)?,
-    };
-
-    let socket = UnixDatagram::unbound()?;
-    // A supervisor that does not read its messages must not block the node.
-    socket.set_nonblocking(true)?;
-    socket.connect_addr(&address)?;
-    Ok(socket)
 }
 
 /// How long the supervisor waits for a `WATCHDOG=1` before it restarts the process.

@@ -1,15 +1,14 @@
 //! Metrics in the text format of Prometheus.
 
 mod list;
-mod process;
 
 use std::fmt::Write;
 
 use raft_node_disk::DiskSpace;
 use raft_node_runtime::monitoring::{Histogram, NodeMetrics};
 
+pub(super) use crate::system::Process;
 use list::METRICS;
-pub(super) use process::Process;
 
 /// The content type of the text format.
 pub(super) const TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

@@ -2,13 +2,12 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
-use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use raft_log::{SnapshotReadError, SnapshotReader};
 
 use super::{BackupError, padding, read_error, scratch};
+use crate::system;
 use crate::wire::{self, SnapshotHead};
 
 /// Formats in which backups are often stored: the offset and the bytes that identify each, what the
@@ -57,14 +56,13 @@ impl<'a> BackupInput<'a> {
         // Standard input cannot be opened by its path if it is a socket, or belongs to another
         // user, as in a container.
         let file = if path == Path::new("-") || path == Path::new("/dev/stdin") {
-            io::stdin().as_fd().try_clone_to_owned().map(File::from)
+            system::stdin()
         } else {
             File::open(path)
         };
         let mut file = file.map_err(failed)?;
 
-        let kind = file.metadata().map_err(failed)?.file_type();
-        if kind.is_file() || kind.is_dir() {
+        if system::is_on_disk(&file).map_err(failed)? {
             return Ok(Self { path, file });
         }
         if file.is_terminal() {
@@ -127,7 +125,7 @@ impl<'a> BackupInput<'a> {
         let file = self.path.to_path_buf();
         let has = |offset: usize, magic: &[u8]| {
             let mut found = vec![0; magic.len()];
-            self.file.read_exact_at(&mut found, offset as u64).is_ok() && found == magic
+            system::read_exact_at(&self.file, &mut found, offset as u64).is_ok() && found == magic
         };
         if has(ETCD.0, ETCD.1) {
             return BackupError::Foreign {

@@ -2,9 +2,10 @@
 //! [`raft_node_protocol::padding`].
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 
 use raft_node_protocol::padding::{FIELDS_BYTES, MAGIC, SHA256_BYTES};
+
+use crate::system;
 
 /// The length of the backup in a file with padding. None if it has none, or cannot be read.
 pub(super) fn backup_bytes(file: &File) -> Option<u64> {
@@ -13,8 +14,8 @@ pub(super) fn backup_bytes(file: &File) -> Option<u64> {
 
     let mut length = [0; 8];
     let mut magic = [0; 8];
-    file.read_exact_at(&mut length, fields_at).ok()?;
-    file.read_exact_at(&mut magic, fields_at + 8).ok()?;
+    system::read_exact_at(file, &mut length, fields_at).ok()?;
+    system::read_exact_at(file, &mut magic, fields_at + 8).ok()?;
 
     let length = u64::from_le_bytes(length);
     (magic == MAGIC && length <= fields_at).then_some(length)

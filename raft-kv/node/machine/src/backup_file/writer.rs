@@ -3,14 +3,13 @@
 use std::fmt;
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, BufWriter, IsTerminal, Seek, Write};
-use std::os::fd::AsFd;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use raft_log::SnapshotEncoder;
+use raft_log::{Files, OsFiles, SnapshotEncoder};
 
 use super::{BUFFER_BYTES, Backup, BackupContent, BackupError, BackupInput, scratch};
 use crate::Image;
+use crate::system::{self, stdout_if};
 use crate::wire::{self, SnapshotHead};
 
 /// Why a backup was not written. No partial file is left.
@@ -120,8 +119,9 @@ impl BackupWriter {
         Some(path.with_file_name(part))
     }
 
-    /// Creates the temporary file for a backup to `path`. Only its owner can read it, because it
-    /// will contain all data. With `force`, an existing regular file is replaced in the end.
+    /// Creates the temporary file for a backup to `path`. On Unix, only its owner can read it,
+    /// because it will contain all data. With `force`, an existing regular file is replaced in the
+    /// end.
     ///
     /// If `path` is a pipe or a character device, the temporary file is in the directory for
     /// temporary files, or else in memory. Then `force` has no effect.
@@ -160,8 +160,8 @@ impl BackupWriter {
         // An earlier process with the same process id may have been killed. `create_new` below does
         // not follow links of other users.
         let _ = fs::remove_file(&part);
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create_new(true).mode(0o600);
+        let mut options = system::private_file();
+        options.read(true).write(true).create_new(true);
         Ok(Self {
             file: options.open(&part).map_err(|why| unmade(&part, why))?,
             path: target,
@@ -238,7 +238,7 @@ impl BackupWriter {
             return Err(BackupWriteError::Exists(self.path.clone()));
         }
         fs::rename(part, &self.path).map_err(|source| failed("give it its name", source))?;
-        let synced = File::open(directory_of(&self.path)).and_then(|dir| dir.sync_all());
+        let synced = OsFiles.sync_dir(directory_of(&self.path));
         synced.map_err(|source| failed("sync its directory", source))?;
         Ok(backup)
     }
@@ -248,8 +248,7 @@ impl BackupWriter {
 #[must_use]
 pub fn is_stdout(path: &Path) -> bool {
     // With /dev/null, other output does no harm.
-    let is_same =
-        |found: Metadata| !found.file_type().is_char_device() && stdout_if(&found).is_some();
+    let is_same = |found: Metadata| !system::is_char_device(&found) && stdout_if(&found).is_some();
     names_stdout(path) || path.metadata().is_ok_and(is_same)
 }
 
@@ -260,39 +259,17 @@ fn names_stdout(path: &Path) -> bool {
 
 /// Opens a pipe or a device. Returns none if `path` is the name of a regular file.
 fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
-    let unfit = |what| BackupWriteError::Unfit {
-        file: path.to_path_buf(),
-        what,
-    };
-
-    let found = if names_stdout(path) {
-        stdout().and_then(|stdout| stdout.metadata())
+    let opened = if names_stdout(path) {
+        system::stdout()
     } else {
-        path.metadata()
-    };
-    let Ok(found) = found else {
-        return if path.is_symlink() {
-            Err(unfit("a link that leads nowhere"))
-        } else {
-            Ok(None)
+        let Some(found) = find_stream(path)? else {
+            return Ok(None);
         };
-    };
-
-    if found.is_dir() {
-        return Err(BackupWriteError::Directory(path.to_path_buf()));
-    }
-    if !is_stream(&found) {
-        return if found.is_file() {
-            Ok(None)
-        } else {
-            Err(unfit("neither a file nor a pipe"))
-        };
-    }
-
-    // A socket cannot be opened by its path, and a file would be overwritten from its start.
-    let opened = match stdout_if(&found) {
-        Some(stdout) => Ok(stdout),
-        None => OpenOptions::new().write(true).open(path),
+        // A socket cannot be opened by its path, and a file would be overwritten from its start.
+        match stdout_if(&found) {
+            Some(stdout) => Ok(stdout),
+            None => OpenOptions::new().write(true).open(path),
+        }
     };
     let stream = opened.map_err(|source| BackupWriteError::Io {
         file: path.to_path_buf(),
@@ -301,27 +278,34 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
     })?;
 
     if stream.is_terminal() {
-        Err(unfit("a terminal"))
+        Err(unfit(path, "a terminal"))
     } else {
         Ok(Some(stream))
     }
 }
 
+/// The metadata of the pipe or device at `path`. None for a regular file, or if nothing is there.
+fn find_stream(path: &Path) -> Result<Option<Metadata>, BackupWriteError> {
+    match path.metadata() {
+        Ok(found) if found.is_dir() => Err(BackupWriteError::Directory(path.to_path_buf())),
+        Ok(found) if is_stream(&found) => Ok(Some(found)),
+        Ok(found) if found.is_file() => Ok(None),
+        Ok(_) => Err(unfit(path, "neither a file nor a pipe")),
+        Err(_) if path.is_symlink() => Err(unfit(path, "a link that leads nowhere")),
+        Err(_) => Ok(None),
+    }
+}
+
+fn unfit(path: &Path, what: &'static str) -> BackupWriteError {
+    BackupWriteError::Unfit {
+        file: path.to_path_buf(),
+        what,
+    }
+}
+
 /// Whether to write to the file instead of replacing it. `/dev/stdout` may lead to a regular file.
 fn is_stream(found: &Metadata) -> bool {
-    let kind = found.file_type();
-    kind.is_fifo() || kind.is_char_device() || stdout_if(found).is_some()
-}
-
-/// Returns standard output if it is this file.
-fn stdout_if(found: &Metadata) -> Option<File> {
-    let stdout = stdout().ok()?;
-    let own = stdout.metadata().ok()?;
-    ((own.dev(), own.ino()) == (found.dev(), found.ino())).then_some(stdout)
-}
-
-fn stdout() -> io::Result<File> {
-    io::stdout().as_fd().try_clone_to_owned().map(File::from)
+    system::is_pipe(found) || system::is_char_device(found) || stdout_if(found).is_some()
 }
 
 /// The directory of a path.

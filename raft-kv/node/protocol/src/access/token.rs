@@ -4,9 +4,7 @@
 //! hash, which is enough for a random secret. Users cannot choose tokens. Clients of etcd can
 //! choose passwords, and a node derives a token from each with a slow hash function.
 
-use std::fmt;
-use std::fs::File;
-use std::io::{self, Read};
+use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
@@ -35,13 +33,12 @@ impl Token {
     /// # Errors
     /// If the operating system provides no random numbers.
     pub fn generate(user: &str) -> io::Result<Self> {
-        let mut random = File::open("/dev/urandom")?;
         let mut text = format!("{PREFIX}{user}_");
         let length = text.len() + SECRET_LETTERS;
 
         while text.len() < length {
             let mut byte = [0];
-            random.read_exact(&mut byte)?;
+            getrandom::fill(&mut byte).map_err(io::Error::other)?;
             // Skip higher numbers, so that all letters are equally likely.
             let letter = byte.first().map(|byte| usize::from(byte & 63));
             if let Some(letter) = letter.and_then(|letter| ALPHABET.get(letter)) {

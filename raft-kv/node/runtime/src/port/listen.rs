@@ -13,6 +13,7 @@ use super::security::check_exposure;
 use crate::config::{NodeConfig, NodeConfigError};
 use crate::launch::StartError;
 use crate::peers::Dialer;
+use crate::system;
 
 /// Limit on the connections that wait in the kernel.
 const BACKLOG: u32 = 1024;
@@ -91,14 +92,13 @@ fn reserve(address: SocketAddr) -> io::Result<(SocketAddr, TcpSocket)> {
             let Ok(socket) = TcpSocket::new_v6() else {
                 return reserve((Ipv4Addr::UNSPECIFIED, address.port()).into());
             };
-            rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+            system::accept_ipv4_too(&socket)?;
             socket
         }
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
 
-    // Otherwise, a node could not start again while connections of the last start linger.
-    socket.set_reuseaddr(true)?;
+    system::allow_restart(&socket)?;
     socket.bind(address)?;
     Ok((socket.local_addr()?, socket))
 }

@@ -6,6 +6,7 @@ use raft_net_tcp::Backoff;
 use raft_node_protocol::wire::CLIENT_FRAME_BYTES_MAX;
 
 use crate::config::NodeConfig;
+use crate::system;
 
 /// The number of files that connections leave to the rest of the node. A log that cannot open a
 /// file stops it.
@@ -20,7 +21,7 @@ pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp
     if config.authenticates() {
         net.connect_timeout = net.connect_timeout.max(TLS_CONNECT_MAX);
     }
-    let open_files_max = open_files_max();
+    let open_files_max = system::open_files_max().unwrap_or(1 << 20);
     let open_files = open_files.min(open_files_max / 4);
     limit_sockets(&mut net, open_files_max - open_files);
     net
@@ -34,16 +35,6 @@ fn limit_sockets(net: &mut raft_net_tcp::NetworkConfig, open_files_max: u64) {
     net.sockets_max = net.sockets_max.min(sockets);
     net.client.connections_max = net.client.connections_max.min(sockets * 3 / 8);
     net.pending_handshakes_max = net.pending_handshakes_max.min(sockets / 8);
-}
-
-/// The number of files and sockets that this process may open.
-fn open_files_max() -> u64 {
-    #[cfg(target_os = "linux")]
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    #[cfg(not(target_os = "linux"))]
-    let limit = Some(1024);
-    // None means that there is no limit.
-    limit.unwrap_or(1 << 20)
 }
 
 /// Network settings that fit the node's times. A silent connection is closed after half an election

@@ -15,11 +15,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicI32, AtomicU8, AtomicU16, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
-use std::{fs, io, thread};
+use std::{io, thread};
 
 use raft_core::ProcessorWait;
 
-use crate::random;
+use crate::{random, system};
 
 const SLEEP_MICROS_MAX: u64 = 20_000;
 
@@ -184,7 +184,7 @@ fn measure_period() -> Period {
         let own = ThreadTimes::of(own_thread);
         let ended = Instant::now();
         let queued = ThreadTimes::between(own_before, own).queued;
-        period.add_sleep(planned, ended - began, queued);
+        period.add_sleep(planned + system::TIMER_SLACK, ended - began, queued);
         own_before = own;
         began = ended;
     }
@@ -249,12 +249,8 @@ struct ThreadTimes {
 impl ThreadTimes {
     /// The times since the thread started. None if the system does not tell them.
     fn of(thread: i32) -> Option<Self> {
-        let text = fs::read_to_string(format!("/proc/self/task/{thread}/schedstat")).ok()?;
-        let mut times = text.split(' ').map(|nanos| nanos.parse().ok());
-        Some(Self {
-            ran: Duration::from_nanos(times.next()??),
-            queued: Duration::from_nanos(times.next()??),
-        })
+        let (ran, queued) = system::thread_times(thread)?;
+        Some(Self { ran, queued })
     }
 
     /// Without both measurements, no wait is known, and only stops are found.
@@ -266,42 +262,6 @@ impl ThreadTimes {
             ran: after.ran.saturating_sub(before.ran),
             queued: after.queued.saturating_sub(before.queued),
         }
-    }
-}
-
-#[cfg(target_os = "linux")]
-mod system {
-    use std::time::Duration;
-
-    use rustix::time::{ClockId, clock_gettime};
-
-    pub(super) fn thread_id() -> i32 {
-        rustix::thread::gettid().as_raw_nonzero().get()
-    }
-
-    pub(super) fn process_time() -> Duration {
-        Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
-    }
-
-    /// How many cores this thread may use. That can change while it runs.
-    pub(super) fn cores() -> u32 {
-        rustix::thread::sched_getaffinity(None).map_or(1, |cores| cores.count())
-    }
-}
-
-/// Other systems have no [`ThreadTimes`], so these values decide nothing.
-#[cfg(not(target_os = "linux"))]
-mod system {
-    pub(super) fn thread_id() -> i32 {
-        0
-    }
-
-    pub(super) fn process_time() -> std::time::Duration {
-        std::time::Duration::ZERO
-    }
-
-    pub(super) fn cores() -> u32 {
-        1
     }
 }
 

@@ -13,10 +13,7 @@ use raft_node_replica::{DiskEvent, Storage};
 
 use super::on_demand::OnDemandThread;
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
-
-/// Lowers the priority of the thread that takes snapshots, see nice(2).
-#[cfg(target_os = "linux")]
-const NICENESS: i32 = 10;
+use crate::system;
 
 /// The threads, as the node loop sees them. Their queues need no limit: the node
 /// writes one file of each kind at a time, and each member has a limited number of requests.
@@ -121,9 +118,7 @@ fn lower_priority() {
         return;
     }
 
-    // On other systems, this would change the priority of the whole process.
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::nice(NICENESS) {
+    if let Err(error) = system::lower_thread_priority() {
         tracing::debug!(%error, "cannot lower the priority of the snapshot threads");
     }
 }

@@ -7,9 +7,9 @@ use std::process::{Command, ExitCode};
 
 use rustix::process::{Pid, getpid, getppid};
 
-/// Exit statuses in addition to those of the command. `env`, `nice` and `timeout` use the same.
-pub(super) const NOT_ACQUIRED: u8 = 124;
-pub(super) const FAILED: u8 = 125;
+use super::FAILED;
+
+/// The exit statuses of a command that has not started. Shells use the same.
 const CANNOT_RUN: u8 = 126;
 const NOT_FOUND: u8 = 127;
 

@@ -20,8 +20,9 @@ use rustix::process::{Pid, Signal};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::low_level::pipe;
 
+use super::FAILED;
 use super::deadlines::{Deadlines, Moment};
-use super::launch::{FAILED, launcher};
+use super::launch::launcher;
 use super::messages::{Cause, LineBuffer, Order, Report, parse, receive, to_line};
 use super::process_group::{Change, ProcessGroup, Status, adopt_orphans};
 use super::signals::is_ignored;

@@ -1,22 +1,30 @@
-//! Measures the memory, processor time and file descriptors of this process.
+//! What depends on the operating system: the memory, processor time and open files of this process.
 
-use std::fs;
 use std::time::Duration;
 
 /// Resources of this process. A field is none if the operating system does not report it.
 #[derive(Debug, Default)]
 pub(crate) struct Process {
-    pub(super) resident_bytes: Option<u64>,
-    pub(super) cpu: Option<Duration>,
-    pub(super) open_files: Option<u64>,
-    pub(super) open_files_max: Option<u64>,
+    pub(crate) resident_bytes: Option<u64>,
+    pub(crate) cpu: Option<Duration>,
+    pub(crate) open_files: Option<u64>,
+    pub(crate) open_files_max: Option<u64>,
     /// Unix time.
-    pub(super) started: Option<Duration>,
+    pub(crate) started: Option<Duration>,
 }
 
 impl Process {
-    /// Reads `/proc`, see proc(5).
+    /// Only Linux is measured.
+    #[cfg(not(target_os = "linux"))]
     pub(crate) fn read() -> Self {
+        Self::default()
+    }
+
+    /// Reads `/proc`, see proc(5).
+    #[cfg(target_os = "linux")]
+    pub(crate) fn read() -> Self {
+        use std::fs;
+
         let text = |path| fs::read_to_string(path).unwrap_or_default();
         let stat = text("/proc/self/stat");
         let limits = text("/proc/self/limits");

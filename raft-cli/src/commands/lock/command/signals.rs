@@ -24,7 +24,7 @@ const FORWARDED: [Signal; 9] = [
 const ENDING: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
 
 /// Catches signals. The kernel's default actions do not come back when this is dropped.
-pub(super) struct Signals {
+pub(crate) struct Signals {
     caught: Vec<(i32, tokio::signal::unix::Signal)>,
 }
 
@@ -37,7 +37,7 @@ impl Signals {
     ///
     /// # Panics
     /// Outside of a tokio runtime.
-    pub(super) fn ending(with_command: bool) -> io::Result<Signals> {
+    pub(crate) fn ending(with_command: bool) -> io::Result<Signals> {
         Signals::catch(&ENDING, if with_command { &[] } else { &[Signal::INT] })
     }
 
@@ -62,7 +62,7 @@ impl Signals {
     }
 
     /// Waits for a signal, and returns its number.
-    pub(super) async fn next(&mut self) -> i32 {
+    pub(crate) async fn next(&mut self) -> i32 {
         poll_fn(|cx| self.poll(cx)).await
     }
 

@@ -1,0 +1,115 @@
+//! Linux, macOS and other Unix systems.
+
+use std::ffi::OsString;
+use std::fs::Metadata;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::Command;
+use std::{env, io, thread};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Runs the program with a stack of 8 MiB, which the main thread has already.
+pub(crate) fn with_large_stack<T>(program: fn() -> T) -> T {
+    program()
+}
+
+/// Converts bytes to a path, an argument or the value of a variable.
+pub(crate) fn os_string(bytes: Vec<u8>) -> OsString {
+    OsString::from_vec(bytes)
+}
+
+pub(crate) fn host_name() -> String {
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
+}
+
+/// The directory in which the user's programs keep files such as their history.
+pub(crate) fn state_dir() -> Option<PathBuf> {
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
+    let state = variable("XDG_STATE_HOME").map(PathBuf::from);
+    state.or_else(|| Some(PathBuf::from(variable("HOME")?).join(".local/state")))
+}
+
+/// Whether all users of the machine have access to a file.
+pub(crate) fn is_open_to_all(file: &Metadata) -> bool {
+    file.mode() & 0o007 != 0
+}
+
+/// Creates a directory and its missing parents. Only their owner can open them.
+#[cfg(feature = "tls")]
+pub(crate) fn create_private_dir(dir: &std::path::Path) -> io::Result<()> {
+    use std::os::unix::fs::DirBuilderExt;
+
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+}
+
+/// Creates a file that does not exist yet.
+#[cfg(feature = "tls")]
+pub(crate) fn create_file(path: &std::path::Path, mode: u32) -> io::Result<std::fs::File> {
+    use std::os::unix::fs::OpenOptionsExt;
+
+    std::fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path)
+}
+
+/// Whether somebody may still read standard output. Always true for a file.
+pub(crate) fn stdout_has_reader() -> bool {
+    let out = io::stdout();
+    // `poll` always reports an error and a closed pipe, also if it is asked for no events.
+    let mut polled = [PollFd::new(&out, PollFlags::empty())];
+    let result = poll(&mut polled, Some(&Timespec::default()));
+    let [polled] = polled;
+    result.is_err() || !polled.revents().intersects(PollFlags::ERR | PollFlags::HUP)
+}
+
+/// Starts a command, and returns a connection to its standard input and output. They are one
+/// socket.
+pub(crate) fn spawn_connected(mut command: Command) -> io::Result<tokio::net::UnixStream> {
+    let (ours, theirs) = UnixStream::pair()?;
+    let mut child = command
+        .stdin(OwnedFd::from(theirs.try_clone()?))
+        .stdout(OwnedFd::from(theirs))
+        .spawn()?;
+    thread::Builder::new().spawn(move || child.wait())?;
+
+    ours.set_nonblocking(true)?;
+    tokio::net::UnixStream::from_std(ours)
+}
+
+/// The signals that ask the process to stop. SIGHUP is not among them, so that `nohup` works.
+pub(crate) struct StopSignals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl StopSignals {
+    pub(crate) fn catch() -> io::Result<Self> {
+        Ok(Self {
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+        })
+    }
+
+    /// Waits for a signal, and returns its number.
+    pub(crate) async fn next(&mut self) -> i32 {
+        tokio::select! {
+            Some(()) = self.interrupt.recv() => 2,
+            Some(()) = self.terminate.recv() => 15,
+            // The runtime is shutting down.
+            else => std::future::pending().await,
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Windows. `unix.rs` says what each item is for.
+
+use std::ffi::OsString;
+use std::fs::Metadata;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::{env, io, panic, thread};
+
+use tokio::io::Join;
+use tokio::process::{ChildStdin, ChildStdout};
+use tokio::signal::windows::{CtrlBreak, CtrlC, ctrl_break, ctrl_c};
+
+/// The main thread has only 1 MiB, and code that is not optimized has large frames.
+pub(crate) fn with_large_stack<T: Send + 'static>(program: fn() -> T) -> T {
+    match thread::Builder::new().stack_size(8 << 20).spawn(program) {
+        Ok(thread) => thread
+            .join()
+            .unwrap_or_else(|why| panic::resume_unwind(why)),
+        Err(_) => program(),
+    }
+}
+
+/// Windows takes only text, so bytes that are not UTF-8 are replaced.
+pub(crate) fn os_string(bytes: Vec<u8>) -> OsString {
+    String::from_utf8_lossy(&bytes).into_owned().into()
+}
+
+pub(crate) fn host_name() -> String {
+    env::var("COMPUTERNAME").unwrap_or_else(|_| "unknown".into())
+}
+
+pub(crate) fn state_dir() -> Option<PathBuf> {
+    let dir = env::var_os("LOCALAPPDATA").filter(|dir| !dir.is_empty());
+    dir.map(PathBuf::from)
+}
+
+/// Access control lists are not checked.
+pub(crate) fn is_open_to_all(_: &Metadata) -> bool {
+    false
+}
+
+/// A new directory inherits the access rights of its parent.
+#[cfg(feature = "tls")]
+pub(crate) fn create_private_dir(dir: &std::path::Path) -> io::Result<()> {
+    std::fs::create_dir_all(dir)
+}
+
+/// A new file inherits the access rights of its directory.
+#[cfg(feature = "tls")]
+pub(crate) fn create_file(path: &std::path::Path, _mode: u32) -> io::Result<std::fs::File> {
+    std::fs::File::create_new(path)
+}
+
+/// Only the next write shows that a pipe has no reader.
+pub(crate) fn stdout_has_reader() -> bool {
+    true
+}
+
+/// Standard input and output are two pipes.
+pub(crate) fn spawn_connected(command: Command) -> io::Result<Join<ChildStdout, ChildStdin>> {
+    let mut child = tokio::process::Command::from(command)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+
+    let pipes = child.stdout.take().zip(child.stdin.take());
+    let (from_child, to_child) = pipes.expect("both pipes were requested");
+    Ok(tokio::io::join(from_child, to_child))
+}
+
+pub(crate) struct StopSignals {
+    ctrl_c: CtrlC,
+    ctrl_break: CtrlBreak,
+}
+
+impl StopSignals {
+    pub(crate) fn catch() -> io::Result<Self> {
+        Ok(Self {
+            ctrl_c: ctrl_c()?,
+            ctrl_break: ctrl_break()?,
+        })
+    }
+
+    /// Both keys have the number of SIGINT.
+    pub(crate) async fn next(&mut self) -> i32 {
+        tokio::select! {
+            _ = self.ctrl_c.recv() => 2,
+            _ = self.ctrl_break.recv() => 2,
+        }
+    }
+}

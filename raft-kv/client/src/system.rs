@@ -1,0 +1,30 @@
+//! What depends on the operating system: the clock of leases.
+//!
+//! It must run while the machine sleeps, like the clock of the cluster's leader. Otherwise, a
+//! laptop that wakes up would believe that it still holds its locks.
+
+use std::time::Duration;
+
+/// The time since the machine started, including its sleep.
+#[cfg(unix)]
+pub(crate) fn boottime() -> Duration {
+    use rustix::time::{ClockId, clock_gettime};
+
+    // On macOS, the monotonic clock counts sleep. `Instant` uses another one, which does not.
+    let clock = cfg_select! {
+        any(target_os = "linux", target_os = "android") => ClockId::Boottime,
+        _ => ClockId::Monotonic,
+    };
+    Duration::try_from(clock_gettime(clock)).unwrap_or_default()
+}
+
+/// The time since the first call. `Instant` reads the performance counter, which counts standby and
+/// hibernation.
+#[cfg(windows)]
+pub(crate) fn boottime() -> Duration {
+    use std::sync::LazyLock;
+    use std::time::Instant;
+
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed()
+}

@@ -1,0 +1,61 @@
+//! Linux, macOS and other Unix systems.
+
+use std::fs::{File, Metadata, OpenOptions};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+
+/// What errors call a file in the directory for temporary files.
+pub(crate) const TEMPORARY_FILE: &str = "a temporary file in $TMPDIR";
+
+/// Options that create a file which only its owner can read.
+pub(crate) fn private_file() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.mode(0o600);
+    options
+}
+
+/// Creates a file in memory. Only Linux can.
+pub(crate) fn memory_file() -> Option<File> {
+    cfg_select! {
+        target_os = "linux" => {
+            use rustix::fs::{MemfdFlags, memfd_create};
+            memfd_create("raft-backup", MemfdFlags::CLOEXEC).ok().map(File::from)
+        }
+        _ => None,
+    }
+}
+
+pub(crate) fn read_exact_at(file: &File, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    file.read_exact_at(buf, offset)
+}
+
+/// Whether an open file is a regular one or a directory, unlike a pipe or a device.
+pub(crate) fn is_on_disk(file: &File) -> io::Result<bool> {
+    let kind = file.metadata()?.file_type();
+    Ok(kind.is_file() || kind.is_dir())
+}
+
+pub(crate) fn is_pipe(found: &Metadata) -> bool {
+    found.file_type().is_fifo()
+}
+
+/// Whether this is a device such as `/dev/null` or a terminal.
+pub(crate) fn is_char_device(found: &Metadata) -> bool {
+    found.file_type().is_char_device()
+}
+
+pub(crate) fn stdin() -> io::Result<File> {
+    io::stdin().as_fd().try_clone_to_owned().map(File::from)
+}
+
+pub(crate) fn stdout() -> io::Result<File> {
+    io::stdout().as_fd().try_clone_to_owned().map(File::from)
+}
+
+/// Returns standard output if it is this file.
+pub(crate) fn stdout_if(found: &Metadata) -> Option<File> {
+    let stdout = stdout().ok()?;
+    let own = stdout.metadata().ok()?;
+    ((own.dev(), own.ino()) == (found.dev(), found.ino())).then_some(stdout)
+}

@@ -1,0 +1,47 @@
+//! What depends on the operating system: options of sockets, and facts about files.
+
+#[cfg(feature = "tls")]
+use std::fs::Metadata;
+use std::io;
+use std::time::Duration;
+
+use rustix::net::sockopt;
+use tokio::net::TcpStream;
+
+/// Lets the operating system end a connection whose other side is silent for about this time.
+pub(crate) fn end_after_silence(tcp: &TcpStream, silence_max: Duration) -> io::Result<()> {
+    // The first probe comes after half of the time, and up to three more in the rest.
+    sockopt::set_tcp_keepidle(tcp, silence_max / 2)?;
+    sockopt::set_tcp_keepintvl(tcp, silence_max / 6)?;
+
+    // Also covers sent data without an acknowledgement, which keepalive does not check. Other
+    // systems give up after their own number of attempts.
+    #[cfg(target_os = "linux")]
+    {
+        let ms = u32::try_from(silence_max.as_millis()).unwrap_or(u32::MAX);
+        sockopt::set_tcp_user_timeout(tcp, ms)?;
+    }
+
+    Ok(sockopt::set_socket_keepalive(tcp, true)?)
+}
+
+/// A number that tells a file from the one that it has replaced.
+#[cfg(feature = "tls")]
+pub(crate) fn file_number(file: &Metadata) -> u64 {
+    cfg_select! {
+        unix => std::os::unix::fs::MetadataExt::ino(file),
+        windows => std::os::windows::fs::MetadataExt::creation_time(file),
+    }
+}
+
+/// Whether all users of the machine have access to a file.
+#[cfg(all(feature = "tls", unix))]
+pub(crate) fn is_open_to_all(file: &Metadata) -> bool {
+    std::os::unix::fs::MetadataExt::mode(file) & 0o007 != 0
+}
+
+/// The access control lists of Windows are not checked.
+#[cfg(all(feature = "tls", windows))]
+pub(crate) fn is_open_to_all(_: &Metadata) -> bool {
+    false
+}
