@@ -90,7 +90,9 @@ impl NotifySocket {
     pub(crate) fn connect(name: &str) -> io::Result<Self> {
         let address = match name.strip_prefix('@') {
             #[cfg(target_os = "linux")]
-            Some(name) => std::os::linux::net::SocketAddrExt::from_abstract_name(name)?,
+            Some(name) => {
+                <SocketAddr as std::os::linux::net::SocketAddrExt>::from_abstract_name(name)?
+            }
             _ => SocketAddr::from_pathname(name)?,
         };
 
