@@ -7,16 +7,20 @@
 //! - `command_line` is the parser, with hints for common mistakes.
 //! - `commands` has one file for each command.
 //! - `context` is what all commands share: the client, the deadline, the output and Ctrl-C.
+//! - `key_file` is the format of `export` and `import`.
 //! - `values` parses arguments that several commands have.
 //! - `failure` has the exit statuses and error messages.
 //! - `output` is standard output, as text or as JSON.
 //! - `system` is what depends on the operating system.
+//! - `progress` draws progress bars.
 
 mod command_line;
 mod commands;
 mod context;
 mod failure;
+mod key_file;
 mod output;
+mod progress;
 mod shell;
 mod system;
 mod tunnel;
@@ -141,6 +145,8 @@ fn handles_interrupts(command: &Command) -> bool {
         Command::Shell | Command::Shared(ShellCommand::Bench(_) | ShellCommand::Snapshot(_)) => {
             true
         }
+        // It says how far it has come.
+        Command::Shared(ShellCommand::Import(_)) => true,
         // These commands have handlers of their own.
         Command::Lock(_) => false,
         Command::Shared(ShellCommand::Elect(args)) if !args.observe => false,

@@ -17,6 +17,7 @@ mod bench;
 mod certs;
 mod commands;
 mod coordination;
+mod export;
 mod lock;
 mod replicated;
 mod sqlite;

@@ -196,6 +196,8 @@ fn help_lists_all_commands() {
         "watch",
         "lease",
         "elect",
+        "export",
+        "import",
         "compact",
         "status",
         "health",

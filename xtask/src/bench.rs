@@ -1,7 +1,9 @@
 //! `cargo xtask bench`: builds a benchmark with optimization, and runs it.
 //!
-//! Each benchmark is a package outside of the workspace, so that the libraries that it compares
-//! with are not in the workspace's lock file. It prints tables and does not judge them.
+//! A benchmark prints tables and does not judge them. One that compares with other libraries is a
+//! package outside of the workspace, so that these are not in the workspace's lock file.
+
+mod export;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
@@ -29,6 +31,8 @@ enum Benchmark {
     Core,
     /// Replicated SQLite: inserts compared with hiqlite, a large database, power cuts, full disks
     Sqlite,
+    /// Time and memory of `raft-cli export` and `import`
+    Export,
 }
 
 /// Runs a benchmark.
@@ -48,6 +52,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Benchmark::Log => "raft-log",
         Benchmark::Core => "raft-core",
         Benchmark::Sqlite => "raft-kv/node/sqlite",
+        Benchmark::Export => return export::run(&arguments.options),
     };
 
     command.args(["--manifest-path", &format!("{package}/bench/Cargo.toml")]);

@@ -10,8 +10,10 @@ mod check_files;
 mod compact;
 mod delete;
 pub(crate) mod elect;
+mod export;
 mod get;
 mod health;
+mod import;
 mod leader;
 mod lease;
 pub(crate) mod lock;
@@ -50,6 +52,8 @@ pub(crate) enum ShellCommand {
     #[command(subcommand)]
     Lease(LeaseCommand),
     Elect(ElectArgs),
+    Export(export::ExportArgs),
+    Import(import::ImportArgs),
     Compact(compact::CompactArgs),
     Status(status::StatusArgs),
     Health(health::HealthArgs),
@@ -84,6 +88,7 @@ impl ShellCommand {
     pub(crate) fn changes_data(&self) -> bool {
         match self {
             ShellCommand::Member(command) => !matches!(command, member::MemberCommand::List),
+            ShellCommand::Import(args) => !args.dry_run,
             ShellCommand::Put(_)
             | ShellCommand::Delete(_)
             | ShellCommand::Cas(_)
@@ -122,6 +127,8 @@ impl ShellCommand {
             ShellCommand::Watch(args) => watch::watch(context, args).await,
             ShellCommand::Lease(command) => lease::lease(context, command).await,
             ShellCommand::Elect(args) => elect::observe(context, args).await,
+            ShellCommand::Export(args) => export::export(context, args).await,
+            ShellCommand::Import(args) => import::import(context, args).await,
             ShellCommand::Compact(args) => compact::compact(context, args).await,
             ShellCommand::Status(args) => status::status(context, &args).await,
             ShellCommand::Health(args) => health::health(context, &args).await,

@@ -1,0 +1,130 @@
+//! The requests of an import. Each is one transaction, with one step for each key of a batch.
+//!
+//! A branch has too few steps for that, so the steps are grouped in nested transactions.
+
+use bytes::Bytes;
+use raft_kv_client::Client;
+use raft_kv_client::api::{
+    Condition, Field, Put, Relation, STEPS_MAX, Step, StepReply, Transaction,
+};
+
+use crate::failure::{Exit, Failure, Outcome};
+
+/// The most keys of a batch. With these, [`compare`] stays within a node's limits on the parts of
+/// a transaction, and on the large values that it compares.
+const KEYS_MAX: usize = 6 * STEPS_MAX;
+/// The most bytes of keys and values in a request, unless it has only one key.
+const BYTES_MAX: usize = 1 << 20;
+
+/// A key, and the value to import for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Pair {
+    pub(super) key: Bytes,
+    pub(super) value: Bytes,
+}
+
+impl Pair {
+    /// The most bytes that it adds to a request. [`compare`] names the key three times.
+    pub(super) fn request_bytes(&self) -> usize {
+        3 * self.key.len() + self.value.len()
+    }
+}
+
+/// Whether a batch may have this number of keys and of [bytes](Pair::request_bytes).
+pub(super) fn fits(keys: usize, bytes: usize) -> bool {
+    keys == 1 || keys <= KEYS_MAX && bytes <= BYTES_MAX
+}
+
+/// How a key in the cluster compares with a pair.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Missing,
+    Same,
+    /// It has another value, or a lease that will delete it.
+    Different,
+}
+
+/// Returns the state of each key. It sends the values instead of reading them, because those in the
+/// cluster may be too large for one reply.
+pub(super) async fn compare(client: &Client, pairs: &[Pair]) -> Result<Vec<State>, Failure> {
+    let step = |pair: &Pair| {
+        let is_missing = Transaction {
+            conditions: vec![Condition::absent(pair.key.clone())],
+            ..Transaction::default()
+        };
+        Step::Transaction(Transaction {
+            conditions: vec![
+                Condition::value(pair.key.clone(), pair.value.clone()),
+                Condition::new(pair.key.clone(), Relation::Equal, Field::Lease(0)),
+            ],
+            then: Vec::new(),
+            otherwise: vec![Step::Transaction(is_missing)],
+        })
+    };
+    let replies = send(client, pairs.iter().map(step).collect()).await?;
+
+    let state = |reply: &StepReply| match reply {
+        reply if has_succeeded(reply) => State::Same,
+        StepReply::Transaction { steps, .. } if steps.iter().any(has_succeeded) => State::Missing,
+        _ => State::Different,
+    };
+    Ok(replies.iter().map(state).collect())
+}
+
+/// Writes the keys that do not exist. Returns the other pairs.
+pub(super) async fn create(client: &Client, pairs: &[Pair]) -> Result<Vec<Pair>, Failure> {
+    let step = |pair: &Pair| {
+        Step::Transaction(Transaction {
+            conditions: vec![Condition::absent(pair.key.clone())],
+            then: vec![put_step(pair.clone())],
+            otherwise: Vec::new(),
+        })
+    };
+    let replies = send(client, pairs.iter().map(step).collect()).await?;
+
+    let existing = pairs.iter().zip(&replies);
+    let existing = existing.filter(|(_, reply)| !has_succeeded(reply));
+    Ok(existing.map(|(pair, _)| pair.clone()).collect())
+}
+
+/// Writes all keys.
+pub(super) async fn put(client: &Client, pairs: Vec<Pair>) -> Outcome {
+    send(client, pairs.into_iter().map(put_step).collect()).await?;
+    Ok(())
+}
+
+fn put_step(pair: Pair) -> Step {
+    Step::Put(Put::new(pair.key, pair.value))
+}
+
+fn has_succeeded(reply: &StepReply) -> bool {
+    matches!(reply, StepReply::Transaction { succeeded, .. } if *succeeded)
+}
+
+/// Executes steps at one revision. Returns one reply for each.
+async fn send(client: &Client, steps: Vec<Step>) -> Result<Vec<StepReply>, Failure> {
+    if steps.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut transaction = client.transaction();
+    for group in steps.chunks(STEPS_MAX) {
+        transaction = transaction.then(Step::Transaction(Transaction {
+            then: group.to_vec(),
+            ..Transaction::default()
+        }));
+    }
+
+    let mut replies = Vec::with_capacity(steps.len());
+    for group in transaction.await?.steps {
+        if let StepReply::Transaction { steps, .. } = group {
+            replies.extend(steps);
+        }
+    }
+
+    if replies.len() != steps.len() {
+        let message = "the reply of the node does not fit the request";
+        return Err(Failure::new(Exit::Other, message));
+    }
+    Ok(replies)
+}

@@ -1,0 +1,357 @@
+//! `import`. It has three steps, and only the last one changes the cluster:
+//!
+//! 1. It reads and checks the whole input, and keeps the records in a [`Spool`].
+//! 2. It compares the records with the cluster, if a conflict would stop it.
+//! 3. It writes the records, with one transaction for each batch.
+//!
+//! It never writes a key that has its value already. So the same command continues an import that
+//! has failed.
+
+mod batch;
+mod spool;
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use raft_kv_api::counted;
+use raft_kv_client::Client;
+use serde_json::{Value, json};
+
+use self::batch::{Pair, State};
+use self::spool::{Spool, SpoolWriter};
+use crate::context::Context;
+use crate::failure::{Exit, Failure, Outcome};
+use crate::key_file::{self, Record};
+use crate::output::DisplayKey;
+use crate::progress;
+
+const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing keeps them";
+
+/// Write the keys and values of a file from `export`
+///
+/// The JSON of `range` and `get` works too, and so do lines such as {"key": "a", "value": "1"}.
+/// The whole input is checked first. Nothing is written if it is invalid or truncated, or if a key
+/// already exists with another value. No key is deleted. Keys that had a lease are skipped, so
+/// that no lock comes back.
+///
+/// A large import takes several revisions. If it fails midway, run it again: it leaves out the keys
+/// that have their value already. --timeout applies to each request, not to the whole command.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example:
+  raft-cli import app.jsonl
+  raft-cli import app.jsonl --overwrite --dry-run      count what would change
+  gzip -dc all.jsonl.gz | raft-cli import --prefix app/")]
+pub(crate) struct ImportArgs {
+    /// File to read, or - for standard input
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    /// Import only keys that start with PREFIX [default: all keys]
+    #[arg(long, value_name = "PREFIX")]
+    prefix: Option<OsString>,
+    /// Replace keys that exist with another value
+    #[arg(long)]
+    overwrite: bool,
+    /// Keep keys that exist with another value
+    #[arg(long, conflicts_with = "overwrite")]
+    skip_existing: bool,
+    /// Check the input and count the changes, but write nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
+}
+
+/// What to do with a key that exists with another value, or with a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnConflict {
+    Fail,
+    Overwrite,
+    Skip,
+}
+
+impl ImportArgs {
+    fn on_conflict(&self) -> OnConflict {
+        if self.overwrite {
+            OnConflict::Overwrite
+        } else if self.skip_existing {
+            OnConflict::Skip
+        } else {
+            OnConflict::Fail
+        }
+    }
+}
+
+pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
+    let (mut spool, leased) = read_input(context, &args)?;
+    let client = context.patient_client();
+    let on_conflict = args.on_conflict();
+
+    let counts = if args.dry_run {
+        preview(&client, &mut spool, on_conflict).await?
+    } else {
+        if on_conflict == OnConflict::Fail {
+            preview(&client, &mut spool, on_conflict).await?;
+        }
+        write(context, &mut spool, on_conflict).await?
+    };
+
+    let text = counts.text(leased, args.dry_run);
+    let json = counts.json(leased, args.dry_run);
+    Ok(context.output.result(text, &json)?)
+}
+
+/// Reads and checks the whole input. Also returns how many keys it has skipped for their leases.
+fn read_input(context: &Context, args: &ImportArgs) -> Result<(Spool, u64), Failure> {
+    let prefix = args.prefix.as_deref().unwrap_or_default();
+    let mut writer = SpoolWriter::new();
+    let mut leased = 0;
+
+    read_records(context, &args.file, |record| {
+        if !record.key.starts_with(prefix.as_encoded_bytes()) {
+            return Ok(());
+        }
+        if record.lease != 0 {
+            leased += 1;
+            return Ok(());
+        }
+        writer.push(&record.key, &record.value)
+    })?;
+
+    let mut spool = writer.finish()?;
+    if let Some(key) = spool.repeated_key()? {
+        let message = format!("the input has key {} more than once", DisplayKey(&key));
+        return Err(Failure::usage(message).hint("keep only the line with the value that you want"));
+    }
+    Ok((spool, leased))
+}
+
+/// Reads a file, or standard input for `-`.
+fn read_records(context: &Context, path: &Path, accept: impl FnMut(Record) -> Outcome) -> Outcome {
+    if path == Path::new("-") {
+        if context.is_shell {
+            let message = "the shell reads its commands from standard input; give a FILE";
+            return Err(Failure::usage(message));
+        }
+        if io::stdin().is_terminal() {
+            let failure = Failure::usage("there is nothing to import");
+            return Err(failure.hint("name a file, or use a pipe: raft-cli import FILE"));
+        }
+        // No bar, because an `export` at the other end of the pipe shows its own.
+        return key_file::read(io::stdin().lock(), "standard input", accept);
+    }
+
+    let name = path.display().to_string();
+    let unopened = |error| Failure::usage(format!("cannot open {name}: {error}"));
+    let file = File::open(path).map_err(unopened)?;
+    let bar = progress::bytes("reading", file.metadata().map_err(unopened)?.len());
+    key_file::read(bar.wrap_read(file), &name, accept)
+}
+
+/// Counts what an import would do now. Fails if the import would.
+async fn preview(
+    client: &Client,
+    spool: &mut Spool,
+    on_conflict: OnConflict,
+) -> Result<Counts, Failure> {
+    let bar = progress::keys("comparing", spool.count());
+    let mut counts = Counts::default();
+    let mut first_conflict = None;
+
+    let mut batches = spool.batches()?;
+    while let Some(pairs) = batches.next_batch()? {
+        for (pair, state) in pairs.iter().zip(batch::compare(client, &pairs).await?) {
+            counts.add(state, on_conflict);
+            if state == State::Different {
+                first_conflict.get_or_insert_with(|| pair.key.clone());
+            }
+        }
+        bar.set_position(counts.total());
+    }
+
+    match first_conflict {
+        Some(key) if on_conflict == OnConflict::Fail => Err(conflicts(&key, counts.kept)),
+        _ => Ok(counts),
+    }
+}
+
+/// The failure of an import that has found `count` conflicts before it wrote anything.
+fn conflicts(first_key: &[u8], count: u64) -> Failure {
+    let key = DisplayKey(first_key);
+    let keys = match count {
+        1 => format!("key {key} exists"),
+        _ => format!("{count} keys, such as {key}, exist"),
+    };
+
+    let message = format!("{keys} with another value or with a lease; nothing was imported");
+    Failure::new(Exit::ConditionFailed, message).hint(CONFLICT_HINT)
+}
+
+/// Writes all records. A failure says how far the import has come.
+async fn write(
+    context: &Context,
+    spool: &mut Spool,
+    on_conflict: OnConflict,
+) -> Result<Counts, Failure> {
+    let client = context.patient_client();
+    let total = spool.count();
+    let bar = progress::keys("writing", total);
+    let mut counts = Counts::default();
+
+    let write_batches = async {
+        let mut batches = spool.batches()?;
+        while let Some(pairs) = batches.next_batch()? {
+            match on_conflict {
+                OnConflict::Overwrite => overwrite(&client, pairs, &mut counts).await?,
+                _ => create(&client, pairs, on_conflict, &mut counts).await?,
+            }
+            bar.set_position(counts.total());
+        }
+        Ok(())
+    };
+    let caught = context.interrupt.catch();
+    let outcome: Outcome = tokio::select! {
+        outcome = write_batches => outcome,
+        () = caught.signal() => {
+            Err(Failure::new(Exit::Unknown, "interrupted; the last write may have been applied"))
+        }
+    };
+
+    match outcome {
+        Ok(()) => Ok(counts),
+        Err(failure) => Err(stopped(failure, &counts, total)),
+    }
+}
+
+/// Writes the keys of a batch that are missing or different.
+async fn overwrite(client: &Client, pairs: Vec<Pair>, counts: &mut Counts) -> Outcome {
+    let states = batch::compare(client, &pairs).await?;
+    let changes = pairs.into_iter().zip(&states);
+    let changes = changes.filter(|(_, state)| **state != State::Same);
+    batch::put(client, changes.map(|(pair, _)| pair).collect()).await?;
+
+    for state in states {
+        counts.add(state, OnConflict::Overwrite);
+    }
+    Ok(())
+}
+
+/// Writes the keys of a batch that are missing.
+async fn create(
+    client: &Client,
+    pairs: Vec<Pair>,
+    on_conflict: OnConflict,
+    counts: &mut Counts,
+) -> Outcome {
+    let existing = batch::create(client, &pairs).await?;
+    counts.created += (pairs.len() - existing.len()) as u64;
+
+    let states = batch::compare(client, &existing).await?;
+    for (pair, state) in existing.iter().zip(states) {
+        if state == State::Same {
+            counts.unchanged += 1;
+        } else if on_conflict == OnConflict::Skip {
+            counts.kept += 1;
+        } else {
+            // The preview has found no conflict.
+            let message = format!("another client has written key {}", DisplayKey(&pair.key));
+            return Err(Failure::new(Exit::ConditionFailed, message).hint(CONFLICT_HINT));
+        }
+    }
+    Ok(())
+}
+
+/// Adds to a failure how far the import of `total` keys has come.
+fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
+    failure.message = format!(
+        "the import stopped after {} of {}: {}",
+        counts.total(),
+        counted(total, "key"),
+        failure.message
+    );
+
+    // A script takes "unavailable" to mean that nothing was changed.
+    if failure.exit == Exit::Unavailable && counts.created + counts.replaced > 0 {
+        failure.exit = Exit::Unknown;
+    }
+    if failure.exit == Exit::Unknown {
+        return failure.hint("run the same command again to continue");
+    }
+    failure
+}
+
+/// What has become of the records.
+#[derive(Default)]
+struct Counts {
+    created: u64,
+    replaced: u64,
+    /// Keys that had their value already.
+    unchanged: u64,
+    /// Keys that keep another value.
+    kept: u64,
+}
+
+impl Counts {
+    fn add(&mut self, state: State, on_conflict: OnConflict) {
+        match state {
+            State::Missing => self.created += 1,
+            State::Same => self.unchanged += 1,
+            State::Different if on_conflict == OnConflict::Overwrite => self.replaced += 1,
+            State::Different => self.kept += 1,
+        }
+    }
+
+    fn total(&self) -> u64 {
+        self.created + self.replaced + self.unchanged + self.kept
+    }
+
+    fn text(&self, leased: u64, is_dry_run: bool) -> String {
+        let mut text = format!("{} created", counted(self.created, "key"));
+        for (count, what) in [
+            (self.replaced, "replaced"),
+            (self.unchanged, "unchanged"),
+            (self.kept, "kept with another value"),
+            (leased, "skipped because of a lease"),
+        ] {
+            if count > 0 {
+                text += &format!(", {count} {what}");
+            }
+        }
+
+        if is_dry_run {
+            text += " (dry run; nothing was written)";
+        }
+        text
+    }
+
+    fn json(&self, leased: u64, is_dry_run: bool) -> Value {
+        json!({
+            "created": self.created,
+            "replaced": self.replaced,
+            "unchanged": self.unchanged,
+            "kept": self.kept,
+            "leased": leased,
+            "dry_run": is_dry_run,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_import_that_has_written_keys_does_not_exit_as_unavailable() {
+        let exit = |created| {
+            let counts = Counts {
+                created,
+                unchanged: 3,
+                ..Counts::default()
+            };
+            stopped(Failure::new(Exit::Unavailable, ""), &counts, 9).exit
+        };
+        assert_eq!(exit(0), Exit::Unavailable);
+        assert_eq!(exit(1), Exit::Unknown);
+    }
+}

@@ -1,0 +1,510 @@
+//! Files of keys and values: what `export` writes, and what `import` reads.
+//!
+//! # Format, version 1
+//!
+//! An export is UTF-8 text with one JSON object on each line:
+//!
+//! ```text
+//! {"format":"raft-kv-export","version":1,"revision":17,"prefix":"app/"}
+//! {"key":"app/icon","value":{"base64":"/wA="}}
+//! {"key":"app/lock/1f","value":"","lease":"1f"}
+//! {"end":true,"count":2}
+//! ```
+//!
+//! - The header names the revision and the prefix that were read.
+//! - A record follows for each key, in byte order. Bytes are a string if they are UTF-8. Otherwise
+//!   they are an object with padded base64. `lease` is hexadecimal, and absent without a lease.
+//! - The trailer has the number of records. Without it, the export is truncated.
+//!
+//! There is no checksum, so that people can edit values.
+//!
+//! # What else the reader accepts
+//!
+//! The reader takes any sequence of JSON objects, with any white space, and ignores unknown fields.
+//! So it also reads several exports in a row, records without header and trailer, and the JSON of
+//! `get`. An object with a list `kvs` of records is the JSON of `range`. Records may come in any
+//! order, and may repeat a key.
+//!
+//! Input without any object is an error, because a command that fails early leaves just that. The
+//! reader keeps one record in memory, also within `kvs`.
+
+use std::cell::Cell;
+use std::fmt;
+use std::io::{self, BufReader, Read};
+
+use bytes::Bytes;
+use raft_kv_api::{KEY_BYTES_MAX, VALUE_BYTES_MAX, at_most, base64, escape_json, validate_key};
+use raft_kv_client::api::{KeyValue, LeaseId, Revision};
+use serde::Deserialize;
+use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+
+use crate::failure::{Exit, Failure, Outcome};
+use crate::output::{DisplayKey, bytes_json};
+use crate::values::{format_lease_id, parse_lease_id};
+
+const FORMAT: &str = "raft-kv-export";
+const VERSION: u64 = 1;
+
+/// Limit on the JSON of one record. A byte takes up to six, as in `\u0000`. The rest is for other
+/// fields, and for what the reader has buffered.
+const RECORD_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + (1 << 20);
+
+/// A key in a file. Its key and value are within the limits of the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
+    /// The lease that the key had; 0 for none.
+    pub(crate) lease: LeaseId,
+}
+
+/// The first line of an export, with its newline.
+pub(crate) fn header_line(revision: Revision, prefix: &[u8]) -> String {
+    let prefix = bytes_json(prefix);
+    line(format!(
+        r#"{{"format":"{FORMAT}","version":{VERSION},"revision":{revision},"prefix":{prefix}}}"#
+    ))
+}
+
+/// The line of a key, with its newline.
+pub(crate) fn record_line(kv: &KeyValue) -> String {
+    let key = bytes_json(&kv.key);
+    let value = bytes_json(&kv.value);
+    if kv.lease == 0 {
+        return line(format!(r#"{{"key":{key},"value":{value}}}"#));
+    }
+
+    let lease = format_lease_id(kv.lease);
+    line(format!(
+        r#"{{"key":{key},"value":{value},"lease":"{lease}"}}"#
+    ))
+}
+
+/// The last line of an export of `count` keys, with its newline.
+pub(crate) fn trailer_line(count: u64) -> String {
+    line(format!(r#"{{"end":true,"count":{count}}}"#))
+}
+
+fn line(json: String) -> String {
+    escape_json(json) + "\n"
+}
+
+/// Reads `source` to its end, and passes each record to `accept`. Errors call the source `name`.
+///
+/// Only success shows that the input is complete. So `accept` must not do anything final.
+pub(crate) fn read(
+    source: impl Read,
+    name: &str,
+    mut accept: impl FnMut(Record) -> Outcome,
+) -> Outcome {
+    let allowance = Cell::new(RECORD_BYTES_MAX);
+    let source = BufReader::new(Limited {
+        source,
+        allowance: &allowance,
+    });
+    let mut json = serde_json::Deserializer::from_reader(source);
+    let mut reader = Reader {
+        accept: &mut accept,
+        allowance: &allowance,
+        export_count: None,
+        failure: None,
+    };
+
+    let mut is_empty = true;
+    loop {
+        let parsed = match json.end() {
+            Ok(()) => break,
+            Err(error) if error.is_io() => Err(error),
+            // There is more than white space.
+            Err(_) => Object(&mut reader).deserialize(&mut json),
+        };
+        if let Err(error) = parsed {
+            return Err(reader.failure.unwrap_or_else(|| unreadable(name, &error)));
+        }
+        is_empty = false;
+    }
+
+    if is_empty {
+        let failure = Failure::usage(format!("{name} is empty"));
+        return Err(failure.hint("check that the command that wrote it has succeeded"));
+    }
+    if reader.export_count.is_some() {
+        return Err(truncated(name, "the last line of the export is missing"));
+    }
+    Ok(())
+}
+
+fn unreadable(name: &str, error: &serde_json::Error) -> Failure {
+    if error.is_io() {
+        return Failure::new(Exit::Other, format!("cannot read {name}: {error}"));
+    }
+    if error.is_eof() {
+        return truncated(name, &format!("it ends within line {}", error.line()));
+    }
+
+    let failure = Failure::usage(format!("{name} is not valid: {error}"));
+    if error.is_syntax() {
+        return failure.hint("use the output of `export`, `range -o json` or `get -o json`");
+    }
+    failure
+}
+
+fn truncated(name: &str, reason: &str) -> Failure {
+    Failure::usage(format!("{name} is truncated: {reason}"))
+        .hint("export or copy it again, and check that this succeeds")
+}
+
+/// A source that fails once its allowance is used up. The parser has no limit of its own.
+struct Limited<'a, R> {
+    source: R,
+    allowance: &'a Cell<usize>,
+}
+
+impl<R: Read> Read for Limited<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        let Some(left) = self.allowance.get().checked_sub(count) else {
+            let message = format!("a record is longer than {RECORD_BYTES_MAX} bytes");
+            return Err(io::Error::other(message));
+        };
+
+        self.allowance.set(left);
+        Ok(count)
+    }
+}
+
+/// The fields of any kind of object.
+#[derive(Default)]
+struct Fields {
+    format: Option<String>,
+    version: Option<u64>,
+    key: Option<JsonBytes>,
+    value: Option<JsonBytes>,
+    lease: Option<String>,
+    count: Option<u64>,
+    is_trailer: bool,
+    is_list: bool,
+    is_error: bool,
+}
+
+/// Checks the sequence of objects, and passes on the records.
+struct Reader<'a> {
+    accept: &'a mut dyn FnMut(Record) -> Outcome,
+    /// How many more bytes the current object may have.
+    allowance: &'a Cell<usize>,
+    /// The number of records since the header, until the trailer comes.
+    export_count: Option<u64>,
+    /// Why `accept` has failed. The parser's error can only carry a text.
+    failure: Option<Failure>,
+}
+
+impl Reader<'_> {
+    fn object(&mut self, fields: Fields) -> Result<(), String> {
+        self.allowance.set(RECORD_BYTES_MAX);
+
+        if let Some(JsonBytes(key)) = fields.key {
+            self.record(record(key, fields.value, fields.lease)?)
+        } else if let Some(format) = fields.format {
+            self.header(&format, fields.version)
+        } else if fields.is_trailer {
+            self.trailer(fields.count)
+        } else if fields.is_list {
+            Ok(())
+        } else if fields.is_error {
+            Err("the command that wrote it has failed, and left its error".to_owned())
+        } else {
+            Err("expected an object with \"key\" and \"value\"".to_owned())
+        }
+    }
+
+    fn header(&mut self, format: &str, version: Option<u64>) -> Result<(), String> {
+        if format != FORMAT {
+            return Err(format!("expected the format \"{FORMAT}\""));
+        }
+        if version != Some(VERSION) {
+            return Err(format!(
+                "this raft-cli reads only version {VERSION} of the format, but finds another"
+            ));
+        }
+        if self.export_count.is_some() {
+            return Err("an export is truncated, and the next one starts".to_owned());
+        }
+
+        self.export_count = Some(0);
+        Ok(())
+    }
+
+    fn record(&mut self, record: Record) -> Result<(), String> {
+        if let Some(count) = &mut self.export_count {
+            *count += 1;
+        }
+
+        (self.accept)(record).map_err(|failure| {
+            let message = failure.message.clone();
+            self.failure = Some(failure);
+            message
+        })
+    }
+
+    fn trailer(&mut self, expected: Option<u64>) -> Result<(), String> {
+        let Some(found) = self.export_count.take() else {
+            return Err("the first line is missing from the export that ends".to_owned());
+        };
+
+        match expected {
+            Some(expected) if expected == found => Ok(()),
+            Some(expected) => Err(format!(
+                "the number of keys is {found}, not {expected}; if you added or removed keys, correct \"count\""
+            )),
+            None => Err("expected \"count\"".to_owned()),
+        }
+    }
+}
+
+/// Checks the fields of a record.
+fn record(key: Bytes, value: Option<JsonBytes>, lease: Option<String>) -> Result<Record, String> {
+    validate_key(&key).map_err(|error| error.to_string())?;
+    let name = DisplayKey(&key);
+
+    let Some(JsonBytes(value)) = value else {
+        return Err(format!("key {name} has no \"value\""));
+    };
+    at_most("the value", value.len(), VALUE_BYTES_MAX)
+        .map_err(|error| format!("key {name}: {error}"))?;
+
+    let lease = match lease {
+        Some(text) => parse_lease_id(&text)
+            .ok_or_else(|| format!("the lease of key {name} is not a hexadecimal number"))?,
+        None => 0,
+    };
+    Ok(Record { key, value, lease })
+}
+
+/// Parses an object, and passes it to the reader.
+struct Object<'a, 'b>(&'a mut Reader<'b>);
+
+impl<'de> DeserializeSeed<'de> for Object<'_, '_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        json.deserialize_map(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Object<'_, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object with \"key\" and \"value\"")
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<(), M::Error> {
+        let mut fields = Fields::default();
+        while let Some(name) = map.next_key::<String>()? {
+            match name.as_str() {
+                "format" => fields.format = map.next_value()?,
+                "version" => fields.version = map.next_value()?,
+                "key" => fields.key = map.next_value()?,
+                "value" => fields.value = map.next_value()?,
+                "lease" => fields.lease = map.next_value()?,
+                "count" => fields.count = map.next_value()?,
+                "end" => fields.is_trailer = map.next_value()?,
+                "kvs" => {
+                    map.next_value_seed(List(self.0))?;
+                    fields.is_list = true;
+                }
+                other => {
+                    map.next_value::<IgnoredAny>()?;
+                    fields.is_error |= other == "error";
+                }
+            }
+        }
+
+        // The parser adds the line and the column to the message.
+        self.0.object(fields).map_err(de::Error::custom)
+    }
+}
+
+/// Parses the list `kvs`, and passes each of its objects to the reader.
+struct List<'a, 'b>(&'a mut Reader<'b>);
+
+impl<'de> DeserializeSeed<'de> for List<'_, '_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        json.deserialize_seq(self)
+    }
+}
+
+impl<'de> Visitor<'de> for List<'_, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list of keys")
+    }
+
+    fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<(), S::Error> {
+        while list.next_element_seed(Object(self.0))?.is_some() {}
+        Ok(())
+    }
+}
+
+/// A key or a value, as [`bytes_json`] writes it.
+struct JsonBytes(Bytes);
+
+impl<'de> Deserialize<'de> for JsonBytes {
+    fn deserialize<D: Deserializer<'de>>(json: D) -> Result<JsonBytes, D::Error> {
+        json.deserialize_any(JsonBytesVisitor)
+    }
+}
+
+struct JsonBytesVisitor;
+
+impl<'de> Visitor<'de> for JsonBytesVisitor {
+    type Value = JsonBytes;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string or {\"base64\": \"...\"}")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<JsonBytes, E> {
+        Ok(JsonBytes(Bytes::copy_from_slice(text.as_bytes())))
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<JsonBytes, M::Error> {
+        if map.next_key::<String>()?.as_deref() != Some("base64") {
+            return Err(de::Error::invalid_type(de::Unexpected::Map, &self));
+        }
+
+        match base64::decode(&map.next_value::<String>()?) {
+            Some(bytes) => Ok(JsonBytes(bytes.into())),
+            None => Err(de::Error::custom("expected base64 with padding")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Files like this exist on users' disks. A change needs a new version.
+    const GOLDEN: &str = r#"{"format":"raft-kv-export","version":1,"revision":17,"prefix":"app/"}
+{"key":"app/lock/1f","value":"","lease":"1f"}
+{"key":"app/text","value":"ü \"a\"\n\u001b"}
+{"key":{"base64":"YXBwL/8="},"value":{"base64":"/wA="}}
+{"end":true,"count":3}
+"#;
+
+    fn golden_records() -> Vec<Record> {
+        let record = |key: &'static [u8], value: &'static [u8], lease| Record {
+            key: key.into(),
+            value: value.into(),
+            lease,
+        };
+        vec![
+            record(b"app/lock/1f", b"", 31),
+            record(b"app/text", "ü \"a\"\n\x1b".as_bytes(), 0),
+            record(b"app/\xff", b"\xff\0", 0),
+        ]
+    }
+
+    fn line_of(record: Record) -> String {
+        record_line(&KeyValue {
+            key: record.key,
+            value: record.value,
+            create_revision: 2,
+            mod_revision: 3,
+            version: 2,
+            lease: record.lease,
+        })
+    }
+
+    fn records(source: impl Read) -> Result<Vec<Record>, String> {
+        let mut records = Vec::new();
+        let outcome = read(source, "FILE", |record| {
+            records.push(record);
+            Ok(())
+        });
+        outcome.map(|()| records).map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn the_format_does_not_change() {
+        let mut written = header_line(17, b"app/");
+        written.extend(golden_records().into_iter().map(line_of));
+        written += &trailer_line(3);
+
+        assert_eq!(written, GOLDEN);
+        assert_eq!(records(GOLDEN.as_bytes()), Ok(golden_records()));
+    }
+
+    #[test]
+    fn an_export_that_is_cut_anywhere_is_refused() {
+        for length in 1..GOLDEN.trim_end().len() {
+            let error = records(&GOLDEN.as_bytes()[..length]).unwrap_err();
+            assert!(error.starts_with("FILE is truncated"), "{length}: {error}");
+        }
+    }
+
+    #[test]
+    fn an_export_that_lacks_any_line_is_refused() {
+        for missing in GOLDEN.lines() {
+            let text = GOLDEN.replace(missing, "");
+            assert!(records(text.as_bytes()).is_err(), "{missing}");
+            assert!(records((text + GOLDEN).as_bytes()).is_err(), "{missing}");
+        }
+    }
+
+    #[test]
+    fn exports_lists_and_plain_records_can_follow_each_other() {
+        let text = format!(
+            "{GOLDEN}{GOLDEN}{}\r\n{}",
+            r#"{"count":1,"kvs":[{"key":"a","lease":null,"value":"1","version":4}],"more":false}"#,
+            "{\n  \"value\": \"2\",\n  \"key\": \"b\"\n}"
+        );
+
+        let read = records(text.as_bytes()).unwrap();
+        assert_eq!(read.len(), 8);
+        assert_eq!([&read[6].value, &read[7].value], ["1", "2"]);
+    }
+
+    #[test]
+    fn an_error_says_what_is_wrong_and_where() {
+        let long_key = format!(r#"{{"key":"{}","value":""}}"#, "k".repeat(4097));
+        for (line, expected) in [
+            ("a\t1", "expected value"),
+            ("[]", "expected an object"),
+            ("{}", "expected an object"),
+            (r#"{"key":"a"}"#, "key \"a\" has no \"value\""),
+            (r#"{"key":"","value":""}"#, "must not be empty"),
+            (long_key.as_str(), "4096"),
+            (r#"{"key":"a","value":1}"#, "expected a string"),
+            (r#"{"key":"a","value":{"b":"c"}}"#, "expected a string"),
+            (r#"{"key":"a","value":{"base64":"?"}}"#, "expected base64"),
+            (r#"{"key":"a","value":"","lease":"x"}"#, "hexadecimal"),
+            (r#"{"error":{"code":"unavailable"}}"#, "has failed"),
+            (r#"{"format":"other","version":1}"#, "expected the format"),
+            (r#"{"format":"raft-kv-export","version":2}"#, "version 1"),
+        ] {
+            let error = records(format!("\n{line}\n").as_bytes()).unwrap_err();
+            assert!(error.contains(expected), "{line}: {error}");
+            assert!(error.contains("at line 2"), "{line}: {error}");
+        }
+        assert_eq!(records(&b" \n"[..]), Err("FILE is empty".to_owned()));
+    }
+
+    #[test]
+    fn the_limit_is_for_one_record_and_fits_the_largest() {
+        let largest = Record {
+            key: vec![0; KEY_BYTES_MAX].into(),
+            value: vec![0; VALUE_BYTES_MAX].into(),
+            lease: 0,
+        };
+        let line = line_of(largest.clone());
+        let list = format!(r#"{{"kvs":[{line},{line}]}}"#);
+        assert!(records(list.as_bytes()) == Ok(vec![largest; 2]));
+
+        let endless = br#"{"key":""#.chain(io::repeat(b'a'));
+        assert!(records(endless).unwrap_err().contains("is longer than"));
+    }
+}

@@ -1,0 +1,20 @@
+//! Progress bars. They appear on standard error if that is a terminal, and vanish when dropped.
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+/// A bar for work on `total` keys. `action` is a word such as "writing".
+pub(crate) fn keys(action: &'static str, total: u64) -> ProgressBar {
+    let template = "{msg} {bar:30} {human_pos} of {human_len} keys";
+    bar(template, action, total)
+}
+
+/// A bar for work on `total` bytes.
+pub(crate) fn bytes(action: &'static str, total: u64) -> ProgressBar {
+    bar("{msg} {bar:30} {bytes} of {total_bytes}", action, total)
+}
+
+fn bar(template: &str, action: &'static str, total: u64) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).expect("our templates are valid");
+    let bar = ProgressBar::new(total).with_style(style);
+    bar.with_message(action)
+}

@@ -1,0 +1,255 @@
+//! `export` and `import` against fake clusters.
+
+use std::io::{BufRead, BufReader, Read};
+use std::process::Stdio;
+
+use bytes::Bytes;
+use raft_kv::fake::Fault;
+use raft_kv_api::{KEY_BYTES_MAX, KeyRange, VALUE_BYTES_MAX};
+use serde_json::json;
+
+use crate::common::{Ran, World, alone, command};
+
+/// The time limit of commands with much data, which are slow on a busy machine.
+const PATIENT: &str = "--timeout=30s";
+
+fn import(world: &World, options: &[&str], input: &str) -> Ran {
+    world.run(command().args([PATIENT, "import"]).args(options), input)
+}
+
+/// A line for each key and value.
+fn lines(pairs: &[(&str, &str)]) -> String {
+    let line = |(key, value): &(&str, &str)| format!("{}\n", json!({"key": key, "value": value}));
+    pairs.iter().map(line).collect()
+}
+
+/// Lines for the keys `0000`, `0001` and so on.
+fn numbered_lines(count: u32, value: &str) -> String {
+    let line = |number| lines(&[(&format!("{number:04}"), value)]);
+    (0..count).map(line).collect()
+}
+
+fn put(world: &World, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+    let client = world.client();
+    let put = async { client.put(key.into(), value.into()).await };
+    world.runtime.block_on(put).unwrap();
+}
+
+fn value(world: &World, key: &Bytes) -> Bytes {
+    let client = world.client();
+    let listed = async { client.range(KeyRange::Key(key.clone())).await };
+    world.runtime.block_on(listed).unwrap().kvs.remove(0).value
+}
+
+#[test]
+fn an_export_has_the_keys_of_a_prefix_at_a_revision() {
+    let world = World::new(1);
+    put(&world, "app/a", "1");
+    put(&world, "billing", "secret");
+    put(&world, "app/a", "2");
+
+    let expected = |revision: u64, value: &str| {
+        format!(
+            "{{\"format\":\"raft-kv-export\",\"version\":1,\"revision\":{revision},\"prefix\":\"app/\"}}\n\
+             {{\"key\":\"app/a\",\"value\":\"{value}\"}}\n\
+             {{\"end\":true,\"count\":1}}\n"
+        )
+    };
+    let export = |options: &[&str]| world.cli(&[&["export", "--prefix", "app/"], options].concat());
+    export(&[]).ok(&expected(4, "2"));
+    export(&["--rev", "3"]).ok(&expected(3, "1"));
+
+    world.cli(&["compact", "4"]).exits(0);
+    export(&["--rev", "3"]).fails(8);
+    export(&[]).ok(&expected(4, "2"));
+}
+
+#[test]
+fn any_keys_and_values_pass_through_a_pipe() {
+    let source = World::new(1);
+    let pairs: [(Bytes, Bytes); 4] = [
+        ("empty".into(), "".into()),
+        ("line\nbreak ü".into(), "{\"a\":\t1}\r\n\u{9b}".into()),
+        (vec![0xff, 0].into(), (0..=255).collect()),
+        (
+            vec![0xff; KEY_BYTES_MAX].into(),
+            vec![b'v'; VALUE_BYTES_MAX].into(),
+        ),
+    ];
+    for (key, value) in pairs.clone() {
+        put(&source, key, value);
+    }
+
+    let target = World::new(1);
+    let export = source.cli(&[PATIENT, "export"]);
+    import(&target, &[], &export.exits(0).out).ok("4 keys created\n");
+    for (key, expected) in &pairs {
+        assert!(value(&target, key) == expected, "{key:?}");
+    }
+}
+
+/// Exports keys that need several replies. Calls `meanwhile` before the export asks for the last.
+fn export_with_pause(world: &World, meanwhile: impl FnOnce()) -> (Option<i32>, String) {
+    for key in ["a", "b", "c"] {
+        put(world, key, vec![b'v'; 600 << 10]);
+    }
+    put(world, "z", "old");
+
+    let mut export = world.command(&[PATIENT, "export"]);
+    let export = export.stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut export = export.spawn().unwrap();
+    let mut output = BufReader::new(export.stdout.take().unwrap());
+
+    // The export cannot go on, because the first value is larger than the pipe.
+    let mut text = String::new();
+    output.read_line(&mut text).unwrap();
+    meanwhile();
+
+    output.read_to_string(&mut text).unwrap();
+    (export.wait().unwrap().code(), text)
+}
+
+#[test]
+fn an_export_does_not_see_writes_after_its_start() {
+    let world = World::new(1);
+    let (status, text) = export_with_pause(&world, || {
+        put(&world, "y", "new");
+        put(&world, "z", "new");
+    });
+
+    assert_eq!(status, Some(0));
+    assert!(text.ends_with("{\"key\":\"z\",\"value\":\"old\"}\n{\"end\":true,\"count\":4}\n"));
+}
+
+#[test]
+fn an_export_that_fails_midway_cannot_be_imported() {
+    let world = World::new(1);
+    let (status, text) = export_with_pause(&world, || {
+        put(&world, "z", "new");
+        world.cli(&["compact", "6"]).exits(0);
+    });
+    assert_eq!(status, Some(8));
+
+    let target = World::new(1);
+    import(&target, &[], &text).fails(2).says("is truncated");
+    target.cli(&["ls"]).ok("");
+}
+
+#[test]
+fn the_json_of_range_and_get_can_be_imported() {
+    let source = World::new(1);
+    for key in ["a/1", "a/2", "b"] {
+        put(&source, key, key);
+    }
+    let json = |arguments: &[&str]| source.cli(&[&["-o", "json"], arguments].concat()).out;
+
+    let target = World::new(1);
+    let keys_only = json(&["range", "--prefix", "a/", "--keys-only"]);
+    for no_value in [keys_only, json(&["get", "missing"])] {
+        let ran = import(&target, &[], &no_value);
+        ran.fails(2).says("has no \"value\"");
+    }
+
+    let both = json(&["get", "b"]) + &json(&["range", "--prefix", "a/"]);
+    import(&target, &[], &both).ok("3 keys created\n");
+    let all = target.cli(&["range", "--prefix", ""]);
+    all.ok("a/1\ta/1\na/2\ta/2\nb\tb\n");
+}
+
+#[test]
+fn a_fault_at_the_end_of_the_input_prevents_all_writes() {
+    let world = World::new(1);
+    put(&world, "taken", "1");
+    let start = numbered_lines(1000, "v");
+
+    for (last, status, reason) in [
+        ("oops".to_owned(), 2, "at line 1001"),
+        (lines(&[("0003", "w")]), 2, "key \"0003\" more than once"),
+        (lines(&[("taken", "2")]), 4, "key \"taken\" exists"),
+    ] {
+        let ran = import(&world, &[], &format!("{start}{last}"));
+        ran.fails(status).says(reason);
+    }
+    world.cli(&["ls"]).ok("taken\n");
+}
+
+#[test]
+fn options_decide_about_keys_with_another_value() {
+    let world = World::new(1);
+    put(&world, "other", "old");
+    put(&world, "same", "1");
+    let input = lines(&[("new", "1"), ("other", "1"), ("same", "1")]);
+
+    import(&world, &["--dry-run"], &input).fails(4);
+    import(&world, &["--dry-run", "--overwrite"], &input)
+        .ok("1 key created, 1 replaced, 1 unchanged (dry run; nothing was written)\n");
+    world.cli(&["get", "new"]).fails(3);
+
+    import(&world, &["--skip-existing"], &input)
+        .ok("1 key created, 1 unchanged, 1 kept with another value\n");
+    world.cli(&["get", "other"]).ok("old\n");
+
+    let replaced = import(&world, &["--overwrite", "-o", "json"], &input);
+    let counts = json!({
+        "created": 0, "replaced": 1, "unchanged": 2, "kept": 0, "leased": 0, "dry_run": false
+    });
+    assert_eq!(replaced.json(), [counts]);
+    world.cli(&["get", "other"]).ok("1\n");
+
+    let same = world.cli(&["-o", "json", "get", "same"]);
+    assert_eq!(same.json()[0]["version"], 1);
+}
+
+#[test]
+fn no_lock_comes_back_and_no_imported_key_expires() {
+    let source = World::new(1);
+    source.cli(&["put", "lock/1", "", "--ttl", "1h"]).exits(0);
+    put(&source, "config", "1");
+    let export = source.cli(&["export"]).out;
+
+    let target = World::new(1);
+    target.cli(&["put", "config", "1", "--ttl", "1h"]).exits(0);
+    import(&target, &[], &export).fails(4).says("with a lease");
+
+    import(&target, &["--overwrite"], &export)
+        .ok("0 keys created, 1 replaced, 1 skipped because of a lease\n");
+    target.cli(&["ls"]).ok("config\n");
+    let config = target.cli(&["-o", "json", "get", "config"]);
+    assert_eq!(config.json()[0]["lease"], json!(null));
+}
+
+#[test]
+fn an_import_that_fails_says_how_far_it_came_and_can_be_continued() {
+    let world = World::new(1);
+    // A node limits how many large values a transaction compares.
+    let input = numbered_lines(1000, &"v".repeat(1024));
+
+    let faults = [Fault::Nothing, Fault::LostAndUnknown, Fault::EndSession];
+    world.cluster.fault(faults);
+    let failed = import(&world, &[], &input);
+    failed.fails(7).says("stopped after 768 of 1000 keys");
+    world.cli(&["range", "--count"]).ok("768\n");
+
+    import(&world, &[], &input).ok("232 keys created, 768 unchanged\n");
+}
+
+#[test]
+fn a_prefix_selects_keys_from_a_file() {
+    let world = World::new(1);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("keys.jsonl");
+    std::fs::write(&path, lines(&[("app/a", "1"), ("billing", "2")])).unwrap();
+
+    let options = [path.to_str().unwrap(), "--prefix", "app/"];
+    import(&world, &options, "").ok("1 key created\n");
+    world.cli(&["ls"]).ok("app/a\n");
+}
+
+#[test]
+fn missing_input_is_wrong_usage() {
+    alone(&["import"]).fails(2).says("standard input is empty");
+    alone(&["import", "/no/file"]).fails(2).says("cannot open");
+
+    let shell = World::new(1).shell(&[], "import\n");
+    shell.exits(2).says("give a FILE");
+}
