@@ -11,7 +11,7 @@ use raft_kv_store::backup::{BackupState, Summary};
 use raft_node_runtime::{Handle, ServeHttp};
 use tokio::sync::watch;
 
-use crate::{ClusterView, Exit, NodeError, NodeStartError, ServerConfig};
+use crate::{ClusterView, Exit, LogTail, NodeError, NodeStartError, ServerConfig};
 
 /// A running node of the key-value store. A [`Client`](crate::client::Client) reads and writes its
 /// keys.
@@ -93,6 +93,12 @@ impl Server {
     /// The state of the node in a few words, such as `follows node 2`. None if it has stopped.
     pub async fn summary(&self) -> Option<String> {
         self.0.summary().await
+    }
+
+    /// Starts to follow the end of this node's log, as `raft-kv serve --print-entries` does. None
+    /// if the node has stopped. To follow changes of keys, use a watch instead.
+    pub async fn log_tail(&self) -> Option<LogTail> {
+        self.0.log_tail().await
     }
 
     /// Watches the leader, the members and the version. The receiver always has the newest view,

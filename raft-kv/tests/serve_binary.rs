@@ -118,7 +118,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
         "id = 1 # file\nlisten = \"a:1\" # from --cluster\ndata_dir = \"/from/file\" # file\ncluster = \"1=a:1,2=b:2\" # \
          file\njoin = false # default\nelection_timeout = \"2s\" # flag\nheartbeat = \"80ms\" # environment\nreplace_after = \"15m\" # default\nsnapshot_every = 500000 # \
          default\nsnapshot_bytes = \"64MiB\" # default\nstate_max = \"2GiB\" # default\nvalue_memory = \"256MiB\" # default\nhistory_max = \"2GiB\" # default\nwatch_progress_notify_interval = \"5000ms\" # default\nsegment_bytes = \"16MiB\" # default\nlog_format = \"text\" # \
-         default\naudit_keys = false # default\ntls_migrate = false # default\ninsecure = false # default\nexit_with_stdin = false # default\n"
+         default\naudit_keys = false # default\ntls_migrate = false # default\ninsecure = false # default\nprint_entries = false # default\nexit_with_stdin = false # default\n"
     );
     // The output is a valid configuration file.
     fs::write(&file, said).unwrap();
@@ -261,7 +261,7 @@ fn empty_variables_are_unset_and_switches_accept_1_and_0() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, "join = true\nlisten = \"a:1\"\n").unwrap();
     let all = "ID LISTEN DATA_DIR CLUSTER JOIN ADVERTISE ELECTION_TIMEOUT HEARTBEAT SNAPSHOT_EVERY \
-               SNAPSHOT_BYTES SEGMENT_BYTES LOG_FORMAT DIAL_OVERRIDE EXIT_WITH_STDIN CONFIG";
+               SNAPSHOT_BYTES SEGMENT_BYTES LOG_FORMAT DIAL_OVERRIDE PRINT_ENTRIES EXIT_WITH_STDIN CONFIG";
     let all: Vec<String> = all
         .split(' ')
         .map(|name| format!("RAFT_KV_{name}"))

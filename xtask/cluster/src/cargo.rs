@@ -104,6 +104,14 @@ impl Binaries {
         Binaries::build_with(release, &[])
     }
 
+    /// Like [`Binaries::build`], and adds the etcd API.
+    ///
+    /// # Errors
+    /// If the build fails.
+    pub fn build_with_etcd(release: bool) -> Result<Binaries> {
+        Binaries::build_with(release, &["--features=raft-kv/etcd"])
+    }
+
     /// Builds both programs as they are shipped: with TLS, the etcd API and manual pages.
     ///
     /// # Errors

@@ -3,16 +3,18 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
+use serde_json::json;
 use tempfile::TempDir;
 use xtask::local::free_ports;
 use xtask_process::{Process, Signal};
 
-use crate::harness::{PATIENCE, alone, eventually};
+use crate::harness::{PATIENCE, alone, binaries, eventually};
 
 /// A running `cargo xtask cluster`. Dropping it kills it.
 pub(crate) struct ClusterCommand {
@@ -71,13 +73,17 @@ impl ClusterCommand {
     }
 
     pub(crate) fn start(folder: &TempDir, base_port: u16, more: &[&str]) -> ClusterCommand {
+        ClusterCommand::spawn(ClusterCommand::command(folder, base_port, more))
+    }
+
+    fn command(folder: &TempDir, base_port: u16, more: &[&str]) -> Command {
         let mut command = xtask();
         command.args(["cluster", "--base-port", &base_port.to_string()]);
         command
             .arg("--data-dir")
             .arg(folder.path().join("data"))
             .args(more);
-        ClusterCommand::spawn(command)
+        command
     }
 
     /// Waits for the next line of standard output.
@@ -313,6 +319,59 @@ kill 7
     ] {
         assert!(errors.contains(event), "{errors}");
     }
+}
+
+/// Starts a cluster with the programs of the tests, which have all features. A script takes the
+/// place of cargo, so nothing is compiled. Returns the arguments of that script too.
+fn start_without_build(folder: &TempDir, more: &[&str]) -> (ClusterCommand, String) {
+    let built = |name: &str, path: &Path| json!({"target": {"name": name}, "profile": {"test": false}, "executable": path});
+    let server = built("raft-kv", &binaries().server);
+    let client = built("raft-cli", &binaries().client);
+
+    let cargo = folder.path().join("cargo");
+    let script = format!(
+        "#!/bin/sh\necho \"$@\" > \"$0.arguments\"\ncat <<'END'\n{server}\n{client}\nEND\n"
+    );
+    fs::write(&cargo, script).unwrap();
+    fs::set_permissions(&cargo, fs::Permissions::from_mode(0o755)).unwrap();
+
+    let mut command = ClusterCommand::command(folder, base_port(), more);
+    command.env("CARGO", &cargo);
+    let mut cluster = ClusterCommand::spawn(command);
+    cluster.line_that_begins("In another terminal:");
+
+    let arguments = fs::read_to_string(cargo.with_extension("arguments")).unwrap();
+    (cluster, arguments)
+}
+
+#[test]
+fn the_etcd_api_is_not_compiled_by_default() {
+    let _alone = alone();
+    let folder = tempfile::tempdir().unwrap();
+    let (_cluster, arguments) = start_without_build(&folder, &[]);
+
+    assert!(arguments.contains("--no-default-features"), "{arguments}");
+    assert!(!arguments.contains("etcd"), "{arguments}");
+}
+
+#[test]
+#[ignore = "needs etcdctl"]
+fn the_suggested_command_of_etcdctl_works() {
+    let _alone = alone();
+    let folder = tempfile::tempdir().unwrap();
+    let (mut cluster, arguments) = start_without_build(&folder, &["--etcd"]);
+    assert!(arguments.contains("--features=raft-kv/etcd"), "{arguments}");
+
+    let suggested = cluster.line_that_begins("  etcdctl ");
+    eventually("etcdctl to write", || {
+        let words = suggested.split_whitespace().skip(1);
+        let output = Command::new("etcdctl").args(words).output()?;
+        anyhow::ensure!(output.status.success(), "{output:?}");
+        Ok(())
+    });
+
+    cluster.type_in("cli get colour");
+    cluster.line_that_begins("red");
 }
 
 /// Runs `cargo xtask cluster`, which must fail.

@@ -4,12 +4,21 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use xtask::cargo::workspace_root;
+use xtask::local::Client;
 
 use crate::browser::{Browser, http};
 use crate::cluster_command::{ClusterCommand, base_port};
-use crate::harness::{alone, eventually};
+use crate::harness::{PATIENCE, alone, binaries, eventually};
+
+/// An expression for the lines under "What happened".
+const STORY: &str = "[...document.querySelectorAll('#story span')].map(line => line.textContent)";
+
+const TRANSACTION: &str = r#"{
+    "if": [{"key": "a", "exists": false}],
+    "then": [{"put": "a", "value": "1"}, {"txn": {"then": [{"delete": "b"}]}}]
+}"#;
 
 /// Starts a cluster. Returns the address of its page too.
 fn start(folder: &tempfile::TempDir, more: &[&str]) -> (ClusterCommand, String) {
@@ -126,6 +135,84 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
     assert_eq!(browser.complaints(), Vec::<Value>::new());
 }
 
+/// A client for the cluster whose page is open.
+fn client_of(browser: &Browser) -> Client {
+    let endpoints = browser.value("all().map(node => node.address)");
+    let endpoints = serde_json::from_value(endpoints).unwrap();
+    Client::new(&binaries().client, endpoints).with_timeout(PATIENCE)
+}
+
+/// Waits until the page lists a committed entry with this text. Returns its index.
+fn told_index(browser: &Browser, text: &str) -> u64 {
+    let end = json!(format!(" is committed: {text}."));
+    let line = format!("{STORY}.find(line => line.endsWith({end}))");
+    browser.wait_until(&format!("!!{line}"));
+
+    let index = browser.value(&format!("Number({line}.split(' ')[1])"));
+    index.as_u64().unwrap()
+}
+
+/// An expression for the keys that the logs show below an index.
+fn keys_at(index: u64) -> String {
+    let column = format!(
+        "[...document.querySelector('#indexes').children].findIndex(cell => cell.textContent === '{index}')"
+    );
+    format!(
+        "[...document.querySelectorAll('#rows .log')].map(log => log.children[{column}]?.lastChild.textContent)"
+    )
+}
+
+#[test]
+#[ignore = "needs chromedriver"]
+fn the_page_shows_the_writes_of_other_clients() {
+    const HOSTILE: &str = "<img src=x onerror=alert(1)>";
+    let browser = Browser::start();
+    let _alone = alone();
+    let folder = tempfile::tempdir().unwrap();
+    let (mut cluster, address) = start(&folder, &[]);
+    browser.open(&address);
+    browser.wait_until("!!leader() && connected().length === 3");
+
+    let client = client_of(&browser);
+    let shown = |arguments: &[&str], text: &str, label: &str| {
+        client.run(arguments).unwrap().success().unwrap();
+        let index = told_index(&browser, text);
+        let keys = keys_at(index);
+        browser.wait_until(&format!("{keys}.every(key => key === {})", json!(label)));
+        index
+    };
+    let index = shown(&["put", "hello", "world"], r#"put "hello""#, "hello");
+    shown(&["delete", "hello"], r#"delete "hello""#, "hello");
+    shown(&["put", HOSTILE, "1"], &format!("put {HOSTILE:?}"), HOSTILE);
+
+    let file = folder.path().join("transaction");
+    fs::write(&file, TRANSACTION).unwrap();
+    let text = r#"in one transaction, put "a", delete "b", depending on conditions"#;
+    shown(&["txn", file.to_str().unwrap()], text, "a, b");
+
+    assert_eq!(browser.value("document.images.length"), 0);
+    assert_eq!(browser.value(&format!("/xtask/.test({STORY})")), false);
+    assert_eq!(browser.complaints(), Vec::<Value>::new());
+
+    // A flood of writes shares a line. Real writes could not be fast enough on a busy machine.
+    let flood = "for (let index = 1; index <= 99; index++) tellEntry({at: 2e12, index, text: 'x'})";
+    let after = browser.value(&format!("(() => {{ {flood}; return {STORY}; }})()"));
+    assert_eq!(after[0], "More writes are committed, up to entry 99: x.");
+    assert_eq!(after[1], "Entry 10 is committed: x.");
+
+    // The index is the one on the disk.
+    cluster.type_in("quit");
+    cluster.wait();
+    let index = index.to_string();
+    let dump = Command::new(binaries().server)
+        .args(["log", "dump", "--from", &index, "--to", &index])
+        .arg(folder.path().join("data/n1"))
+        .output()
+        .unwrap();
+    let entry = String::from_utf8(dump.stdout).unwrap();
+    assert!(entry.contains(r#""put" keys={"key":"hello"}"#), "{entry}");
+}
+
 /// Saves a picture for the README.
 fn save_picture(browser: &Browser, theme: &str) {
     let path = workspace_root().join(format!("docs/images/demo-{theme}.png"));
@@ -161,6 +248,9 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
     browser.wait_until("!!leader() && connected().length === 5");
     browser.click("#write");
     wait_for_story("demo = 1 is committed");
+    let put = client_of(&browser).run(&["put", "hello", "world"]);
+    put.unwrap().success().unwrap();
+    told_index(&browser, r#"put "hello""#);
     browser.click("#lesson-next");
     browser.click("#lesson-next");
     browser.wait_until("document.querySelector('#lesson-do').textContent.endsWith('and write')");
@@ -168,7 +258,9 @@ fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
     // The isolated leader has an entry that the others do not have. They elect another leader.
     browser.wait_until("document.querySelector('#lesson-learned').textContent.startsWith('Node ')");
     wait_for_story("demo = 2 is committed");
-    browser.wait_until("!!document.querySelector('#rows .entry:not(.committed, .none)')");
+    browser.wait_until(
+        "[...document.querySelectorAll('#rows .entry:not(.committed) span')].some(key => key.textContent === 'demo')",
+    );
     if std::env::var_os("DEMO_IMAGES").is_some() {
         browser.wait_until("!connected().some(hollow)");
         for theme in ["light", "dark"] {

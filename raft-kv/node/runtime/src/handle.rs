@@ -28,6 +28,7 @@ use crate::clients::requests::{ClientRead, LoopRequest, RequestQueue};
 use crate::config::NodeConfig;
 use crate::control::{NodeControl, NodeError, Shared};
 use crate::launch::{Application, Running, StartError, launch};
+use crate::monitoring::{LogTail, MonitorRequest};
 use crate::node_loop::inbox::LocalEvent;
 use crate::service::{Admit, MachineOf, Service};
 
@@ -136,6 +137,13 @@ impl<S: Service> Handle<S> {
                 Err(_) => {}
             }
         }
+    }
+
+    /// Starts to follow the end of this node's log. None if the node has stopped.
+    pub async fn log_tail(&self) -> Option<LogTail> {
+        let (answer, tail) = oneshot::channel();
+        (self.node.monitor)(MonitorRequest::LogTail(answer));
+        tail.await.ok()
     }
 
     /// Reads the state in the node loop. The read is linearizable.

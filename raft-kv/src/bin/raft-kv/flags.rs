@@ -284,6 +284,10 @@ pub(crate) struct Flags {
     /// Connect to nodes at these addresses instead of their own; for tests
     #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_DIAL_OVERRIDE")]
     pub(crate) dial_override: Option<Addresses>,
+    /// Print new entries of the log as JSON lines, with keys but without values. Under load, some
+    /// are skipped
+    #[arg(long, env = "RAFT_KV_PRINT_ENTRIES", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
+    pub(crate) print_entries: bool,
     /// Stop when standard input is closed
     #[arg(long, env = "RAFT_KV_EXIT_WITH_STDIN", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) exit_with_stdin: bool,

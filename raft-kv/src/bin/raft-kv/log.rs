@@ -1,6 +1,7 @@
 //! `raft-kv log`: shows and checks the log of a stopped node.
 
 mod entries;
+mod follow;
 
 use std::io::{self, BufWriter, Write};
 use std::ops::RangeInclusive;
@@ -20,6 +21,7 @@ use serde_json::{Map, Value, json};
 use crate::flags::{DumpFlags, LogFormat, VerifyFlags};
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure};
 use entries::Owner;
+pub(crate) use follow::print_entries;
 
 /// How many bytes of entries are read at a time.
 const READ_BYTES: usize = 1 << 20;

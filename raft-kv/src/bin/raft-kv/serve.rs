@@ -65,6 +65,9 @@ async fn run(settings: Settings) -> Result<(), Failure> {
         .await
         .map_err(|error| not_started(&error, &settings.given))?;
     audit_log::NODE.get_or_init(|| server.clone());
+    if settings.print_entries {
+        crate::log::print_entries(&server).await?;
+    }
 
     let supervisor = Arc::new(Supervisor::from_environment());
     // The log is replayed and the port is open. Do not wait for a leader: systemd may start the

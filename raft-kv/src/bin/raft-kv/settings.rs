@@ -21,6 +21,7 @@ pub(crate) struct Settings {
     pub(crate) audit_log: Option<PathBuf>,
     /// Whether the audit log also has the names of changed keys.
     pub(crate) audit_keys: bool,
+    pub(crate) print_entries: bool,
     pub(crate) exit_with_stdin: bool,
     /// All options, with the file's as defaults.
     pub(crate) given: ArgMatches,
@@ -51,6 +52,7 @@ impl Settings {
             log_format: flags.log_format,
             audit_log: flags.audit_log.clone(),
             audit_keys: flags.audit_keys,
+            print_entries: flags.print_entries,
             exit_with_stdin: flags.exit_with_stdin,
             server: server(flags)?,
             given,

@@ -1,4 +1,4 @@
-//! What the page shows: the state of each node, and numbered events.
+//! What the page shows: the state of each node, numbered events, and the newest log entries.
 //!
 //! `GET /feed?after=N` answers as soon as there is an event after number N, and after 100 ms at the
 //! latest:
@@ -15,6 +15,10 @@
 //!     {"n": 811, "at": 1734681600000, "message": 7, "from": 1, "to": 2, "term": 3,
 //!      "granted": null, "count": 4, "lost": false},
 //!     {"n": 812, "at": 1734681600250, "write": "asked", "key": "a", "value": "1", "error": null}
+//!   ],
+//!   "entries": [
+//!     {"index": 9, "term": 3, "text": "put \"b\"", "label": "b", "deletes": false,
+//!      "at": 1734681600100}
 //!   ]
 //! }
 //! ```
@@ -29,6 +33,10 @@
 //!   `paused`, `stopped`, `isolated` or `reconnected`.
 //! - `write`: A client `asked` for a write. Later it is `done`, or `failed` with an `error`.
 //! - `error`: A command failed.
+//!
+//! `entries` has the log entries that became known after number N, committed or not. `label` is
+//! null for the bookkeeping of leaders and clients. `at` is null unless the entry is news for the
+//! list of events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read, Write};
@@ -41,6 +49,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
+use super::entries::Entries;
 use super::{print_event, print_line};
 use crate::local::{ABSENT_KEY, Client, ELECTION_MESSAGES, NodeState, Passed, Shell};
 
@@ -80,6 +89,9 @@ pub(super) struct Feed {
 struct State {
     last: u64,
     events: VecDeque<(u64, Value)>,
+    entries: Entries,
+    /// Whether the cluster has started. Entries before that may be from an earlier run.
+    is_ready: bool,
     nodes: BTreeMap<u8, Process>,
     /// The last status of each node, and its time.
     statuses: BTreeMap<u8, (u64, Value)>,
@@ -143,6 +155,30 @@ impl Feed {
                 }));
             }
         });
+    }
+
+    /// Adds the log entries that the nodes print, until the cluster is dropped.
+    pub(super) fn follow_entries(self: &Arc<Feed>, lines: Receiver<String>) {
+        let feed = Arc::clone(self);
+        thread::spawn(move || {
+            for line in lines {
+                // The last line of a killed node may be incomplete.
+                let Ok(line) = serde_json::from_str(&line) else {
+                    continue;
+                };
+
+                let mut state = feed.lock();
+                state.last += 1;
+                let number = state.last;
+                let at = state.is_ready.then(now_ms);
+                state.entries.add(&line, number, at);
+            }
+        });
+    }
+
+    /// Treats all further log entries as news.
+    pub(super) fn set_ready(&self) {
+        self.lock().is_ready = true;
     }
 
     /// Starts a thread that writes the keys and values that it receives, one at a time.
@@ -257,6 +293,7 @@ impl Feed {
             "slow_ms": self.slow.unwrap_or_default().as_millis() as u64,
             "nodes": nodes.collect::<Vec<_>>(),
             "events": events.map(|(_, event)| event).collect::<Vec<_>>(),
+            "entries": state.entries.after(after),
         })
     }
 }

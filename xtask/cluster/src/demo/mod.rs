@@ -5,6 +5,7 @@
 
 mod command;
 mod data_dir;
+mod entries;
 mod feed;
 mod leader;
 mod page;
@@ -47,8 +48,8 @@ const IDS: u16 = 9;
 ///
 /// Build the server and the client, start the nodes on 127.0.0.1, and print a line that starts with
 /// `ready:` when all nodes answer and a write has succeeded. The next line has the address of a
-/// page that shows the nodes and their messages. Then read commands from standard input or a
-/// script; `help` lists them. Ctrl-C stops all nodes.
+/// page that shows the nodes, their messages and your writes. Then read commands from standard
+/// input or a script; `help` lists them. Ctrl-C stops all nodes.
 #[derive(Args)]
 #[command(
     after_help = "Data and logs stay in the data directory between runs. To run this in the background, use </dev/null."
@@ -75,6 +76,9 @@ pub struct Arguments {
     /// Slow the cluster down to watch it: each message takes 300 ms, and health checks may time out
     #[arg(long)]
     slow: bool,
+    /// Add the etcd API, for etcdctl and other clients of etcd; this takes longer to compile
+    #[arg(long)]
+    etcd: bool,
     /// Use an optimized build, which takes longer to compile
     #[arg(long)]
     release: bool,
@@ -137,6 +141,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let feed = Feed::new(arguments.slow.then_some(SLOW_MESSAGE));
     if script.is_none() && arguments.page_port != Some(0) {
         feed.follow_messages(cluster.network().watch());
+        feed.follow_entries(cluster.watch_entries());
     }
 
     cluster.start_all()?;
@@ -183,8 +188,14 @@ fn build_cluster(
         &[]
     };
 
+    let binaries = if arguments.etcd {
+        Binaries::build_with_etcd(arguments.release)?
+    } else {
+        Binaries::build(arguments.release)?
+    };
+
     let cluster = LocalCluster::new(Settings {
-        binaries: Binaries::build(arguments.release)?,
+        binaries,
         data_dir,
         nodes: arguments.nodes,
         ports,
@@ -215,6 +226,7 @@ fn serve(
     folder: &str,
 ) -> Result<()> {
     print_event(&format!("n{leader} leads"));
+    session.feed.set_ready();
     print_line(&format!("ready: {}", session.cluster.endpoints().join(",")));
     match (&arguments.script, script) {
         (Some(path), Some(script)) => session.run_script(&path.display().to_string(), script),
@@ -225,7 +237,7 @@ fn serve(
                 print_line(&format!("page: {address}"));
             }
 
-            print_line(&next_steps(&session.cluster, folder));
+            print_line(&next_steps(&session.cluster, arguments.etcd, folder));
             // Keep a sender, so that the channel stays open when standard input ends.
             read_standard_input(sender.clone());
             session.run_interactive(&inputs, leader)
@@ -249,7 +261,7 @@ fn page_listener(arguments: &Arguments) -> Result<Option<TcpListener>> {
 }
 
 /// Suggests the next commands.
-fn next_steps(cluster: &LocalCluster, folder: &str) -> String {
+fn next_steps(cluster: &LocalCluster, has_etcd: bool, folder: &str) -> String {
     let client = cluster.client().command();
     let program = short_path(Path::new(client.get_program()));
     let default_endpoints = [7101, 7102, 7103].map(|port| format!("127.0.0.1:{port}"));
@@ -266,8 +278,17 @@ fn next_steps(cluster: &LocalCluster, folder: &str) -> String {
         format!("--endpoints {} ", endpoints.join(","))
     };
 
+    let etcdctl = if has_etcd {
+        format!(
+            "  etcdctl --endpoints {} put colour red\n",
+            endpoints.join(",")
+        )
+    } else {
+        String::new()
+    };
+
     format!(
-        "In another terminal:\n  {program} {named}put hello world\n  {program} {named}get hello\n\
+        "In another terminal:\n  {program} {named}put hello world\n  {program} {named}get hello\n{etcdctl}\
          Here: `status` shows the nodes, `kill 1` ends one, `help` lists all commands. Ctrl-C stops the cluster.\n\
          Logs: {folder}/n*.log"
     )

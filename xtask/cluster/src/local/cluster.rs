@@ -5,6 +5,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitStatus;
+use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -14,6 +15,9 @@ use crate::cargo::Binaries;
 
 /// The possible ids of nodes.
 const IDS: std::ops::RangeInclusive<u8> = 1..=9;
+
+/// How many printed entries may wait for their receiver.
+const ENTRIES_QUEUED_MAX: usize = 64;
 
 /// The settings of a cluster.
 pub struct Settings {
@@ -44,6 +48,8 @@ pub struct LocalCluster {
     /// The address that one node (first) uses to reach another (second).
     links: BTreeMap<(u8, u8), SocketAddr>,
     forwarder: Forwarder,
+    /// Gets the log entries that the nodes print.
+    entries: Option<SyncSender<String>>,
 }
 
 impl LocalCluster {
@@ -67,6 +73,7 @@ impl LocalCluster {
             founders: BTreeMap::new(),
             links: BTreeMap::new(),
             forwarder: Forwarder::new(),
+            entries: None,
             settings,
         };
 
@@ -109,8 +116,22 @@ impl LocalCluster {
             echo => Journal::new(id, echo),
         };
 
-        self.nodes.insert(id, Node::new(journal));
+        let mut node = Node::new(journal);
+        node.output.clone_from(&self.entries);
+        self.nodes.insert(id, node);
         Ok(())
+    }
+
+    /// Lets all nodes that start from now on print their log entries, as JSON lines. The caller
+    /// must keep receiving them, or drop the receiver.
+    pub fn watch_entries(&mut self) -> Receiver<String> {
+        let (sender, lines) = mpsc::sync_channel(ENTRIES_QUEUED_MAX);
+        for node in self.nodes.values_mut() {
+            node.output = Some(sender.clone());
+        }
+
+        self.entries = Some(sender);
+        lines
     }
 
     /// Starts a new node that waits to join, with the lowest free id and an empty directory.
@@ -262,6 +283,10 @@ impl LocalCluster {
             .collect();
         if !links.is_empty() {
             arguments.extend(["--dial-override".to_owned(), links.join(",")]);
+        }
+
+        if self.entries.is_some() {
+            arguments.push("--print-entries".to_owned());
         }
 
         arguments.extend(self.settings.serve_arguments.iter().cloned());

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
+use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
@@ -111,6 +112,20 @@ impl Journal {
             .rev()
             .find(|line| !line.trim().is_empty())
     }
+}
+
+/// Starts a thread that sends the lines of `source`, until it ends or nobody receives them.
+pub(super) fn send_lines(
+    source: impl Read + Send + 'static,
+    lines: SyncSender<String>,
+) -> JoinHandle<()> {
+    thread::spawn(move || {
+        for line in BufReader::new(source).lines().map_while(Result::ok) {
+            if lines.send(line).is_err() {
+                return;
+            }
+        }
+    })
 }
 
 #[cfg(test)]

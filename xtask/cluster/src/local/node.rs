@@ -3,6 +3,7 @@
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::SyncSender;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use anyhow::{Context, Result, bail};
 use xtask_process::{Process, Signal};
 
 use super::Journal;
+use super::logs::send_lines;
 
 /// The state of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +28,8 @@ pub enum NodeState {
 pub struct Node {
     /// The output of its processes.
     pub journal: Journal,
+    /// Gets the lines of standard output instead of the journal.
+    pub(super) output: Option<SyncSender<String>>,
     /// Its standard input stays open, because a node started with `--exit-with-stdin` ends when
     /// that closes. That also happens if this process is killed.
     process: Option<Process>,
@@ -40,6 +44,7 @@ impl Node {
     pub fn new(journal: Journal) -> Node {
         Node {
             journal,
+            output: None,
             process: None,
             is_paused: false,
             readers: Vec::new(),
@@ -76,7 +81,11 @@ impl Node {
 
         let stdout = process.stdout.take().expect("it is a pipe");
         let stderr = process.stderr.take().expect("it is a pipe");
-        self.readers = vec![self.journal.follow(stdout), self.journal.follow(stderr)];
+        let output = match &self.output {
+            Some(lines) => send_lines(stdout, lines.clone()),
+            None => self.journal.follow(stdout),
+        };
+        self.readers = vec![output, self.journal.follow(stderr)];
         self.process = Some(process);
         Ok(())
     }

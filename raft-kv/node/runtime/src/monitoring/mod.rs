@@ -1,6 +1,7 @@
 //! Values for health checks, metrics and the status page.
 
 mod histogram;
+mod log_tail;
 pub(crate) mod status;
 
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 
 pub use crate::clients::metrics::{Kind, KindMetrics, Traffic, TrafficMetrics};
 pub use histogram::{AtomicHistogram, Histogram};
+pub use log_tail::LogTail;
 
 /// Sends a question to the node loop. The question is dropped if the loop has ended.
 pub type SendRequest = Arc<dyn Fn(MonitorRequest) + Send + Sync>;
@@ -27,6 +29,8 @@ pub enum MonitorRequest {
     State(oneshot::Sender<NodeState>),
     /// Get the values of the metrics.
     Metrics(oneshot::Sender<NodeMetrics>),
+    /// Get a reader for the end of the log.
+    LogTail(oneshot::Sender<LogTail>),
     /// Check whether a read succeeds.
     Read(Freshness, oneshot::Sender<Result<(), NotDone>>),
     /// Free the space of everything that is compacted at an entry. The answer is whether that has

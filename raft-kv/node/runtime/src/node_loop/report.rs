@@ -13,7 +13,7 @@ use super::failures::Task;
 use super::problems::slow_member;
 use crate::clients::requests::{ClientRead, ClientWrite};
 use crate::monitoring::status::{Inspection, status_of_node};
-use crate::monitoring::{MonitorRequest, NodeMetrics, NodeState, PeerMetrics};
+use crate::monitoring::{LogTail, MonitorRequest, NodeMetrics, NodeState, PeerMetrics};
 use crate::service::Service;
 
 /// A node warns that no member reaches it after this number of election timeouts in which it heard
@@ -156,6 +156,9 @@ impl<S: Service> NodeLoop<S> {
             MonitorRequest::Read(_, answer) if answer.is_closed() => {}
             MonitorRequest::State(answer) => drop(answer.send(self.node_state())),
             MonitorRequest::Metrics(answer) => drop(answer.send(self.metrics())),
+            MonitorRequest::LogTail(answer) => {
+                drop(answer.send(LogTail::new(self.parts.reader.clone())));
+            }
             MonitorRequest::Read(freshness, answer) => self.parts.replica.read(vec![ReadRequest {
                 freshness,
                 min_applied: Index::ZERO,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft_core::{MemberId, Membership, Payload};
 use raft_kv_api::release::CLUSTER_VERSION_MAX;
-use raft_kv_api::{KeyRange, Operation, base64};
+use raft_kv_api::{KeyRange, Operation, Step, Transaction, base64};
 use raft_log::OwnedRecord;
 use raft_node_machine::wire::decode_payload;
 use raft_node_protocol::wire::{command_header, decode_command};
@@ -152,8 +152,44 @@ fn store_command(line: &mut Line, command: &Command<Operation>) {
         line.add("keys", keys);
     }
 
+    if let Some(Operation::Transaction(transaction)) = &command.operation {
+        line.add("writes", writes(transaction));
+    }
+    if command.operation.as_ref().is_some_and(is_conditional) {
+        line.add("conditional", true);
+    }
+
     line.add("session", command.session);
     line.add("sequence", command.sequence);
+}
+
+/// The puts and deletes of a transaction, in all branches.
+fn writes(transaction: &Transaction) -> Vec<Value> {
+    let write = |operation: &str, keys: &KeyRange| {
+        vec![json!({ "operation": operation, "keys": range(keys) })]
+    };
+    let of_step = |step: &Step| match step {
+        Step::Put(put) => write("put", &KeyRange::Key(put.key.clone())),
+        Step::Delete(delete) => write("delete", &delete.keys),
+        Step::Transaction(nested) => writes(nested),
+        Step::Get(_) => Vec::new(),
+    };
+    transaction.steps().flat_map(of_step).collect()
+}
+
+/// Whether conditions decide what an operation writes.
+fn is_conditional(operation: &Operation) -> bool {
+    match operation {
+        Operation::Transaction(transaction) => has_branches(transaction),
+        operation => !operation.conditions().is_empty(),
+    }
+}
+
+fn has_branches(transaction: &Transaction) -> bool {
+    let is_branching = |step: &Step| matches!(step, Step::Transaction(it) if has_branches(it));
+    !transaction.conditions.is_empty()
+        || !transaction.otherwise.is_empty()
+        || transaction.steps().any(is_branching)
 }
 
 fn range(keys: &KeyRange) -> Value {

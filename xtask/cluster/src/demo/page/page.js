@@ -78,7 +78,9 @@ function repair() {
 function tell(at, text) {
   const time = new Date(at).toLocaleTimeString("en-GB");
   const line = make("span", {}, text);
-  byId("story").prepend(make("li", {}, make("time", {}, time), line));
+  // A page that is opened later learns of entries after it has told newer events.
+  const older = [...byId("story").children].find(item => item.dataset.at <= at);
+  byId("story").insertBefore(make("li", { "data-at": at }, make("time", {}, time), line), older ?? null);
   while (byId("story").children.length > STORY_LINES_MAX) byId("story").lastChild.remove();
   return line;
 }
@@ -195,6 +197,55 @@ function tellStatus(before, node) {
   if (lost.length) {
     const [entry, was] = lost.length === 1 ? ["entry", "was"] : ["entries", "were"];
     tell(now, `Node ${node.id} dropped ${entry} ${list(lost)}, which ${was} never committed: the leader has another log.`);
+  }
+}
+
+// ---------------------------------------------------------------------------- Log entries
+
+const ENTRIES_MAX = 256;
+/** Entries that follow each other within this time are a burst. */
+const BURST_GAP_MS = 1000;
+/** How many entries of a burst get a line each. The others share one. */
+const BURST_LINES_MAX = 10;
+
+/** The newest entries of all logs. An index and a term identify an entry. */
+const entries = new Map();
+const entryAt = (index, term) => entries.get(`${index}/${term}`);
+/** For each term, the last of its entries that is known to be committed. So are all before it. */
+const committedUpTo = new Map();
+let burst = { at: 0 };
+
+function takeEntries(added) {
+  for (const entry of added) entries.set(`${entry.index}/${entry.term}`, entry);
+  for (const key of [...entries.keys()].slice(0, -ENTRIES_MAX)) entries.delete(key);
+  all().forEach(noteCommitted);
+
+  const news = [...entries.values()].filter(({ at, index, term }) => at && index <= committedUpTo.get(term));
+  for (const entry of news.sort((a, b) => a.index - b.index)) {
+    tellEntry(entry);
+    entry.at = null;
+  }
+}
+
+function noteCommitted({ recent, commit, last }) {
+  recent.forEach(([first, term], position) => {
+    const next = recent[position + 1]?.[0] ?? last + 1;
+    const end = Math.min(commit, next - 1);
+    if (end >= first) committedUpTo.set(term, Math.max(end, committedUpTo.get(term) ?? 0));
+  });
+}
+
+/** Tells of a committed entry. A flood of them must not push the other events out. */
+function tellEntry({ at, index, text }) {
+  if (at - burst.at > BURST_GAP_MS) burst = { count: 0 };
+  burst.at = at;
+  burst.count += 1;
+
+  if (burst.count <= BURST_LINES_MAX) {
+    tell(at, `Entry ${index} is committed: ${text}.`);
+  } else {
+    if (!burst.line?.isConnected) burst.line = tell(at, "");
+    write(burst.line, `More writes are committed, up to entry ${index}: ${text}.`);
   }
 }
 
@@ -327,8 +378,13 @@ function runLesson() {
 
 const HEIGHT = 340;
 const RADIUS = 39;
-/** How many entries of each log there is room for. */
-let columns;
+/** The most entries of a log that are shown. The status of a node has the terms of that many. */
+const COLUMNS_MAX = 16;
+/** The least width of the box of an entry with a key, and of another one. It includes the gap. */
+const KEY_BOX_PX = 88;
+const PLAIN_BOX_PX = 34;
+/** The width of a digit in the index above a box. */
+const DIGIT_PX = 10;
 /** What was drawn for each node, by its id. */
 const drawn = new Map();
 
@@ -342,7 +398,6 @@ function spread(numbers, from, to) {
 function layOut() {
   for (const id of ["links", "nodes", "rows", "indexes"]) byId(id).replaceChildren();
   drawn.clear();
-  columns = innerWidth > 500 ? 12 : 8;
   document.body.style.setProperty("--nodes", nodes.size);
   const ids = [...nodes.keys()].sort((a, b) => a - b);
   const angle = at => 2 * Math.PI * at / ids.length - (ids.length === 2 ? Math.PI : Math.PI / 2);
@@ -364,7 +419,7 @@ function layOut() {
     drawNode(id, place);
     drawRow(id, place);
   }
-  for (let at = 0; at < columns; at++) byId("indexes").append(make("span"));
+  for (let at = 0; at < COLUMNS_MAX; at++) byId("indexes").append(make("span"));
 }
 
 function drawNode(id, place) {
@@ -378,7 +433,7 @@ function drawNode(id, place) {
 }
 
 function drawRow(id, place) {
-  place.entries = Array.from({ length: columns }, () => make("i"));
+  place.entries = Array.from({ length: COLUMNS_MAX }, () => make("i", {}, make("b"), make("span")));
   place.log = make("div", { class: "log", role: "img" }, ...place.entries);
   place.far = make("small", { hidden: "" });
   place.state = make("small");
@@ -395,11 +450,37 @@ function drawRow(id, place) {
 
 const stateOf = node => (node.state === "running" ? node.role : node.state);
 
+/** The newest indexes that fit, each with its width. An index with a key in any log is wider. */
+function chooseColumns() {
+  const last = Math.max(1, ...all().map(node => node.last));
+  const plain = Math.max(PLAIN_BOX_PX, String(last).length * DIGIT_PX);
+  const hasKey = index => all().some(node => entryAt(index, termAt(node, index))?.label);
+  const columns = [];
+  let free = byId("indexes").clientWidth;
+
+  for (let index = last; index > 0 && columns.length < COLUMNS_MAX; index--) {
+    const width = hasKey(index) ? KEY_BOX_PX : plain;
+    if (width > free && columns.length) return columns;
+    columns.unshift({ index, width });
+    free -= width;
+  }
+
+  // A short log leaves space for the next entries.
+  for (let index = last + 1; plain <= free && columns.length < COLUMNS_MAX; index++) {
+    columns.push({ index, width: plain });
+    free -= plain;
+  }
+  return columns;
+}
+
 function draw() {
   if (drawn.size !== nodes.size || all().some(node => !drawn.has(node.id))) layOut();
-  const last = Math.max(columns, ...all().map(node => node.last));
-  const first = last - columns + 1;
-  [...byId("indexes").children].forEach((cell, at) => write(cell, String(first + at)));
+  const columns = chooseColumns();
+  byId("logs").style.setProperty("--columns", columns.map(({ width }) => `minmax(0, ${width}fr)`).join(" "));
+  [...byId("indexes").children].forEach((cell, at) => {
+    cell.hidden = !columns[at];
+    write(cell, String(columns[at]?.index ?? ""));
+  });
   for (const node of all()) {
     const place = drawn.get(node.id);
     const state = stateOf(node);
@@ -412,22 +493,31 @@ function draw() {
       const cut = [node, nodes.get(other)].some(end => end.isolated || end.state !== "running");
       set(line, "class", cut ? "cut" : "");
     }
-    drawEntries(node, place, first);
+    drawEntries(node, place, columns);
     drawButtons(node, place);
   }
   drawVerdict();
   drawLesson();
 }
 
-function drawEntries(node, place, first) {
+function drawEntry(box, node, index) {
+  const term = termAt(node, index);
+  const entry = entryAt(index, term);
+  const marks = term === undefined ? "none" : `${termClass(term)}${index <= node.commit ? " committed" : ""}`;
+  set(box, "class", `entry ${marks}${entry?.deletes ? " deletes" : ""}`);
+  set(box, "title", entry ? `Entry ${index}: ${entry.text}` : "");
+  write(box.firstChild, String(term ?? ""));
+  write(box.lastChild, entry?.label ?? "");
+}
+
+function drawEntries(node, place, columns) {
   place.entries.forEach((box, at) => {
-    const index = first + at;
-    const term = termAt(node, index);
-    const marks = term === undefined ? "none" : `${termClass(term)}${index <= node.commit ? " committed" : ""}`;
-    set(box, "class", `entry ${marks}`);
-    write(box, String(term ?? ""));
+    box.hidden = !columns[at];
+    if (columns[at]) drawEntry(box, node, columns[at].index);
   });
-  const summary = `Entries up to ${node.last}, committed up to ${node.commit}`;
+  const first = columns[0].index;
+  const withKeys = place.entries.filter(box => !box.hidden && box.lastChild.textContent).map(box => box.title);
+  const summary = [`Entries up to ${node.last}, committed up to ${node.commit}`, ...withKeys].join(". ");
   set(place.log, "aria-label", summary);
   place.log.hidden = node.last < first;
   place.far.hidden = node.last >= first;
@@ -616,6 +706,7 @@ function take(feed) {
     nodes.set(node.id, update(before.get(node.id) ?? UNKNOWN, node));
   }
   for (const node of all()) tellStatus(before.get(node.id) ?? UNKNOWN, node);
+  takeEntries(feed.entries);
   draw();
   drawRings();
   byId("traffic").hidden = !still.matches;

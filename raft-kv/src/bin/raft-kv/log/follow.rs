@@ -1,0 +1,41 @@
+//! `raft-kv serve --print-entries`: prints the entries that a running node appends to its log.
+
+use std::io::{self, BufWriter, Write};
+use std::thread;
+use std::time::Duration;
+
+use raft_kv::{LogTail, Server};
+
+use super::entries::{self, Owner};
+use crate::flags::LogFormat;
+use crate::{EXIT_OTHER, Failure};
+
+/// How often to look for new entries.
+const READ_EVERY: Duration = Duration::from_millis(100);
+
+/// Starts a thread that prints the entries as JSON lines, until standard output is closed.
+pub(crate) async fn print_entries(server: &Server) -> Result<(), Failure> {
+    // The node has stopped already, which the caller reports.
+    let Some(tail) = server.log_tail().await else {
+        return Ok(());
+    };
+
+    thread::Builder::new()
+        .name("print-entries".into())
+        .spawn(move || print(tail))
+        .map(drop)
+        .map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))
+}
+
+fn print(mut tail: LogTail) -> io::Result<()> {
+    let mut out = BufWriter::new(io::stdout());
+    loop {
+        // The node checks its files, and reports damage itself.
+        for record in tail.read_new().unwrap_or_default() {
+            entries::line(&record, Owner::Store).print(&mut out, LogFormat::Json)?;
+        }
+        out.flush()?;
+
+        thread::sleep(READ_EVERY);
+    }
+}
