@@ -192,7 +192,9 @@ function tellStatus(before, node) {
   const lost = [];
   for (let index = before.last; index > before.commit; index--) {
     const term = termAt(before, index);
-    if (term !== undefined && term !== termAt(node, index)) lost.unshift(index);
+    // Under load, an entry is soon too old for the status. That does not mean that it is gone.
+    const isTooOld = index <= node.last && termAt(node, index) === undefined;
+    if (term !== undefined && !isTooOld && term !== termAt(node, index)) lost.unshift(index);
   }
   if (lost.length) {
     const [entry, was] = lost.length === 1 ? ["entry", "was"] : ["entries", "were"];
