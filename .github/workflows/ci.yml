@@ -28,3 +28,37 @@ jobs:
       - run: rustup component add clippy rustfmt
       # Installs the tools that the tests need, and runs `cargo xtask ci`.
       - run: .ci/run
+
+  other-systems:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-latest, windows-latest]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup update stable --no-self-update
+      - name: Break a cluster of three
+        run: cargo xtask cluster --script xtask/src/portability/faults.txt
+      - name: Compile all crates with all features
+        if: ${{ !cancelled() }}
+        run: cargo build --locked --workspace --all-features
+      - name: Test raft-core, raft-log and raft-net-tcp
+        if: ${{ !cancelled() }}
+        run: cargo test --locked --no-fail-fast -p raft-core -p raft-log -p raft-net-tcp
+
+  portability:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: >-
+          apt-get update && apt-get install -y --no-install-recommends
+          wine wine64 gcc-mingw-w64-x86-64-win32 qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+      - run: rustup component add clippy
+      - run: >-
+          rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu thumbv7em-none-eabihf
+          wasm32-unknown-unknown x86_64-pc-windows-gnu x86_64-pc-windows-msvc
+      - run: cargo xtask portability

@@ -1,10 +1,15 @@
 //! The development commands of `cargo xtask`, as a library for the process tests.
 
+// On Windows, there is only `cargo xtask cluster`, which is a program of its own.
+#![cfg(unix)]
+
 pub mod bench;
 pub mod bugs;
 pub mod ci;
+pub mod command_line;
 pub mod kubernetes;
 pub mod package;
+pub mod portability;
 pub mod search;
 pub mod sim;
 pub mod spec;

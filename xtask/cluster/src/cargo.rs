@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
+
+use crate::system::{is_same_file, program_in};
 
 /// The root of the workspace in which this package was compiled.
 #[must_use]
@@ -172,8 +173,8 @@ impl Binaries {
     pub fn kept_in(&self, folder: &Path) -> Result<Binaries> {
         fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
 
-        let server = folder.join("raft-kv");
-        let client = folder.join("raft-cli");
+        let server = program_in(folder, "raft-kv");
+        let client = program_in(folder, "raft-cli");
         keep(&self.server, &server)?;
         keep(&self.client, &client)?;
         Ok(Binaries { server, client })
@@ -185,8 +186,8 @@ impl Binaries {
     /// One is missing. The message says how to build them.
     pub fn in_folder(folder: &Path) -> Result<Binaries> {
         let binaries = Binaries {
-            server: folder.join("raft-kv"),
-            client: folder.join("raft-cli"),
+            server: program_in(folder, "raft-kv"),
+            client: program_in(folder, "raft-cli"),
         };
 
         for program in [&binaries.server, &binaries.client] {
@@ -207,9 +208,8 @@ impl Binaries {
 /// # Errors
 /// `kept` cannot be written, or is on another disk.
 pub fn keep(program: &Path, kept: &Path) -> Result<()> {
-    let inode = |file: &Path| fs::metadata(file).map(|file| file.ino()).ok();
     // Another process may be using an unchanged file.
-    if inode(kept) != inode(program) {
+    if !is_same_file(kept, program) {
         if kept.exists() {
             fs::remove_file(kept).with_context(|| format!("cannot remove {}", kept.display()))?;
         }

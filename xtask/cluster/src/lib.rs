@@ -7,3 +7,4 @@
 pub mod cargo;
 pub mod demo;
 pub mod local;
+mod system;

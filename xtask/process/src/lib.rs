@@ -1,5 +1,8 @@
 #![doc = include_str!("../README.md")]
 
+#[cfg_attr(unix, path = "system/unix.rs")]
+#[cfg_attr(windows, path = "system/windows.rs")]
+mod system;
 pub mod usage;
 
 use std::io::{self, ErrorKind, Read};
@@ -7,9 +10,9 @@ use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitSta
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, kill_process_group, waitid};
-
-pub use rustix::process::Signal;
+#[cfg(unix)]
+pub use system::{Signal, signal, signal_group};
+pub use system::{allow_many_open_files, shield_from_ctrl_c};
 
 /// How often [`Process::wait`] checks whether the process has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -46,39 +49,32 @@ impl Process {
         self.child.id()
     }
 
-    /// Sends a signal.
-    ///
-    /// # Errors
-    /// If the process was reaped.
-    pub fn signal(&self, signal: Signal) -> io::Result<()> {
-        if self.is_reaped {
-            return Err(has_ended());
-        }
-        crate::signal(self.id(), signal)
-    }
-
     /// Pauses the process with SIGSTOP, and waits until it has stopped.
     ///
     /// # Errors
-    /// If it has ended.
+    /// If it has ended. Always on Windows.
     pub fn pause(&self) -> io::Result<()> {
-        self.signal(Signal::STOP)?;
-
-        // All of its threads must have stopped. Otherwise, if this program is killed now, the
-        // kernel does not wake the process, which would then stay forever.
-        let change = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        match waitid(WaitId::Pid(pid(self.id())?), change)? {
-            Some(status) if status.stopped() => Ok(()),
-            _ => Err(has_ended()),
-        }
+        system::pause(self)
     }
 
     /// Continues a paused process.
     ///
     /// # Errors
-    /// If the process was reaped.
+    /// If the process was reaped. Always on Windows.
     pub fn resume(&self) -> io::Result<()> {
-        self.signal(Signal::CONT)
+        system::resume(self)
+    }
+
+    /// Asks the process to stop, with SIGTERM. Windows has no such signal, so there this closes the
+    /// standard input of the process.
+    ///
+    /// # Errors
+    /// If the process was reaped.
+    pub fn ask_to_stop(&mut self) -> io::Result<()> {
+        if self.is_reaped {
+            return Err(has_ended());
+        }
+        system::ask_to_stop(self)
     }
 
     /// Kills the process unless it has ended, and reaps it.
@@ -173,27 +169,6 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal to the process with this id.
-///
-/// # Errors
-/// If there is no such process.
-pub fn signal(id: u32, signal: Signal) -> io::Result<()> {
-    Ok(kill_process(pid(id)?, signal)?)
-}
-
-/// Sends a signal to all processes in the group with this id.
-///
-/// # Errors
-/// If there is no such group.
-pub fn signal_group(id: u32, signal: Signal) -> io::Result<()> {
-    Ok(kill_process_group(pid(id)?, signal)?)
-}
-
-fn pid(id: u32) -> io::Result<Pid> {
-    let pid = i32::try_from(id).ok().and_then(Pid::from_raw);
-    pid.ok_or_else(|| io::Error::other(format!("{id} is not the id of a process")))
-}
-
 fn has_ended() -> io::Error {
     io::Error::other("it has ended")
 }
@@ -209,6 +184,7 @@ fn read_on_thread(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<io::Re
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::fs;
     use std::os::unix::process::ExitStatusExt;

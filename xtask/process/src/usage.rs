@@ -1,5 +1,5 @@
 //! The processor time and the memory of a process. Each function fails if there is no process with
-//! this id.
+//! this id, and on other systems than Linux.
 
 use std::time::Duration;
 use std::{fs, io};
@@ -41,6 +41,9 @@ fn status_kib(id: u32, label: &str) -> io::Result<u64> {
 }
 
 fn read(id: u32, file: &str) -> io::Result<String> {
+    if !cfg!(target_os = "linux") {
+        return Err(io::Error::other("only Linux can measure a process"));
+    }
     fs::read_to_string(format!("/proc/{id}/{file}")).map_err(|_| has_ended(id))
 }
 
@@ -49,6 +52,7 @@ fn has_ended(id: u32) -> io::Error {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
 

@@ -47,10 +47,11 @@ pub struct Arguments {
     list: bool,
 }
 
-struct Part {
-    name: &'static str,
-    what: &'static str,
-    run: fn() -> Result<()>,
+/// A check that can run alone.
+pub(crate) struct Part {
+    pub(crate) name: &'static str,
+    pub(crate) what: &'static str,
+    pub(crate) run: fn() -> Result<()>,
 }
 
 const PARTS: [Part; 24] = [
@@ -217,7 +218,7 @@ const STAGES: [Stage; 3] = [
 ];
 
 /// How a part has ended.
-struct Outcome {
+pub(crate) struct Outcome {
     name: &'static str,
     time: Duration,
     has_passed: bool,
@@ -256,6 +257,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         }
         return Ok(());
     }
+    ensure!(
+        cfg!(target_os = "linux") || !arguments.only.is_empty(),
+        "some checks need Linux; choose others with --only, or run `cargo test -p CRATE`"
+    );
+
     let begun = Instant::now();
     let mut outcomes = Vec::new();
     let outcome = if arguments.only.is_empty() {
@@ -263,7 +269,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     } else {
         let named = |part: &&Part| arguments.only.iter().any(|name| name == part.name);
         let mut parts = PARTS.iter().filter(named);
-        parts.try_for_each(|part| run_part(part, &mut outcomes))
+        parts.try_for_each(|part| run_part("ci", part, &mut outcomes))
     };
     print_summary(&outcomes, begun.elapsed());
     outcome
@@ -294,7 +300,7 @@ fn run_stages(outcomes: &mut Vec<Outcome>) -> Result<()> {
         let parts = PARTS.iter().filter(|part| stage.parts.contains(&part.name));
         // A thread waits for more parts, so it ends only after a failure.
         let mut parts = parts.take_while(|_| !threads.iter().any(JoinHandle::is_finished));
-        parts.try_for_each(|part| run_part(part, outcomes))
+        parts.try_for_each(|part| run_part("ci", part, outcomes))
     });
     drop(queues);
     if outcome.is_err() {
@@ -308,7 +314,8 @@ fn run_stages(outcomes: &mut Vec<Outcome>) -> Result<()> {
     outcome.and(ended.into_iter().try_for_each(show))
 }
 
-fn run_part(part: &Part, outcomes: &mut Vec<Outcome>) -> Result<()> {
+/// Runs a part of `cargo xtask COMMAND`, and adds its outcome to the list.
+pub(crate) fn run_part(command: &str, part: &Part, outcomes: &mut Vec<Outcome>) -> Result<()> {
     let Part { name, what, run } = part;
     println!("── {name}: {what}");
     let begun = Instant::now();
@@ -322,7 +329,7 @@ fn run_part(part: &Part, outcomes: &mut Vec<Outcome>) -> Result<()> {
     });
     outcome.map_err(|error| {
         anyhow!(
-            "part `{name}` failed: {error:#}\nhint: `cargo xtask ci --only {name}` runs it alone"
+            "part `{name}` failed: {error:#}\nhint: `cargo xtask {command} --only {name}` runs it alone"
         )
     })
 }
@@ -341,7 +348,7 @@ fn show(part: Ended) -> Result<()> {
 
 /// Prints the time of each part, and what did not run. The total is less than the sum, because
 /// parts run at the same time.
-fn print_summary(outcomes: &[Outcome], total: Duration) {
+pub(crate) fn print_summary(outcomes: &[Outcome], total: Duration) {
     println!();
     for outcome in outcomes {
         let seconds = outcome.time.as_secs_f64();

@@ -18,7 +18,12 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 12] = [
+const NEEDS: [Need; 16] = [
+    Need {
+        name: "aarch64-gcc",
+        probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
+        advice: "run `apt-get install gcc-aarch64-linux-gnu libc6-dev-arm64-cross`",
+    },
     Need {
         name: "chromedriver",
         probe: "command -v chromedriver",
@@ -50,6 +55,11 @@ const NEEDS: [Need; 12] = [
         advice: "install kube-apiserver from https://dl.k8s.io",
     },
     Need {
+        name: "mingw",
+        probe: "command -v x86_64-w64-mingw32-gcc",
+        advice: "run `apt-get install gcc-mingw-w64-x86-64-win32`",
+    },
+    Need {
         name: "mounts",
         probe: "unshare --mount mount -t tmpfs none /mnt",
         advice: "run as root, with the right to mount",
@@ -75,9 +85,19 @@ const NEEDS: [Need; 12] = [
         advice: "install promtool, from the package prometheus",
     },
     Need {
+        name: "qemu",
+        probe: "command -v qemu-aarch64",
+        advice: "run `apt-get install qemu-user`",
+    },
+    Need {
         name: "strace",
         probe: "command -v strace",
         advice: "install the package strace",
+    },
+    Need {
+        name: "wine",
+        probe: "command -v wine && command -v wineserver",
+        advice: "run `apt-get install wine wine64`",
     },
 ];
 
@@ -120,6 +140,25 @@ pub(crate) fn are_met(check: &str, needs: &str) -> Result<bool> {
         note_not_run(check, &missing.join("; "));
     }
     Ok(missing.is_empty())
+}
+
+/// Whether Rust's libraries for a target are installed. If not, notes that the check does not run.
+///
+/// # Errors
+/// They are missing although the variable `CI` is set.
+pub(crate) fn has_target(check: &str, target: &str) -> Result<bool> {
+    if succeeds(&format!(
+        r#"test -d "$(rustc --print target-libdir --target {target})""#
+    )) {
+        return Ok(true);
+    }
+
+    let advice = format!("run `rustup target add {target}`");
+    if std::env::var_os("CI").is_some() {
+        bail!("{check} needs another target: {advice}");
+    }
+    note_not_run(check, &advice);
+    Ok(false)
 }
 
 fn succeeds(script: &str) -> bool {

@@ -3,7 +3,8 @@
 //! `cargo xtask cluster` has a program of its own, so that it starts soon after a fresh clone. One
 //! call of cargo compiles it and the programs of the cluster at the same time.
 
-use std::os::unix::process::CommandExt;
+mod system;
+
 use std::path::Path;
 use std::process::{Command, exit};
 use std::{env, fs, io};
@@ -56,7 +57,7 @@ fn main() -> io::Result<()> {
     if !build.status()?.success() {
         exit(1);
     }
-    Err(command.args(arguments).exec())
+    system::hand_over(command.args(arguments))
 }
 
 /// Whether somebody has called cargo directly for one of our crates, or an editor has. Then cargo

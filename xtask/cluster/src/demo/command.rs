@@ -9,7 +9,7 @@ pub(super) const HELP: &str = "\
 status            show what every node is doing
 kill N            kill node N with SIGKILL
 start N           start it again
-pause N           pause it with SIGSTOP
+pause N           pause it with SIGSTOP (not on Windows)
 resume N          resume it
 isolate N         disconnect node N from the other nodes; clients still reach it
 heal              reconnect all nodes

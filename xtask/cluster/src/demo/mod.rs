@@ -23,11 +23,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use clap::{Args, error::ErrorKind};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag;
 
 use crate::cargo::{self, Binaries};
 use crate::local::{Echo, LocalCluster, Settings};
+use crate::system::STOP_SIGNALS;
 use feed::Feed;
 use page::Page;
 use session::{Input, Session};
@@ -82,6 +82,9 @@ pub struct Arguments {
     /// Use an optimized build, which takes longer to compile
     #[arg(long)]
     release: bool,
+    /// Run raft-kv and raft-cli from this directory, instead of building them
+    #[arg(long, value_name = "DIR", conflicts_with = "release")]
+    programs: Option<PathBuf>,
 }
 
 /// Starts a cluster, and runs commands until it is told to stop.
@@ -127,7 +130,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
     let mut cluster = build_cluster(arguments, data_dir.clone(), ports)?;
     let interrupted = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM, SIGHUP] {
+    for &signal in STOP_SIGNALS {
         flag::register(signal, Arc::clone(&interrupted)).context("cannot watch for signals")?;
     }
 
@@ -188,12 +191,14 @@ fn build_cluster(
         &[]
     };
 
-    let binaries = if arguments.etcd {
-        Binaries::build_with_etcd(arguments.release)?
-    } else {
-        Binaries::build(arguments.release)?
+    let binaries = match &arguments.programs {
+        Some(folder) => Binaries::in_folder(folder)?,
+        None if arguments.etcd => Binaries::build_with_etcd(arguments.release)?,
+        None => Binaries::build(arguments.release)?,
     };
 
+    // The forwarder has several sockets for each pair of nodes.
+    xtask_process::allow_many_open_files();
     let cluster = LocalCluster::new(Settings {
         binaries,
         data_dir,

@@ -11,8 +11,7 @@
 //! the terminal shows, and only a few commands are allowed.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -65,7 +64,7 @@ impl Page {
     ) -> Result<String> {
         let page = Arc::new(Page {
             port: listener.local_addr()?.port(),
-            token: random_token().context("cannot read /dev/urandom")?,
+            token: random_token()?,
             feed,
             inputs,
         });
@@ -232,9 +231,9 @@ fn read_request(stream: &TcpStream) -> Result<Request> {
 }
 
 /// 128 random bits.
-fn random_token() -> io::Result<String> {
+fn random_token() -> Result<String> {
     let mut bytes = [0; 16];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    getrandom::fill(&mut bytes).context("the system has no random numbers")?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 

@@ -400,7 +400,7 @@ impl LocalCluster {
         }
     }
 
-    /// Stops all processes with SIGTERM. Those that still run after `grace`, or when `hurry`
+    /// Asks all processes to stop. Those that still run after `grace`, or when `hurry`
     /// returns true, are killed. Returns the killed nodes.
     ///
     /// # Errors

@@ -1,6 +1,5 @@
 //! A server process that can be started, stopped, paused and killed.
 
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::SyncSender;
@@ -8,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use xtask_process::{Process, Signal};
+use xtask_process::{Process, shield_from_ctrl_c};
 
 use super::Journal;
 use super::logs::send_lines;
@@ -73,10 +72,9 @@ impl Node {
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            // Use a separate process group. So Ctrl-C reaches only this process, which stops the
-            // nodes gracefully.
-            .process_group(0);
+            .stderr(Stdio::piped());
+        // Ctrl-C must reach only this process, which stops the nodes gracefully.
+        shield_from_ctrl_c(command);
         let mut process = Process::start(command)?;
 
         let stdout = process.stdout.take().expect("it is a pipe");
@@ -135,7 +133,7 @@ impl Node {
     /// Pauses the process with SIGSTOP, and waits until it has stopped.
     ///
     /// # Errors
-    /// If there is none, or it is already paused.
+    /// If there is none, or it is already paused. Always on Windows.
     pub fn pause(&mut self) -> Result<()> {
         if self.is_paused {
             bail!("it is paused already");
@@ -160,12 +158,12 @@ impl Node {
         Ok(())
     }
 
-    /// Sends SIGTERM. A paused process is continued first.
+    /// Sends SIGTERM, or closes standard input on Windows. A paused process is continued first.
     ///
     /// # Errors
     /// If there is no process.
     pub fn ask_to_stop(&mut self) -> Result<()> {
-        self.running()?.signal(Signal::TERM)?;
+        self.running()?.ask_to_stop()?;
         if self.is_paused {
             self.resume()?;
         }
@@ -204,6 +202,7 @@ impl Drop for Node {
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::super::{Echo, wait_for};
     use super::*;

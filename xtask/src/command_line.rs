@@ -1,0 +1,64 @@
+//! The command line of `cargo xtask`. Each command has its own module.
+
+use anyhow::{Result, ensure};
+use clap::{Parser, Subcommand};
+use xtask_cluster::demo;
+
+use crate::{bench, bugs, ci, kubernetes, package, portability, search, sim, spec};
+
+/// Development commands for this repository
+#[derive(Parser)]
+#[command(name = "cargo xtask", bin_name = "cargo xtask")]
+struct Arguments {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    Cluster(demo::Arguments),
+    Bench(bench::Arguments),
+    Search(search::Arguments),
+    Sim(sim::Arguments),
+    Spec(spec::Arguments),
+    Bugs(bugs::Arguments),
+    Kubernetes(kubernetes::Arguments),
+    Package(package::Arguments),
+    Portability(portability::Arguments),
+    Ci(ci::Arguments),
+}
+
+impl Verb {
+    /// Whether the command reads `/proc`, or uses programs that only Linux has.
+    fn needs_linux(&self) -> bool {
+        matches!(
+            self,
+            Verb::Bench(_) | Verb::Kubernetes(_) | Verb::Package(_) | Verb::Portability(_)
+        )
+    }
+}
+
+/// Runs the command that the arguments of this process name.
+///
+/// # Errors
+/// If the command fails, or cannot work on this system.
+pub fn run() -> Result<()> {
+    let verb = Arguments::parse().verb;
+    ensure!(
+        cfg!(target_os = "linux") || !verb.needs_linux(),
+        "this command needs Linux; run it in a container or a virtual machine"
+    );
+
+    match verb {
+        Verb::Cluster(arguments) => demo::run(&arguments),
+        Verb::Bench(arguments) => bench::run(&arguments),
+        Verb::Search(arguments) => search::run(&arguments),
+        Verb::Sim(arguments) => sim::run(&arguments),
+        Verb::Spec(arguments) => spec::run(&arguments),
+        Verb::Bugs(arguments) => bugs::run(&arguments),
+        Verb::Kubernetes(arguments) => kubernetes::run(&arguments),
+        Verb::Package(arguments) => package::run(&arguments),
+        Verb::Portability(arguments) => portability::run(&arguments),
+        Verb::Ci(arguments) => ci::run(&arguments),
+    }
+}

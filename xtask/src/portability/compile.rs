@@ -1,0 +1,45 @@
+//! The parts that compile for another target, and run nothing.
+
+use anyhow::Result;
+
+use super::{cargo_for, passes};
+use crate::ci::needs;
+
+/// The C libraries of our dependencies, by the `links` in their manifests. A check links nothing.
+/// So it leaves them out, and needs no C compiler for the target.
+const C_LIBRARIES: [&str; 2] = ["mimalloc", "ring_core_0_17_14_"];
+
+/// The build script of SQLite has to run, because it also writes Rust code. With these variables,
+/// it believes that the library is installed.
+const WITHOUT_SQLITE: [(&str, &str); 2] = [
+    ("LIBSQLITE3_SYS_USE_PKG_CONFIG", "1"),
+    ("SQLITE3_LIB_DIR", "/not/linked"),
+];
+
+/// Lints all libraries and programs, with all features.
+pub(super) fn workspace(target: &str) -> Result<()> {
+    if !needs::has_target(&format!("the check for {target}"), target)? {
+        return Ok(());
+    }
+
+    let mut clippy = cargo_for(target, "clippy");
+    clippy.args(["--workspace", "--all-features", "--keep-going"]);
+
+    clippy.envs(WITHOUT_SQLITE);
+    for library in C_LIBRARIES {
+        clippy.arg(format!(
+            "--config=target.{target}.{library}.rustc-link-lib=[]"
+        ));
+    }
+
+    passes(clippy.args(["--", "--deny", "warnings"]))
+}
+
+/// Builds raft-core for a target without an operating system.
+pub(super) fn core(target: &str) -> Result<()> {
+    if !needs::has_target(&format!("the build for {target}"), target)? {
+        return Ok(());
+    }
+
+    passes(cargo_for(target, "build").args(["--package=raft-core", "--features=serde"]))
+}

@@ -1,0 +1,71 @@
+//! Runs the tests of raft-core, raft-log and raft-net-tcp for another target.
+
+use std::process::Command;
+
+use anyhow::Result;
+
+use super::wine::{WINDOWS, Wine};
+use super::{AARCH64, cargo_for, is_installed, passes};
+
+const LEAVES: [&str; 3] = [
+    "--package=raft-core",
+    "--package=raft-log",
+    "--package=raft-net-tcp",
+];
+
+/// Tests that try thousands of cases in memory. They would take hours under an emulator.
+const SLOW: [&str; 9] = [
+    "crash",
+    "damage",
+    "faults::",
+    "lying_disk::",
+    "model::",
+    "partial_partitions::",
+    "random",
+    "slow_",
+    "tables::",
+];
+
+/// Tests that start their own program again. Linux cannot start it without qemu.
+const START_THEMSELVES: [&str; 1] = ["a_second_process_is_refused"];
+
+pub(super) fn under_wine() -> Result<()> {
+    if !is_installed("the tests under Wine", WINDOWS, "mingw, wine")? {
+        return Ok(());
+    }
+
+    let wine = Wine::prepare()?;
+    let mut tests = tests_for(WINDOWS, &[]);
+    tests.env("CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER", "wine");
+    passes(wine.configure(&mut tests))
+}
+
+pub(super) fn under_qemu() -> Result<()> {
+    if !is_installed("the tests under qemu", AARCH64, "aarch64-gcc, qemu")? {
+        return Ok(());
+    }
+
+    let mut tests = tests_for(AARCH64, &START_THEMSELVES);
+    tests.env(
+        "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER",
+        "aarch64-linux-gnu-gcc",
+    );
+    tests.env(
+        "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER",
+        "qemu-aarch64 -L /usr/aarch64-linux-gnu",
+    );
+    passes(&mut tests)
+}
+
+/// Creates the command that runs all tests, except the slow ones and those in `skipped`.
+fn tests_for(target: &str, skipped: &[&str]) -> Command {
+    let mut tests = cargo_for(target, "test");
+    // The profile for tests optimizes raft-log, which pays only for the slow tests.
+    tests.args(LEAVES).args(["--tests", "--profile=dev"]);
+    tests.args(["--no-fail-fast", "--"]);
+
+    for name in SLOW.iter().chain(skipped) {
+        tests.args(["--skip", name]);
+    }
+    tests
+}

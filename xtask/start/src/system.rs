@@ -1,0 +1,22 @@
+//! What differs between systems: how another program takes the place of this one.
+
+use std::io;
+use std::process::Command;
+
+/// Replaces this process by the command. Returns only if that fails.
+#[cfg(unix)]
+pub(crate) fn hand_over(command: &mut Command) -> io::Result<()> {
+    use std::os::unix::process::CommandExt;
+
+    Err(command.exec())
+}
+
+/// Runs the command, and exits with its status. Windows cannot replace a process.
+#[cfg(windows)]
+pub(crate) fn hand_over(command: &mut Command) -> io::Result<()> {
+    // Ctrl-C reaches both processes. This one must stay until the command has stopped its nodes.
+    signal_hook::flag::register(signal_hook::consts::SIGINT, std::sync::Arc::default())?;
+
+    let status = command.status()?;
+    std::process::exit(status.code().unwrap_or(1))
+}
