@@ -426,9 +426,11 @@ async fn a_slow_handshake_delays_no_connection() {
 }
 
 /// Handshakes that need 100 steps. Counts the steps by the first byte of the connection.
+#[cfg(target_os = "linux")]
 #[derive(Default)]
 struct Steps([AtomicU64; 2]);
 
+#[cfg(target_os = "linux")]
 #[async_trait::async_trait]
 impl Transport for Steps {
     async fn accept(&self, mut socket: Socket) -> io::Result<Secured> {

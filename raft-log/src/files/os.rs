@@ -247,8 +247,9 @@ mod tests {
         elsewhere.try_lock().unwrap();
         assert!(OsFiles.lock(dir.path()).unwrap().is_none());
         assert!(OsFiles.lock_read(dir.path()).unwrap().is_none());
-        elsewhere.unlock().unwrap();
+        drop(elsewhere);
 
+        let elsewhere = File::create(dir.path().join(LOCK_FILE)).unwrap();
         for lock in [OsFiles::lock, OsFiles::lock_read] {
             let _here = lock(&OsFiles, dir.path()).unwrap().unwrap();
             assert!(elsewhere.try_lock().is_err());

@@ -13,18 +13,27 @@ const LEAVES: [&str; 3] = [
     "--package=raft-net-tcp",
 ];
 
-/// Tests that try thousands of cases in memory. They would take hours under an emulator.
-const SLOW: [&str; 9] = [
+/// Tests that try thousands of cases, or need a fast machine. They are too slow under an emulator.
+const SLOW: [&str; 15] = [
+    "a_thousand_idle_connections",
+    "bulk_does_not_delay_heartbeats",
     "crash",
     "damage",
     "faults::",
+    "hostile::",
+    "killed_then_power_lost",
     "lying_disk::",
     "model::",
     "partial_partitions::",
     "random",
+    "salvage::",
     "slow_",
     "tables::",
+    "the_peak_does_not_grow",
 ];
+
+/// Tests that reuse the name of an open file. Windows allows that, but Wine 8 does not.
+const NEED_REAL_WINDOWS: [&str; 1] = ["the_operating_system_frees_the_name_of_an_open_file"];
 
 /// Tests that start their own program again. Linux cannot start it without qemu.
 const START_THEMSELVES: [&str; 1] = ["a_second_process_is_refused"];
@@ -35,7 +44,7 @@ pub(super) fn under_wine() -> Result<()> {
     }
 
     let wine = Wine::prepare()?;
-    let mut tests = tests_for(WINDOWS, &[]);
+    let mut tests = tests_for(WINDOWS, &NEED_REAL_WINDOWS);
     tests.env("CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER", "wine");
     passes(wine.configure(&mut tests))
 }

@@ -57,7 +57,7 @@ const PARTS: [Part; 8] = [
     Part {
         name: "windows",
         what: "all crates compile for Windows, without warnings",
-        run: || compile::workspace("x86_64-pc-windows-msvc"),
+        run: || compile::workspace(wine::WINDOWS),
     },
     Part {
         name: "aarch64",
@@ -132,7 +132,7 @@ fn target_dir() -> PathBuf {
 fn cargo_for(target: &str, verb: &str) -> Command {
     let mut command = cargo::command(&[verb, "--locked", "--target", target]);
     command.env("CARGO_TARGET_DIR", target_dir());
-    // Incremental builds for seven targets would take many gigabytes.
+    // Incremental builds for five targets would take many gigabytes.
     command.env("CARGO_INCREMENTAL", "0");
     command
 }
