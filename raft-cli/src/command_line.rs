@@ -12,7 +12,6 @@ use crate::commands::certs::CertsCommand;
 use crate::commands::lock::LockArgs;
 use crate::context::Global;
 use crate::failure::Failure;
-use crate::output::quote;
 
 const AFTER_HELP: &str = "\
 Exit status (0 is success):
@@ -43,12 +42,13 @@ pub(crate) enum Command {
     Shared(ShellCommand),
     /// Run commands from a prompt or a pipe
     ///
-    /// Type one command per line, without `raft-cli`. Quotes work as in a Unix shell, and lines
-    /// that start with # are ignored. An error does not end the shell. --timeout applies to each
-    /// line.
+    /// Type one command per line, without `raft-cli`. Quotes work as in a Unix shell, but a JSON
+    /// object or array is one word, and keeps its quotes. Lines that start with # are ignored. An
+    /// error does not end the shell. --timeout applies to each line.
     ///
     /// With a pipe, the exit status is that of the first command that failed, or 0. At a prompt
-    /// there are history and completion. Ctrl-C stops a command; `exit` or Ctrl-D leaves.
+    /// there is a history, and Tab completes commands and keys. Ctrl-C stops a command; `exit` or
+    /// Ctrl-D leaves.
     #[command(after_help = "Example:\n  printf 'put a 1\\nget a\\n' | raft-cli shell")]
     Shell,
     // List `lock` before `elect`, whose help refers to it.
@@ -138,22 +138,18 @@ impl CommandLine for ShellLine {
 }
 
 fn parse_with_hints<L: CommandLine>(words: &[OsString]) -> Result<L, clap::Error> {
-    if let Some(watch) = watch_with_command::<L>(words) {
-        return Err(L::command().error(
-            ErrorKind::UnknownArgument,
-            format!(
-                "watch cannot run a command; read its output instead: {watch} | while read -r line; do …; done; for a range of keys: watch -- FROM TO"
-            ),
-        ));
-    }
+    let mut error = match try_parse::<L>(words) {
+        Err(error) if lacks_prefix(&error) => error,
+        parsed => return parsed,
+    };
 
-    try_parse::<L>(words).map_err(|mut error| {
-        if let Some(hint) = prefix_hint::<L>(words, &error) {
-            let hint = ContextValue::StyledStrs(vec![hint.into()]);
-            error.insert(ContextKind::Suggested, hint);
-        }
-        error
-    })
+    if let Some(line) = parse_key_as_prefix(words) {
+        return Ok(line);
+    }
+    let hint = "put the prefix after the option, such as --prefix app/";
+    let hint = ContextValue::StyledStrs(vec![hint.into()]);
+    error.insert(ContextKind::Suggested, hint);
+    Err(error)
 }
 
 fn try_parse<'a, L: CommandLine>(
@@ -163,74 +159,35 @@ fn try_parse<'a, L: CommandLine>(
     L::from_arg_matches(&environment::parse(L::command(), &words)?)
 }
 
-/// Recognizes `watch KEY … -- COMMAND`, which etcdctl accepts, and returns the part before the
-/// command. Without this check, the command would be taken for the end of a range.
-fn watch_with_command<L: CommandLine>(words: &[OsString]) -> Option<String> {
-    let separator = words.iter().position(|word| word == "--")?;
-    let (before, after) = words.split_at_checked(separator)?;
-    match try_parse::<L>(before).ok()?.shell_command()? {
-        ShellCommand::Watch(watch) if watch.to.is_none() => {}
-        _ => return None,
-    }
-
-    // A key that starts with a hyphen needs the `--`.
-    if after.get(1)?.as_encoded_bytes().starts_with(b"-") {
-        return None;
-    }
-
-    // A line of the shell has no program name.
-    let program_name = usize::from(!L::command().is_no_binary_name_set());
-    let mut words = vec!["raft-cli".to_owned()];
-    words.extend(before.iter().skip(program_name).map(quote));
-    Some(words.join(" "))
+/// Whether the error is that `--prefix` has no value.
+fn lacks_prefix(error: &clap::Error) -> bool {
+    let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    error.kind() == ErrorKind::InvalidValue && argument.as_deref() == Some("--prefix <PREFIX>")
 }
 
-/// Suggests the right form of `--prefix`: `range` takes the prefix as its value, `delete` and
-/// `watch` take it as KEY.
-fn prefix_hint<L: CommandLine>(words: &[OsString], error: &clap::Error) -> Option<String> {
-    let text = |kind| match error.get(kind) {
-        Some(ContextValue::String(text)) => text.as_str(),
-        _ => "",
-    };
-    // Parsed without --prefix, the line shows which word was meant as the prefix.
-    let command_without_prefix = || {
-        let others = words.iter().filter(|word| *word != "--prefix");
-        try_parse::<L>(others).ok().and_then(L::shell_command)
-    };
+/// Accepts `delete app/ --prefix` for `delete --prefix app/`, because etcdctl does.
+fn parse_key_as_prefix<L: CommandLine>(words: &[OsString]) -> Option<L> {
+    let mut words = words.to_vec();
+    let option = words.remove(words.iter().position(|word| word == "--prefix")?);
 
-    match (error.kind(), text(ContextKind::InvalidArg)) {
-        // clap only reports that the value is missing. Most likely it came before the option.
-        (ErrorKind::InvalidValue, "--prefix <PREFIX>") => {
-            let prefix = match command_without_prefix() {
-                Some(ShellCommand::Range(range)) if range.to.is_none() => range.from,
-                _ => None,
-            };
-            let prefix = prefix.map_or("PREFIX".to_owned(), quote);
-            Some(format!(
-                "put the prefix after the option: range --prefix {prefix}"
-            ))
-        }
-        (ErrorKind::UnknownArgument, "--prefix") => match command_without_prefix()? {
-            ShellCommand::Get(get) => {
-                let prefix = quote(get.key);
-                Some(format!(
-                    "get reads one key; for several use: range --prefix {prefix}"
-                ))
-            }
-            ShellCommand::Ls(ls) => {
-                let prefix = quote(ls.prefix.unwrap_or_default());
-                Some(format!("ls needs no option: ls {prefix}"))
-            }
-            _ => None,
-        },
-        (ErrorKind::TooManyValues, "--prefix") => {
-            let prefix = quote(text(ContextKind::InvalidValue));
-            Some(format!(
-                "this option takes no value; write a space instead of =: --prefix {prefix}"
-            ))
-        }
+    // Parsed without the option, the line shows which word was meant as the prefix.
+    let key = match try_parse::<L>(&words).ok()?.shell_command()? {
+        ShellCommand::Get(get) => get.key,
+        ShellCommand::Range(range) => range.key,
+        ShellCommand::Ls(ls) => ls.start,
+        ShellCommand::Delete(delete) => delete.key,
+        ShellCommand::Watch(watch) => watch.key,
         _ => None,
-    }
+    }?;
+
+    // Other words may have the same text, as in `get get --prefix`.
+    let before_command = words.iter().take_while(|word| *word != "--");
+    let mut positions = before_command.enumerate().filter(|(_, word)| **word == key);
+    positions.find_map(|(position, _)| {
+        let mut words = words.clone();
+        words.insert(position, option.clone());
+        try_parse(&words).ok()
+    })
 }
 
 /// The usage line of the command. The parser's own line also has the options that come from
@@ -266,9 +223,8 @@ mod tests {
     #[test]
     fn two_hyphens_end_the_options() {
         for line in [
-            "raft-cli watch --rev 5 -- key",
-            "raft-cli watch -- from to",
-            "raft-cli watch from -- -to",
+            "raft-cli watch --rev 5 -- -key",
+            "raft-cli watch key -- ./reload --prefix",
             "raft-cli range watch --limit 5 -- to",
             "raft-cli lock watch --ttl 30s -- ./deploy",
             "raft-cli elect watch host1 -- ./run",

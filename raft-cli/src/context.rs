@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Output};
+use crate::output::{Format, Output, quote};
 use crate::system::{self, StopSignals};
 use crate::values::duration;
 
@@ -204,6 +204,33 @@ impl Context {
         STATUS_TIMEOUT * distance(&self.global)
     }
 
+    /// The environment variables with which another `raft-cli` uses the same cluster.
+    pub(crate) fn cluster_variables(&self) -> Vec<(&'static str, OsString)> {
+        // The members may have changed since this process started.
+        let mut endpoints = self.global.endpoints.clone();
+        let mut known = self.client.known_addresses();
+        known.retain(|address| !endpoints.contains(address));
+        endpoints.append(&mut known);
+
+        let mut variables = vec![("RAFT_ENDPOINTS", endpoints.join(",").into())];
+        if let Some(command) = &self.global.tunnel {
+            variables.push(("RAFT_TUNNEL", command.into()));
+        }
+
+        let files = [
+            ("RAFT_TLS_DIR", &self.global.tls_dir),
+            ("RAFT_TOKEN_FILE", &self.global.token_file),
+        ];
+        for (name, path) in files {
+            if let Some(path) = path {
+                // The other process may change its directory.
+                let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+                variables.push((name, path.into()));
+            }
+        }
+        variables
+    }
+
     /// Restarts the time limit of `--timeout`.
     pub(crate) fn restart_deadline(&mut self) {
         self.deadline = Instant::now() + self.global.timeout;
@@ -225,6 +252,24 @@ impl Context {
             [b'@', path @ ..] => self.read_file(&system::os_string(path.to_vec())),
             _ => Ok(argument.into_encoded_bytes().into()),
         }
+    }
+
+    /// Reads the value to store: as [`read_value`](Self::read_value), unless it `is_literal`.
+    pub(crate) fn new_value(
+        &mut self,
+        argument: OsString,
+        is_literal: bool,
+    ) -> Result<Bytes, Failure> {
+        if is_literal {
+            return Ok(argument.into_encoded_bytes().into());
+        }
+
+        let hint = format!("to store the text {}, add --literal", quote(&argument));
+        self.read_value(argument)
+            .map_err(|failure| match failure.exit {
+                Exit::Usage => failure.hint(hint),
+                _ => failure,
+            })
     }
 
     /// Reads a file, or standard input for `-`.

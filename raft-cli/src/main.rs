@@ -6,6 +6,7 @@
 //! - `shell` reads commands from a prompt or a pipe.
 //! - `command_line` is the parser, with hints for common mistakes.
 //! - `commands` has one file for each command.
+//! - `confirm` asks the user a question at a terminal.
 //! - `context` is what all commands share: the client, the deadline, the output and Ctrl-C.
 //! - `key_file` is the format of `export` and `import`.
 //! - `values` parses arguments that several commands have.
@@ -16,6 +17,7 @@
 
 mod command_line;
 mod commands;
+mod confirm;
 mod context;
 mod failure;
 mod key_file;

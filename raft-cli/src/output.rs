@@ -138,6 +138,11 @@ pub(crate) fn printable(text: &str) -> String {
         .collect()
 }
 
+/// Tells the user something on standard error. If that fails, the command still succeeds.
+pub(crate) fn note(text: impl fmt::Display) {
+    let _ = writeln!(io::stderr(), "note: {}", printable(&text.to_string()));
+}
+
 /// Quotes a word of a command that users may copy into their shell. It also quotes what only some
 /// shells expand, such as braces.
 pub(crate) fn quote(word: impl AsRef<OsStr>) -> String {

@@ -10,7 +10,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use raft_kv_client::api::{KeyRange, LeaseId, TTL_MS_MAX, TTL_MS_MIN, Token};
 
 use crate::failure::Failure;
-use crate::output::DisplayKey;
+use crate::output::{DisplayKey, quote};
 
 /// Parses a key or the name of a lock. It must not be empty, because that is usually a mistake: the
 /// variable of a script is not set.
@@ -118,6 +118,28 @@ pub(crate) fn key_range(from: Bytes, to: Option<Bytes>) -> Result<KeyRange, Fail
         }
         _ => Ok(KeyRange::Range(from, to)),
     }
+}
+
+/// What to type instead, if no key was found and the user seems to have meant several.
+pub(crate) fn no_match_hint(keys: &KeyRange) -> Option<String> {
+    let (KeyRange::Key(name) | KeyRange::Prefix(name)) = keys else {
+        return None;
+    };
+    let name = str::from_utf8(name).ok()?;
+
+    if let Some((start, _)) = name.split_once('*') {
+        Some(format!("* is not a wildcard; {}", prefix_hint(start)))
+    } else if name.ends_with('/') && matches!(keys, KeyRange::Key(_)) {
+        Some(format!("this is one key; {}", prefix_hint(name)))
+    } else {
+        None
+    }
+}
+
+/// Tells how to select the keys of a prefix.
+pub(crate) fn prefix_hint(prefix: &str) -> String {
+    let prefix = quote(prefix);
+    format!("for all keys that start with {prefix}, use --prefix {prefix}")
 }
 
 #[cfg(test)]

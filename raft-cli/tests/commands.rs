@@ -324,7 +324,9 @@ fn range_and_delete() {
     world
         .cli(&["range", "b/1", "c"])
         .ok("b/1\tvb/1\nb/2\tvb/2\n");
-    world.cli(&["range", "b/2"]).ok("b/2\tvb/2\nc\tvc\n");
+    world
+        .cli(&["range", "--from", "b/2"])
+        .ok("b/2\tvb/2\nc\tvc\n");
     world
         .cli(&["range", "--prefix", "b/", "--keys-only", "--reverse"])
         .ok("b/2\nb/1\n");

@@ -146,6 +146,15 @@ fn a_check_of_the_files_reports_what_was_read_and_repaired() {
 }
 
 #[test]
+fn status_shows_how_full_the_store_is() {
+    with_node(|_, cli| {
+        let status = run(&mut cli(&["status"]), "").out;
+        assert!(status.contains("\n\n1 key, "), "{status}");
+        assert!(status.contains(" of 2.0 GiB (0 % full)\n"), "{status}");
+    });
+}
+
+#[test]
 fn standard_output_has_only_the_backup() {
     with_node(|home, cli| {
         let file = home.join("backup.snap");

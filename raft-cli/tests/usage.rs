@@ -76,29 +76,11 @@ fn wrong_usage_exits_with_2_and_one_error() {
 fn common_mistakes_get_a_hint() {
     for (arguments, message) in [
         (
-            &["range", "an app/", "--prefix", "--keys-only"][..],
-            "range --prefix 'an app/'",
+            &["range", "--prefix"][..],
+            "put the prefix after the option",
         ),
-        (&["range", "--prefix"], "range --prefix PREFIX"),
-        (&["get", "--prefix", "app/"], "range --prefix app/"),
-        (&["ls", "--prefix", "app/"], "ls app/"),
-        (&["get", "app/", "--prefix"], "range --prefix app/"),
-        (
-            &["watch", "job", "--", "reload"],
-            "raft-cli watch job | while read",
-        ),
-        (
-            &["watch", "--prefix", "a job", "--", "echo", "hi"],
-            "raft-cli watch --prefix 'a job' | while read",
-        ),
-        (
-            &["delete", "--prefix=app/"],
-            "write a space instead of =: --prefix app/",
-        ),
-        (
-            &["watch", "--prefix=app/"],
-            "write a space instead of =: --prefix app/",
-        ),
+        (&["watch", "--", "reload"], "KEY is missing"),
+        (&["range", ""], "a key must not be empty"),
     ] {
         run(command().args(arguments), "").exits(2).says(message);
         // The shell prints the hint on the same line.
@@ -210,6 +192,7 @@ fn help_lists_all_commands() {
         "access",
         "bench",
         "lock",
+        "locks",
         "elect",
         "shell",
         "certs",

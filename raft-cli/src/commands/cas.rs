@@ -27,12 +27,15 @@ pub(crate) struct CasArgs {
     /// New value; use @FILE to read a file, or - to read standard input
     #[arg(allow_negative_numbers = true)]
     new: OsString,
+    /// Store NEW as it is, even if it starts with @ or is -
+    #[arg(long)]
+    literal: bool,
     #[command(flatten)]
     lock: LockCondition,
 }
 
 pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
-    let new = context.read_value(args.new)?;
+    let new = context.new_value(args.new, args.literal)?;
     let key = Bytes::from(args.key.into_encoded_bytes());
     let old = Bytes::from(args.old.into_encoded_bytes());
     let conditions = Conditions {

@@ -1,35 +1,55 @@
 //! `delete`.
 
 use std::ffi::OsString;
+use std::io::{self, Write};
 
 use bytes::Bytes;
 use clap::Args;
+use raft_kv_api::{DELETED_MAX, counted, escape};
 use raft_kv_client::api::KeyRange;
+use raft_kv_client::{Deleted, ReadError};
 use serde_json::json;
 
+use super::range::{ListOptions, list};
+use crate::confirm::{can_ask, confirm};
 use crate::context::Context;
 use crate::failure::{Conditions, Failure, Outcome};
-use crate::output::{add, kv_json};
-use crate::values::LockCondition;
+use crate::output::{DisplayKey, add, kv_json, note, quote};
+use crate::values::{LockCondition, no_match_hint};
+
+/// How many keys are shown before the question.
+const PREVIEW_KEYS: u64 = 5;
 
 /// Delete keys, and print how many
+///
+/// At a terminal, --prefix and --all show the first keys, and ask before they delete them.
 ///
 /// More than 100,000 keys are deleted in several steps, so others can see a part of them meanwhile.
 /// With --prev or --if-lock, the command fails instead, and deletes nothing.
 #[derive(Args, Debug)]
 #[command(
     visible_aliases = ["del", "rm"],
-    after_help = "Example:\n  raft-cli delete --prefix tmp/"
+    after_help = "\
+Example:
+  raft-cli delete greeting                   one key
+  raft-cli delete --prefix tmp/ --dry-run    list the keys that start with tmp/
+  raft-cli delete --prefix tmp/              delete them"
 )]
 pub(crate) struct DeleteArgs {
     /// Key
-    key: Option<OsString>,
-    /// Treat KEY as a prefix; to delete everything, use --all
-    #[arg(long)]
-    prefix: bool,
+    pub(crate) key: Option<OsString>,
+    /// Delete the keys that start with PREFIX
+    #[arg(long, value_name = "PREFIX", conflicts_with = "key")]
+    prefix: Option<OsString>,
     /// Delete every key
     #[arg(long)]
     all: bool,
+    /// Only list the keys that would be deleted
+    #[arg(long, conflicts_with_all = ["if_rev", "if_lock"])]
+    dry_run: bool,
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
     /// Fail unless the key was last changed at this revision
     #[arg(long, value_name = "REVISION", allow_negative_numbers = true, conflicts_with_all = ["prefix", "all"])]
     if_rev: Option<u64>,
@@ -40,35 +60,124 @@ pub(crate) struct DeleteArgs {
     prev: bool,
 }
 
+impl DeleteArgs {
+    /// The keys to delete. A forgotten argument or an unset variable must never select all of them.
+    fn keys(&self) -> Result<KeyRange, Failure> {
+        let given = self.key.as_ref().or(self.prefix.as_ref());
+        let name = given.map(|name| Bytes::copy_from_slice(name.as_encoded_bytes()));
+
+        match name {
+            Some(name) if self.all && !name.is_empty() => Err(Failure::usage(
+                "--all cannot be combined with a KEY or a PREFIX",
+            )),
+            _ if self.all => Ok(KeyRange::Prefix(Bytes::new())),
+            None => Err(Failure::usage(
+                "KEY is missing; to delete every key, use --all",
+            )),
+            Some(name) if name.is_empty() && self.prefix.is_some() => {
+                Err(Failure::usage("an empty prefix selects every key")
+                    .hint("check that your variable is set; to delete every key, use --all"))
+            }
+            Some(name) if name.is_empty() => Err(Failure::usage("a key must not be empty")),
+            Some(name) if self.prefix.is_some() => Ok(KeyRange::Prefix(name)),
+            Some(name) => Ok(KeyRange::Key(name)),
+        }
+    }
+}
+
 pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
-    // A forgotten argument must never delete everything.
-    if args.key.is_none() && !args.all {
-        return Err(Failure::usage(
-            "KEY is missing; to delete every key, use --all",
-        ));
+    let keys = args.keys()?;
+    if args.dry_run {
+        return dry_run(context, keys, args.prev).await;
     }
 
-    let key = Bytes::from(args.key.unwrap_or_default().into_encoded_bytes());
-    if args.all && !key.is_empty() {
-        return Err(Failure::usage("--all cannot be combined with a KEY"));
-    }
-    // An empty prefix is usually a mistake: the variable of a script is not set.
-    if args.prefix && key.is_empty() && !args.all {
-        return Err(Failure::usage("an empty prefix selects every key")
-            .hint("check that your variable is set; to delete every key, use --all"));
-    }
-    if key.is_empty() && !args.all {
-        return Err(Failure::usage("a key must not be empty"));
+    if let KeyRange::Prefix(prefix) = &keys
+        && !args.yes
+        && can_ask()
+    {
+        ask(context, prefix).await?;
     }
 
-    let keys = if args.prefix || args.all {
-        KeyRange::Prefix(key.clone())
-    } else {
-        KeyRange::Key(key.clone())
+    let deleted = send(context, &keys, &args).await?;
+    print_deleted(context, &deleted, args.prev)?;
+
+    context.output.flush()?;
+    if deleted.count == 0
+        && let Some(hint) = no_match_hint(&keys)
+    {
+        note(hint);
+    }
+    if can_ask()
+        && let Some(command) = undo_command(&keys, &deleted)
+    {
+        note(format_args!("to bring the keys back: {command}"));
+    }
+    Ok(())
+}
+
+/// The command that undoes the deletion of a prefix. None if that took several revisions.
+fn undo_command(keys: &KeyRange, deleted: &Deleted) -> Option<String> {
+    let KeyRange::Prefix(prefix) = keys else {
+        return None;
     };
+    if deleted.count == 0 || deleted.count > DELETED_MAX as u64 {
+        return None;
+    }
+
+    let selection = match str::from_utf8(prefix).ok()? {
+        "" => "--all".to_owned(),
+        prefix => format!("--prefix {}", quote(prefix)),
+    };
+    let before = deleted.revision.saturating_sub(1);
+    Some(format!("raft-cli revert {selection} --to {before}"))
+}
+
+async fn dry_run(context: &mut Context, keys: KeyRange, with_values: bool) -> Outcome {
+    let options = if with_values {
+        ListOptions::default()
+    } else {
+        ListOptions::keys()
+    };
+    let count = list(context, keys, &options).await?;
+
+    context.output.flush()?;
+    note(format_args!("{} would be deleted", counted(count, "key")));
+    Ok(())
+}
+
+/// Shows the first keys of a prefix, and fails unless the user agrees to delete all of them.
+async fn ask(context: &mut Context, prefix: &Bytes) -> Outcome {
+    let request = context.client().range(KeyRange::Prefix(prefix.clone()));
+    let first = match request.keys_only().limit(PREVIEW_KEYS).await {
+        Ok(first) => first,
+        // A user may have the right to delete keys, but not to read them.
+        Err(ReadError::Refused(_)) => {
+            let question = format!("Delete all keys that start with {}?", DisplayKey(prefix));
+            return confirm(context, &question);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    if first.count == 0 {
+        return Ok(());
+    }
+
+    for kv in &first.kvs {
+        writeln!(io::stderr(), "  {}", escape(&kv.key))?;
+    }
+    let others = first.count.saturating_sub(first.kvs.len() as u64);
+    if others > 0 {
+        writeln!(io::stderr(), "  and {others} more")?;
+    }
+
+    let question = format!("Delete {}?", counted(first.count, "key"));
+    confirm(context, &question)
+}
+
+async fn send(context: &Context, keys: &KeyRange, args: &DeleteArgs) -> Result<Deleted, Failure> {
+    let key = args.key.clone().unwrap_or_default().into_encoded_bytes();
     let conditions = Conditions {
         revision: args.if_rev,
-        lock: args.lock.if_lock,
+        lock: args.lock.if_lock.clone(),
         ..Conditions::default()
     };
 
@@ -77,7 +186,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     // Conditions and --prev need a single one.
     let is_atomic = args.prev || args.if_rev.is_some() || conditions.lock.is_some();
     let deleted = if is_atomic {
-        let mut delete = client.delete(keys);
+        let mut delete = client.delete(keys.clone());
         if let Some(revision) = args.if_rev {
             delete = delete.if_revision(key.clone(), revision);
         }
@@ -89,14 +198,16 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
         }
         delete.await
     } else {
-        client.delete_all(keys).await
+        client.delete_all(keys.clone()).await
     };
-    let deleted = deleted.map_err(|error| conditions.failure(&key, error))?;
+    deleted.map_err(|error| conditions.failure(&key, error))
+}
 
+fn print_deleted(context: &mut Context, deleted: &Deleted, with_previous: bool) -> Outcome {
     let output = &mut context.output;
     if output.is_json() {
         let mut answer = json!({ "deleted": deleted.count, "revision": deleted.revision });
-        if args.prev {
+        if with_previous {
             let previous = deleted.previous.iter().map(kv_json).collect();
             add(&mut answer, "previous", previous);
         }

@@ -4,23 +4,29 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
+use raft_kv_client::api::KeyRange;
 use serde_json::json;
 
+use super::range::{ListOptions, list};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{DisplayKey, add, bytes_json, kv_json};
-use crate::values::name;
+use crate::values::{name, no_match_hint};
 
 /// Print the value of a key
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
   raft-cli get greeting
-  raft-cli get -n config > config.toml               save the exact bytes")]
+  raft-cli get -n config > config.toml               save the exact bytes
+  raft-cli get --prefix app/                         several keys, with their values")]
 pub(crate) struct GetArgs {
     /// Key
-    #[arg(value_parser = name())]
-    pub(crate) key: OsString,
+    #[arg(value_parser = name(), required_unless_present = "prefix")]
+    pub(crate) key: Option<OsString>,
+    /// List the keys that start with PREFIX and their values, as `range` does
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "no_newline"])]
+    prefix: Option<OsString>,
     /// Print no newline after the value
     #[arg(short, long)]
     no_newline: bool,
@@ -33,7 +39,13 @@ pub(crate) struct GetArgs {
 }
 
 pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
-    let key = Bytes::from(args.key.into_encoded_bytes());
+    if let Some(prefix) = args.prefix {
+        let keys = KeyRange::Prefix(prefix.into_encoded_bytes().into());
+        list(context, keys, &ListOptions::values(args.rev, args.stale)).await?;
+        return Ok(());
+    }
+
+    let key = Bytes::from(args.key.unwrap_or_default().into_encoded_bytes());
     let mut get = context.client().get(key.clone());
     if args.stale {
         get = get.stale();
@@ -51,8 +63,10 @@ pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
             output.json(&answer)?;
         }
         let message = format!("there is no key {}", DisplayKey(&key));
+        let mut failure = Failure::new(Exit::NotFound, message);
+        failure.hint = no_match_hint(&KeyRange::Key(key)).map(Into::into);
         // In JSON, the answer already says that there is no such key.
-        return Err(Failure::new(Exit::NotFound, message).answered());
+        return Err(failure.answered());
     };
 
     if output.is_json() {

@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use raft_kv_client::api::KeyRange;
 
-use super::range::{RangeArgs, range};
+use super::range::{ListOptions, list};
 use crate::context::Context;
 use crate::failure::Outcome;
 
@@ -20,9 +21,16 @@ Example:
 )]
 pub(crate) struct LsArgs {
     /// List only the keys that start with PREFIX
-    pub(crate) prefix: Option<OsString>,
+    #[arg(value_name = "PREFIX")]
+    pub(crate) start: Option<OsString>,
+    /// The same as the argument PREFIX
+    #[arg(long, value_name = "PREFIX", conflicts_with = "start")]
+    prefix: Option<OsString>,
 }
 
 pub(super) async fn ls(context: &mut Context, args: LsArgs) -> Outcome {
-    range(context, RangeArgs::keys(args.prefix)).await
+    let prefix = args.prefix.or(args.start).unwrap_or_default();
+    let keys = KeyRange::Prefix(prefix.into_encoded_bytes().into());
+    list(context, keys, &ListOptions::keys()).await?;
+    Ok(())
 }

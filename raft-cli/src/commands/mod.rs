@@ -17,6 +17,7 @@ mod import;
 mod leader;
 mod lease;
 pub(crate) mod lock;
+mod locks;
 mod ls;
 mod member;
 mod put;
@@ -27,6 +28,7 @@ mod status;
 mod txn;
 mod user;
 mod watch;
+mod watch_command;
 
 use std::io;
 
@@ -52,6 +54,7 @@ pub(crate) enum ShellCommand {
     #[command(subcommand)]
     Lease(LeaseCommand),
     Elect(ElectArgs),
+    Locks(locks::LocksArgs),
     Export(export::ExportArgs),
     Import(import::ImportArgs),
     Compact(compact::CompactArgs),
@@ -127,6 +130,7 @@ impl ShellCommand {
             ShellCommand::Watch(args) => watch::watch(context, args).await,
             ShellCommand::Lease(command) => lease::lease(context, command).await,
             ShellCommand::Elect(args) => elect::observe(context, args).await,
+            ShellCommand::Locks(args) => locks::locks(context, args).await,
             ShellCommand::Export(args) => export::export(context, args).await,
             ShellCommand::Import(args) => import::import(context, args).await,
             ShellCommand::Compact(args) => compact::compact(context, args).await,

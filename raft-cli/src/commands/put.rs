@@ -26,7 +26,7 @@ use crate::values::{LockCondition, format_lease_id, lease_id, name, ttl};
 Example:
   raft-cli put config @config.toml --if-rev 12
   raft-cli put workers/7 10.0.0.7 --ttl 30s          also print the lease
-  printf '@not a file' | raft-cli put key -
+  raft-cli put mail @home --literal                  store the text, not a file
   raft-cli get -n a | raft-cli put b -               copy a value without adding a newline"
 )]
 pub(crate) struct PutArgs {
@@ -36,6 +36,9 @@ pub(crate) struct PutArgs {
     /// Value; use @FILE to read a file, or - to read standard input
     #[arg(allow_negative_numbers = true)]
     value: OsString,
+    /// Store VALUE as it is, even if it starts with @ or is -
+    #[arg(long)]
+    literal: bool,
     /// Print the previous value too
     #[arg(long)]
     prev: bool,
@@ -61,7 +64,7 @@ pub(crate) struct PutArgs {
 pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
     // Read the value before creating the request, because reading standard input restarts the time
     // limit.
-    let value = context.read_value(args.value)?;
+    let value = context.new_value(args.value, args.literal)?;
     let key = Bytes::from(args.key.into_encoded_bytes());
     let conditions = Conditions {
         absent: args.if_absent,

@@ -9,28 +9,39 @@ use raft_kv_client::{Listed, ReadError};
 use serde_json::{Value, json};
 
 use crate::context::Context;
-use crate::failure::Outcome;
-use crate::output::kv_json;
-use crate::values::key_range;
+use crate::failure::{Failure, Outcome};
+use crate::output::{DisplayKey, kv_json, note};
+use crate::values::{key_range, no_match_hint, prefix_hint};
 
 /// List keys and values
 ///
 /// Print one line per key: the key, a tab and the value, in byte order. A long list is read in
 /// parts; each part is consistent, but writes may happen in between.
-#[derive(Args, Debug, Default)]
+#[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
   raft-cli range                      all keys
+  raft-cli range --prefix app/        keys that start with app/
   raft-cli range a c                  from a to c, without c
-  raft-cli range --prefix app/ --keys-only --limit 10")]
+  raft-cli range --from m --keys-only --limit 10")]
 pub(crate) struct RangeArgs {
-    /// First key [default: all keys]
-    pub(crate) from: Option<OsString>,
+    /// One key, or with END the first key [default: all keys]
+    pub(crate) key: Option<OsString>,
     /// End of the range, exclusive
-    pub(crate) to: Option<OsString>,
-    /// List only keys that start with PREFIX
-    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["from", "to"])]
+    end: Option<OsString>,
+    /// List the keys that start with PREFIX
+    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "from"])]
     prefix: Option<OsString>,
+    /// List KEY and all keys after it
+    #[arg(long, value_name = "KEY", conflicts_with = "key")]
+    from: Option<OsString>,
+    #[command(flatten)]
+    options: ListOptions,
+}
+
+/// How to read and print a list of keys.
+#[derive(Args, Debug, Default)]
+pub(super) struct ListOptions {
     /// List at most N keys
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
@@ -51,27 +62,71 @@ pub(crate) struct RangeArgs {
     stale: bool,
 }
 
-impl RangeArgs {
-    /// Lists only the keys that start with a prefix, or all keys.
-    pub(super) fn keys(prefix: Option<OsString>) -> RangeArgs {
-        RangeArgs {
-            prefix,
+impl ListOptions {
+    /// Lists keys without their values.
+    pub(super) fn keys() -> ListOptions {
+        ListOptions {
             keys_only: true,
-            ..RangeArgs::default()
+            ..ListOptions::default()
+        }
+    }
+
+    /// Lists keys with their values, as `--rev` and `--stale` say.
+    pub(super) fn values(rev: Option<u64>, stale: bool) -> ListOptions {
+        ListOptions {
+            rev,
+            stale,
+            ..ListOptions::default()
         }
     }
 }
 
 pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
-    let bytes = |key: &OsString| Bytes::from(key.clone().into_encoded_bytes());
-    // The keys that are not listed yet. One reply may not have space for all of them.
-    let mut rest = match (&args.prefix, &args.from, &args.to) {
-        (Some(prefix), ..) => KeyRange::Prefix(bytes(prefix)),
-        (None, None, _) => KeyRange::Prefix(Bytes::new()),
-        (None, Some(from), to) => key_range(bytes(from), to.as_ref().map(bytes))?,
+    let bytes = |key: OsString| Bytes::from(key.into_encoded_bytes());
+    let keys = match (args.key.map(bytes), args.end, args.from) {
+        (Some(key), Some(end), _) => key_range(key, Some(bytes(end)))?,
+        (Some(key), None, _) if key.is_empty() => {
+            let failure = Failure::usage("a key must not be empty");
+            return Err(failure.hint("to list every key, leave it out"));
+        }
+        (Some(key), None, _) => KeyRange::Key(key),
+        (None, _, Some(from)) => key_range(bytes(from), None)?,
+        (None, _, None) => KeyRange::Prefix(args.prefix.map(bytes).unwrap_or_default()),
     };
 
-    let mut limit = args.limit;
+    list(context, keys, &args.options).await?;
+    Ok(())
+}
+
+/// Prints the keys of a range, and returns their number. Says why there are none, if that may
+/// surprise the user.
+pub(super) async fn list(
+    context: &mut Context,
+    keys: KeyRange,
+    options: &ListOptions,
+) -> Result<u64, Failure> {
+    let count = print_parts(context, keys.clone(), options).await?;
+    if count > 0 {
+        return Ok(count);
+    }
+
+    context.output.flush()?;
+    if let Some(hint) = no_match_hint(&keys) {
+        note(hint);
+    } else if let KeyRange::Key(key) = &keys {
+        let hint = prefix_hint(&String::from_utf8_lossy(key));
+        note(format_args!("there is no key {}; {hint}", DisplayKey(key)));
+    }
+    Ok(0)
+}
+
+/// Prints a range, and returns the number of its keys. One reply may not have space for all.
+async fn print_parts(
+    context: &mut Context,
+    mut rest: KeyRange,
+    options: &ListOptions,
+) -> Result<u64, Failure> {
+    let mut limit = options.limit;
     let mut listed: Vec<Value> = Vec::new();
     let mut count = None;
     let mut revision = 0;
@@ -79,7 +134,7 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
         // Each request gets the full time, because the output may go to a slow reader such as a
         // pager.
         context.restart_deadline();
-        let part = request(context, &args, rest.clone(), limit).await?;
+        let part = request(context, options, rest.clone(), limit).await?;
 
         // The first answer has the number of all keys.
         count.get_or_insert(part.count);
@@ -88,8 +143,8 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
 
         for kv in &part.kvs {
             if context.output.is_json() {
-                listed.push(listed_json(kv, args.keys_only));
-            } else if args.keys_only {
+                listed.push(listed_json(kv, options.keys_only));
+            } else if options.keys_only {
                 context.output.fields(&[&kv.key])?;
             } else {
                 context.output.fields(&[&kv.key, &kv.value])?;
@@ -100,7 +155,7 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
         limit = limit.map(|limit| limit.saturating_sub(part.kvs.len() as u64));
         match part.kvs.last() {
             Some(last) if part.more && limit != Some(0) => {
-                rest = rest.after(&last.key, args.reverse);
+                rest = rest.after(&last.key, options.reverse);
             }
             _ => break part.more,
         }
@@ -108,36 +163,36 @@ pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
 
     let count = count.unwrap_or(0);
     if context.output.is_json() {
-        let more = more && !args.count;
+        let more = more && !options.count;
         let answer = json!({ "kvs": listed, "count": count, "more": more, "revision": revision });
         context.output.json(&answer)?;
-    } else if args.count {
+    } else if options.count {
         context.output.line(count)?;
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Requests the next part of a list.
 async fn request(
     context: &Context,
-    args: &RangeArgs,
+    options: &ListOptions,
     keys: KeyRange,
     limit: Option<u64>,
 ) -> Result<Listed, ReadError> {
     let mut range = context.client().range(keys).limit(limit.unwrap_or(0));
-    if let Some(revision) = args.rev {
+    if let Some(revision) = options.rev {
         range = range.at(revision);
     }
-    if args.keys_only {
+    if options.keys_only {
         range = range.keys_only();
     }
-    if args.count {
+    if options.count {
         range = range.count_only();
     }
-    if args.reverse {
+    if options.reverse {
         range = range.reverse();
     }
-    if args.stale {
+    if options.stale {
         range = range.stale();
     }
     range.await

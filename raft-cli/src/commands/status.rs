@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use raft_kv_api::{KvStatus, bytes_text, counted};
 use raft_kv_client::{Member, Overview};
 use raft_node_client::{COLUMNS, NUMBER_COLUMNS, member_cell, member_row};
 use serde_json::{Value, json};
@@ -21,12 +22,13 @@ const NARROW_COLUMNS: [&str; 6] = ["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "
 
 /// Show the state of each member
 ///
-/// LAG is the number of committed entries that a member has not yet applied or synced. Problems
-/// are listed below the table. The table fits 80 columns, and long addresses are shortened.
+/// LAG is the number of committed entries that a member has not yet applied or synced. Below the
+/// table are the number of keys, how much of the limit on data they use, and problems. The table
+/// fits 80 columns, and long addresses are shortened.
 ///
-/// With --wide, VERSION is the member's release. CLUSTER shows the cluster version in force and
-/// the newest one that the member supports: `1 of 2` on every member means that the leader is
-/// about to switch to version 2. CERTIFICATE is the time until the member's certificate ends.
+/// With --wide, VERSION is the member's release. CLUSTER VERSION is the version of commands and
+/// snapshots that is in force: `1 (supports 2)` on every member means that the leader is about to
+/// switch to version 2. CERTIFICATE is the time until the member's certificate ends.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  raft-cli status --watch")]
 pub(crate) struct StatusArgs {
@@ -126,7 +128,8 @@ fn render(overview: &Overview, wide: bool) -> String {
     }
 
     let mut text = table(heading, &NUMBER_COLUMNS, &rows);
-    let notes = overview.notes();
+    let usage = usage(overview).into_iter();
+    let notes: Vec<String> = usage.chain(overview.notes()).collect();
     if !notes.is_empty() {
         text.push('\n');
     }
@@ -136,6 +139,31 @@ fn render(overview: &Overview, wide: bool) -> String {
         text.push('\n');
     }
     text
+}
+
+/// How many keys there are, and how full the store is. None if the nodes have no keys to count, or
+/// do not tell this user the size.
+fn usage(overview: &Overview) -> Option<String> {
+    // The limit of the leader is in force.
+    let members = overview.members.iter();
+    let answers = members.filter_map(|member| member.status.as_ref().ok());
+    let newest = answers.max_by_key(|status| status.applied);
+    let status = overview.leader().or(newest)?;
+    if status.state_bytes == 0 {
+        return None;
+    }
+
+    let keys = counted(status.keys()?, "key");
+    let used = bytes_text(status.state_bytes);
+    let percent = status
+        .state_bytes
+        .saturating_mul(100)
+        .checked_div(status.state_max);
+    let Some(percent) = percent else {
+        return Some(format!("{keys}, {used}"));
+    };
+    let limit = bytes_text(status.state_max);
+    Some(format!("{keys}, {used} of {limit} ({percent} % full)"))
 }
 
 /// Shortens addresses to the width that the other columns leave.
@@ -292,16 +320,44 @@ mod tests {
     }
 
     #[test]
+    fn the_size_of_the_store_is_below_the_table() {
+        let shown = |state_bytes, state_max| {
+            let mut overview = example();
+            let leader = overview.members[0].status.as_mut().unwrap();
+            leader.set_counts(1200, 0, 0);
+            leader.state_bytes = state_bytes;
+            leader.state_max = state_max;
+            render(&overview, false).lines().nth(5).unwrap().to_owned()
+        };
+        let limited = "1200 keys, 512.0 MiB of 2.0 GiB (25 % full)";
+        assert_eq!(shown(512 << 20, 2 << 30), limited);
+        assert_eq!(shown(512 << 20, 0), "1200 keys, 512.0 MiB");
+        assert!(shown(0, 2 << 30).starts_with("node 2: "));
+    }
+
+    #[test]
     fn wide_shows_all_columns() {
         let text = render(&example(), true);
         let (table, _) = text.split_once("\n\n").unwrap();
         assert_eq!(
             table,
-            "ID  ADDRESS  ROLE         TERM  COMMIT  APPLIED  LOG    LAG     DISK  VERSION  CLUSTER  CERTIFICATE\n \
-             1  n1:1     leader          3      90       88  1..91    2  3.0 MiB  0.1.0    1 of 2   364 days\n \
-             2  n2:1     unreachable     -       -        -  -        -        -  -        -        -\n \
-             ?  x:1      unreachable     -       -        -  -        -        -  -        -        -"
+            "ID  ADDRESS  ROLE         TERM  COMMIT  APPLIED  LOG    LAG     DISK  VERSION  CLUSTER VERSION  CERTIFICATE\n \
+             1  n1:1     leader          3      90       88  1..91    2  3.0 MiB  0.1.0    1 (supports 2)   364 days\n \
+             2  n2:1     unreachable     -       -        -  -        -        -  -        -                -\n \
+             ?  x:1      unreachable     -       -        -  -        -        -  -        -                -"
         );
+    }
+
+    #[test]
+    fn an_empty_log_and_the_newest_cluster_version_are_plain() {
+        let mut overview = example();
+        let leader = overview.members[0].status.as_mut().unwrap();
+        leader.first = leader.last + 1;
+        leader.cluster_version_max = leader.cluster_version;
+
+        let cell = |column| member_cell(&overview, &overview.members[0], column);
+        assert_eq!(cell("LOG"), "empty");
+        assert_eq!(cell("CLUSTER VERSION"), "1");
     }
 
     /// Seven members with long host names and large numbers. Node 6 is disconnected from the

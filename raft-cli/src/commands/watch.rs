@@ -1,7 +1,6 @@
 //! `watch`. It runs until it is interrupted; --timeout applies to the start.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -12,10 +11,11 @@ use raft_kv_client::{Client, ReadError};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use super::watch_command;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::output::{add, bytes_json, kv_json};
-use crate::values::key_range;
+use crate::output::{add, bytes_json, kv_json, note};
+use crate::values::{key_range, no_match_hint};
 
 /// Limits on the time between two checks whether the cluster answers. Within them, it is --timeout.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -26,21 +26,26 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Print one line per change: the revision, `put` or `delete`, the key and the value. No change
 /// is missed or repeated when nodes fail. If old changes are no longer available, exit with
 /// status 8. --timeout applies only to the start.
+///
+/// With COMMAND, run it for each change instead, one after the other. It finds the change in the
+/// variables RAFT_WATCH_TYPE, RAFT_WATCH_KEY and RAFT_WATCH_REVISION, and the new value on its
+/// standard input. A raft-cli in it uses the same cluster. If it fails, exit with status 1.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
   raft-cli watch config                      changes of one key, from now on
   raft-cli watch --prefix app/ --rev 17      all changes since revision 17
-  raft-cli -o json watch job --count 1       the next change")]
+  raft-cli -o json watch job --count 1       the next change
+  raft-cli watch config -- sh -c 'cat > app.conf && systemctl reload app'")]
 pub(crate) struct WatchArgs {
     /// Key
-    key: OsString,
+    #[arg(required_unless_present_any = ["prefix", "command"])]
+    pub(crate) key: Option<OsString>,
     /// Watch all keys from KEY up to this one, exclusive
-    #[arg(conflicts_with = "prefix")]
-    pub(crate) to: Option<OsString>,
-    /// Treat KEY as a prefix
-    #[arg(long)]
-    prefix: bool,
+    end: Option<OsString>,
+    /// Watch the keys that start with PREFIX
+    #[arg(long, value_name = "PREFIX", conflicts_with = "key")]
+    prefix: Option<OsString>,
     /// Start at this revision [default: now]
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     rev: Option<u64>,
@@ -50,20 +55,50 @@ pub(crate) struct WatchArgs {
     /// Include the previous value (JSON only)
     #[arg(long)]
     prev: bool,
+    /// Command to run for each change, with its arguments
+    #[arg(last = true)]
+    command: Vec<OsString>,
 }
 
-pub(super) async fn watch(context: &mut Context, args: WatchArgs) -> Outcome {
-    let key = Bytes::from(args.key.into_encoded_bytes());
-    let keys = if args.prefix {
-        KeyRange::Prefix(key)
-    } else if let Some(to) = args.to {
-        key_range(key, Some(to.into_encoded_bytes().into()))?
-    } else if key.is_empty() {
-        let failure = Failure::usage("a key must not be empty");
-        return Err(failure.hint("to watch every key, use `watch --prefix ''`"));
-    } else {
-        KeyRange::Key(key)
-    };
+impl WatchArgs {
+    /// Takes the keys to watch out of the arguments.
+    fn take_keys(&mut self) -> Result<KeyRange, Failure> {
+        let bytes = |key: OsString| Bytes::from(key.into_encoded_bytes());
+        if let Some(prefix) = self.prefix.take() {
+            return Ok(KeyRange::Prefix(bytes(prefix)));
+        }
+
+        // A key that starts with a hyphen can only come after `--`. No program has such a name.
+        let first = self.command.first();
+        if self.key.is_none() && first.is_some_and(|word| word.as_encoded_bytes().starts_with(b"-"))
+        {
+            self.key = Some(self.command.remove(0));
+        }
+
+        match (self.key.take().map(bytes), self.end.take()) {
+            (None, _) => Err(Failure::usage("KEY is missing")
+                .hint("name it before the command: watch KEY -- COMMAND")),
+            (Some(key), Some(end)) => key_range(key, Some(bytes(end))),
+            (Some(key), None) if key.is_empty() => Err(Failure::usage("a key must not be empty")
+                .hint("to watch every key, use `watch --prefix ''`")),
+            (Some(key), None) => Ok(KeyRange::Key(key)),
+        }
+    }
+}
+
+pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome {
+    let keys = args.take_keys()?;
+    // The lines of the shell may come from another program, which must not start programs here.
+    if context.is_shell && !args.command.is_empty() {
+        return Err(Failure::usage(
+            "the shell cannot run a command; run `raft-cli watch`",
+        ));
+    }
+
+    // A watch of the wrong key is silent, so the user would wait in vain.
+    if let Some(hint) = no_match_hint(&keys) {
+        note(hint);
+    }
 
     let mut watch = context.client().watch(keys);
     if let Some(revision) = args.rev {
@@ -84,7 +119,12 @@ pub(super) async fn watch(context: &mut Context, args: WatchArgs) -> Outcome {
                 break;
             }
             remaining = remaining.map(|remaining| remaining - 1);
-            print_event(context, update.revision, event, args.prev)?;
+
+            if let Some((program, arguments)) = args.command.split_first() {
+                watch_command::run(context, program, arguments, update.revision, event).await?;
+            } else {
+                print_event(context, update.revision, event, args.prev)?;
+            }
         }
 
         // A program that reads from a pipe must see each change at once.
@@ -174,12 +214,11 @@ impl OutageReporter {
             // Only changes are reported, and not each check.
             if is_reachable != self.is_reachable {
                 self.is_reachable = is_reachable;
-                let note = if is_reachable {
+                note(if is_reachable {
                     "the cluster answers again"
                 } else {
                     "the cluster does not answer; waiting for it"
-                };
-                let _ = writeln!(io::stderr(), "note: {note}");
+                });
             }
 
             if let Some(done) = done {

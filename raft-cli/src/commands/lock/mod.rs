@@ -48,7 +48,8 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// --if-lock KEY:TOKEN`.
 ///
 /// The lock is the key NAME/LEASE, as with `etcdctl lock`. All keys under NAME/ belong to the
-/// lock. Do not use NAME/... for other keys, or as the name of another lock or election.
+/// lock. Do not use NAME/... for other keys, or as the name of another lock or election. `raft-cli
+/// locks` shows who holds a lock, and who waits for it.
 ///
 /// --timeout limits how long the cluster may take to answer. --wait limits how long to wait for
 /// the lock.

@@ -478,7 +478,7 @@ pub const COLUMNS: [&str; 12] = [
     "LAG",
     "DISK",
     "VERSION",
-    "CLUSTER",
+    "CLUSTER VERSION",
     "CERTIFICATE",
 ];
 /// The columns that contain numbers.
@@ -501,7 +501,7 @@ pub fn member_cell<E: AppError>(
         "TERM" => of(|s| s.term.to_string()),
         "COMMIT" => of(|s| s.commit.to_string()),
         "APPLIED" => of(|s| s.applied.to_string()),
-        "LOG" => of(|s| format!("{}..{}", s.first, s.last)),
+        "LOG" => of(log_text),
         "LAG" => overview
             .lag(member)
             .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
@@ -510,12 +510,31 @@ pub fn member_cell<E: AppError>(
             bytes => bytes_text(bytes),
         }),
         "VERSION" => of(|s| s.version.clone()),
-        "CLUSTER" => of(|s| format!("{} of {}", s.cluster_version, s.cluster_version_max)),
+        "CLUSTER VERSION" => of(cluster_version_text),
         "CERTIFICATE" => match status.and_then(|s| s.certificate_days) {
             Some(days) => counted(days, "day"),
             None => "-".to_owned(),
         },
         _ => String::new(),
+    }
+}
+
+/// The first and the last index in the log of a node.
+fn log_text(status: &NodeStatus) -> String {
+    if status.first > status.last {
+        "empty".to_owned()
+    } else {
+        format!("{}..{}", status.first, status.last)
+    }
+}
+
+/// The cluster version in force, and the newest one that the node supports, if that is another.
+fn cluster_version_text(status: &NodeStatus) -> String {
+    let version = status.cluster_version;
+    if version == status.cluster_version_max {
+        version.to_string()
+    } else {
+        format!("{version} (supports {})", status.cluster_version_max)
     }
 }
 

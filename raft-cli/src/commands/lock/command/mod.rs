@@ -164,28 +164,7 @@ impl Request {
 
     /// The additional environment variables of the command.
     fn environment(&self, lock: &Lock, context: &Context) -> Vec<(&'static str, OsString)> {
-        // The members may have changed while this process waited for the lock.
-        let mut endpoints = context.global.endpoints.clone();
-        let mut known = context.client().known_addresses();
-        known.retain(|address| !endpoints.contains(address));
-        endpoints.append(&mut known);
-
-        // With these variables, a `raft-cli` in the command uses the same cluster.
-        let mut environment = vec![("RAFT_ENDPOINTS", endpoints.join(",").into())];
-        if let Some(command) = &context.global.tunnel {
-            environment.push(("RAFT_TUNNEL", command.into()));
-        }
-        let files = [
-            ("RAFT_TLS_DIR", &context.global.tls_dir),
-            ("RAFT_TOKEN_FILE", &context.global.token_file),
-        ];
-        for (name, path) in files {
-            if let Some(path) = path {
-                // The command may change its directory.
-                let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
-                environment.push((name, path.into()));
-            }
-        }
+        let mut environment = context.cluster_variables();
 
         let name = self.name.clone();
         let key = system::os_string(lock.key().into());

@@ -1,19 +1,18 @@
 //! `shell`: runs commands from a prompt or a pipe. All commands share one client and its session.
 
+mod completion;
+mod words;
+
 use std::ffi::OsString;
 use std::io::{self, BufRead, IsTerminal};
 use std::path::PathBuf;
 
-use clap::CommandFactory;
-use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
-use rustyline::highlight::Highlighter;
-use rustyline::hint::Hinter;
 use rustyline::history::FileHistory;
-use rustyline::validate::Validator;
-use rustyline::{Editor, Helper};
+use rustyline::{CompletionType, Config, Editor};
 use tokio::runtime::Runtime;
 
+use self::completion::Completions;
 use crate::command_line::{ShellLine, parse_line, usage_failure};
 use crate::commands::ShellCommand;
 use crate::context::Context;
@@ -94,8 +93,13 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
         let message = format!("cannot read from the terminal: {error}");
         Failure::new(Exit::Other, message)
     };
-    let mut editor = Editor::<Completions, FileHistory>::new().map_err(unreadable)?;
-    editor.set_helper(Some(Completions));
+    let config = Config::builder().completion_type(CompletionType::List);
+    let editor = Editor::<Completions, FileHistory>::with_config(config.build());
+    let mut editor = editor.map_err(unreadable)?;
+    editor.set_helper(Some(Completions {
+        runtime: runtime.handle().clone(),
+        client: context.patient_client(),
+    }));
 
     let history = history_file();
     if let Some(history) = &history {
@@ -147,7 +151,7 @@ fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next
         return Ok(Next::Continue);
     }
 
-    let words = shell_words::split(line).map_err(|_| Failure::usage("unclosed quotation mark"))?;
+    let words = words::split(line)?;
     match words.first().map(String::as_str) {
         None => return Ok(Next::Continue),
         Some("exit" | "quit") if words.len() == 1 => return Ok(Next::Exit),
@@ -212,71 +216,6 @@ fn history_file() -> Option<PathBuf> {
     (!file.exists() || file.is_file()).then_some(file)
 }
 
-/// Completes command names and their options.
-struct Completions;
-
-impl Completer for Completions {
-    type Candidate = String;
-
-    fn complete(
-        &self,
-        line: &str,
-        position: usize,
-        _context: &rustyline::Context<'_>,
-    ) -> rustyline::Result<(usize, Vec<String>)> {
-        Ok(complete(line.get(..position).unwrap_or_default()))
-    }
-}
-
-impl Hinter for Completions {
-    type Hint = String;
-}
-
-impl Highlighter for Completions {}
-
-impl Validator for Completions {}
-
-impl Helper for Completions {}
-
-/// Completes the last word of a line. Returns where the word starts, and the candidates.
-fn complete(line: &str) -> (usize, Vec<String>) {
-    let start = line.trim_end_matches(|it: char| !it.is_whitespace()).len();
-    let word = line.get(start..).unwrap_or_default();
-
-    let shell = ShellLine::command();
-    // The first word of the line is the command.
-    let before = line
-        .get(..start)
-        .unwrap_or_default()
-        .split_whitespace()
-        .next();
-    let commands = || {
-        let names = shell
-            .get_subcommands()
-            .flat_map(|command| command.get_name_and_visible_aliases());
-        names.map(str::to_owned)
-    };
-
-    let mut candidates: Vec<String> = match before {
-        // The parser adds `help` only later, and does not know `exit`.
-        None => commands()
-            .chain(["help".to_owned(), "exit".to_owned()])
-            .collect(),
-        Some("help") => commands().collect(),
-        Some(name) => match shell.find_subcommand(name) {
-            // Only options are completed. Other arguments are keys and values.
-            Some(command) if word.starts_with('-') => {
-                let options = command.get_arguments().filter_map(clap::Arg::get_long);
-                options.map(|long| format!("--{long}")).collect()
-            }
-            _ => Vec::new(),
-        },
-    };
-
-    candidates.retain(|candidate| candidate.starts_with(word));
-    (start, candidates)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -293,20 +232,5 @@ mod tests {
             let command = parse_line(&words).unwrap().command;
             assert_eq!(command.changes_data(), changes, "{line}");
         }
-    }
-
-    #[test]
-    fn commands_and_options_are_completed() {
-        assert_eq!(complete("pu"), (0, vec!["put".to_owned()]));
-        assert_eq!(complete("se"), (0, vec!["set".to_owned()]));
-        assert_eq!(complete("help ra"), (5, vec!["range".to_owned()]));
-        let (start, options) = complete("put key value --if-");
-        assert_eq!(start, 14);
-        assert_eq!(
-            options,
-            ["--if-absent", "--if-rev", "--if-value", "--if-lock"]
-        );
-        assert_eq!(complete("get k").1, Vec::<String>::new());
-        assert!(complete("").1.contains(&"exit".to_owned()));
     }
 }

@@ -1,0 +1,178 @@
+//! `locks`: lists locks and elections, with their holders and queues.
+//!
+//! The store does not know locks. A lock shows itself by a key `NAME/LEASE` that is bound to the
+//! lease in its name. All keys under `NAME/` are then its queue, the oldest first.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+
+use bytes::Bytes;
+use clap::Args;
+use raft_kv_api::{KeyRange, KeyValue, SortBy, escape};
+use raft_kv_client::raw::lock_queue;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::failure::{Failure, Outcome};
+use crate::output::{bytes_json, note, table};
+use crate::values::{format_lease_id, name};
+
+/// The most clients of one lock that are listed. The others are only counted.
+const QUEUE_SHOWN_MAX: u64 = 1000;
+/// The most characters of a value in the table.
+const VALUE_WIDTH: usize = 60;
+
+/// List locks and elections, with their holders and queues
+///
+/// Print the holder of each lock, then the waiting clients in the order in which they will get it.
+/// VALUE is the host and process of a `raft-cli lock`, or what a candidate of an election
+/// publishes. The locks of etcd's clients are listed too.
+///
+/// A key without a lease never expires: it blocks the lock until it is deleted.
+///
+/// Without NAME or --prefix, this reads the names of all keys, and needs the right to do so.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Example:
+  raft-cli locks                      all locks
+  raft-cli locks nightly              one lock
+  raft-cli locks --prefix jobs/       locks whose names start with jobs/")]
+pub(crate) struct LocksArgs {
+    /// Name of one lock or election
+    #[arg(value_parser = name())]
+    name: Option<OsString>,
+    /// List the locks whose names start with PREFIX
+    #[arg(long, value_name = "PREFIX", conflicts_with = "name")]
+    prefix: Option<OsString>,
+}
+
+/// A lock that is held.
+struct Queue {
+    name: Bytes,
+    holder: KeyValue,
+    /// The first of the waiting clients.
+    waiting: Vec<KeyValue>,
+    /// The number of all waiting clients.
+    waiting_count: u64,
+}
+
+pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
+    let names = match args.name {
+        Some(name) => BTreeSet::from([name.into_encoded_bytes().into()]),
+        None => {
+            let prefix = args.prefix.unwrap_or_default().into_encoded_bytes();
+            find_names(context, prefix.into()).await?
+        }
+    };
+
+    let mut queues = Vec::new();
+    for name in names {
+        if let Some(queue) = read_queue(context, name).await? {
+            queues.push(queue);
+        }
+    }
+
+    if context.output.is_json() {
+        let locks: Vec<Value> = queues.iter().map(queue_json).collect();
+        context.output.json(&json!({ "locks": locks }))?;
+    } else if queues.is_empty() {
+        note("no lock is held");
+    } else {
+        let heading = ["LOCK", "STATE", "TOKEN", "KEY", "VALUE"];
+        let rows: Vec<Vec<String>> = queues.iter().flat_map(queue_rows).collect();
+        context.output.text(table(&heading, &["TOKEN"], &rows))?;
+    }
+    Ok(())
+}
+
+/// The names of the locks that start with a prefix.
+async fn find_names(context: &Context, prefix: Bytes) -> Result<BTreeSet<Bytes>, Failure> {
+    let client = context.patient_client();
+    let mut names = BTreeSet::new();
+    let mut rest = KeyRange::Prefix(prefix.clone());
+
+    loop {
+        let part = client.range(rest.clone()).keys_only().await?;
+        let found = part.kvs.iter().filter_map(lock_name);
+        // The keys of the lock `jobs` start with `jobs/`, but its name does not.
+        let found = found.filter(|name| name.starts_with(&prefix));
+        names.extend(found.map(Bytes::copy_from_slice));
+
+        match part.kvs.last() {
+            Some(last) if part.more => rest = rest.after(&last.key, false),
+            _ => return Ok(names),
+        }
+    }
+}
+
+/// The lock that a key holds or waits for. None for an ordinary key.
+fn lock_name(kv: &KeyValue) -> Option<&[u8]> {
+    if kv.lease == 0 {
+        return None;
+    }
+    kv.key.strip_suffix(&*lock_queue::key(b"", kv.lease))
+}
+
+/// Reads the clients of a lock. None if it is free.
+async fn read_queue(context: &Context, name: Bytes) -> Result<Option<Queue>, Failure> {
+    let request = context.patient_client().range(lock_queue::keys(&name));
+    let request = request.sort_by(SortBy::CreateRevision);
+    let listed = request.limit(QUEUE_SHOWN_MAX).await?;
+
+    let mut clients = listed.kvs.into_iter();
+    Ok(clients.next().map(|holder| Queue {
+        name,
+        holder,
+        waiting: clients.collect(),
+        waiting_count: listed.count.saturating_sub(1),
+    }))
+}
+
+fn queue_json(queue: &Queue) -> Value {
+    let client = |kv: &KeyValue| {
+        json!({
+            "key": bytes_json(&kv.key),
+            "value": bytes_json(&kv.value),
+            "token": kv.create_revision,
+            "lease": (kv.lease != 0).then(|| format_lease_id(kv.lease)),
+        })
+    };
+    json!({
+        "name": bytes_json(&queue.name),
+        "holder": client(&queue.holder),
+        "waiting": queue.waiting.iter().map(client).collect::<Vec<_>>(),
+        "waiting_count": queue.waiting_count,
+    })
+}
+
+fn queue_rows(queue: &Queue) -> Vec<Vec<String>> {
+    let name = escape(&queue.name).to_string();
+    let row = |kv: &KeyValue, state: &str| {
+        let state = if kv.lease == 0 { "blocks" } else { state };
+        vec![
+            name.clone(),
+            state.to_owned(),
+            kv.create_revision.to_string(),
+            escape(&kv.key).to_string(),
+            shortened(&escape(&kv.value)),
+        ]
+    };
+
+    let mut rows = vec![row(&queue.holder, "holds")];
+    rows.extend(queue.waiting.iter().map(|kv| row(kv, "waits")));
+
+    let shown = queue.waiting.len() as u64;
+    if queue.waiting_count > shown {
+        let more = format!("and {} more", queue.waiting_count - shown);
+        rows.push(vec![name, "waits".to_owned(), String::new(), more]);
+    }
+    rows
+}
+
+fn shortened(value: &str) -> String {
+    let mut shown: String = value.chars().take(VALUE_WIDTH).collect();
+    if shown.len() < value.len() {
+        shown.push('…');
+    }
+    shown
+}

@@ -1,0 +1,79 @@
+//! `watch -- COMMAND`: runs a program for one change.
+//!
+//! The value goes to its standard input, because a variable holds neither large nor binary values.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Write};
+use std::process::{Command, ExitStatus, Stdio};
+use std::thread;
+
+use bytes::Bytes;
+use raft_kv_api::{Event, Revision, escape};
+use tokio::task::spawn_blocking;
+
+use crate::context::Context;
+use crate::failure::{Exit, Failure, Outcome};
+use crate::output::{DisplayKey, quote};
+
+/// Runs the program for a change, and waits until it has ended. Fails if the program does.
+pub(super) async fn run(
+    context: &Context,
+    program: &OsStr,
+    arguments: &[OsString],
+    revision: Revision,
+    event: &Event,
+) -> Outcome {
+    let (kind, key, value) = match event {
+        Event::Put { kv, .. } => ("put", &kv.key, kv.value.clone()),
+        Event::Deleted { previous } => ("delete", &previous.key, Bytes::new()),
+    };
+
+    let mut command = Command::new(program);
+    command
+        .args(arguments)
+        .envs(context.cluster_variables())
+        .env("RAFT_WATCH_TYPE", kind)
+        .env("RAFT_WATCH_KEY", key_variable(key))
+        .env("RAFT_WATCH_REVISION", revision.to_string());
+    let ended = spawn_blocking(move || run_with_input(command, value)).await;
+
+    let program = quote(program);
+    let key = DisplayKey(key);
+    let message = match ended.map_err(io::Error::other).flatten() {
+        Ok(status) if status.success() => return Ok(()),
+        Ok(status) => format!("{program} failed for the {kind} of {key} ({status})"),
+        Err(error) => format!("cannot run {program}: {error}"),
+    };
+    let hint = format!("to continue with this change, watch again with --rev {revision}");
+    Err(Failure::new(Exit::Other, message).hint(hint))
+}
+
+fn run_with_input(mut command: Command, input: Bytes) -> io::Result<ExitStatus> {
+    let mut child = command.stdin(Stdio::piped()).spawn()?;
+
+    // The program need not read its input. So the write may fail, or block after the program ended.
+    if let Some(mut stdin) = child.stdin.take() {
+        thread::Builder::new().spawn(move || stdin.write_all(&input))?;
+    }
+    child.wait()
+}
+
+/// The key itself, or with `\xNN` for its bytes if no variable can hold it.
+fn key_variable(key: &[u8]) -> String {
+    match str::from_utf8(key) {
+        Ok(text) if !text.contains('\0') => text.to_owned(),
+        _ => escape(key).to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_key_fits_into_a_variable() {
+        assert_eq!(key_variable("a b\nü".as_bytes()), "a b\nü");
+        assert_eq!(key_variable(b"a\0"), r"a\x00");
+        assert_eq!(key_variable(b"a\xff"), r"a\xff");
+    }
+}

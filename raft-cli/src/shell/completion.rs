@@ -1,0 +1,257 @@
+//! What Tab completes at the prompt: commands, their options, and keys.
+//!
+//! Keys are completed like the paths of files, up to the next slash.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::{Arg, Command, CommandFactory};
+use raft_kv_api::escape;
+use raft_kv_client::api::KeyRange;
+use raft_kv_client::{Client, ReadError};
+use rustyline::Helper;
+use rustyline::completion::Completer;
+use rustyline::highlight::Highlighter;
+use rustyline::hint::Hinter;
+use rustyline::validate::Validator;
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::words::{typed_words, unquote};
+use crate::command_line::ShellLine;
+
+/// How long the prompt may wait for the cluster.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many keys one request reads, and after how many candidates the search ends.
+const CANDIDATES_MAX: usize = 100;
+/// The names that the help gives to arguments that are keys.
+const KEY_NAMES: [&str; 3] = ["KEY", "PREFIX", "END"];
+
+/// Completes the word before the cursor.
+pub(super) struct Completions {
+    pub(super) runtime: Handle,
+    pub(super) client: Client,
+}
+
+impl Completer for Completions {
+    type Candidate = String;
+
+    fn complete(
+        &self,
+        line: &str,
+        position: usize,
+        _context: &rustyline::Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<String>)> {
+        let find_keys = |prefix: &str| {
+            let client = self.client.until(Instant::now() + LOOKUP_TIMEOUT);
+            // An error would disturb the line. The command will report it.
+            let found = self.runtime.block_on(key_candidates(&client, prefix));
+            found.unwrap_or_default()
+        };
+        let line = line.get(..position).unwrap_or_default();
+        Ok(complete(line, find_keys))
+    }
+}
+
+impl Hinter for Completions {
+    type Hint = String;
+}
+
+impl Highlighter for Completions {}
+
+impl Validator for Completions {}
+
+impl Helper for Completions {}
+
+/// Completes the last word of a line. Returns where the word starts, and the candidates.
+fn complete(line: &str, find_keys: impl Fn(&str) -> Vec<String>) -> (usize, Vec<String>) {
+    let mut before: Vec<&str> = typed_words(line).collect();
+    // After a space, a new word starts.
+    let word = before.pop_if(|last| line.ends_with(*last));
+    let word = word.unwrap_or_default();
+    let start = line.len() - word.len();
+
+    let mut shell = ShellLine::command();
+    // Adds `help`, and tells each option whether it takes a value.
+    shell.build();
+    let (command, arguments) = find_command(&shell, &before);
+
+    let mut candidates: Vec<String> = if word.starts_with('-') {
+        let options = command.get_arguments().filter_map(Arg::get_long);
+        options.map(|long| format!("--{long}")).collect()
+    } else if next_argument(command, arguments).is_some_and(is_key) {
+        let keys = unquote_unfinished(word).map(|prefix| find_keys(&prefix));
+        let keys = keys.unwrap_or_default();
+        return (start, keys.iter().map(|key| backslashed(key)).collect());
+    } else if arguments.is_empty() {
+        let commands = command.get_subcommands();
+        let names = commands.flat_map(Command::get_name_and_visible_aliases);
+        names.map(str::to_owned).collect()
+    } else {
+        Vec::new()
+    };
+
+    // The parser does not know this command.
+    if before.is_empty() {
+        candidates.push("exit".to_owned());
+    }
+    candidates.retain(|candidate| candidate.starts_with(word));
+    (start, candidates)
+}
+
+/// The command that the first words name, such as `lease grant`, and the words after them.
+fn find_command<'a>(shell: &'a Command, words: &'a [&'a str]) -> (&'a Command, &'a [&'a str]) {
+    if let Some((name, rest)) = words.split_first()
+        && let Some(command) = shell.find_subcommand(name)
+    {
+        return find_command(command, rest);
+    }
+    (shell, words)
+}
+
+/// The argument of a command that comes after these words.
+fn next_argument<'a>(command: &'a Command, words: &[&str]) -> Option<&'a Arg> {
+    let mut positionals = command.get_positionals();
+    let mut option_without_value = None;
+    for word in words {
+        if option_without_value.take().is_some() {
+            continue;
+        }
+
+        if let Some(name) = word.strip_prefix("--") {
+            let mut options = command.get_opts();
+            option_without_value = options.find(|option| option.get_long() == Some(name));
+        } else if !word.starts_with('-') {
+            positionals.next();
+        }
+    }
+    option_without_value.or_else(|| positionals.next())
+}
+
+fn is_key(argument: &Arg) -> bool {
+    let names = argument.get_value_names().unwrap_or_default();
+    names.iter().any(|name| KEY_NAMES.contains(&name.as_str()))
+}
+
+/// What a word means whose closing quotation mark may still be missing.
+fn unquote_unfinished(word: &str) -> Option<String> {
+    let mut ends = ["", "'", "\""].into_iter();
+    ends.find_map(|end| unquote(&format!("{word}{end}")).ok())
+}
+
+/// Protects a key with backslashes. Unlike quotes, they let the user continue the word.
+fn backslashed(key: &str) -> String {
+    let mut word = String::new();
+    for character in key.chars() {
+        if " '\"\\#{[".contains(character) {
+            word.push('\\');
+        }
+        word.push(character);
+    }
+    word
+}
+
+/// The keys that start with `prefix`, each up to the next slash.
+async fn key_candidates(client: &Client, prefix: &str) -> Result<Vec<String>, ReadError> {
+    let mut rest = KeyRange::Prefix(Bytes::copy_from_slice(prefix.as_bytes()));
+    let mut candidates = Vec::new();
+
+    while candidates.len() < CANDIDATES_MAX {
+        let request = client.range(rest.clone()).keys_only();
+        let part = request.limit(CANDIDATES_MAX as u64).await?;
+        let keys = part.kvs.iter();
+        candidates.extend(keys.filter_map(|kv| candidate(&kv.key, prefix)));
+        candidates.dedup();
+
+        let Some(last) = part.kvs.last().filter(|_| part.more) else {
+            return Ok(candidates);
+        };
+        rest = rest.after(&last.key, false);
+        // Skip the other keys of this folder, which may be millions. `0` is the byte after `/`.
+        if let Some([name @ .., b'/']) = folder(&last.key, prefix)
+            && let KeyRange::Range(from, _) = &mut rest
+        {
+            *from = [name, b"0"].concat().into();
+        }
+    }
+
+    // There are more keys, so the editor must not insert what the first ones have in common.
+    candidates.push(prefix.to_owned());
+    Ok(candidates)
+}
+
+/// A key up to the next slash. None if it cannot be typed, or would control the terminal.
+fn candidate(key: &[u8], prefix: &str) -> Option<String> {
+    let start = folder(key, prefix).unwrap_or(key);
+    let text = str::from_utf8(start).ok()?;
+    (escape(start) == text).then(|| text.to_owned())
+}
+
+/// A key up to the first slash after the prefix, inclusive.
+fn folder<'a>(key: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
+    let rest = key.get(prefix.len()..)?;
+    let slash = rest.iter().position(|&byte| byte == b'/')?;
+    key.get(..=prefix.len() + slash)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::fake::FakeCluster;
+    use raft_kv_client::Options;
+
+    use super::*;
+
+    /// The candidates in a store in which each prefix has one key, which ends with `!`.
+    fn candidates(line: &str) -> Vec<String> {
+        complete(line, |prefix| vec![format!("{prefix}!")]).1
+    }
+
+    #[test]
+    fn commands_and_options_are_completed() {
+        assert_eq!(candidates("pu"), ["put"]);
+        assert_eq!(candidates("se"), ["set"]);
+        assert_eq!(candidates("help ra"), ["range"]);
+        assert_eq!(candidates("lease gr"), ["grant"]);
+        assert_eq!(
+            candidates("put key value --if-"),
+            ["--if-absent", "--if-rev", "--if-value", "--if-lock"]
+        );
+        assert!(candidates("").contains(&"exit".to_owned()));
+    }
+
+    #[test]
+    fn keys_are_completed_only_where_a_key_belongs() {
+        for line in ["get a", "get --rev 5 -n a", "rm --prefix a", "range 0 a"] {
+            assert_eq!(candidates(line), ["a!"], "{line}");
+        }
+        assert_eq!(candidates("ls "), ["!"]);
+        for line in ["put k a", "get --rev ", "lease grant ", "nonsense "] {
+            assert!(candidates(line).is_empty(), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_key_with_a_space_stays_one_word() {
+        for line in [r"get my\ k", "get 'my k", "get \"my k"] {
+            let completed = complete(line, |prefix| vec![format!("{prefix}ey")]);
+            assert_eq!(completed, (4, vec![r"my\ key".to_owned()]), "{line}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_large_folder_does_not_hide_the_keys_after_it() {
+        let cluster = FakeCluster::start(1).await;
+        let mut options = Options::default();
+        options.timeout = Duration::from_secs(30);
+        let client = Client::connect(cluster.endpoints(), options).unwrap();
+        let many = (0..=CANDIDATES_MAX).map(|number| format!("a/many/{number}"));
+        for key in many.chain(["a/many0", "a/\x1b[2J", "b"].map(String::from)) {
+            client.put(key, "").await.unwrap();
+        }
+
+        let found = async |prefix| key_candidates(&client, prefix).await.unwrap();
+        assert_eq!(found("").await, ["a/", "b"]);
+        assert_eq!(found("a/").await, ["a/many/", "a/many0"]);
+        assert_eq!(found("a/many/").await.last().unwrap(), "a/many/");
+    }
+}

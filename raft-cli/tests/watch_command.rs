@@ -1,0 +1,64 @@
+//! `watch -- COMMAND`.
+#![cfg(unix)]
+
+use crate::common::{Ran, World, command, run, words};
+
+/// Runs a script for the changes under `a`, from the first one on.
+fn watch(world: &World, count: &str, script: &str) -> Ran {
+    let mut watch = command();
+    // Not in a variable, which the script would inherit.
+    watch.args(["--endpoints", &world.endpoints()]);
+    watch.args(words("watch --prefix a --rev 1 --count"));
+    watch.args([count, "--", "sh", "-c", script]);
+    run(watch.env("CLI", env!("CARGO_BIN_EXE_raft-cli")), "")
+}
+
+#[test]
+fn the_command_gets_each_change_and_the_cluster() {
+    let world = World::new(1);
+    let lines = "put 'a 1' one\nput b other\ndelete 'a 1'\n";
+    world.shell(&[], lines).exits(0);
+
+    let script =
+        r#"echo "$RAFT_WATCH_REVISION $RAFT_WATCH_TYPE $RAFT_WATCH_KEY=$(cat) $("$CLI" get b)""#;
+    watch(&world, "2", script).ok("2 put a 1=one other\n4 delete a 1= other\n");
+}
+
+#[test]
+fn the_command_may_read_or_ignore_a_large_value() {
+    let world = World::new(1);
+    let value = "\0x".repeat(500_000);
+    let put = world.run(command().args(["put", "a", "-"]), &value);
+    put.exits(0);
+
+    assert!(watch(&world, "1", "cat").exits(0).out == value);
+    watch(&world, "1", "true").ok("");
+}
+
+#[test]
+fn a_command_that_fails_ends_the_watch() {
+    let world = World::new(1);
+    world.shell(&[], "put a 1\nput a 2\n").exits(0);
+
+    let failed = watch(&world, "2", "echo ran; exit 7");
+    assert_eq!(failed.exits(1).out, "ran\n");
+    failed.says("exit status: 7").says("--rev 2");
+
+    let missing = world.cli(&words("watch a --rev 1 -- /no/such/program"));
+    missing.fails(1).says("cannot run /no/such/program");
+}
+
+#[test]
+fn the_shell_runs_no_command() {
+    let world = World::new(1);
+    let ran = world.shell(&[], "watch a -- true\n");
+    ran.fails(2).says("the shell cannot run a command");
+}
+
+#[test]
+fn a_key_with_a_hyphen_is_no_command() {
+    let world = World::new(1);
+    world.cli(&words("put -- -a 1")).exits(0);
+    let watched = world.cli(&words("watch --rev 1 --count 1 -- -a"));
+    watched.ok("2\tput\t-a\t1\n");
+}
