@@ -28,6 +28,8 @@ pub mod fake;
 mod server;
 #[cfg(feature = "etcd")]
 mod system;
+#[cfg(feature = "http")]
+mod tabs;
 
 pub use config::{ServerConfig, ServerConfigError};
 pub use raft_kv_client as client;

@@ -159,7 +159,7 @@ fn serve_http(store: &StoreConfig) -> Option<ServeHttp<KvService>> {
     let progress_interval = store.watch_progress_notify_interval;
     Some(Box::new(move |port| {
         let etcd = crate::etcd_port::Etcd::of(&port, progress_interval);
-        let site = raft_node_http::Site::of(&port).with_handler(std::sync::Arc::new(etcd));
+        let site = crate::tabs::site(&port).with_handler(std::sync::Arc::new(etcd));
         raft_node_http::spawn(site, port.connections, &port.runtime)
     }))
 }
@@ -169,7 +169,7 @@ fn serve_http(store: &StoreConfig) -> Option<ServeHttp<KvService>> {
 fn serve_http(_: &StoreConfig) -> Option<ServeHttp<KvService>> {
     Some(Box::new(|port| {
         let why = "this raft-kv was built without the feature `etcd`";
-        let site = raft_node_http::Site::of(&port).with_absent("/v3", why);
+        let site = crate::tabs::site(&port).with_absent("/v3", why);
         raft_node_http::spawn(site, port.connections, &port.runtime)
     }))
 }

@@ -41,6 +41,8 @@ mod serve_binary;
 mod serve_clients;
 mod serve_cluster;
 mod serve_stderr;
+#[cfg(feature = "http")]
+mod tabs;
 #[cfg(feature = "tls")]
 mod tls;
 mod unstarted_members;

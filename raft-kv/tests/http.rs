@@ -141,8 +141,9 @@ async fn requests_that_break_a_rule_are_refused() {
                 "cache-control: no-store",
                 "x-content-type-options: nosniff",
                 "referrer-policy: no-referrer",
+                "cross-origin-resource-policy: same-origin",
                 "content-security-policy: default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; \
-                 base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+                 base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
             ] {
                 assert!(
                     status == 431 || answer.head.contains(header),

@@ -1,7 +1,7 @@
 //! The status page of real nodes, in a real browser.
 
 use crate::browser::Browser;
-use crate::harness::{PATIENCE, prepared};
+use crate::harness::{PATIENCE, prepared, started};
 
 /// Waits until the first line of the page matches, and the table has a row for each of three
 /// members.
@@ -65,4 +65,50 @@ fn the_status_page_follows_the_cluster() {
     browser.wait_until(r"/Node 3 does not answer since \d\d:\d\d/.test(document.body.innerText)");
     // The last table stays visible.
     browser.wait_until("document.querySelectorAll('tbody tr').length === 3");
+}
+
+/// Waits until the first element that a selector finds has a text.
+fn wait_for_text(browser: &Browser, selector: &str, text: &str) {
+    browser.wait_until(&format!(
+        "document.querySelector({selector:?})?.textContent.includes({text:?}) === true"
+    ));
+}
+
+#[test]
+#[ignore = "needs chromedriver"]
+fn a_visitor_finds_a_key_and_its_history() {
+    let browser = Browser::start();
+    let cluster = started(1);
+    let hostile = "<img src=x onerror=alert(1)>";
+    cluster.put("app/colour", "red");
+    cluster.put(&format!("app/{hostile}\u{202e}"), hostile);
+
+    browser.open(&format!("http://{}/", cluster.endpoint(1)));
+    browser.click("header a[href='/keys']");
+    browser.click(".tree .folder");
+    browser.click(".tree a[href$='colour']");
+    wait_for_text(&browser, ".value", "red");
+
+    // An update shows the new value, and keeps what the visitor is typing.
+    browser.value("document.querySelector('input').value = 'ONERROR'");
+    cluster.put("app/colour", "blue");
+    wait_for_text(&browser, ".value", "blue");
+    assert_eq!(
+        browser.value("document.querySelector('input').value"),
+        "ONERROR"
+    );
+
+    browser.click(".history .other a");
+    wait_for_text(&browser, ".value", "red");
+
+    browser.value("document.querySelector('input').value = 'ONERROR'");
+    browser.value("document.querySelector('form').requestSubmit()");
+    wait_for_text(&browser, ".found", hostile);
+    browser.click(".found a");
+    wait_for_text(&browser, ".path", &format!(r"app/{hostile}\xe2\x80\xae"));
+    wait_for_text(&browser, ".value", hostile);
+    assert_eq!(browser.value("document.images.length"), 0);
+
+    let complaints = browser.complaints();
+    assert!(complaints.is_empty(), "{complaints:?}");
 }

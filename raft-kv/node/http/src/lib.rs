@@ -6,16 +6,18 @@
 //! delay heartbeats. Health checks share the thread of the handshakes, so that a flood of other
 //! requests does not delay them.
 //!
-//! A [`Handler`] can answer further requests, also of HTTP/2.
+//! A [`Handler`] can answer further requests, also of HTTP/2. [`Tabs`] add to the status page.
 
 mod cluster;
 mod handler;
 mod health;
 mod host;
+pub mod html;
 mod metrics;
 mod page;
 mod routes;
 mod system;
+mod tabs;
 mod threads;
 
 use std::collections::VecDeque;
@@ -41,7 +43,9 @@ use tracing::{debug, warn};
 pub use cluster::Members;
 pub use handler::{BoxBody, BoxFuture, Handler, Respond};
 pub use host::KnownHosts;
+pub use hyper::StatusCode;
 pub use routes::{HttpResponse, Site, UNKNOWN_HOST, is_about_health, text};
+pub use tabs::{Tab, TabContent, Tabs, Visitor};
 use threads::HandlerThreads;
 
 #[cfg(doctest)]

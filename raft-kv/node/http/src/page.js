@@ -1,6 +1,7 @@
-// Replaces the main element every second. Without this script, the page stays as it was loaded.
+// Keeps the main element up to date. Without this script, the page stays as it was loaded.
 
 const lost = document.querySelector(".lost");
+const isTab = location.pathname !== "/";
 let answered = new Date();
 
 // Changes only what differs. So focus, selection and scroll positions stay, and a screen reader
@@ -10,15 +11,21 @@ function update(old, now) {
   const before = [...old.childNodes], after = [...now.childNodes];
   const isAlike = old.nodeName === now.nodeName && before.length === after.length;
   if (!isAlike || !after.length) return old.replaceWith(now);
+  for (const name of old.getAttributeNames()) if (!now.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of now.attributes) old.setAttribute(name, value);
   before.forEach((child, position) => update(child, after[position]));
 }
 
 async function refresh() {
+  if (isTab && document.hidden) return setTimeout(refresh, 1000);
+
   const main = document.querySelector("main");
+  const query = isTab && location.search ? `${location.search}&part=main` : "?part=main";
+  const started = performance.now();
   try {
-    const answer = await fetch("/?part=main", { signal: AbortSignal.timeout(4000) });
-    if (!answer.ok) throw new Error(answer.statusText);
+    const answer = await fetch(location.origin + location.pathname + query, { signal: AbortSignal.timeout(isTab ? 12000 : 4000) });
+    // A tab explains its own errors.
+    if (!answer.headers.get("content-type").startsWith("text/html")) throw new Error(answer.statusText);
     update(main, new DOMParser().parseFromString(await answer.text(), "text/html").querySelector("main"));
     document.title = main.dataset.title;
     answered = new Date();
@@ -29,9 +36,16 @@ async function refresh() {
     if (lost.textContent !== words) lost.textContent = document.title = words;
     lost.hidden = false;
   }
-  setTimeout(refresh, 1000);
+
+  // Visitors share the status, but a node draws a tab for each. So a slow tab is fetched less often.
+  const took = performance.now() - started;
+  setTimeout(refresh, isTab ? Math.min(Math.max(1000, 20 * took), 30000) : 1000);
 }
-setTimeout(refresh, 1000);
+
+// A tab that has nothing to show yet says where its work continues.
+const further = document.querySelector("a[data-follow]");
+if (further) location.replace(further.href);
+else if (document.querySelector("main[data-node]")) setTimeout(refresh, 1000);
 
 // The newer clipboard API needs HTTPS.
 addEventListener("click", ({ target }) => {

@@ -14,29 +14,22 @@ use raft_node_protocol::{Activity, NodeStatus};
 use raft_node_runtime::monitoring::{Figure, SeenLeader};
 
 use super::cluster::ClusterReport;
+use super::html::{command, count, text, with_separators};
+use super::tabs::{CLUSTER, Frame, Tab};
 
 /// The columns that a member fills even if it does not answer: id, address and role.
 const KNOWN_COLUMNS: usize = 3;
 
-/// The whole page, with this main element.
-pub(super) fn whole(main: &str, report: &ClusterReport) -> String {
-    let node = report.state.node.id;
-    let title = text(&Verdict::of(report).title());
-    format!(
-        r#"<!doctype html>
-<html lang="en">
-<meta charset="utf-8">
-<meta name="viewport" content="width=device-width">
-<title>{title}</title>
-<link rel="stylesheet" href="page.css">
-<script src="page.js" defer></script>
-<body class="status-page">
-<h1>raft-kv, node {node}</h1>
-<p class="lost" role="alert" hidden></p>
-{main}
-</html>
-"#
-    )
+/// The whole page, with this main element, and links to these further tabs.
+pub(super) fn whole(main: &str, report: &ClusterReport, tabs: &[Tab]) -> String {
+    let frame = Frame {
+        node: report.state.node.id,
+        title: &Verdict::of(report).title(),
+        current: CLUSTER,
+        tabs: [CLUSTER].iter().chain(tabs).copied().collect(),
+        user: "",
+    };
+    frame.around(main)
 }
 
 /// The main element: what changes.
@@ -326,49 +319,6 @@ fn with_commands(line: &str) -> String {
     parts.map(part).collect()
 }
 
-fn command(command: &str) -> String {
-    let command = text(command);
-    format!(
-        r#"<code>{command}</code><button class="copy" aria-label="Copy the command">Copy</button>"#
-    )
-}
-
-/// A value as text in HTML, or in an attribute in double quotes.
-fn text(value: &str) -> String {
-    let mut html = String::with_capacity(value.len());
-    for c in value.chars() {
-        match c {
-            '&' => html.push_str("&amp;"),
-            '<' => html.push_str("&lt;"),
-            '>' => html.push_str("&gt;"),
-            '"' => html.push_str("&quot;"),
-            c => html.push(c),
-        }
-    }
-    html
-}
-
-fn count(number: u64, one: &str, many: &str) -> String {
-    let unit = if number == 1 { one } else { many };
-    format!("{} {unit}", with_separators(&number.to_string()))
-}
-
-/// A whole number with a comma before each three digits. Other text stays as it is.
-fn with_separators(number: &str) -> String {
-    if !number.chars().all(|c| c.is_ascii_digit()) {
-        return number.to_owned();
-    }
-
-    let mut text = String::new();
-    for (position, digit) in number.chars().enumerate() {
-        if position > 0 && (number.len() - position).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 fn time_of_day(time: Duration) -> String {
@@ -506,7 +456,7 @@ mod tests {
     #[test]
     fn the_page_shows_health_problems_members_and_metrics() {
         let report = report();
-        let page = whole(&main(&report), &report);
+        let page = whole(&main(&report), &report, &[]);
         assert_has(
             &page,
             &[
@@ -546,7 +496,7 @@ mod tests {
         });
         for voters in [0, 3] {
             report.health.voters = voters;
-            let page = whole(&main(&report), &report);
+            let page = whole(&main(&report), &report, &[]);
             assert_eq!(page.matches("<script").count(), 1, "{page}");
             assert!(!page.contains("alert(\"1"), "{page}");
             assert!(
@@ -561,7 +511,7 @@ mod tests {
         let mut report = report();
         let member = report.overview.members[0].clone();
         report.overview.members.resize(7, member);
-        let html = whole(&main(&report), &report);
+        let html = whole(&main(&report), &report, &[]);
         let files = [&html, include_str!("page.css"), include_str!("page.js")];
         let bytes: usize = files.iter().map(|file| file.len()).sum();
         assert!(bytes <= 40 << 10, "{bytes} bytes");

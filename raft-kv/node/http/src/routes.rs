@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::{Body, Incoming};
-use hyper::header::{self, HeaderValue};
-use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode};
 use raft_net_tcp::Security;
 use raft_node_client::{Member, MemberRow, Overview, member_row};
 use raft_node_protocol::access::{Caller, NODE, Token, may_monitor};
@@ -30,6 +30,7 @@ use super::health::{self, Probe, Verdict};
 use super::host::KnownHosts;
 use super::metrics::{self, All, Process};
 use super::page;
+use super::tabs::{self, Tab, Tabs, Visitor};
 
 /// How long to wait for an answer of the node's loop, which usually takes a few milliseconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,13 +43,21 @@ pub(super) const NO_RESPONSE: &str = "the node is stopping, or too busy to answe
 
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 pub(super) const JSON: &str = "application/json";
-const HTML: &str = "text/html; charset=utf-8";
+pub(super) const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// What the status page may load, and from where.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; base-uri 'none'; \
-    form-action 'none'; frame-ancestors 'none'";
+    form-action 'self'; frame-ancestors 'none'";
+
+/// Keeps browsers from loading an answer into the page of another site, such as by an `img` tag.
+const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+
+/// The files that the pages load. They tell nothing about the cluster.
+const FILES: [&str; 4] = ["/page.css", "/page.js", "/tabs.css", "/favicon.ico"];
+
+const NO_USER: &str = "give a valid certificate or token: only health checks work without one";
 
 /// The error for a request whose host is not among the [`KnownHosts`].
 pub const UNKNOWN_HOST: &str = "unknown host name: use the IP address, localhost, the host name of a member, or a name in \
@@ -59,6 +68,7 @@ pub type HttpResponse = Response<Full<Bytes>>;
 
 /// State shared by all HTTP connections of a node.
 pub struct Site {
+    node: u64,
     pub(super) send: SendRequest,
     pub(super) liveness: Arc<Liveness>,
     handshake: Arc<HandshakePolicy>,
@@ -75,6 +85,7 @@ pub struct Site {
     metrics: Cached<Option<Bytes>>,
     status_page: Cached<Option<StatusPage>>,
     pub(super) handler: Option<Arc<dyn Handler>>,
+    tabs: Option<Arc<dyn Tabs>>,
     /// The start of paths that this build does not serve, and the reason.
     absent: Option<(&'static str, &'static str)>,
 }
@@ -127,6 +138,7 @@ impl Site {
         send: SendRequest,
     ) -> Self {
         Self {
+            node: config.id,
             hosts: KnownHosts {
                 handshake: handshake.clone(),
                 security: node_security.clone(),
@@ -146,6 +158,7 @@ impl Site {
             metrics: Cached::new(PAGE_FRESH),
             status_page: Cached::new(PAGE_FRESH),
             handler: None,
+            tabs: None,
             absent: None,
         }
     }
@@ -155,6 +168,15 @@ impl Site {
     pub fn with_handler(self, handler: Arc<dyn Handler>) -> Self {
         Self {
             handler: Some(handler),
+            ..self
+        }
+    }
+
+    /// Adds tabs to the status page.
+    #[must_use]
+    pub fn with_tabs(self, tabs: Arc<dyn Tabs>) -> Self {
+        Self {
+            tabs: Some(tabs),
             ..self
         }
     }
@@ -193,7 +215,7 @@ impl Site {
     ) -> HttpResponse {
         let mut answer = match self.refusal(request, security, has_slot) {
             Some((status, why)) => text(status, why),
-            None => match self.page(request.uri()).await {
+            None => match self.page(request, security).await {
                 // An unknown path gets its 404 even with a body, because that error lists the valid
                 // paths.
                 page if request.body().is_end_stream()
@@ -213,6 +235,7 @@ impl Site {
             (header::CACHE_CONTROL, "no-store"),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (header::REFERRER_POLICY, "no-referrer"),
+            (RESOURCE_POLICY, "same-origin"),
             (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         ] {
             headers.insert(name, HeaderValue::from_static(value));
@@ -222,6 +245,12 @@ impl Site {
             StatusCode::METHOD_NOT_ALLOWED => {
                 let allowed = HeaderValue::from_static("GET, HEAD");
                 drop(answer.headers_mut().insert(header::ALLOW, allowed));
+            }
+            StatusCode::SEE_OTHER => {
+                if let Some(tab) = self.tab_list().first() {
+                    let path = HeaderValue::from_static(tab.path);
+                    drop(answer.headers_mut().insert(header::LOCATION, path));
+                }
             }
             // Browsers ask for a name and a password then.
             StatusCode::UNAUTHORIZED => {
@@ -263,13 +292,16 @@ impl Site {
 
         let is_closed = self.node_security.is_closed();
         if security.tls {
-            let user = self.user(request, security);
-            if !user.is_some_and(|user| !is_closed || may_monitor(user.as_bytes())) {
-                let why = if is_closed {
-                    "access is closed: only the users admin and monitor may see this"
-                } else {
-                    "give a valid certificate or token: only health checks work without one"
-                };
+            let Some(visitor) = self.visitor(request, security) else {
+                return Some((StatusCode::UNAUTHORIZED, NO_USER));
+            };
+            if !self.may_monitor(&visitor) && !self.is_for_all_users(request.uri().path()) {
+                let why = "access is closed: only the users admin and monitor may see this";
+                // Somebody who has just logged in gets to a page that works.
+                let is_start = request.uri().path() == "/" && request.uri().query().is_none();
+                if is_start && !self.tab_list().is_empty() {
+                    return Some((StatusCode::SEE_OTHER, why));
+                }
                 return Some((StatusCode::UNAUTHORIZED, why));
             }
         }
@@ -290,13 +322,32 @@ impl Site {
         None
     }
 
-    /// The user of a request with TLS. None without a valid certificate or token.
-    fn user(&self, request: &Request<Incoming>, security: &Security) -> Option<String> {
+    /// Who sends a request. None if it uses TLS, and has no valid certificate or token.
+    fn visitor(&self, request: &Request<Incoming>, security: &Security) -> Option<Visitor> {
+        if !security.tls {
+            return Some(Visitor::default());
+        }
+
         let token = request.headers().get(header::AUTHORIZATION);
         let token = token.and_then(|value| token_in(value.to_str().ok()?));
         let token = token.filter(|token| self.handshake.has_token(token));
-        let user = token.map(|token| token.user().to_owned());
-        user.or_else(|| self.certified_user(security))
+        let user = token.as_ref().map(|token| token.user().to_owned());
+        let user = user.or_else(|| self.certified_user(security))?;
+        Some(Visitor { user, token })
+    }
+
+    /// Whether a visitor may see the state of the cluster, and the metrics.
+    fn may_monitor(&self, visitor: &Visitor) -> bool {
+        !self.node_security.is_closed() || may_monitor(visitor.user.as_bytes())
+    }
+
+    /// Whether every user may ask for a path. Tabs show each user only what that user may read.
+    fn is_for_all_users(&self, path: &str) -> bool {
+        FILES.contains(&path) || self.tab_list().iter().any(|tab| tab.path == path)
+    }
+
+    fn tab_list(&self) -> &'static [Tab] {
+        self.tabs.as_ref().map_or(&[], |tabs| tabs.list())
     }
 
     /// The user of a certificate, unless it was removed.
@@ -319,9 +370,24 @@ impl Site {
         }
     }
 
-    async fn page(self: &Arc<Self>, uri: &Uri) -> HttpResponse {
+    async fn page(
+        self: &Arc<Self>,
+        request: &Request<Incoming>,
+        security: &Security,
+    ) -> HttpResponse {
+        let uri = request.uri();
         if let Some(probe) = Probe::of(uri.path()) {
             return probe.answer(self, uri).await;
+        }
+
+        if let Some(tabs) = &self.tabs
+            && let Some(&tab) = tabs.list().iter().find(|tab| tab.path == uri.path())
+        {
+            let Some(visitor) = self.visitor(request, security) else {
+                return text(StatusCode::UNAUTHORIZED, NO_USER);
+            };
+            let may_monitor = self.may_monitor(&visitor);
+            return tabs::respond(tabs, tab, self.node, request, visitor, may_monitor).await;
         }
 
         match uri.path() {
@@ -350,6 +416,10 @@ impl Site {
             }
             "/page.css" => answer(StatusCode::OK, CSS, include_str!("page.css")),
             "/page.js" => answer(StatusCode::OK, JAVASCRIPT, include_str!("page.js")),
+            "/tabs.css" => {
+                let style = self.tabs.as_ref().map_or("", |tabs| tabs.style());
+                answer(StatusCode::OK, CSS, style)
+            }
             // Some browsers ask for it, and would show an error in their console.
             "/favicon.ico" => answer(StatusCode::NO_CONTENT, TEXT, ""),
             _ => {
@@ -367,7 +437,7 @@ impl Site {
         let report = self.members.report(state, self.figures, &self.send).await;
         let main = page::main(&report);
         Some(StatusPage {
-            whole: page::whole(&main, &report).into(),
+            whole: page::whole(&main, &report, self.tab_list()).into(),
             main: main.into(),
         })
     }

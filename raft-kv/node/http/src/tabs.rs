@@ -1,0 +1,178 @@
+//! Lets a program add tabs to the status page, and draws the frame that all tabs share.
+//!
+//! The site finds out who the visitor is, and keeps other sites away. The program draws the content
+//! with the rights of that visitor. So unlike the status, a tab is never shared between requests.
+
+use std::sync::Arc;
+
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderMap};
+use hyper::{Request, StatusCode, Uri};
+use raft_node_protocol::access::Token;
+
+use crate::handler::BoxFuture;
+use crate::html::text;
+use crate::routes::{HTML, HttpResponse, answer};
+
+/// The tab that every node has.
+pub(crate) const CLUSTER: Tab = Tab {
+    path: "/",
+    name: "Cluster",
+};
+
+/// A tab of the status page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tab {
+    /// Its path, which has one segment, such as `/orders`.
+    pub path: &'static str,
+    /// The text of its link.
+    pub name: &'static str,
+}
+
+/// Who asks for a page.
+#[derive(Clone, Debug, Default)]
+pub struct Visitor {
+    /// The name of the user; empty without TLS.
+    pub user: String,
+    /// The token that proves the name. None if a certificate does.
+    pub token: Option<Token>,
+}
+
+/// What a tab shows.
+#[derive(Debug)]
+pub struct TabContent {
+    /// The status of the response.
+    pub status: StatusCode,
+    /// The inside of the main element. The browser follows a link with the attribute `data-follow`
+    /// at once.
+    pub html: String,
+}
+
+/// The further tabs of a program.
+pub trait Tabs: Send + Sync {
+    /// The tabs, in the order of their links.
+    fn list(&self) -> &'static [Tab];
+
+    /// The style sheet of the tabs. They have that of the status page, too.
+    fn style(&self) -> &'static str;
+
+    /// Draws a tab for the query of its URL. Every user can ask for it, also while access is
+    /// closed. So it must only show what the visitor may read.
+    fn draw(self: Arc<Self>, tab: Tab, query: String, visitor: Visitor) -> BoxFuture<TabContent>;
+}
+
+/// Everything of a page but its main element.
+pub(crate) struct Frame<'a> {
+    pub(crate) node: u64,
+    pub(crate) title: &'a str,
+    pub(crate) current: Tab,
+    /// The tabs that the visitor may open.
+    pub(crate) tabs: Vec<Tab>,
+    /// The user for whom the page is drawn; empty if it is the same for all.
+    pub(crate) user: &'a str,
+}
+
+impl Frame<'_> {
+    /// The whole page, with this main element.
+    pub(crate) fn around(&self, main: &str) -> String {
+        let node = self.node;
+        let title = text(self.title);
+        let links = self.links();
+        let style = match self.current {
+            CLUSTER => "",
+            _ => "<link rel=\"stylesheet\" href=\"tabs.css\">\n",
+        };
+        let user = match self.user {
+            "" => String::new(),
+            user => format!("<span>user {}</span>", text(user)),
+        };
+
+        format!(
+            r#"<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width">
+<title>{title}</title>
+<link rel="stylesheet" href="page.css">
+{style}<script src="page.js" defer></script>
+<body class="status-page">
+<header><h1>raft-kv, node {node}</h1>{links}{user}</header>
+<p class="lost" role="alert" hidden></p>
+{main}
+</html>
+"#
+        )
+    }
+
+    fn links(&self) -> String {
+        if self.tabs.len() < 2 {
+            return String::new();
+        }
+
+        let link = |tab: &Tab| {
+            let Tab { path, name } = tab;
+            if *tab == self.current {
+                format!(r#"<a href="{path}" aria-current="page">{name}</a>"#)
+            } else {
+                format!(r#"<a href="{path}">{name}</a>"#)
+            }
+        };
+        let links: String = self.tabs.iter().map(link).collect();
+        format!("<nav>{links}</nav>")
+    }
+}
+
+/// Answers the request for a tab. `may_monitor` tells whether the visitor may open [`CLUSTER`].
+pub(crate) async fn respond(
+    tabs: &Arc<dyn Tabs>,
+    tab: Tab,
+    node: u64,
+    request: &Request<Incoming>,
+    visitor: Visitor,
+    may_monitor: bool,
+) -> HttpResponse {
+    let title = format!("{}, node {node}", tab.name);
+    let cluster = may_monitor.then_some(CLUSTER);
+    let frame = Frame {
+        node,
+        title: &title,
+        current: tab,
+        tabs: cluster.iter().chain(tabs.list()).copied().collect(),
+        user: &visitor.user,
+    };
+    if is_from_other_site(request.headers()) {
+        let page = frame.around(&ask_to_continue(tab, request.uri()));
+        return answer(StatusCode::FORBIDDEN, HTML, page);
+    }
+
+    let query = request.uri().query().unwrap_or_default();
+    let content = tabs.clone().draw(tab, query.into(), visitor.clone()).await;
+    let main = format!(
+        r#"<main class="status" data-title="{title}" data-node="{node}">{}</main>"#,
+        content.html
+    );
+
+    // The script of the page fetches only the part that changes.
+    if query.split('&').any(|parameter| parameter == "part=main") {
+        answer(content.status, HTML, main)
+    } else {
+        answer(content.status, HTML, frame.around(&main))
+    }
+}
+
+/// Whether a browser says that the page of another site has caused a request. That page cannot read
+/// the answer. But it could measure the time, and so guess the data with the visitor's rights.
+fn is_from_other_site(headers: &HeaderMap) -> bool {
+    let site = headers.get("sec-fetch-site");
+    let is_other = site.is_some_and(|site| site != "none" && site != "same-origin");
+    is_other || headers.contains_key(header::ORIGIN)
+}
+
+/// A main element without data, for a visitor who has followed a link from another site.
+fn ask_to_continue(tab: Tab, uri: &Uri) -> String {
+    let path = tab.path;
+    let query = text(uri.query().unwrap_or_default());
+    format!(
+        r#"<main class="status"><p>Another site has sent you here. <a href="{path}?{query}">Show the page</a></p></main>"#
+    )
+}

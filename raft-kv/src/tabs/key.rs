@@ -1,0 +1,129 @@
+//! The value of a key, and its history.
+//!
+//! Each version names the revision that wrote it, and the state right before that has the previous
+//! version. So the history needs one read for each row, however long it is. It ends where the key
+//! was created.
+
+use raft_kv_api::{KeyValue, Revision};
+
+use super::reader::Reader;
+use super::view::{Version, View};
+use super::{Error, show, tree};
+
+/// The most versions in the list.
+const VERSIONS_MAX: usize = 10;
+
+/// Draws a key.
+pub(super) async fn draw(reader: &Reader, version: &Version) -> Result<String, Error> {
+    let key = &version.key;
+    let heading = tree::heading(key);
+    let current = View::key(key).link("Show the current value");
+
+    let kv = match reader.get(key, version.revision).await {
+        Ok(Some(kv)) => kv,
+        Ok(None) => return Ok(heading + &missing(version)),
+        Err(error @ (Error::Compacted { .. } | Error::Refused(_))) => {
+            let error = error.html();
+            return Ok(format!(r#"{heading}{error}<p class="hint">{current}</p>"#));
+        }
+        Err(error) => return Err(error),
+    };
+
+    let past = match version.revision {
+        0 => String::new(),
+        revision => {
+            format!(r#"<p class="past">This is the value at revision {revision}. {current}</p>"#)
+        }
+    };
+    let facts = facts(&kv);
+    let value = show::value(key, &kv.value);
+    let history = history(reader, version, kv.mod_revision).await?;
+    Ok(format!(
+        "{heading}{facts}{past}{value}<h3>History</h3>{history}"
+    ))
+}
+
+fn missing(version: &Version) -> String {
+    let words = match version.revision {
+        0 => "This key does not exist.".to_owned(),
+        revision => format!("This key did not exist at revision {revision}."),
+    };
+    let command = show::command_for("history", &version.key);
+    format!(
+        r#"<p class="facts">{words}</p><p class="hint">To see whether it was deleted: {command}</p>"#
+    )
+}
+
+fn facts(kv: &KeyValue) -> String {
+    let mut facts = vec![
+        show::size(&kv.value),
+        format!("version {}", kv.version),
+        format!("created at revision {}", kv.create_revision),
+    ];
+    if kv.lease != 0 {
+        facts.push(format!("ends with lease {:x}", kv.lease));
+    }
+    format!(
+        r#"<p class="facts"><span>{}</span></p>"#,
+        facts.join("</span><span>")
+    )
+}
+
+/// Draws the versions, newest first. `shown` is the revision that wrote the value on the page.
+async fn history(reader: &Reader, version: &Version, shown: Revision) -> Result<String, Error> {
+    let mut rows = String::new();
+    let mut older = Some(version.history);
+    let mut end = String::new();
+
+    for _ in 0..VERSIONS_MAX {
+        let Some(revision) = older.take() else { break };
+        match reader.get(&version.key, revision).await {
+            Ok(Some(kv)) => {
+                rows += &row(version, &kv, shown);
+                older = (kv.version > 1).then(|| kv.mod_revision - 1);
+            }
+            Ok(None) => end = "The key was deleted.".into(),
+            Err(error @ (Error::Compacted { .. } | Error::Refused(_))) => {
+                end = show::line(error.to_string().as_bytes());
+            }
+            Err(error) => return Err(error),
+        }
+    }
+
+    let starting_at = |history| {
+        View::Key(Version {
+            history,
+            ..version.clone()
+        })
+    };
+    let mut links = Vec::new();
+    if version.history != 0 {
+        links.push(starting_at(0).link("Newest versions"));
+    }
+    if let Some(older) = older {
+        links.push(starting_at(older).link("Older versions"));
+    }
+
+    let table = show::table("history", &["Revision", "Version", "Value", "Size"], &rows);
+    Ok(format!(
+        r#"{table}<p class="pager">{}{end}</p>"#,
+        links.concat()
+    ))
+}
+
+fn row(version: &Version, kv: &KeyValue, shown: Revision) -> String {
+    let revision = kv.mod_revision;
+    let target = View::Key(Version {
+        revision,
+        ..version.clone()
+    });
+    let link = target.link(&revision.to_string());
+    let class = if revision == shown { "shown" } else { "other" };
+
+    format!(
+        "<tr class=\"{class}\"><td>{link}</td><td>{}</td><td>{}</td><td>{}</td></tr>\n",
+        kv.version,
+        show::preview(&kv.value),
+        show::size(&kv.value)
+    )
+}

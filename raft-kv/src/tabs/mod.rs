@@ -1,0 +1,249 @@
+//! The tabs of the status page that show the data: keys, and locks.
+//!
+//! They are a client of their node like any other, and act for the visitor. So the store checks
+//! each read, and the tabs have no rules about access. They only read, and only from this node.
+//!
+//! Each request does a bounded amount of work, and links to the rest. All HTML is made here, so the
+//! tabs work without JavaScript. Every key and every value goes through [`show`].
+//!
+//! [`view`] parses and writes addresses, [`reader`] reads, and [`turns`] limits the load. The other
+//! modules each draw one part.
+
+mod folder;
+mod key;
+mod locks;
+mod reader;
+mod search;
+mod show;
+mod tree;
+mod turns;
+mod view;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_kv_api::{KvStatus, NodeStatus, bytes_text, state_percent};
+use raft_kv_service::KvService;
+use raft_node_http::html::{count, text};
+use raft_node_http::{BoxFuture, Site, StatusCode, Tab, TabContent, Tabs, Visitor};
+use raft_node_runtime::HttpPort;
+use tokio::time::{Instant, timeout_at};
+
+use reader::{Connect, Reader};
+use turns::Turns;
+use view::{SEARCH_BYTES_MAX, View};
+
+const KEYS: Tab = Tab {
+    path: "/keys",
+    name: "Keys",
+};
+const LOCKS: Tab = Tab {
+    path: "/locks",
+    name: "Locks",
+};
+
+/// How long a request may take, including the wait for its turn.
+const TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The site of a node of the store.
+pub(crate) fn site(port: &HttpPort<KvService>) -> Site {
+    let tabs = DataTabs {
+        node: port.config.id,
+        connect: reader::connector(port),
+        turns: Turns::new(),
+    };
+    Site::of(port).with_tabs(Arc::new(tabs))
+}
+
+/// Why a tab cannot show what was asked for.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Error {
+    #[error("This address is not valid: {0}.")]
+    Address(&'static str),
+    #[error("Access is denied: {0}.")]
+    Denied(String),
+    #[error("The history before revision {oldest} is compacted.")]
+    Compacted { oldest: u64 },
+    #[error("The store refuses this read: {0}.")]
+    Refused(String),
+    #[error("This node cannot read now: {0}.")]
+    Unavailable(String),
+}
+
+impl Error {
+    /// It does not depend on the data, because other sites may be able to tell statuses apart.
+    fn status(&self) -> StatusCode {
+        match self {
+            Self::Address(_) => StatusCode::BAD_REQUEST,
+            Self::Denied(_) => StatusCode::FORBIDDEN,
+            Self::Compacted { .. } | Self::Refused(_) => StatusCode::OK,
+            Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+
+    fn html(&self) -> String {
+        let words = show::line(self.to_string().as_bytes());
+        format!(r#"<p class="problem" role="alert">{words}</p>"#)
+    }
+}
+
+struct DataTabs {
+    node: u64,
+    connect: Box<Connect>,
+    turns: Turns,
+}
+
+impl Tabs for DataTabs {
+    fn list(&self) -> &'static [Tab] {
+        &[KEYS, LOCKS]
+    }
+
+    fn style(&self) -> &'static str {
+        include_str!("tabs.css")
+    }
+
+    fn draw(self: Arc<Self>, tab: Tab, query: String, visitor: Visitor) -> BoxFuture<TabContent> {
+        Box::pin(async move {
+            let deadline = Instant::now() + TIME_MAX;
+            let drawn = timeout_at(deadline, self.content(tab, &query, visitor, deadline)).await;
+            let too_late = |_| Err(Error::Unavailable("it is too busy".into()));
+
+            match drawn.unwrap_or_else(too_late) {
+                Ok(html) => TabContent {
+                    status: StatusCode::OK,
+                    html,
+                },
+                Err(error) => TabContent {
+                    status: error.status(),
+                    html: layout("", "", &error.html(), ""),
+                },
+            }
+        })
+    }
+}
+
+impl DataTabs {
+    async fn content(
+        &self,
+        tab: Tab,
+        query: &str,
+        visitor: Visitor,
+        deadline: Instant,
+    ) -> Result<String, Error> {
+        let view = View::parse(tab, query)?;
+        let _turn = self.turns.wait(&visitor.user).await;
+        let reader = (self.connect)(visitor, deadline)?;
+
+        // First, so that the page shows at least this revision.
+        let revision = reader.revision().await?;
+        let body = body(&reader, &view).await?;
+        let status = reader.status().await;
+
+        let searched = match &view {
+            View::Search { text, .. } => text.as_str(),
+            _ => "",
+        };
+        let usage = status.as_ref().map(usage).unwrap_or_default();
+        let source = self.source(revision, status.as_ref());
+        Ok(layout(searched, &usage, &body, &source))
+    }
+
+    /// Says whose state the page shows, and warns if that may be old.
+    fn source(&self, revision: u64, status: Option<&NodeStatus>) -> String {
+        let node = self.node;
+        let source = format!("Read from node {node} at revision {revision}.");
+        if status.is_some_and(|status| status.leader.is_none()) {
+            format!(r#"{source} <b class="warn">▲ It knows no leader, so this may be old.</b>"#)
+        } else {
+            source
+        }
+    }
+}
+
+async fn body(reader: &Reader, view: &View) -> Result<String, Error> {
+    let (tree, details) = match view {
+        View::Search { text, from } => return search::draw(reader, text, from).await,
+        View::Locks { from } => return locks::draw(reader, from).await,
+        View::Folder(folder) => (
+            tree::draw(reader, folder, folder, view).await?,
+            folder::draw(reader, folder, folder).await?,
+        ),
+        View::From(path) => {
+            let folder = tree::parent(path);
+            (
+                tree::draw(reader, &folder, path, view).await?,
+                folder::draw(reader, &folder, path).await?,
+            )
+        }
+        View::Key(version) => {
+            let folder = tree::folder_of(&version.key);
+            (
+                tree::draw(reader, &folder, &version.key, view).await?,
+                key::draw(reader, version).await?,
+            )
+        }
+    };
+
+    Ok(format!(
+        r#"<div class="panes"><nav class="tree" aria-label="Keys">{tree}</nav><section class="details">{details}</section></div>"#
+    ))
+}
+
+/// The elements are the same for all contents. So an update keeps what the visitor is typing.
+fn layout(searched: &str, usage: &str, body: &str, source: &str) -> String {
+    let action = KEYS.path;
+    let searched = text(searched);
+    format!(
+        r#"<div class="bar"><form action="{action}" role="search"><input type="search" name="search" value="{searched}" maxlength="{SEARCH_BYTES_MAX}" placeholder="Search keys" aria-label="Search keys" required></form><p class="usage">{usage}</p></div>
+<div class="content">{body}</div>
+<p class="source">{source}</p>"#
+    )
+}
+
+/// How full the store is. Empty if the node hides the sizes from the visitor.
+fn usage(status: &NodeStatus) -> String {
+    if status.disk_bytes == 0 {
+        return String::new();
+    }
+
+    let keys = count(status.keys().unwrap_or(0), "key", "keys");
+    let leases = count(status.leases(), "lease", "leases");
+    let counts = format!("<span>{keys}</span><span>{leases}</span>");
+    let used = bytes_text(status.state_bytes);
+    if status.state_max == 0 {
+        return format!("{counts}<span>{used}, no limit</span>");
+    }
+
+    let max = bytes_text(status.state_max);
+    let percent = state_percent(status.state_bytes, status.state_max);
+    let level = match percent {
+        100.. => "bad",
+        80.. => "warn",
+        _ => "good",
+    };
+    format!(
+        r#"{counts}<span>{used} of {max}</span><span class="{level}"><progress max="100" value="{percent}" aria-label="Used space"></progress> {percent} % full</span>"#
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_usage_warns_before_the_store_is_full() {
+        let usage_of = |state_bytes, state_max| {
+            usage(&NodeStatus {
+                disk_bytes: 1,
+                state_bytes,
+                state_max,
+                ..NodeStatus::default()
+            })
+        };
+
+        assert!(usage_of(79, 100).contains("79 B of 100 B</span><span class=\"good\">"));
+        assert!(usage_of(80, 100).contains("class=\"warn\""));
+        assert!(usage_of(100, 100).contains("class=\"bad\""));
+        assert!(usage_of(100, 0).contains("100 B, no limit"));
+    }
+}

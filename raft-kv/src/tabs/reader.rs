@@ -1,0 +1,271 @@
+//! Reads from this node for a visitor.
+//!
+//! The store refuses to read a range unless the user may read all of it. So a reader asks only for
+//! the parts that the visitor's grants cover. The store still checks each of these reads.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use raft_kv_api::{
+    Header, KeyRange, KeyValue, KvError, NodeStatus, Query, QueryReply, RequestError, Revision,
+    RevisionError,
+};
+use raft_kv_client::{Cause, Client, EndpointState, Options, ReadError, raw};
+use raft_kv_service::KvService;
+use raft_kv_store::access::Rules;
+use raft_node_http::Visitor;
+use raft_node_runtime::HttpPort;
+use tokio::time::Instant;
+
+use super::Error;
+
+/// The most keys in one read of a scan. The store also limits a reply to 1 MiB.
+const SCAN_KEYS_MAX: u64 = 10_000;
+/// The most reads of a scan.
+const SCAN_READS_MAX: usize = 10;
+
+/// Makes a reader whose reads end at a deadline.
+pub(super) type Connect = dyn Fn(Visitor, Instant) -> Result<Reader, Error> + Send + Sync;
+
+/// The function that makes readers for this node.
+pub(super) fn connector(port: &HttpPort<KvService>) -> Box<Connect> {
+    let clients = port.clients.clone();
+    Box::new(move |visitor, deadline| {
+        let not_running = || Error::Unavailable("it is starting or stopping".into());
+        let rules = clients.rules().ok_or_else(not_running)?;
+        let readable = readable(&rules, &visitor.user);
+
+        let mut options = Options::default();
+        options.machine.user = visitor.user.into();
+        options.token = visitor.token;
+        let node = clients.local_node(&options);
+        let client = raw::in_process(node, clients.transport(), [&clients.address], options);
+        let client = client.map_err(|error| Error::Unavailable(error.to_string()))?;
+
+        Ok(Reader {
+            client: client.until(deadline),
+            readable,
+        })
+    })
+}
+
+/// The keys that a user's grants allow to read, in the order of their starts. They may overlap.
+fn readable(rules: &Rules, name: &str) -> Vec<Span> {
+    if !rules.is_closed() || rules.is_admin(name.as_bytes()) {
+        return vec![Span::of_prefix(&Bytes::new())];
+    }
+    let access = rules.access();
+    let Some(user) = access.users.get(name) else {
+        return Vec::new();
+    };
+
+    let roles = user.roles.iter().filter_map(|role| access.roles.get(role));
+    let grants = roles.flat_map(|role| &role.grants).chain(&user.grants);
+    let mut spans: Vec<Span> = grants
+        .filter(|grant| grant.rights.read())
+        .filter_map(|grant| grant.keys.bounds())
+        .map(|(from, to)| Span { from, to })
+        .collect();
+    spans.sort_by(|a, b| a.from.cmp(&b.from));
+    spans
+}
+
+/// The keys from the first (inclusive) to the second (exclusive). Without a second, to the last
+/// key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Span {
+    pub(super) from: Bytes,
+    pub(super) to: Option<Bytes>,
+}
+
+impl Span {
+    pub(super) fn of_prefix(prefix: &Bytes) -> Self {
+        let bounds = KeyRange::Prefix(prefix.clone()).bounds();
+        Self {
+            from: prefix.clone(),
+            to: bounds.and_then(|(_, to)| to),
+        }
+    }
+
+    /// The part without the keys before `from`. None if nothing is left.
+    pub(super) fn starting_at(&self, from: &Bytes) -> Option<Self> {
+        let from = from.max(&self.from).clone();
+        let to = self.to.clone();
+        let has_keys = to.as_ref().is_none_or(|to| from < *to);
+        has_keys.then_some(Self { from, to })
+    }
+
+    /// The part after the end of another span. None if nothing is left.
+    pub(super) fn after(&self, other: &Self) -> Option<Self> {
+        self.starting_at(other.to.as_ref()?)
+    }
+
+    /// The keys that are in both spans. None if there are none.
+    fn within(&self, other: &Self) -> Option<Self> {
+        let both = Self {
+            from: self.from.clone(),
+            to: self.to.iter().chain(&other.to).min().cloned(),
+        };
+        both.starting_at(&other.from)
+    }
+
+    fn query(&self) -> Query {
+        Query::new(KeyRange::Range(self.from.clone(), self.to.clone()))
+    }
+}
+
+/// The first keys of a span.
+#[derive(Default)]
+pub(super) struct Chunk {
+    pub(super) kvs: Vec<KeyValue>,
+    /// The part of the span that may have further keys.
+    pub(super) rest: Option<Span>,
+}
+
+/// Reads with the rights of a visitor.
+pub(super) struct Reader {
+    client: Client,
+    readable: Vec<Span>,
+}
+
+impl Reader {
+    /// The revision of this node.
+    pub(super) async fn revision(&self) -> Result<Revision, Error> {
+        let (header, _) = self.read(Query::new(raw::NO_KEYS)).await?;
+        Ok(header.revision)
+    }
+
+    /// The status of this node, without what it hides from the visitor.
+    pub(super) async fn status(&self) -> Option<NodeStatus> {
+        let address = self.client.endpoints().first()?;
+        self.client.status(address).await.ok()
+    }
+
+    /// Whether the visitor's grants cover only some keys.
+    pub(super) fn is_limited(&self) -> bool {
+        !self.readable.contains(&Span::of_prefix(&Bytes::new()))
+    }
+
+    pub(super) async fn query(&self, query: Query) -> Result<QueryReply, Error> {
+        Ok(self.read(query).await?.1)
+    }
+
+    /// A key right after a revision; 0 for the newest.
+    pub(super) async fn get(
+        &self,
+        key: &Bytes,
+        revision: Revision,
+    ) -> Result<Option<KeyValue>, Error> {
+        let query = Query {
+            revision,
+            ..Query::new(KeyRange::Key(key.clone()))
+        };
+        Ok(self.query(query).await?.kvs.pop())
+    }
+
+    /// The first keys of a span that the visitor may read, without their values. Needs one read.
+    pub(super) async fn keys(&self, span: &Span, limit: u64) -> Result<Chunk, Error> {
+        self.chunk(span, limit, true).await
+    }
+
+    /// Like [`keys`](Self::keys), with the values.
+    pub(super) async fn values(&self, span: &Span, limit: u64) -> Result<Chunk, Error> {
+        self.chunk(span, limit, false).await
+    }
+
+    /// The number of keys in a span that the visitor may read.
+    pub(super) async fn count(&self, span: Span) -> Result<u64, Error> {
+        let mut count = 0;
+        let mut rest = Some(span);
+        while let Some(span) = rest
+            && let Some(part) = self.first_readable(&span)
+        {
+            let query = Query {
+                count_only: true,
+                ..part.query()
+            };
+            count += self.query(query).await?.count;
+            rest = span.after(&part);
+        }
+        Ok(count)
+    }
+
+    /// Visits the keys that the visitor may read, starting with `from`, without their values. Ends
+    /// early if `visit` refuses a key, or after a number of reads. Then returns where to continue.
+    pub(super) async fn scan(
+        &self,
+        from: &Bytes,
+        mut visit: impl FnMut(&KeyValue) -> ControlFlow<()>,
+    ) -> Result<Option<Bytes>, Error> {
+        let mut span = Span {
+            from: from.clone(),
+            to: None,
+        };
+
+        for _ in 0..SCAN_READS_MAX {
+            let chunk = self.keys(&span, SCAN_KEYS_MAX).await?;
+            if let Some(refused) = chunk.kvs.iter().find(|kv| visit(kv).is_break()) {
+                return Ok(Some(refused.key.clone()));
+            }
+            match chunk.rest {
+                Some(rest) => span = rest,
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(span.from))
+    }
+
+    async fn chunk(&self, span: &Span, limit: u64, keys_only: bool) -> Result<Chunk, Error> {
+        let Some(part) = self.first_readable(span) else {
+            return Ok(Chunk::default());
+        };
+        let query = Query {
+            limit,
+            keys_only,
+            ..part.query()
+        };
+        let QueryReply { kvs, more, .. } = self.query(query).await?;
+
+        let rest = match kvs.last() {
+            // The next possible key has an additional zero byte.
+            Some(last) if more => span.starting_at(&[&last.key[..], &[0]].concat().into()),
+            _ => span.after(&part),
+        };
+        let rest = rest.filter(|rest| self.first_readable(rest).is_some());
+        Ok(Chunk { kvs, rest })
+    }
+
+    fn first_readable(&self, span: &Span) -> Option<Span> {
+        self.readable
+            .iter()
+            .find_map(|readable| span.within(readable))
+    }
+
+    async fn read(&self, query: Query) -> Result<(Header, QueryReply), Error> {
+        Ok(raw::read_first(&self.client, query, false).await?)
+    }
+}
+
+impl From<ReadError> for Error {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Revision(RevisionError::Compacted { oldest }) => Self::Compacted { oldest },
+            ReadError::Revision(error) => Self::Refused(error.to_string()),
+            ReadError::Refused(error) if is_denial(&error) => Self::Denied(error.to_string()),
+            ReadError::Refused(error) => Self::Refused(error.to_string()),
+            ReadError::Unavailable(failure) => match failure.cause {
+                Cause::Endpoint(EndpointState::Error(error)) if is_denial(&error) => {
+                    Self::Denied(error.to_string())
+                }
+                cause => Self::Unavailable(cause.to_string()),
+            },
+        }
+    }
+}
+
+fn is_denial(error: &RequestError) -> bool {
+    matches!(
+        error,
+        RequestError::Unauthenticated | RequestError::App(KvError::Forbidden(_))
+    )
+}

@@ -1,0 +1,77 @@
+//! Finds the keys that contain a text. It does not look at values.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use raft_kv_api::{KeyValue, escape};
+use raft_node_http::html::count;
+use raft_node_protocol::unescape;
+
+use super::reader::Reader;
+use super::view::View;
+use super::{Error, show};
+
+/// The most keys in the list.
+const FOUND_MAX: usize = 100;
+
+/// Draws the keys that contain a text, starting with the key `from`. ASCII letters match in upper
+/// and lower case, and `\xNN` matches any byte that is no text.
+pub(super) async fn draw(reader: &Reader, text: &str, from: &Bytes) -> Result<String, Error> {
+    let bytes = unescape(text.as_bytes());
+    let wanted = escape(&bytes).to_ascii_lowercase();
+
+    let mut rows = Vec::new();
+    let visit = |kv: &KeyValue| {
+        if escape(&kv.key).to_ascii_lowercase().contains(&wanted) {
+            if rows.len() == FOUND_MAX {
+                return ControlFlow::Break(());
+            }
+            rows.push(row(kv));
+        }
+        ControlFlow::Continue(())
+    };
+    let next = reader.scan(from, visit).await?;
+
+    let found = count(rows.len() as u64, "key", "keys");
+    let heading = format!("<h2>{found} with “{}”</h2>", show::short(&bytes));
+    let table = if rows.is_empty() {
+        String::new()
+    } else {
+        show::table("found", &["Key", "Revision"], &rows.concat())
+    };
+
+    let starting_at = |from| View::Search {
+        text: text.to_owned(),
+        from,
+    };
+    let pager = pager(from, next, rows.is_empty(), starting_at);
+    Ok(format!("{heading}{table}{pager}"))
+}
+
+fn row(kv: &KeyValue) -> String {
+    let key = View::key(&kv.key).link(&show::short(&kv.key));
+    format!("<tr><td>{key}</td><td>{}</td></tr>\n", kv.mod_revision)
+}
+
+/// Says which keys a scan has covered, and links to the others. The browser continues a scan by
+/// itself until it has found something.
+pub(super) fn pager(
+    from: &Bytes,
+    next: Option<Bytes>,
+    is_empty: bool,
+    starting_at: impl Fn(Bytes) -> View,
+) -> String {
+    let mut html = String::new();
+    if !from.is_empty() {
+        html += &format!("<span>This part starts at {}.</span>", show::short(from));
+        html += &starting_at(Bytes::new()).link("Back to the start");
+    }
+
+    if let Some(next) = next {
+        let follow = if is_empty { " data-follow" } else { "" };
+        let href = starting_at(next).href();
+        html += "<span>There may be more.</span>";
+        html += &format!(r#"<a rel="next" href="{href}"{follow}>Continue</a>"#);
+    }
+    format!(r#"<p class="pager">{html}</p>"#)
+}

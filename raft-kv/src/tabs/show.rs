@@ -1,0 +1,212 @@
+//! Keys and values as HTML. Whatever their bytes are, they are only text, and have a bounded size.
+//!
+//! Bytes that are no text appear as `\xNN`, as in `raft-cli`. So do characters that are invisible
+//! or reorder the text around them, because one key could look like another with them.
+
+use std::fmt::Write;
+
+use raft_kv_api::{bytes_text, escape};
+use raft_node_http::html::{command, text};
+
+/// The most bytes of a key or a value in a row of a list.
+const SHORT_BYTES_MAX: usize = 160;
+/// The most bytes of a value that are shown as text.
+const TEXT_BYTES_MAX: usize = 64 << 10;
+/// The most bytes of a value that are shown as hexadecimal numbers.
+const BINARY_BYTES_MAX: usize = 4 << 10;
+const BYTES_PER_ROW: usize = 16;
+
+/// Bytes on one line.
+pub(super) fn line(bytes: &[u8]) -> String {
+    let mut visible = String::new();
+    for c in escape(bytes).chars() {
+        if is_invisible(c) {
+            for byte in c.encode_utf8(&mut [0; 4]).bytes() {
+                // Writing to a string cannot fail.
+                let _ = write!(visible, "\\x{byte:02x}");
+            }
+        } else {
+            visible.push(c);
+        }
+    }
+    text(&visible)
+}
+
+/// The start of a key or a value, on one line. Its letters cannot reorder the text around it.
+pub(super) fn short(bytes: &[u8]) -> String {
+    let start = start_of(bytes, SHORT_BYTES_MAX);
+    let more = if start.len() < bytes.len() { "…" } else { "" };
+    format!("<bdi>{}{more}</bdi>", line(start))
+}
+
+/// The start of a value, for a row of a table.
+pub(super) fn preview(value: &[u8]) -> String {
+    if value.is_empty() {
+        return "<i>empty</i>".into();
+    }
+
+    // Enough to fill a row, even if much of it is indentation.
+    match as_text(start_of(value, 4 * SHORT_BYTES_MAX)) {
+        Some(start) => {
+            let words: Vec<&str> = start.split_ascii_whitespace().collect();
+            short(words.join(" ").as_bytes())
+        }
+        None => format!("<i>binary, {}</i>", size(value)),
+    }
+}
+
+/// The value of a key, as text or as hexadecimal numbers. If it is long, says how to get the rest.
+pub(super) fn value(key: &[u8], value: &[u8]) -> String {
+    if value.is_empty() {
+        return r#"<pre class="value"><i>empty</i></pre>"#.into();
+    }
+
+    let start = start_of(value, TEXT_BYTES_MAX);
+    let (class, shown, html) = match as_text(start) {
+        Some(text) => ("value", start, lines(text)),
+        None => {
+            let start = value.get(..BINARY_BYTES_MAX).unwrap_or(value);
+            ("value binary", start, hex_dump(start))
+        }
+    };
+
+    // Browsers drop a line break right after the tag. It must not be that of the value.
+    let mut html = format!("<pre class=\"{class}\" tabindex=\"0\">\n{html}</pre>");
+    if shown.len() < value.len() {
+        html += &format!(
+            r#"<p class="hint">This is the first {} of {}. For the whole current value: {}</p>"#,
+            size(shown),
+            size(value),
+            command_for("get", key)
+        );
+    }
+    html
+}
+
+/// A command of `raft-cli` for a key. It contains the key only if that is safe in every shell.
+pub(super) fn command_for(name: &str, key: &[u8]) -> String {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-:".contains(byte);
+    let is_safe = key.iter().all(is_plain) && !key.starts_with(b"-");
+    let key = if is_safe { escape(key) } else { "KEY".into() };
+    command(&format!("raft-cli {name} {key}"))
+}
+
+pub(super) fn size(bytes: &[u8]) -> String {
+    bytes_text(bytes.len() as u64)
+}
+
+/// A table with these column headings and rows, which are HTML.
+pub(super) fn table(class: &str, headings: &[&str], rows: &str) -> String {
+    let heading = |name: &&str| format!(r#"<th scope="col">{name}</th>"#);
+    let headings: String = headings.iter().map(heading).collect();
+    format!(
+        r#"<table class="{class}"><thead><tr>{headings}</tr></thead><tbody>{rows}</tbody></table>"#
+    )
+}
+
+/// At most `max` bytes from the start. It does not end within a character.
+fn start_of(bytes: &[u8], max: usize) -> &[u8] {
+    let Some(start) = bytes.get(..max).filter(|start| start.len() < bytes.len()) else {
+        return bytes;
+    };
+    match str::from_utf8(start) {
+        Err(error) if error.error_len().is_none() => start.split_at(error.valid_up_to()).0,
+        _ => start,
+    }
+}
+
+/// None if the bytes are binary.
+fn as_text(bytes: &[u8]) -> Option<&str> {
+    let is_binary = |c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t');
+    str::from_utf8(bytes)
+        .ok()
+        .filter(|text| !text.contains(is_binary))
+}
+
+/// Text with its line breaks and tabs.
+fn lines(text: &str) -> String {
+    const KEPT: [char; 2] = ['\n', '\t'];
+
+    let mut html = String::new();
+    for part in text.split_inclusive(KEPT) {
+        let (words, end) = part.split_at(part.trim_end_matches(KEPT).len());
+        html += &line(words.as_bytes());
+        html += end;
+    }
+    html
+}
+
+/// Rows of an offset, bytes as numbers, and the same bytes as ASCII.
+fn hex_dump(bytes: &[u8]) -> String {
+    let letter = |&byte: &u8| match byte {
+        b' '..=b'~' => char::from(byte),
+        _ => '·',
+    };
+    let row = |(position, row): (usize, &[u8])| {
+        let offset = position * BYTES_PER_ROW;
+        let numbers: Vec<String> = row.iter().map(|byte| format!("{byte:02x}")).collect();
+        let numbers = numbers.join(" ");
+        let letters = text(&row.iter().map(letter).collect::<String>());
+        format!("<i>{offset:04x}</i>  {numbers:<47}  {letters}\n")
+    };
+    bytes.chunks(BYTES_PER_ROW).enumerate().map(row).collect()
+}
+
+/// Whether a character is an unusual space, or one that Unicode calls "default ignorable". Those
+/// include all that change the direction of text.
+fn is_invisible(c: char) -> bool {
+    let is_ignorable = matches!(
+        u32::from(c),
+        0xad | 0x34f
+            | 0x61c
+            | 0x115f..=0x1160
+            | 0x17b4..=0x17b5
+            | 0x180b..=0x180f
+            | 0x200b..=0x200f
+            | 0x202a..=0x202e
+            | 0x2060..=0x206f
+            | 0x3164
+            | 0xfe00..=0xfe0f
+            | 0xfeff
+            | 0xffa0
+            | 0xfff0..=0xfffb
+            | 0x1bca0..=0x1bca3
+            | 0x1d173..=0x1d17a
+            | 0xe0000..=0xe0fff
+    );
+    is_ignorable || (c.is_whitespace() && c != ' ')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hostile_bytes_are_only_text() {
+        assert_eq!(line(b"<a b=\"&\">"), "&lt;a b=&quot;&amp;&quot;&gt;");
+        assert_eq!(line(b"a\n\0\xff"), r"a\x0a\x00\xff");
+        assert_eq!(line("a\u{202e}b".as_bytes()), r"a\xe2\x80\xaeb");
+        assert_eq!(line("a\u{a0}ü".as_bytes()), r"a\xc2\xa0ü");
+        assert_eq!(lines("<\n\tb\r\n"), "&lt;\n\tb\\x0d\n");
+        assert!(hex_dump(b"\0<").ends_with("  ·&lt;\n"));
+    }
+
+    #[test]
+    fn long_text_is_cut_between_characters() {
+        let long = "€".repeat(TEXT_BYTES_MAX);
+        let start = "€".repeat(SHORT_BYTES_MAX / 3);
+        assert_eq!(preview(long.as_bytes()), format!("<bdi>{start}…</bdi>"));
+
+        let html = value(b"k", long.as_bytes());
+        assert_eq!(html.matches('€').count(), TEXT_BYTES_MAX / 3);
+        assert!(html.contains("the first 64.0 KiB of 192.0 KiB"));
+    }
+
+    #[test]
+    fn a_command_contains_no_key_that_a_shell_or_a_flag_could_misread() {
+        assert!(command_for("get", b"/app/a-1").contains("raft-cli get /app/a-1<"));
+        for key in ["a;reboot", "$(reboot)", "a b", "a\nb", "--help", "a'"] {
+            assert!(command_for("get", key.as_bytes()).contains("raft-cli get KEY<"));
+        }
+    }
+}
