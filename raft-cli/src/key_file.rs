@@ -309,6 +309,11 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
                 "lease" => fields.lease = map.next_value()?,
                 "count" => fields.count = map.next_value()?,
                 "end" => fields.is_trailer = map.next_value()?,
+                // Its keys and values look like text, but are base64.
+                "header" => {
+                    let message = "this is the JSON of etcd; use `raft-kv from-etcd` instead";
+                    return Err(de::Error::custom(message));
+                }
                 "kvs" => {
                     map.next_value_seed(List(self.0))?;
                     fields.is_list = true;
@@ -483,6 +488,7 @@ mod tests {
             (r#"{"key":"a","value":{"base64":"?"}}"#, "expected base64"),
             (r#"{"key":"a","value":"","lease":"x"}"#, "hexadecimal"),
             (r#"{"error":{"code":"unavailable"}}"#, "has failed"),
+            (r#"{"header":{},"kvs":[]}"#, "from-etcd"),
             (r#"{"format":"other","version":1}"#, "expected the format"),
             (r#"{"format":"raft-kv-export","version":2}"#, "version 1"),
         ] {
