@@ -21,6 +21,7 @@ mod export;
 mod keys;
 mod lock;
 mod locks;
+mod past;
 mod replicated;
 mod sqlite;
 mod status;

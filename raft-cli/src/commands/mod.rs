@@ -20,6 +20,7 @@ pub(crate) mod lock;
 mod locks;
 mod ls;
 mod member;
+mod past;
 mod put;
 mod range;
 mod role;
@@ -57,6 +58,9 @@ pub(crate) enum ShellCommand {
     Locks(locks::LocksArgs),
     Export(export::ExportArgs),
     Import(import::ImportArgs),
+    History(past::history::HistoryArgs),
+    Diff(past::diff::DiffArgs),
+    Revert(past::revert::RevertArgs),
     Compact(compact::CompactArgs),
     Status(status::StatusArgs),
     Health(health::HealthArgs),
@@ -96,6 +100,7 @@ impl ShellCommand {
             | ShellCommand::Delete(_)
             | ShellCommand::Cas(_)
             | ShellCommand::Txn(_)
+            | ShellCommand::Revert(_)
             | ShellCommand::Compact(_)
             | ShellCommand::User(_)
             | ShellCommand::Role(_)
@@ -133,6 +138,9 @@ impl ShellCommand {
             ShellCommand::Locks(args) => locks::locks(context, args).await,
             ShellCommand::Export(args) => export::export(context, args).await,
             ShellCommand::Import(args) => import::import(context, args).await,
+            ShellCommand::History(args) => past::history::history(context, args).await,
+            ShellCommand::Diff(args) => past::diff::diff(context, args).await,
+            ShellCommand::Revert(args) => past::revert::revert(context, args).await,
             ShellCommand::Compact(args) => compact::compact(context, args).await,
             ShellCommand::Status(args) => status::status(context, &args).await,
             ShellCommand::Health(args) => health::health(context, &args).await,

@@ -135,7 +135,7 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
     }
 }
 
-fn print_event(
+pub(super) fn print_event(
     context: &mut Context,
     revision: u64,
     event: &Event,

@@ -7,8 +7,8 @@ pub use raft_kv_api::{
 
 // Writes and transactions.
 pub use raft_kv_api::{
-    CONDITIONS_MAX, CompactReply, Condition, DELETED_MAX, DEPTH_MAX, Delete, Field, Put, Relation,
-    STEPS_MAX, Step, StepReply, Transaction,
+    CONDITIONS_MAX, CompactReply, Condition, DELETED_MAX, DEPTH_MAX, Delete, Field, PARTS_MAX, Put,
+    Relation, STEPS_MAX, Step, StepReply, Transaction,
 };
 
 // Leases, locks and watches.

@@ -453,6 +453,16 @@ impl History {
         found
     }
 
+    /// The last revision from `from` on that changed a key in a range. Without one, it is the last
+    /// revision that is not replicated, because that may have changed any key. So all nodes find
+    /// the same, however much history they keep.
+    pub(super) fn last_change(&self, keys: &KeyRange, from: Revision) -> Revision {
+        let revisions = self.iter_from(from.max(self.replicated));
+        let changed = revisions.filter(|(_, changes)| changes.iter().any(|it| it.concerns(keys)));
+        let unknown = self.replicated.saturating_sub(1);
+        changed.last().map_or(unknown, |(revision, _)| revision)
+    }
+
     /// The number of changes in the revisions `from..to`.
     pub(super) fn count(&self, from: Revision, to: Revision) -> usize {
         let between = (from..to).zip(self.starting_at(from));

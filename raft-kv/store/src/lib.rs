@@ -48,10 +48,9 @@ use bytes::Bytes;
 use raft_core::{Index, Term};
 use raft_kv_api::access::ADMIN;
 use raft_kv_api::range_ends::range_ends;
-use raft_kv_api::wire::LIST_MAX;
 use raft_kv_api::{
-    Alarm, CommandReply, Expire, KeyRange, KvError, LeaseId, LeaseInfo, Operation, Query,
-    QueryReply, RequestError, Revision, RevisionError, SetFull,
+    Alarm, CommandReply, Expire, KeyRange, KvError, LeaseId, LeaseInfo, Operation, PARTS_MAX,
+    Query, QueryReply, RequestError, Revision, RevisionError, SetFull,
 };
 use raft_node_machine::hash::{ItemHash, Kind};
 use raft_node_protocol::release::CLUSTER_VERSION_MAX;
@@ -133,7 +132,7 @@ impl fmt::Debug for Store {
 /// The operation of the command in a log entry, if it has a valid one.
 fn operation_of(command: &Bytes) -> Option<Operation> {
     let (_, operation) = wire::split_command(command).ok()?;
-    packed::unpack("operation", &operation?, LIST_MAX).ok()
+    packed::unpack("operation", &operation?, PARTS_MAX).ok()
 }
 
 impl Store {

@@ -69,6 +69,24 @@ pub fn puts_in(command: &Bytes) -> Vec<Put> {
     operation_of(command).map(puts).unwrap_or_default()
 }
 
+/// Whether the command in a log entry has a condition on changes that the store no longer has.
+fn needs_older_history(store: &Store, command: &Bytes) -> bool {
+    match operation_of(command) {
+        Some(Operation::Transaction(transaction)) => {
+            looks_back_to(&transaction, store.history.replicated())
+        }
+        _ => false,
+    }
+}
+
+/// Whether a condition of a transaction depends on the changes of a revision, or of an older one.
+fn looks_back_to(transaction: &Transaction, revision: Revision) -> bool {
+    let compares = |it: &Condition| matches!(it.field, Field::LastChange(at) if at <= revision);
+    let nests =
+        |it: &Step| matches!(it, Step::Transaction(inner) if looks_back_to(inner, revision));
+    transaction.conditions.iter().any(compares) || transaction.steps().any(nests)
+}
+
 impl Default for Losses {
     fn default() -> Self {
         Self::new(Index::ZERO, Some(0))
@@ -165,7 +183,8 @@ impl Losses {
     /// apply it.
     pub fn admit(&mut self, store: &Store, command: &Bytes) -> bool {
         if self.is_empty() {
-            return true;
+            // Even without a lost key, the history of a damaged snapshot is discarded.
+            return self.at == Index::ZERO || !needs_older_history(store, command);
         }
         // Rights and leases decide about every command.
         if self.unnamed.is_none() {
@@ -237,6 +256,8 @@ impl Losses {
         conditions.iter().all(|condition| match condition.field {
             // Doubtful keys have the right one.
             Field::ModRevision(_) => !self.may_hide(store, &condition.keys),
+            // The history may lack the changes of lost keys.
+            Field::LastChange(_) => false,
             _ => self.can_read(store, &condition.keys),
         })
     }

@@ -4,8 +4,8 @@ use std::io;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
-use raft_kv_api::wire::{self, LIST_MAX};
-use raft_kv_api::{Command, CommandReply, Operation, Reply, SetClusterVersion};
+use raft_kv_api::wire;
+use raft_kv_api::{Command, CommandReply, Operation, PARTS_MAX, Reply, SetClusterVersion};
 use raft_node_machine::backup_file::JumpTooFar;
 use raft_node_machine::{
     ApplyError, EntryReply, Hosted, Image, SessionSettings, Sessions, StateMachine, StateSnapshot,
@@ -148,7 +148,7 @@ impl Hosted for Store {
         user: &[u8],
         operation: &Bytes,
     ) -> Result<Encoded, ApplyError> {
-        let operation: Operation = packed::unpack("operation", operation, LIST_MAX)
+        let operation: Operation = packed::unpack("operation", operation, PARTS_MAX)
             .map_err(|error| ApplyError(format!("entry {at}: {error}")))?;
         // Checked before anything changes, so a newer release can continue at this entry.
         if let Operation::SetClusterVersion(SetClusterVersion { version, release }) = &operation

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 use raft_kv_api::access::has_limited_share;
-use raft_kv_api::wire::{self, LIST_MAX, packed};
-use raft_kv_api::{KeyRange, Operation, Query, Revoke, Step, Transaction};
+use raft_kv_api::wire::{self, packed};
+use raft_kv_api::{Condition, KeyRange, Operation, PARTS_MAX, Query, Revoke, Step, Transaction};
 
 use super::Store;
 
@@ -35,7 +35,7 @@ impl Store {
     pub fn work_of(&self, command: &Bytes) -> usize {
         let operation = wire::split_command(command).ok();
         let operation = operation
-            .and_then(|(_, operation)| packed::unpack("operation", &operation?, LIST_MAX).ok());
+            .and_then(|(_, operation)| packed::unpack("operation", &operation?, PARTS_MAX).ok());
 
         let keys = match operation {
             Some(Operation::Put(_, conditions)) => 1 + conditions.len(),
@@ -71,8 +71,16 @@ impl Store {
 
         // Counting the keys of a range exactly would take too long here.
         let conditions = transaction.conditions.into_iter();
-        let compared = conditions.map(|condition| self.keys_in(condition.keys).max(1));
+        let compared = conditions.map(|condition| self.work_of_condition(condition));
         compared.chain(keys).sum()
+    }
+
+    fn work_of_condition(&self, condition: Condition) -> usize {
+        if condition.searches_history() {
+            self.visited_by_condition(&condition)
+        } else {
+            self.keys_in(condition.keys).max(1)
+        }
     }
 
     fn keys_in(&self, keys: KeyRange) -> usize {

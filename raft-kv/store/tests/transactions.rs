@@ -1,11 +1,14 @@
 //! Transactions: their branches, conditions and limits.
 
 use bytes::Bytes;
+use raft_core::Index;
 use raft_kv_api::*;
+use raft_kv_store::large_value::without_evicted;
 use raft_kv_store::{Settings, Store};
 
 use crate::machine::{
-    Client, Machine, all_at, bytes, put, put_if, step_delete, step_put, transact, write,
+    Client, Machine, all_at, bytes, command, prefix, put, put_if, step_delete, step_put, transact,
+    write,
 };
 
 fn compare(key: &str, relation: Relation, field: Field) -> Condition {
@@ -368,4 +371,87 @@ fn conditions_for_ranges_have_a_limit() {
     assert_eq!(run(vec![all(long)]), too_many);
     let put = put_if("k", "v", vec![all(Field::Version(0))]);
     assert!(put.validate().is_err());
+}
+
+/// Whether the condition holds that the keys with the prefix `a/` are unchanged since a revision.
+fn is_unchanged_since(store: &Store, revision: Revision) -> bool {
+    let transaction = Transaction {
+        conditions: vec![Condition::unchanged_since(prefix(b"a/"), revision)],
+        ..Transaction::default()
+    };
+    let (reply, _) = without_evicted(|fetch| store.read_transaction(&transaction, fetch));
+    reply.unwrap().succeeded
+}
+
+#[test]
+fn a_condition_notices_every_kind_of_change_in_a_range() {
+    let mut client = Client::new(Settings::default());
+    let deletion = transact(vec![], vec![step_delete("a/1")], vec![]);
+
+    for change in [put("a/1", "created"), put("a/1", "changed"), deletion] {
+        let before = client.store().revision();
+        client.run(put("b", "outside"));
+        assert!(is_unchanged_since(client.store(), before));
+
+        client.run(change);
+        assert!(!is_unchanged_since(client.store(), before));
+        assert!(!is_unchanged_since(client.store(), before + 1));
+        assert!(is_unchanged_since(client.store(), before + 2));
+    }
+}
+
+/// Otherwise, nodes that keep different amounts of history would disagree.
+#[test]
+fn a_range_counts_as_changed_before_the_replicated_history() {
+    let settings = Settings {
+        history_revisions_max: 3,
+        ..Settings::default()
+    };
+    let mut forgets = Store::new(settings);
+    let mut keeps = forgets.clone();
+    keeps.keep_history();
+
+    for store in [&mut forgets, &mut keeps] {
+        for index in 1..=6 {
+            store.execute_for(Index(index), &[], &put("b", "outside"));
+        }
+        assert_eq!(store.revision(), 7);
+        assert!(is_unchanged_since(store, 4));
+        assert!(!is_unchanged_since(store, 3));
+
+        let compact = Operation::Compact(Compact { revision: 7 });
+        store.execute_for(Index(7), &[], &compact);
+        assert!(is_unchanged_since(store, 6));
+        assert!(!is_unchanged_since(store, 5));
+    }
+}
+
+#[test]
+fn searches_of_the_history_are_limited() {
+    let mut client = Client::new(Settings::default());
+    let searches = |count| vec![Condition::unchanged_since("a", 1); count];
+
+    assert!(steps(client.run(transact(searches(2), vec![], vec![]))).0);
+    let reply = client.run(transact(searches(3), vec![], vec![]));
+    assert_eq!(reply, CommandReply::Refused(Refusal::TooManyKeys));
+    assert!(put_if("a", "1", searches(1)).validate().is_err());
+}
+
+/// A store from a damaged snapshot has no history, so it could take the other branch.
+#[test]
+fn a_salvaged_store_stops_at_a_condition_on_its_lost_history() {
+    let mut store = Store::new(Settings::default());
+    store.execute_for(Index(1), &[], &put("a/1", "1"));
+    let mut bytes = Vec::new();
+    store.write_to(&mut bytes).unwrap();
+    let (salvaged, mut losses) = Store::salvage(Index(1), &bytes, &[]).unwrap();
+    assert!(losses.is_empty());
+
+    let guarded = |revision| {
+        let condition = Condition::unchanged_since(prefix(b"a/"), revision);
+        let operation = transact(vec![condition], vec![step_put("b", "1")], vec![]);
+        wire::encode_command(&command(1, 1, 1, operation))
+    };
+    assert!(!losses.admit(&salvaged, &guarded(1)));
+    assert!(losses.admit(&salvaged, &guarded(2)));
 }

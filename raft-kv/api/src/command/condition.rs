@@ -38,6 +38,10 @@ pub enum Field {
     Version(u64),
     /// The lease that the key is bound to; 0 for none.
     Lease(LeaseId),
+    /// The last revision that created, changed or deleted any of the keys. Commands see only the
+    /// newest history, so this is at least the last revision before that. Only a transaction can
+    /// compare it, and at most twice. See [`Condition::unchanged_since`].
+    LastChange(Revision),
 }
 
 /// The relation between a field of a key and the given value.
@@ -95,6 +99,23 @@ impl Condition {
         Self::new(key.into(), Relation::Equal, Field::CreateRevision(revision))
     }
 
+    /// Requires that no key of a range was created, changed or deleted after a revision. The range
+    /// can have any number of keys.
+    ///
+    /// The condition is also false if the store cannot tell. It knows the last 50,000 revisions, up
+    /// to 16 MiB, unless they are compacted. A watch can find a newer revision to try again with.
+    #[must_use]
+    pub fn unchanged_since(keys: impl Into<KeyRange>, revision: Revision) -> Self {
+        let next = revision.saturating_add(1);
+        Self::new(keys, Relation::Less, Field::LastChange(next))
+    }
+
+    /// Whether the store has to search its history for it.
+    #[must_use]
+    pub fn searches_history(&self) -> bool {
+        matches!(self.field, Field::LastChange(_))
+    }
+
     /// Whether it compares one key, and not a range.
     #[must_use]
     pub fn is_for_one_key(&self) -> bool {
@@ -111,6 +132,7 @@ impl fmt::Debug for Field {
             Self::ModRevision(revision) => ("ModRevision", revision),
             Self::Version(version) => ("Version", version),
             Self::Lease(lease) => ("Lease", lease),
+            Self::LastChange(revision) => ("LastChange", revision),
         };
         f.debug_tuple(name).field(number).finish()
     }

@@ -21,7 +21,7 @@ use raft_node_protocol::LogOperation;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::invalid;
-use crate::wire::{DecodeError, LIST_MAX, packed};
+use crate::wire::{DecodeError, packed};
 use crate::{KeyRange, RequestError};
 
 pub use alarm::SetAlarm;
@@ -36,7 +36,9 @@ pub use put::{Put, PutReply};
 pub use reply::{CommandReply, Refusal};
 pub use set_access::SetAccess;
 pub use set_full::SetFull;
-pub use transaction::{DEPTH_MAX, STEPS_MAX, Step, StepReply, Transaction, TransactionReply};
+pub use transaction::{
+    DEPTH_MAX, PARTS_MAX, STEPS_MAX, Step, StepReply, Transaction, TransactionReply,
+};
 
 /// The operation of a command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -171,6 +173,9 @@ impl Operation {
         if !conditions.iter().all(Condition::is_for_one_key) {
             return invalid("only the conditions of a transaction can be for a range of keys");
         }
+        if conditions.iter().any(Condition::searches_history) {
+            return invalid("only the conditions of a transaction can compare the last change");
+        }
         command.validate()
     }
 }
@@ -193,6 +198,6 @@ impl LogOperation for Operation {
     }
 
     fn decode(_: u16, bytes: Bytes) -> Result<Self, DecodeError> {
-        packed::unpack("command", &bytes, LIST_MAX)
+        packed::unpack("command", &bytes, PARTS_MAX)
     }
 }

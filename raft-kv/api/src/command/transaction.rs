@@ -13,6 +13,10 @@ pub const STEPS_MAX: usize = 128;
 /// The deepest nesting of transactions. A transaction without a nested one has depth 1.
 pub const DEPTH_MAX: usize = 8;
 
+/// The most conditions and steps of a command, including those of nested transactions. This is
+/// enough to write 10,000 keys at one revision.
+pub const PARTS_MAX: usize = 10_240;
+
 /// Conditions, with steps for the case that all are true, and steps for the other case. All changes
 /// get one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -105,7 +109,8 @@ impl Transaction {
         if !self.is_read_only() {
             return invalid("a transaction that writes must be sent as a command");
         }
-        Ok(())
+        // The decoder accepts fewer list elements in a read than in a command.
+        count_at_most("conditions and steps", self.part_count(), LIST_MAX)
     }
 
     /// All queries, including those of nested transactions.
@@ -181,7 +186,7 @@ impl Describe for Transaction {
     fn validate(&self) -> Result<(), RequestError> {
         self.validate_at(1)?;
         // The decoder accepts no more list elements in one message.
-        count_at_most("conditions and steps", self.part_count(), LIST_MAX)
+        count_at_most("conditions and steps", self.part_count(), PARTS_MAX)
     }
 
     fn bytes(&self) -> usize {

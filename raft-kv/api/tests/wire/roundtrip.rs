@@ -279,6 +279,6 @@ fn a_command_with_too_many_parts_is_refused() {
             ..put(&Bytes::new())
         })
     };
-    assert!(wire::decode_command(many(wire::LIST_MAX)).is_ok());
-    assert!(wire::decode_command(many(wire::LIST_MAX + 1)).is_err());
+    assert!(wire::decode_command(many(PARTS_MAX)).is_ok());
+    assert!(wire::decode_command(many(PARTS_MAX + 1)).is_err());
 }

@@ -11,6 +11,8 @@ use crate::large_value::Fetch;
 const COMPARED_BYTES_PER_VISIT: usize = 1024;
 /// Comparing a large value counts as at least this many visits, because it may be evicted.
 const VISITS_PER_READ: usize = 10;
+/// A search of the history counts as this many visits. It may look at all replicated changes.
+const VISITS_PER_SEARCH: usize = VISITED_MAX / 2;
 
 impl Store {
     /// The first condition that is false.
@@ -36,6 +38,10 @@ impl Store {
     }
 
     fn holds(&self, condition: &Condition, fetch: Fetch<'_>) -> bool {
+        if let Field::LastChange(wanted) = condition.field {
+            let found = self.history.last_change(&condition.keys, wanted);
+            return relates(&found, condition.relation, &wanted);
+        }
         if let KeyRange::Key(key) = &condition.keys {
             return holds_for(condition, self.keys.item(key), fetch);
         }
@@ -46,6 +52,10 @@ impl Store {
 
     /// The work of a condition beyond one lookup, as a number of visited keys.
     pub(crate) fn visited_by_condition(&self, condition: &Condition) -> usize {
+        if condition.searches_history() {
+            return VISITS_PER_SEARCH;
+        }
+
         let count = if condition.is_for_one_key() {
             0
         } else {
@@ -94,6 +104,7 @@ fn holds_for(condition: &Condition, item: Option<&Item>, fetch: Fetch<'_>) -> bo
         Field::ModRevision(wanted) => (number(|numbers| numbers.mod_revision), wanted),
         Field::Version(wanted) => (number(|numbers| numbers.version), wanted),
         Field::Lease(wanted) => (number(|numbers| numbers.lease), wanted),
+        Field::LastChange(_) => unreachable!("the history decides this condition, not an item"),
     };
     relates(&found, condition.relation, wanted)
 }

@@ -105,6 +105,13 @@ impl Store {
         if !transaction.conditions.iter().all(Condition::is_for_one_key) {
             return None;
         }
+        if transaction
+            .conditions
+            .iter()
+            .any(Condition::searches_history)
+        {
+            return None;
+        }
 
         let left = left.checked_sub(transaction.conditions.len())?;
         transaction.steps().try_fold(left, |left, step| {

@@ -15,6 +15,7 @@ pub(super) fn compare(record: Option<&Record>, relation: Relation, field: &Field
         Field::ModRevision(wanted) => number(|record| record.mod_revision).cmp(wanted),
         Field::Version(wanted) => number(|record| record.version).cmp(wanted),
         Field::Lease(wanted) => number(|record| record.lease).cmp(wanted),
+        Field::LastChange(_) => unreachable!("no simulated client compares the last change"),
     };
 
     match relation {

@@ -1,0 +1,208 @@
+//! Finds and prints the differences between two states of the same keys.
+//!
+//! Both states are read in the order of their keys, so only one reply of each is in memory. A key
+//! of a state is given as the [`Put`] that would create it, with its value and its lease.
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+use std::collections::VecDeque;
+use std::io;
+
+use bytes::Bytes;
+use raft_kv_client::Client;
+use raft_kv_client::api::{KeyRange, KeyValue, Put, Revision};
+use serde_json::{Value, json};
+
+use super::spool::SpoolReader;
+use crate::failure::Failure;
+use crate::output::{Output, add, bytes_json};
+
+/// The keys of a state that are not read yet.
+pub(super) enum State {
+    Stored(StoredKeys),
+    /// Sorted by key, each key once.
+    Spooled(SpoolReader<Put>),
+}
+
+impl State {
+    /// The keys right after a revision. `client` needs a time limit for each request.
+    pub(super) fn at(client: &Client, keys: &KeyRange, revision: Revision) -> State {
+        State::Stored(StoredKeys {
+            client: client.clone(),
+            revision,
+            received: VecDeque::new(),
+            rest: Some(keys.clone()),
+        })
+    }
+
+    async fn next(&mut self) -> Result<Option<Put>, Failure> {
+        match self {
+            State::Stored(keys) => keys.next().await,
+            State::Spooled(keys) => keys.read(),
+        }
+    }
+}
+
+/// Reads keys from the cluster, all at the same revision.
+pub(super) struct StoredKeys {
+    client: Client,
+    revision: Revision,
+    received: VecDeque<KeyValue>,
+    /// The keys that are not requested yet.
+    rest: Option<KeyRange>,
+}
+
+impl StoredKeys {
+    async fn next(&mut self) -> Result<Option<Put>, Failure> {
+        if self.received.is_empty()
+            && let Some(rest) = self.rest.take()
+        {
+            let listed = self.client.range(rest.clone()).at(self.revision).await?;
+            let last = listed.kvs.last().filter(|_| listed.more);
+            self.rest = last.map(|last| rest.after(&last.key, false));
+            self.received = listed.kvs.into();
+        }
+
+        Ok(self.received.pop_front().map(|kv| Put {
+            lease: kv.lease,
+            ..Put::new(kv.key, kv.value)
+        }))
+    }
+}
+
+/// Walks through two states side by side.
+pub(super) struct Comparison {
+    old: State,
+    new: State,
+    /// The keys that are read, but not compared yet.
+    next_old: Option<Put>,
+    next_new: Option<Put>,
+}
+
+impl Comparison {
+    pub(super) fn new(old: State, new: State) -> Comparison {
+        Comparison {
+            old,
+            new,
+            next_old: None,
+            next_new: None,
+        }
+    }
+
+    /// The next key that differs in its existence, its value or its lease.
+    pub(super) async fn next(&mut self) -> Result<Option<Difference>, Failure> {
+        loop {
+            if self.next_old.is_none() {
+                self.next_old = self.old.next().await?;
+            }
+            if self.next_new.is_none() {
+                self.next_new = self.new.next().await?;
+            }
+
+            let (order, key) = match (&self.next_old, &self.next_new) {
+                (None, None) => return Ok(None),
+                (Some(old), None) => (Ordering::Less, old.key.clone()),
+                (None, Some(new)) => (Ordering::Greater, new.key.clone()),
+                (Some(old), Some(new)) => (old.key.cmp(&new.key), (&old.key).min(&new.key).clone()),
+            };
+
+            // The state with the higher key lacks the lower one, and waits.
+            let old = self.next_old.take_if(|_| order.is_le());
+            let new = self.next_new.take_if(|_| order.is_ge());
+            if old != new {
+                return Ok(Some(Difference {
+                    key,
+                    has_lease: old.iter().chain(&new).any(|put| put.lease != 0),
+                    old: old.map(|put| put.value),
+                    new: new.map(|put| put.value),
+                }));
+            }
+        }
+    }
+}
+
+/// A key that differs between two states.
+pub(super) struct Difference {
+    pub(super) key: Bytes,
+    /// The value in the old state; None if the key does not exist there.
+    pub(super) old: Option<Bytes>,
+    /// The same for the new state.
+    pub(super) new: Option<Bytes>,
+    /// Whether the key is bound to a lease in either state.
+    pub(super) has_lease: bool,
+}
+
+/// How much of the values to print.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Values {
+    Whole,
+    /// Only their start, unless the output is JSON.
+    Shortened,
+    Omitted,
+}
+
+impl Difference {
+    /// What turns the old state into the new one.
+    pub(super) fn action(&self) -> &'static str {
+        match (&self.old, &self.new) {
+            (None, _) => "create",
+            (_, None) => "delete",
+            _ => "change",
+        }
+    }
+
+    /// Prints a line with `action`, the key, and the values that exist.
+    pub(super) fn print(
+        &self,
+        output: &mut Output,
+        action: &str,
+        values: Values,
+    ) -> io::Result<()> {
+        if output.is_json() {
+            let value = |value: &Option<Bytes>| value.as_deref().map_or(Value::Null, bytes_json);
+            let mut object = json!({ "type": action, "key": bytes_json(&self.key) });
+            if values != Values::Omitted {
+                add(&mut object, "old", value(&self.old));
+                add(&mut object, "new", value(&self.new));
+            }
+            return output.json(&object);
+        }
+
+        let existing = self.old.iter().chain(&self.new);
+        let values: Vec<Cow<'_, [u8]>> = match values {
+            Values::Whole => existing.map(|value| Cow::from(value.as_ref())).collect(),
+            Values::Shortened => existing.map(|value| shortened(value)).collect(),
+            Values::Omitted => Vec::new(),
+        };
+        let mut fields: Vec<&[u8]> = vec![action.as_bytes(), &self.key];
+        fields.extend(values.iter().map(AsRef::as_ref));
+        output.fields(&fields)
+    }
+}
+
+/// The start of a long value, with an ellipsis.
+fn shortened(value: &[u8]) -> Cow<'_, [u8]> {
+    const SHOWN_BYTES: usize = 40;
+    // A cut within a character of UTF-8 would show its bytes as numbers.
+    let starts_character = |at: &usize| value.get(*at).is_some_and(|byte| byte & 0xc0 != 0x80);
+
+    if value.len() <= SHOWN_BYTES {
+        return value.into();
+    }
+    let end = (SHOWN_BYTES - 3..=SHOWN_BYTES).rfind(starts_character);
+    let (start, _) = value.split_at(end.unwrap_or(SHOWN_BYTES));
+    [start, "…".as_bytes()].concat().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_value_is_cut_between_characters() {
+        let text = |value: String| String::from_utf8(shortened(value.as_bytes()).into()).unwrap();
+        assert_eq!(text("a".repeat(40)), "a".repeat(40));
+        assert_eq!(text("a".repeat(41)), "a".repeat(40) + "…");
+        assert_eq!(text("€".repeat(14)), "€".repeat(13) + "…");
+    }
+}

@@ -1,0 +1,61 @@
+//! The commands that use the history of the store: `history`, `diff` and `revert`.
+//!
+//! They share these modules:
+//!
+//! - `selection` is the keys that the arguments name.
+//! - `replay` reads the changes between two revisions.
+//! - `comparison` finds the differences between two states.
+//! - `spool` keeps a list that may not fit into memory.
+
+mod comparison;
+pub(super) mod diff;
+pub(super) mod history;
+mod replay;
+pub(super) mod revert;
+mod selection;
+mod spool;
+
+use std::fmt;
+use std::io::{self, Write};
+
+use clap::builder::RangedU64ValueParser;
+use raft_kv_client::api::{KeyRange, Revision, RevisionError};
+use raft_kv_client::{Client, ReadError};
+
+use crate::failure::{Failure, Outcome};
+
+/// Parses a revision. The first one is 1, the empty store.
+fn revision() -> RangedU64ValueParser {
+    clap::value_parser!(u64).range(1..)
+}
+
+/// The revision of the store. Fails if the user may not read the keys.
+async fn newest_revision(client: &Client, keys: &KeyRange) -> Result<Revision, Failure> {
+    let listed = client.range(keys.clone()).count_only().await?;
+    Ok(listed.header.revision)
+}
+
+/// Fails if a revision does not exist yet.
+fn check_exists(revision: Revision, newest: Revision) -> Outcome {
+    if revision > newest {
+        return Err(ReadError::Revision(RevisionError::Future { newest }).into());
+    }
+    Ok(())
+}
+
+/// Fails if a span of revisions ends before it starts.
+fn check_order(from: Option<Revision>, to: Option<Revision>) -> Outcome {
+    match (from, to) {
+        (Some(from), Some(to)) if from > to => {
+            let failure = Failure::usage(format!("--from {from} is after --to {to}"));
+            Err(failure.hint(format!("use --from {to} --to {from}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Prints a note for people on standard error.
+fn note(text: impl fmt::Display) {
+    // If standard error cannot be written, there is no other place to report that.
+    let _ = writeln!(io::stderr(), "note: {text}");
+}

@@ -1,0 +1,189 @@
+//! The writes of a revert, and their division into transactions.
+//!
+//! A plan has its own copy of the values. So it does not matter if the history is compacted after
+//! the preview, which the writes of a large revert can cause themselves.
+
+use std::fmt;
+
+use bytes::Bytes;
+use raft_kv_client::api::{Delete, KeyRange, Put, Step};
+
+use crate::commands::past::comparison::Difference;
+use crate::commands::past::spool::{Spool, SpoolReader};
+use crate::failure::Failure;
+
+/// The most keys in one transaction.
+pub(super) const KEYS_MAX: usize = 10_000;
+/// The most bytes of keys and values in one transaction, unless it has a single key. Their encoding
+/// must fit into a request of 2 MiB.
+const BYTES_MAX: usize = 3 << 19;
+
+/// The numbers of keys in a plan, and of the transactions that write them.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Counts {
+    pub(super) created: u64,
+    pub(super) changed: u64,
+    pub(super) deleted: u64,
+    pub(super) skipped: u64,
+    pub(super) transactions: u64,
+}
+
+impl Counts {
+    pub(super) fn written(&self) -> u64 {
+        self.created + self.changed + self.deleted
+    }
+}
+
+/// Formats the actions that occur, as in "create 3 keys, delete 1 key".
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let actions = [
+            ("create", self.created),
+            ("change", self.changed),
+            ("delete", self.deleted),
+            ("skip", self.skipped),
+        ];
+        let parts = actions.iter().filter_map(|(action, count)| match count {
+            0 => None,
+            1 => Some(format!("{action} 1 key")),
+            _ => Some(format!("{action} {count} keys")),
+        });
+        f.write_str(&parts.collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// A write of a plan, and whether it is the first of a transaction.
+type Entry = (Step, bool);
+
+pub(super) struct Plan {
+    entries: Spool<Entry>,
+    counts: Counts,
+    /// The size of the last transaction so far.
+    last_keys: usize,
+    last_bytes: usize,
+}
+
+impl Plan {
+    pub(super) fn new() -> Plan {
+        Plan {
+            entries: Spool::new(),
+            counts: Counts::default(),
+            last_keys: 0,
+            last_bytes: 0,
+        }
+    }
+
+    pub(super) fn counts(&self) -> Counts {
+        self.counts
+    }
+
+    /// Adds the write that gives a key its new state, or skips the key. Returns the number of keys
+    /// with the same action so far.
+    pub(super) fn add(&mut self, difference: &Difference) -> Result<u64, Failure> {
+        if !difference.has_lease {
+            self.push(difference)?;
+        }
+
+        let count = match (&difference.old, &difference.new) {
+            _ if difference.has_lease => &mut self.counts.skipped,
+            (None, _) => &mut self.counts.created,
+            (_, None) => &mut self.counts.deleted,
+            _ => &mut self.counts.changed,
+        };
+        *count += 1;
+        Ok(*count)
+    }
+
+    fn push(&mut self, difference: &Difference) -> Result<(), Failure> {
+        let key = difference.key.clone();
+        let bytes = key.len() + difference.new.as_ref().map_or(0, Bytes::len);
+        let step = match &difference.new {
+            Some(value) => Step::Put(Put::new(key, value.clone())),
+            None => Step::Delete(Delete {
+                keys: KeyRange::Key(key),
+                want_previous: false,
+            }),
+        };
+
+        let is_full = self.last_keys == KEYS_MAX || self.last_bytes + bytes > BYTES_MAX;
+        let is_first = is_full || self.counts.transactions == 0;
+        if is_first {
+            self.counts.transactions += 1;
+            self.last_keys = 0;
+            self.last_bytes = 0;
+        }
+
+        self.last_keys += 1;
+        self.last_bytes += bytes;
+        self.entries.push(&(step, is_first))
+    }
+
+    pub(super) fn into_transactions(self) -> Result<Transactions, Failure> {
+        let mut entries = self.entries.into_reader()?;
+        let first = entries.read()?.map(|(step, _)| step);
+        Ok(Transactions { entries, first })
+    }
+}
+
+/// The transactions of a plan that are not read yet.
+pub(super) struct Transactions {
+    entries: SpoolReader<Entry>,
+    /// The first step of the next transaction.
+    first: Option<Step>,
+}
+
+impl Transactions {
+    /// The steps of the next transaction, or None at the end.
+    pub(super) fn read(&mut self) -> Result<Option<Vec<Step>>, Failure> {
+        let Some(first) = self.first.take() else {
+            return Ok(None);
+        };
+
+        let mut steps = vec![first];
+        while let Some((step, is_first)) = self.entries.read()? {
+            if is_first {
+                self.first = Some(step);
+                break;
+            }
+            steps.push(step);
+        }
+        Ok(Some(steps))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_client::api::VALUE_BYTES_MAX;
+
+    use super::*;
+
+    /// The numbers of keys in the transactions that create values of these sizes.
+    fn divide(sizes: &[usize]) -> Vec<usize> {
+        let mut plan = Plan::new();
+        for &size in sizes {
+            let difference = Difference {
+                key: "k".into(),
+                old: None,
+                new: Some(vec![0; size].into()),
+                has_lease: false,
+            };
+            plan.add(&difference).unwrap();
+        }
+
+        let announced = plan.counts().transactions;
+        let mut transactions = plan.into_transactions().unwrap();
+        let all = std::iter::from_fn(|| transactions.read().unwrap());
+        let lengths: Vec<usize> = all.map(|steps| steps.len()).collect();
+        assert_eq!(lengths.len() as u64, announced);
+        lengths
+    }
+
+    #[test]
+    fn a_transaction_ends_at_either_limit() {
+        assert!(divide(&[]).is_empty());
+        assert_eq!(divide(&[0; KEYS_MAX]), [KEYS_MAX]);
+        assert_eq!(divide(&[0; KEYS_MAX + 1]), [KEYS_MAX, 1]);
+        assert_eq!(divide(&[BYTES_MAX - 2, 0, 0]), [2, 1]);
+        assert_eq!(divide(&[VALUE_BYTES_MAX, 0, VALUE_BYTES_MAX]), [1, 1, 1]);
+    }
+}

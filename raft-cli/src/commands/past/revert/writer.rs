@@ -1,0 +1,135 @@
+//! Writes the transactions of a revert, but only while nobody else changes the selected keys.
+//!
+//! Each transaction has one condition: no selected key was created, changed or deleted after a
+//! revision. At first that is the revision of the preview, and then that of the last transaction.
+//!
+//! The store decides this from its newest history, and says no if that is too short. This happens
+//! in a busy cluster while a person reads the preview. A watch has the longer history on disk. If
+//! it finds no change, the writer tries again with the revision that the watch has reached.
+
+use raft_kv_client::api::{
+    Condition, Event, KeyRange, PARTS_MAX, Revision, STEPS_MAX, Step, Transaction,
+};
+use raft_kv_client::{Client, WatchError};
+
+use super::plan::KEYS_MAX;
+use crate::commands::past::replay::Replay;
+use crate::failure::{Exit, Failure, Outcome};
+use crate::output::DisplayKey;
+
+/// How often to send a transaction whose condition the store cannot decide.
+const ATTEMPTS_MAX: u32 = 5;
+
+const PREVIEW_HINT: &str = "run the command again for a new preview";
+
+// The largest transaction fits, with its nested transactions and its condition.
+const _: () = assert!(KEYS_MAX + KEYS_MAX.div_ceil(STEPS_MAX) < PARTS_MAX);
+
+pub(super) struct Writer {
+    client: Client,
+    keys: KeyRange,
+    /// Up to this revision, nobody else has changed the keys since the preview.
+    checked: Revision,
+    /// The number of keys that were written.
+    written: u64,
+}
+
+impl Writer {
+    /// `client` needs a time limit for each request, and no deadline.
+    pub(super) fn new(client: Client, keys: KeyRange, previewed: Revision) -> Writer {
+        Writer {
+            client,
+            keys,
+            checked: previewed,
+            written: 0,
+        }
+    }
+
+    pub(super) fn written(&self) -> u64 {
+        self.written
+    }
+
+    /// After a successful write, its revision.
+    pub(super) fn revision(&self) -> Revision {
+        self.checked
+    }
+
+    /// Fails unless the user may write all selected keys. Changes nothing.
+    pub(super) async fn check_rights(&self) -> Outcome {
+        // Without a condition this branch never runs, but the store checks the rights of both.
+        let probe = self
+            .client
+            .transaction()
+            .otherwise_delete(self.keys.clone());
+        probe.await?;
+        Ok(())
+    }
+
+    /// Executes the steps at one revision.
+    pub(super) async fn write(&mut self, steps: &[Step]) -> Outcome {
+        for _ in 0..ATTEMPTS_MAX {
+            let unchanged = Condition::unchanged_since(self.keys.clone(), self.checked);
+            let mut transaction = self.client.transaction().only_if(unchanged);
+            // A branch has only a few steps, but each of them can be a transaction.
+            for chunk in steps.chunks(STEPS_MAX) {
+                transaction = transaction.then(Step::Transaction(Transaction {
+                    then: chunk.to_vec(),
+                    ..Transaction::default()
+                }));
+            }
+
+            let reply = transaction.await?;
+            if reply.succeeded {
+                self.checked = reply.revision;
+                self.written += steps.len() as u64;
+                return Ok(());
+            }
+            self.check_unchanged_until(reply.revision).await?;
+        }
+
+        let message = "nothing was changed: other keys change too fast to verify the preview";
+        Err(Failure::new(Exit::Unavailable, message).hint("try again when there are fewer writes"))
+    }
+
+    /// Fails if somebody else has changed the keys, up to a revision.
+    pub(super) async fn check_unchanged_until(&mut self, last: Revision) -> Outcome {
+        if last <= self.checked {
+            return Ok(());
+        }
+
+        let first = self.checked + 1;
+        let mut replay = Replay::start(&self.client, &self.keys, first, last, false).await?;
+        let update = replay.next().await.map_err(unverified)?;
+        if let Some(update) = update
+            && let Some(event) = update.events.first()
+        {
+            return Err(changed(event, update.revision));
+        }
+
+        self.checked = last;
+        Ok(())
+    }
+}
+
+fn changed(event: &Event, revision: Revision) -> Failure {
+    let (key, action) = match event {
+        Event::Put { kv, .. } if kv.version == 1 => (&kv.key, "created"),
+        Event::Put { kv, .. } => (&kv.key, "changed"),
+        Event::Deleted { previous } => (&previous.key, "deleted"),
+    };
+
+    let key = DisplayKey(key);
+    let message = format!(
+        "nothing was changed: key {key} was {action} at revision {revision}, after the preview"
+    );
+    Failure::new(Exit::ConditionFailed, message).hint(PREVIEW_HINT)
+}
+
+fn unverified(error: WatchError) -> Failure {
+    let mut failure = Failure::from(error);
+    if failure.exit == Exit::Compacted {
+        failure.message = "nothing was changed: the history since the preview is compacted".into();
+        return failure.hint(PREVIEW_HINT);
+    }
+    failure
+}

@@ -1,0 +1,100 @@
+//! A list that is written once and then read in order. A short one stays in memory. A long one
+//! moves to a temporary file, which only this user can read, and which disappears with the process.
+
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
+use std::marker::PhantomData;
+
+use raft_kv_api::wire::packed;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tempfile::SpooledTempFile;
+
+use crate::failure::{Exit, Failure, Outcome};
+
+/// A longer list moves to a file.
+const MEMORY_BYTES_MAX: usize = 8 << 20;
+
+/// A list that is being written. Each element is stored as its length and its encoding.
+pub(super) struct Spool<T> {
+    file: BufWriter<SpooledTempFile>,
+    element: PhantomData<T>,
+}
+
+impl<T: Serialize> Spool<T> {
+    pub(super) fn new() -> Spool<T> {
+        Spool {
+            file: BufWriter::new(SpooledTempFile::new(MEMORY_BYTES_MAX)),
+            element: PhantomData,
+        }
+    }
+
+    pub(super) fn push(&mut self, element: &T) -> Outcome {
+        let encoded = packed::append(Vec::new(), element);
+        let length = encoded.len().to_ne_bytes();
+        self.file.write_all(&length).map_err(failure)?;
+        self.file.write_all(&encoded).map_err(failure)
+    }
+
+    pub(super) fn into_reader(self) -> Result<SpoolReader<T>, Failure> {
+        let file = self.file.into_inner();
+        let mut file = file.map_err(|error| failure(error.into_error()))?;
+        file.rewind().map_err(failure)?;
+        Ok(SpoolReader {
+            file: BufReader::new(file),
+            element: PhantomData,
+        })
+    }
+}
+
+/// A list that is being read.
+pub(super) struct SpoolReader<T> {
+    file: BufReader<SpooledTempFile>,
+    element: PhantomData<T>,
+}
+
+impl<T: DeserializeOwned> SpoolReader<T> {
+    /// The next element, or None at the end.
+    pub(super) fn read(&mut self) -> Result<Option<T>, Failure> {
+        if self.file.fill_buf().map_err(failure)?.is_empty() {
+            return Ok(None);
+        }
+
+        let mut length = [0; size_of::<usize>()];
+        self.file.read_exact(&mut length).map_err(failure)?;
+        let mut encoded = vec![0; usize::from_ne_bytes(length)];
+        self.file.read_exact(&mut encoded).map_err(failure)?;
+
+        let element = packed::unpack("element", &encoded.into(), 0);
+        let element = element.map_err(|error| failure(io::Error::other(error)))?;
+        Ok(Some(element))
+    }
+}
+
+fn failure(error: io::Error) -> Failure {
+    let dir = std::env::temp_dir();
+    let message = format!("cannot use a temporary file in {}: {error}", dir.display());
+    Failure::new(Exit::Other, message).hint("free space there, or set TMPDIR to another directory")
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_client::api::Put;
+
+    use super::*;
+
+    #[test]
+    fn a_long_list_moves_to_a_file_and_keeps_its_order() {
+        let put = |number: u8| Put::new(vec![number], vec![number; 1 << 20]);
+        let mut spool = Spool::new();
+        for number in 0..10 {
+            spool.push(&put(number)).unwrap();
+        }
+        assert!(spool.file.get_ref().is_rolled());
+
+        let mut reader = spool.into_reader().unwrap();
+        for number in 0..10 {
+            assert_eq!(reader.read().unwrap(), Some(put(number)));
+        }
+        assert_eq!(reader.read().unwrap(), None);
+    }
+}
