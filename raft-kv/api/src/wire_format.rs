@@ -28,7 +28,7 @@
 //! |---|---|
 //! | put | key: bytes, value: bytes, lease `u64`, keep value `bool`, keep lease `bool`, want previous `bool` |
 //! | delete | keys, want previous `bool` |
-//! | condition | keys, a range only in a transaction; relation: 0 equal, 1 not equal, 2 less, 3 greater; field: 0 value: bytes, 1 create revision, 2 mod revision, 3 version, 4 lease: `u64` each |
+//! | condition | keys, a range only in a transaction; relation: 0 equal, 1 not equal, 2 less, 3 greater; field: 0 value: bytes, 1 create revision, 2 mod revision, 3 version, 4 lease, 5 last change (only in a transaction): `u64` each |
 //! | step | 0 put; 1 delete; 2 get: a query; 3 a transaction |
 //! | keys | 0 key: bytes; 1 prefix: bytes; 2 range: from bytes, to `Option` of bytes |
 //! | query | keys; limit `u64`, 0 for none; keys only `bool`; count only `bool`; field to sort by: 0 key, 1 create revision, 2 mod revision, 3 version, 4 value; descending `bool`; lowest and highest create revision, lowest and highest mod revision: `u64` each, 0 for no bound; revision `u64`, where 0 is the newest |
@@ -36,6 +36,7 @@
 //! A command has at most 256 conditions, and so does each transaction in it. Each branch of a
 //! transaction has at most 128 steps. Transactions are nested at most 8 deep. A command deletes at
 //! most 100,000 keys, and sorts or filters at most 10,000. A lease has at most 100,000 keys.
+//! In total, a command has at most 10,240 conditions and steps, and a read 4,096.
 //!
 //! ## Access document
 //!

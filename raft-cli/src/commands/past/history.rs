@@ -80,7 +80,7 @@ pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome
         )),
         // It is easy to name the revision of the mistake instead of the one before it.
         Some(revision) if revision > first && context.output.is_terminal() => note(format!(
-            "to go back to before revision {revision}: raft-cli revert {selection} --to {}",
+            "to undo only the last of these revisions: raft-cli revert {selection} --to {}",
             revision - 1
         )),
         Some(_) => {}

@@ -63,8 +63,8 @@
 //! - **No extra bytes.** A decoder refuses bytes after the end. Reserved bytes must be 0.
 //! - **Limits before memory.** Counts and lengths are checked against their limit and against the
 //!   received bytes before anything is allocated. The lists of a request have at most 4,096
-//!   elements in total, and those of a response 262,144. A decoder allocates at most 160 times the
-//!   size of its input.
+//!   elements in total, those of a command of the store 10,240, and those of a response 262,144. A
+//!   decoder allocates at most 160 times the size of its input.
 //! - **No copies.** Decoded byte strings are slices of the frame body. Long-lived data is copied,
 //!   so that it does not keep the frame in memory: keys and values by the store, addresses by the
 //!   membership. For sending, payloads and values of 1 KiB and more are separate chunks in a

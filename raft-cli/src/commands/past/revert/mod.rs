@@ -21,6 +21,7 @@ use crate::confirm::{can_ask, confirm};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::Output;
+use crate::progress;
 
 /// How many keys of each action the preview lists at a terminal, without --dry-run.
 const LISTED_MAX: u64 = 10;
@@ -196,7 +197,7 @@ fn ask(context: &mut Context, args: &RevertArgs, counts: Counts) -> Outcome {
 /// A bar for standard error, if that is a terminal and the revert takes a while.
 fn progress_bar(counts: Counts) -> ProgressBar {
     if counts.transactions > 1 {
-        ProgressBar::new(counts.written())
+        progress::keys("writing", counts.written())
     } else {
         ProgressBar::hidden()
     }
@@ -230,15 +231,17 @@ fn write_failure(
         return failure;
     }
 
-    // The cause may say that nothing was changed, which is true only of the last transaction.
-    failure.message = format!(
-        "stopped after {written} of {} keys, at the next transaction: {}",
-        counts.written(),
-        failure.message
-    );
+    // That nothing was changed is true only of the last transaction.
+    if failure.exit == Exit::Unavailable {
+        failure.exit = Exit::Unknown;
+    }
+    let cause = failure.message.trim_start_matches("nothing was changed: ");
+    let total = counts.written();
+    failure.message = format!("stopped after {written} of {total} keys: {cause}");
+
     let selection = &args.selection;
     failure.hint(format!(
-        "continue with `raft-cli revert {selection} --to {}`, or go back with --to {previewed}",
+        "continue with `raft-cli revert {selection} --to {}`, or go back with --to {previewed}; both also undo what others have written since",
         args.to
     ))
 }
