@@ -46,11 +46,7 @@ jobs:
         run: cargo build --locked --workspace --all-features
       - name: Test raft-core, raft-log and raft-net-tcp
         if: ${{ !cancelled() }}
-        shell: bash
-        run: |
-          # One test opens 1,500 sockets.
-          if [ "$RUNNER_OS" = macOS ]; then ulimit -n 10240; fi
-          cargo test --locked --no-fail-fast -p raft-core -p raft-log -p raft-net-tcp
+        run: cargo test --locked --no-fail-fast -p raft-core -p raft-log -p raft-net-tcp
 
   portability:
     runs-on: ubuntu-latest
@@ -64,5 +60,5 @@ jobs:
       - run: rustup component add clippy
       - run: >-
           rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu thumbv7em-none-eabihf
-          wasm32-unknown-unknown x86_64-pc-windows-gnu
+          wasm32-unknown-unknown x86_64-pc-windows-gnu x86_64-pc-windows-msvc
       - run: cargo xtask portability

@@ -177,6 +177,10 @@ fn parse_key_as_prefix<L: CommandLine>(words: &[OsString]) -> Option<L> {
         ShellCommand::Ls(ls) => ls.start,
         ShellCommand::Delete(delete) => delete.key,
         ShellCommand::Watch(watch) => watch.key,
+        ShellCommand::Locks(locks) => locks.name,
+        ShellCommand::History(history) => history.selection.key,
+        ShellCommand::Diff(diff) => diff.selection.key,
+        ShellCommand::Revert(revert) => revert.selection.key,
         _ => None,
     }?;
 

@@ -16,7 +16,7 @@ use raft_kv_client::{Client, ConnectError, Options};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::failure::{Exit, Failure};
+use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Format, Output, quote};
 use crate::system::{self, StopSignals};
 use crate::values::duration;
@@ -350,6 +350,18 @@ impl Interrupt {
         Caught {
             interrupt: self.clone(),
             notify,
+        }
+    }
+
+    /// Runs writes until a signal comes, so that the caller can say how far they have come.
+    pub(crate) async fn or_stop(&self, writes: impl Future<Output = Outcome>) -> Outcome {
+        let caught = self.catch();
+        tokio::select! {
+            outcome = writes => outcome,
+            () = caught.signal() => {
+                let message = "interrupted; the last write may have been applied";
+                Err(Failure::new(Exit::Unknown, message))
+            }
         }
     }
 

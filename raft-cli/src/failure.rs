@@ -72,6 +72,8 @@ pub(crate) struct Failure {
     detail: Option<(&'static str, Value)>,
     /// Whether standard output already has the result in JSON, so that it needs no error object.
     is_answered: bool,
+    /// The number of keys that the command has written before it failed.
+    written: u64,
 }
 
 /// The result of a command.
@@ -85,6 +87,7 @@ impl Failure {
             hint: None,
             detail: None,
             is_answered: false,
+            written: 0,
         }
     }
 
@@ -117,6 +120,16 @@ impl Failure {
     /// Names the line of the piped input that failed.
     pub(crate) fn in_line(mut self, number: u64) -> Failure {
         self.message = format!("line {number}: {}", self.message);
+        self
+    }
+
+    /// Records how many keys the earlier transactions of a command have written.
+    pub(crate) fn after_writing(mut self, keys: u64) -> Failure {
+        self.written = keys;
+        // A script takes "unavailable" to mean that nothing was changed.
+        if keys > 0 && self.exit == Exit::Unavailable {
+            self.exit = Exit::Unknown;
+        }
         self
     }
 
@@ -212,8 +225,11 @@ impl Failure {
         let mut error = json!({
             "code": self.exit.code(),
             "message": self.message,
-            "maybe_applied": self.exit == Exit::Unknown,
+            "maybe_applied": self.exit == Exit::Unknown || self.written > 0,
         });
+        if self.written > 0 {
+            add(&mut error, "written", json!(self.written));
+        }
         if let Some((field, value)) = &self.detail {
             add(&mut error, field, value.clone());
         }

@@ -1,4 +1,4 @@
-//! Files of keys and values: what `export` writes, and what `import` reads.
+//! Files of keys and values: what `export` writes, and what `import` and `diff` read.
 //!
 //! # Format, version 1
 //!
@@ -22,15 +22,17 @@
 //!
 //! The reader takes any sequence of JSON objects, with any white space, and ignores unknown fields.
 //! So it also reads several exports in a row, records without header and trailer, and the JSON of
-//! `get`. An object with a list `kvs` of records is the JSON of `range`. Records may come in any
-//! order, and may repeat a key.
+//! `get`. An object with a list `kvs` of records is the JSON of `range`, and one with `deleted` and
+//! then a list `previous` is that of `delete --prev`. Records may come in any order.
 //!
 //! Input without any object is an error, because a command that fails early leaves just that. The
 //! reader keeps one record in memory, also within `kvs`.
 
 use std::cell::Cell;
 use std::fmt;
-use std::io::{self, BufReader, Read};
+use std::fs::File;
+use std::io::{self, BufReader, IsTerminal, Read};
+use std::path::Path;
 
 use bytes::Bytes;
 use raft_kv_api::{KEY_BYTES_MAX, VALUE_BYTES_MAX, at_most, base64, escape_json, validate_key};
@@ -38,8 +40,10 @@ use raft_kv_client::api::{KeyValue, LeaseId, Revision};
 use serde::Deserialize;
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
+use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{DisplayKey, bytes_json};
+use crate::progress;
 use crate::values::{format_lease_id, parse_lease_id};
 
 const FORMAT: &str = "raft-kv-export";
@@ -89,14 +93,36 @@ fn line(json: String) -> String {
     escape_json(json) + "\n"
 }
 
-/// Reads `source` to its end, and passes each record to `accept`. Errors call the source `name`.
+/// Reads a file to its end, or standard input for `-`, and passes each record to `accept`.
 ///
 /// Only success shows that the input is complete. So `accept` must not do anything final.
 pub(crate) fn read(
-    source: impl Read,
-    name: &str,
-    mut accept: impl FnMut(Record) -> Outcome,
+    context: &Context,
+    path: &Path,
+    accept: impl FnMut(Record) -> Outcome,
 ) -> Outcome {
+    if path == Path::new("-") {
+        if context.is_shell {
+            let message = "the shell reads its commands from standard input; give a FILE";
+            return Err(Failure::usage(message));
+        }
+        if io::stdin().is_terminal() {
+            let failure = Failure::usage("there are no keys to read");
+            return Err(failure.hint("name a file that `export` wrote, or use a pipe"));
+        }
+        // No bar, because an `export` at the other end of the pipe shows its own.
+        return parse(io::stdin().lock(), "standard input", accept);
+    }
+
+    let name = path.display().to_string();
+    let unopened = |error| Failure::usage(format!("cannot open {name}: {error}"));
+    let file = File::open(path).map_err(unopened)?;
+    let bar = progress::bytes("reading", file.metadata().map_err(unopened)?.len());
+    parse(bar.wrap_read(file), &name, accept)
+}
+
+/// Parses `source` to its end. Errors call it `name`.
+fn parse(source: impl Read, name: &str, mut accept: impl FnMut(Record) -> Outcome) -> Outcome {
     let allowance = Cell::new(RECORD_BYTES_MAX);
     let source = BufReader::new(Limited {
         source,
@@ -132,6 +158,12 @@ pub(crate) fn read(
         return Err(truncated(name, "the last line of the export is missing"));
     }
     Ok(())
+}
+
+/// The failure for input that has a key twice. The reader itself does not remember keys.
+pub(crate) fn repeated(key: &[u8]) -> Failure {
+    let message = format!("the input has key {} more than once", DisplayKey(key));
+    Failure::usage(message).hint("keep only the line with the value that you want")
 }
 
 fn unreadable(name: &str, error: &serde_json::Error) -> Failure {
@@ -184,6 +216,7 @@ struct Fields {
     count: Option<u64>,
     is_trailer: bool,
     is_list: bool,
+    is_deletion: bool,
     is_error: bool,
 }
 
@@ -314,7 +347,11 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
                     let message = "this is the JSON of etcd; use `raft-kv from-etcd` instead";
                     return Err(de::Error::custom(message));
                 }
-                "kvs" => {
+                "deleted" => {
+                    map.next_value::<IgnoredAny>()?;
+                    fields.is_deletion = true;
+                }
+                list if list == "kvs" || (list == "previous" && fields.is_deletion) => {
                     map.next_value_seed(List(self.0))?;
                     fields.is_list = true;
                 }
@@ -426,7 +463,7 @@ mod tests {
 
     fn records(source: impl Read) -> Result<Vec<Record>, String> {
         let mut records = Vec::new();
-        let outcome = read(source, "FILE", |record| {
+        let outcome = parse(source, "FILE", |record| {
             records.push(record);
             Ok(())
         });

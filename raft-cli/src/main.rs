@@ -7,8 +7,10 @@
 //! - `command_line` is the parser, with hints for common mistakes.
 //! - `commands` has one file for each command.
 //! - `confirm` asks the user a question at a terminal.
+//! - `key_file` is the format of `export`, which `import` and `diff` read.
 //! - `context` is what all commands share: the client, the deadline, the output and Ctrl-C.
-//! - `key_file` is the format of `export` and `import`.
+//! - `many_keys` divides long reads and large transactions.
+//! - `spool` keeps a list that may not fit into memory.
 //! - `values` parses arguments that several commands have.
 //! - `failure` has the exit statuses and error messages.
 //! - `output` is standard output, as text or as JSON.
@@ -21,9 +23,11 @@ mod confirm;
 mod context;
 mod failure;
 mod key_file;
+mod many_keys;
 mod output;
 mod progress;
 mod shell;
+mod spool;
 mod system;
 mod tunnel;
 mod values;
@@ -147,8 +151,8 @@ fn handles_interrupts(command: &Command) -> bool {
         Command::Shell | Command::Shared(ShellCommand::Bench(_) | ShellCommand::Snapshot(_)) => {
             true
         }
-        // It says how far it has come.
-        Command::Shared(ShellCommand::Import(_)) => true,
+        // They say how far they have come.
+        Command::Shared(ShellCommand::Import(_) | ShellCommand::Revert(_)) => true,
         // These commands have handlers of their own.
         Command::Lock(_) => false,
         Command::Shared(ShellCommand::Elect(args)) if !args.observe => false,

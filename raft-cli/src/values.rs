@@ -10,7 +10,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use raft_kv_client::api::{KeyRange, LeaseId, TTL_MS_MAX, TTL_MS_MIN, Token};
 
 use crate::failure::Failure;
-use crate::output::{DisplayKey, quote};
+use crate::output::{DisplayKey, note, quote};
 
 /// Parses a key or the name of a lock. It must not be empty, because that is usually a mistake: the
 /// variable of a script is not set.
@@ -20,6 +20,18 @@ pub(crate) fn name() -> impl TypedValueParser<Value = OsString> {
             Err("must not be empty")
         } else {
             Ok(name)
+        }
+    })
+}
+
+/// Parses a prefix where leaving it out means all keys. An empty one is usually a mistake: the
+/// variable of a script is not set.
+pub(crate) fn optional_prefix() -> impl TypedValueParser<Value = OsString> {
+    OsStringValueParser::new().try_map(|prefix| {
+        if prefix.is_empty() {
+            Err("check that your variable is set; for all keys, leave out --prefix")
+        } else {
+            Ok(prefix)
         }
     })
 }
@@ -127,12 +139,30 @@ pub(crate) fn no_match_hint(keys: &KeyRange) -> Option<String> {
     };
     let name = str::from_utf8(name).ok()?;
 
-    if let Some((start, _)) = name.split_once('*') {
+    if name.starts_with('*') {
+        Some("* is not a wildcard".to_owned())
+    } else if let Some((start, _)) = name.split_once('*') {
         Some(format!("* is not a wildcard; {}", prefix_hint(start)))
     } else if name.ends_with('/') && matches!(keys, KeyRange::Key(_)) {
         Some(format!("this is one key; {}", prefix_hint(name)))
     } else {
         None
+    }
+}
+
+/// Prints the [hint](no_match_hint) for keys that were not found, if there is one.
+pub(crate) fn note_no_match(keys: &KeyRange) {
+    if let Some(hint) = no_match_hint(keys) {
+        note(hint);
+    }
+}
+
+/// The arguments that select the keys of a prefix in `history`, `diff` and `revert`.
+pub(crate) fn prefix_arguments(prefix: &str) -> String {
+    if prefix.is_empty() {
+        "--all".to_owned()
+    } else {
+        format!("--prefix {}", quote(prefix))
     }
 }
 

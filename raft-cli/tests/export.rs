@@ -182,7 +182,7 @@ fn options_decide_about_keys_with_another_value() {
 
     import(&world, &["--dry-run"], &input).fails(4);
     import(&world, &["--dry-run", "--overwrite"], &input)
-        .ok("1 key created, 1 replaced, 1 unchanged (dry run; nothing was written)\n");
+        .ok("1 key created, 1 changed, 1 unchanged (dry run; nothing was written)\n");
     world.cli(&["get", "new"]).fails(3);
 
     import(&world, &["--skip-existing"], &input)
@@ -191,7 +191,8 @@ fn options_decide_about_keys_with_another_value() {
 
     let replaced = import(&world, &["--overwrite", "-o", "json"], &input);
     let counts = json!({
-        "created": 0, "replaced": 1, "unchanged": 2, "kept": 0, "leased": 0, "dry_run": false
+        "created": 0, "changed": 1, "unchanged": 2, "kept": 0, "skipped": 0,
+        "revision_before": 4, "dry_run": false
     });
     assert_eq!(replaced.json(), [counts]);
     world.cli(&["get", "other"]).ok("1\n");
@@ -212,7 +213,7 @@ fn no_lock_comes_back_and_no_imported_key_expires() {
     import(&target, &[], &export).fails(4).says("with a lease");
 
     import(&target, &["--overwrite"], &export)
-        .ok("0 keys created, 1 replaced, 1 skipped because of a lease\n");
+        .ok("0 keys created, 1 changed, 1 skipped because of a lease; the old values are at revision 2, see `revert --help`\n");
     target.cli(&["ls"]).ok("config\n");
     let config = target.cli(&["-o", "json", "get", "config"]);
     assert_eq!(config.json()[0]["lease"], json!(null));
@@ -226,8 +227,9 @@ fn an_import_that_fails_says_how_far_it_came_and_can_be_continued() {
 
     let faults = [Fault::Nothing, Fault::LostAndUnknown, Fault::EndSession];
     world.cluster.fault(faults);
-    let failed = import(&world, &[], &input);
-    failed.fails(7).says("stopped after 768 of 1000 keys");
+    let failed = import(&world, &["-o", "json"], &input);
+    failed.exits(7).says("stopped after 768 of 1000 keys");
+    assert_eq!(failed.json()[0]["error"]["written"], 768);
     world.cli(&["range", "--count"]).ok("768\n");
 
     import(&world, &[], &input).ok("232 keys created, 768 unchanged\n");
@@ -243,6 +245,28 @@ fn a_prefix_selects_keys_from_a_file() {
     let options = [path.to_str().unwrap(), "--prefix", "app/"];
     import(&world, &options, "").ok("1 key created\n");
     world.cli(&["ls"]).ok("app/a\n");
+}
+
+#[test]
+fn a_prefix_that_is_probably_wrong_is_not_passed_over() {
+    alone(&["export", "--prefix="]).fails(2).says("variable");
+    alone(&["import", "--prefix="]).fails(2).says("variable");
+
+    let world = World::new(1);
+    let export = world.cli(&["export", "--prefix", "app/*"]);
+    export.exits(0).says("no keys").says("use --prefix app/");
+    let imported = import(&world, &["--prefix", "b"], &lines(&[("a", "1")]));
+    imported.exits(0).says("no key of the input starts with");
+}
+
+#[test]
+fn the_json_of_a_deletion_brings_its_keys_back() {
+    let world = World::new(1);
+    put(&world, "app/a", "1");
+    let deleted = world.cli(&["-o", "json", "delete", "--all", "--prev"]);
+
+    import(&world, &[], &deleted.out).ok("1 key created\n");
+    world.cli(&["get", "app/a"]).ok("1\n");
 }
 
 #[test]

@@ -24,12 +24,15 @@ fn a_key_is_one_key() {
         ("delete app/*", 0, "0\n"),
         ("ls app/*", 0, ""),
         ("range --prefix app/*", 0, ""),
+        ("history app/*", 0, ""),
+        ("diff app/ --from 1", 0, ""),
+        ("revert --prefix app/* --to 1", 0, "nothing to revert\n"),
     ] {
         let ran = world.cli(&words(line));
         assert_eq!(ran.exits(status).out, out, "{line}");
         ran.says("use --prefix app/\n");
     }
-    world.cli(&["range", "app"]).fails(0).says("--prefix app\n");
+    world.cli(&["range", "app"]).only_notes("--prefix app\n");
     world.cli(&["range", "--count"]).ok("3\n");
 }
 
@@ -42,6 +45,13 @@ fn a_prefix_means_the_same_in_every_command() {
         ("ls", "app/a\napp/b\n"),
         ("delete --dry-run", "app/a\napp/b\n"),
         ("watch --rev 3 --count 1", "3\tput\tapp/b\t2\n"),
+        ("history --from 3", "3\tput\tapp/b\t2\n"),
+        ("diff --from 2", "create\tapp/b\t2\n"),
+        (
+            "revert --to 2 --dry-run",
+            "delete\tapp/b\t2\nwould delete 1 key\n",
+        ),
+        ("locks", ""),
     ] {
         for prefix in ["--prefix app/", "--prefix=app/", "app/ --prefix"] {
             let line = format!("{command} {prefix}");
@@ -49,7 +59,9 @@ fn a_prefix_means_the_same_in_every_command() {
         }
     }
 
-    world.shell(&[], "delete app/ --prefix --yes\n").ok("2\n");
+    world
+        .shell(&[], "raft-cli delete app/ --prefix --yes\n")
+        .ok("2\n");
     world.cli(&["ls"]).ok("billing/secret\n");
 }
 

@@ -18,7 +18,7 @@ fn grant(world: &World) -> String {
 #[test]
 fn holders_and_queues_are_listed_in_order() {
     let world = World::new(1);
-    world.cli(&["locks"]).fails(0).says("no lock is held");
+    world.cli(&["locks"]).only_notes("no lock is held");
 
     // The order of the queue is not that of the keys.
     let mut leases = [grant(&world), grant(&world)];

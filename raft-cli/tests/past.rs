@@ -9,9 +9,9 @@ use serde_json::json;
 
 use crate::common::{Ran, World, alone, words};
 
-/// Runs a command line without quotes.
+/// Runs a command line without quotes. Commands with much data are slow on a busy machine.
 fn cli(world: &World, line: &str) -> Ran {
-    world.cli(&words(line))
+    world.cli(&words(&format!("--timeout=30s {line}")))
 }
 
 fn run_all(world: &World, lines: &[&str]) {
@@ -76,7 +76,7 @@ fn history_lists_the_changes_and_ends() {
     assert_eq!(changes[1]["previous"]["value"], "1");
 
     let no_key = cli(&world, "history app/");
-    no_key.fails(0).says("no changes").says("--prefix app/");
+    no_key.only_notes("no changes").says("--prefix app/");
     cli(&world, "history app/a --from 9")
         .fails(9)
         .says("8 is the newest");
@@ -127,12 +127,12 @@ fn diff_compares_with_a_file_in_any_order() {
     diff(&old).ok("change\tapp/a\t1\t5\ndelete\tapp/b\t2\ncreate\tapp/new\t4\n");
 
     diff(
-        r#"{"key":"app/same","value":"overwritten below"}
+        r#"{"key":"app/same","value":"3"}
         {"key":"outside","value":"1"}
-        {"key":"app/a","value":"5"}
-        {"key":"app/same","value":"3"}"#,
+        {"key":"app/a","value":"5"}"#,
     )
     .ok("create\tapp/new\t4\n");
+    diff(&old.repeat(2)).fails(2).says("more than once");
 
     // A truncated file must not look as if keys were new.
     diff(&old[..old.len() / 2]).fails(2).says("truncated");
@@ -256,7 +256,7 @@ impl HeldRevert {
         let deletion = world.client().delete(KeyRange::Prefix("app/0".into()));
         world.runtime.block_on(deletion.send()).unwrap();
 
-        let line = format!("revert --prefix app/ --to {good} --yes");
+        let line = format!("--timeout=30s revert --prefix app/ --to {good} --yes");
         let mut command = world.command(&words(&line));
         let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
@@ -318,7 +318,7 @@ fn a_closed_output_is_not_a_successful_revert() {
 }
 
 #[test]
-fn ten_thousand_keys_come_back_at_one_revision() {
+fn ten_thousand_keys_come_back_or_go_at_one_revision() {
     let world = World::new(1);
     // With their keys, the values have nearly 1.5 MiB.
     let good = fill(&world, 10_000, 148);
@@ -336,6 +336,10 @@ fn ten_thousand_keys_come_back_at_one_revision() {
         good + 2
     ));
     cli(&world, &format!("diff --all --from {good}")).ok("");
+
+    cli(&world, "revert --prefix app/ --to 1 --yes").exits(0);
+    cli(&world, "range --count").ok("0\n");
+    assert_eq!(revision(&world), good + 3);
 }
 
 #[test]

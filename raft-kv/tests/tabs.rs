@@ -144,12 +144,12 @@ async fn a_search_comes_in_parts_that_list_everything_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_ends_early_and_says_where_to_continue() {
     // Long keys fill the replies of a scan soon.
-    let keys = (0..2_700).map(|number| format!("{number:04}{}", "k".repeat(KEY_BYTES_MAX - 4)));
+    let keys = (0..8_700).map(|number| format!("{number:04}{}", "k".repeat(KEY_BYTES_MAX - 4)));
     let store = Store::with_keys(keys.chain(["needle".into()])).await;
 
     let pages = store.pages("/keys?search=needle", "Continue");
     assert_eq!(pages.len(), 2);
-    assert!(pages[0].contains("0 keys with") && pages[0].contains("data-follow"));
+    assert!(pages[0].contains("” in this part</h2>") && pages[0].contains("data-follow"));
     assert!(rows(&pages[1]).starts_with("needle"));
 }
 
@@ -178,6 +178,17 @@ async fn the_history_goes_back_to_the_creation_or_the_compaction() {
             .page("/keys?key=k&revision=99")
             .contains("does not exist yet")
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_value_that_was_written_before_the_compaction_can_be_opened() {
+    let store = Store::with_keys(["k"]).await;
+    store.client.put("other", "1").await.unwrap();
+    store.client.compact(3).await.unwrap();
+    store.client.put("k", "mistake").await.unwrap();
+
+    let old = link(&store.page("/keys?key=k"), "2").unwrap();
+    assert!(store.page(&old).contains("\nv</pre>"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -269,6 +280,10 @@ async fn other_sites_get_no_data() {
         ("GET", "Host: localhost\r\nSec-Fetch-Site: same-site", 403),
         ("GET", "Host: localhost\r\nSec-Fetch-Site: cross-site", 403),
         ("GET", "Host: localhost\r\nOrigin: http://evil.example", 403),
+        // To these addresses, browsers do not say which site asks.
+        ("GET", "Host: 0.0.0.0:7101", 403),
+        ("GET", "Host: [::ffff:7f00:1]:7101", 403),
+        ("GET", "Host: [::1]:7101", 200),
         // DNS rebinding.
         (
             "GET",
@@ -349,12 +364,16 @@ mod rights {
             access.roles.insert("reader".into(), reader);
             access.users.insert("web".into(), web);
             access.users.insert("monitor".into(), user(&[]));
-            access.closed = true;
         })
         .await;
 
+        // While access is open, the tabs already keep to the grants.
         let address = &nodes.cluster[&1];
         let as_web = |path: &str| curl(address, path, &certificates, Some(&token));
+        let is_limited = |page: String| page.ends_with("200") && tree(&page) == "app/ 2 shared/ 2";
+        until(async || is_limited(as_web("/keys"))).await;
+        change(&admin, |access| access.closed = true).await;
+
         // A node without a leader shows nothing, and a busy machine can cause an election.
         let shown = async |path: &str, certificates: &Path, token: Option<&Token>| {
             let page = async || {

@@ -362,7 +362,8 @@ fn idle_connections() -> usize {
     let soft = open_files
         .and_then(|line| line.split_whitespace().nth(3))
         .and_then(|soft| soft.parse().ok());
-    soft.unwrap_or(1024usize).saturating_sub(264).min(1000)
+    // macOS has no such file, and allows only 256 by default.
+    soft.map_or(80, |soft: usize| soft.saturating_sub(264).min(1000))
 }
 
 /// Tells that a handshake has begun, and blocks its thread until it may go on.

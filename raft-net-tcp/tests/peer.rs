@@ -40,13 +40,15 @@ async fn the_peer_may_start_before_the_listener() {
     status(&peer, |status| status.failures >= 2).await;
     assert!(peer.dropped_frames() >= 1);
     let before = status(&peer, |status| status.failures >= 3).await;
-    assert!(matches!(
-        before.last_error,
-        Some(PeerError::Connect(ConnectError::Tcp {
-            kind: std::io::ErrorKind::ConnectionRefused,
-            ..
-        }))
-    ));
+    match before.last_error {
+        Some(PeerError::Connect(ConnectError::Tcp { kind, .. })) => {
+            assert_eq!(kind, std::io::ErrorKind::ConnectionRefused);
+        }
+        // Windows tries again for two seconds before it reports a refusal.
+        Some(PeerError::Connect(ConnectError::Timeout { .. })) if cfg!(windows) => {}
+        other => panic!("{other:?}"),
+    }
+
     let mut listener = listen_on(&address.to_string(), 1, NetworkConfig::default(), AdmitAll).await;
     let mut link = soon(listener.accept()).await;
     status(&peer, connected).await;

@@ -14,8 +14,8 @@ use super::range::{ListOptions, list};
 use crate::confirm::{can_ask, confirm};
 use crate::context::Context;
 use crate::failure::{Conditions, Failure, Outcome};
-use crate::output::{DisplayKey, add, kv_json, note, quote};
-use crate::values::{LockCondition, no_match_hint};
+use crate::output::{DisplayKey, add, kv_json, note};
+use crate::values::{LockCondition, note_no_match, prefix_arguments};
 
 /// How many keys are shown before the question.
 const PREVIEW_KEYS: u64 = 5;
@@ -46,7 +46,7 @@ pub(crate) struct DeleteArgs {
     all: bool,
     /// Only list the keys that would be deleted
     #[arg(long, conflicts_with_all = ["if_rev", "if_lock"])]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Do not ask
     #[arg(short, long)]
     yes: bool,
@@ -102,10 +102,8 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     print_deleted(context, &deleted, args.prev)?;
 
     context.output.flush()?;
-    if deleted.count == 0
-        && let Some(hint) = no_match_hint(&keys)
-    {
-        note(hint);
+    if deleted.count == 0 {
+        note_no_match(&keys);
     }
     if can_ask()
         && let Some(command) = undo_command(&keys, &deleted)
@@ -124,10 +122,7 @@ fn undo_command(keys: &KeyRange, deleted: &Deleted) -> Option<String> {
         return None;
     }
 
-    let selection = match str::from_utf8(prefix).ok()? {
-        "" => "--all".to_owned(),
-        prefix => format!("--prefix {}", quote(prefix)),
-    };
+    let selection = prefix_arguments(str::from_utf8(prefix).ok()?);
     let before = deleted.revision.saturating_sub(1);
     Some(format!("raft-cli revert {selection} --to {before}"))
 }

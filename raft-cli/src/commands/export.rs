@@ -5,11 +5,14 @@ use std::ffi::OsString;
 use bytes::Bytes;
 use clap::Args;
 use indicatif::ProgressBar;
-use raft_kv_client::Range;
 use raft_kv_client::api::{KeyRange, Revision};
+use raft_kv_client::{Client, Range};
 
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::many_keys::Pages;
+use crate::output::note;
+use crate::values::{note_no_match, optional_prefix};
 use crate::{key_file, progress};
 
 /// Print keys and values as JSON lines, for `import`
@@ -26,7 +29,7 @@ Example:
   raft-cli export | raft-cli --endpoints 10.0.0.9:7101 import      copy to another cluster")]
 pub(crate) struct ExportArgs {
     /// Export only keys that start with PREFIX [default: all keys]
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", value_parser = optional_prefix())]
     prefix: Option<OsString>,
     /// Read the data as it was at this revision
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
@@ -38,10 +41,12 @@ pub(crate) struct ExportArgs {
 
 pub(super) async fn export(context: &mut Context, args: ExportArgs) -> Outcome {
     let prefix = Bytes::from(args.prefix.unwrap_or_default().into_encoded_bytes());
-    let mut rest = KeyRange::Prefix(prefix.clone());
+    let keys = KeyRange::Prefix(prefix.clone());
+    // Each request gets the full time, because the output may go to a slow reader.
+    let client = context.patient_client();
 
     // Ask before printing anything, so that an early failure leaves no output.
-    let counted = request(context, rest.clone(), args.rev.unwrap_or(0), args.stale);
+    let counted = request(&client, keys.clone(), args.rev.unwrap_or(0), args.stale);
     let counted = counted.count_only().await?;
     let revision = args.rev.unwrap_or(counted.header.revision);
     let header = key_file::header_line(revision, &prefix);
@@ -55,30 +60,31 @@ pub(super) async fn export(context: &mut Context, args: ExportArgs) -> Outcome {
     };
 
     let mut count = 0;
-    loop {
-        let part = request(context, rest.clone(), revision, args.stale).await;
-        let part = part.map_err(|error| incomplete(error.into()))?;
-
-        for kv in &part.kvs {
+    let mut pages = Pages::new(keys.clone());
+    let request = |rest| request(&client, rest, revision, args.stale);
+    while let Some(page) = pages.next(request).await.map_err(incomplete)? {
+        for kv in &page {
             context.output.raw(key_file::record_line(kv).as_bytes())?;
         }
-        count += part.kvs.len() as u64;
+        count += page.len() as u64;
         bar.set_position(count);
-
-        match part.kvs.last() {
-            Some(last) if part.more => rest = rest.after(&last.key, false),
-            _ => break,
-        }
     }
 
     let trailer = key_file::trailer_line(count);
-    Ok(context.output.raw(trailer.as_bytes())?)
+    context.output.raw(trailer.as_bytes())?;
+
+    // The user may take the file for a copy of the keys.
+    if count == 0 {
+        context.output.flush()?;
+        note("the export has no keys");
+        note_no_match(&keys);
+    }
+    Ok(())
 }
 
-/// A request for keys at a revision, or for the newest with 0. Each request gets the full time,
-/// because the output may go to a slow reader.
-fn request(context: &Context, keys: KeyRange, revision: Revision, stale: bool) -> Range {
-    let range = context.patient_client().range(keys).at(revision);
+/// A request for keys at a revision, or for the newest with 0.
+fn request(client: &Client, keys: KeyRange, revision: Revision, stale: bool) -> Range {
+    let range = client.range(keys).at(revision);
     if stale { range.stale() } else { range }
 }
 

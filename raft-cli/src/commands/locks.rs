@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
+use crate::many_keys::Pages;
 use crate::output::{bytes_json, note, table};
 use crate::values::{format_lease_id, name};
 
@@ -40,7 +41,7 @@ Example:
 pub(crate) struct LocksArgs {
     /// Name of one lock or election
     #[arg(value_parser = name())]
-    name: Option<OsString>,
+    pub(crate) name: Option<OsString>,
     /// List the locks whose names start with PREFIX
     #[arg(long, value_name = "PREFIX", conflicts_with = "name")]
     prefix: Option<OsString>,
@@ -89,28 +90,15 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
 async fn find_names(context: &Context, prefix: Bytes) -> Result<BTreeSet<Bytes>, Failure> {
     let client = context.patient_client();
     let mut names = BTreeSet::new();
-    let mut rest = KeyRange::Prefix(prefix.clone());
 
-    loop {
-        let part = client.range(rest.clone()).keys_only().await?;
-        let found = part.kvs.iter().filter_map(lock_name);
+    let mut pages = Pages::new(KeyRange::Prefix(prefix.clone()));
+    while let Some(page) = pages.next(|rest| client.range(rest).keys_only()).await? {
+        let found = page.iter().filter_map(lock_queue::name);
         // The keys of the lock `jobs` start with `jobs/`, but its name does not.
         let found = found.filter(|name| name.starts_with(&prefix));
         names.extend(found.map(Bytes::copy_from_slice));
-
-        match part.kvs.last() {
-            Some(last) if part.more => rest = rest.after(&last.key, false),
-            _ => return Ok(names),
-        }
     }
-}
-
-/// The lock that a key holds or waits for. None for an ordinary key.
-fn lock_name(kv: &KeyValue) -> Option<&[u8]> {
-    if kv.lease == 0 {
-        return None;
-    }
-    kv.key.strip_suffix(&*lock_queue::key(b"", kv.lease))
+    Ok(names)
 }
 
 /// Reads the clients of a lock. None if it is free.

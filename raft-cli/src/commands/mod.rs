@@ -96,11 +96,11 @@ impl ShellCommand {
         match self {
             ShellCommand::Member(command) => !matches!(command, member::MemberCommand::List),
             ShellCommand::Import(args) => !args.dry_run,
+            ShellCommand::Delete(args) => !args.dry_run,
+            ShellCommand::Revert(args) => !args.dry_run,
             ShellCommand::Put(_)
-            | ShellCommand::Delete(_)
             | ShellCommand::Cas(_)
             | ShellCommand::Txn(_)
-            | ShellCommand::Revert(_)
             | ShellCommand::Compact(_)
             | ShellCommand::User(_)
             | ShellCommand::Role(_)

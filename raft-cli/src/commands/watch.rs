@@ -15,7 +15,7 @@ use super::watch_command;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::output::{add, bytes_json, kv_json, note};
-use crate::values::{key_range, no_match_hint};
+use crate::values::{key_range, note_no_match};
 
 /// Limits on the time between two checks whether the cluster answers. Within them, it is --timeout.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -29,23 +29,27 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 ///
 /// With COMMAND, run it for each change instead, one after the other. It finds the change in the
 /// variables RAFT_WATCH_TYPE, RAFT_WATCH_KEY and RAFT_WATCH_REVISION, and the new value on its
-/// standard input. A raft-cli in it uses the same cluster. If it fails, exit with status 1.
+/// standard input, which is empty after a deletion. A raft-cli in it uses the same cluster.
+/// If it fails, exit with status 1.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
   raft-cli watch config                      changes of one key, from now on
   raft-cli watch --prefix app/ --rev 17      all changes since revision 17
   raft-cli -o json watch job --count 1       the next change
-  raft-cli watch config -- sh -c 'cat > app.conf && systemctl reload app'")]
+  raft-cli watch config -- ./reload          run a program for each change")]
 pub(crate) struct WatchArgs {
     /// Key
-    #[arg(required_unless_present_any = ["prefix", "command"])]
+    #[arg(required_unless_present_any = ["prefix", "all", "command"])]
     pub(crate) key: Option<OsString>,
     /// Watch all keys from KEY up to this one, exclusive
     end: Option<OsString>,
     /// Watch the keys that start with PREFIX
     #[arg(long, value_name = "PREFIX", conflicts_with = "key")]
     prefix: Option<OsString>,
+    /// Watch every key
+    #[arg(long, conflicts_with_all = ["key", "prefix"])]
+    all: bool,
     /// Start at this revision [default: now]
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     rev: Option<u64>,
@@ -64,6 +68,9 @@ impl WatchArgs {
     /// Takes the keys to watch out of the arguments.
     fn take_keys(&mut self) -> Result<KeyRange, Failure> {
         let bytes = |key: OsString| Bytes::from(key.into_encoded_bytes());
+        if self.all {
+            return Ok(KeyRange::Prefix(Bytes::new()));
+        }
         if let Some(prefix) = self.prefix.take() {
             return Ok(KeyRange::Prefix(bytes(prefix)));
         }
@@ -79,8 +86,9 @@ impl WatchArgs {
             (None, _) => Err(Failure::usage("KEY is missing")
                 .hint("name it before the command: watch KEY -- COMMAND")),
             (Some(key), Some(end)) => key_range(key, Some(bytes(end))),
-            (Some(key), None) if key.is_empty() => Err(Failure::usage("a key must not be empty")
-                .hint("to watch every key, use `watch --prefix ''`")),
+            (Some(key), None) if key.is_empty() => {
+                Err(Failure::usage("a key must not be empty").hint("to watch every key, use --all"))
+            }
             (Some(key), None) => Ok(KeyRange::Key(key)),
         }
     }
@@ -96,9 +104,7 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
     }
 
     // A watch of the wrong key is silent, so the user would wait in vain.
-    if let Some(hint) = no_match_hint(&keys) {
-        note(hint);
-    }
+    note_no_match(&keys);
 
     let mut watch = context.client().watch(keys);
     if let Some(revision) = args.rev {

@@ -151,7 +151,12 @@ fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next
         return Ok(Next::Continue);
     }
 
-    let words = words::split(line)?;
+    let mut words = words::split(line)?;
+    // Hints name whole commands, which the user may paste.
+    if words.first().is_some_and(|word| word == "raft-cli") {
+        words.remove(0);
+    }
+
     match words.first().map(String::as_str) {
         None => return Ok(Next::Continue),
         Some("exit" | "quit") if words.len() == 1 => return Ok(Next::Exit),
@@ -226,6 +231,8 @@ mod tests {
             ("put a 1", true),
             ("member remove 2", true),
             ("leader move 2", true),
+            ("revert a --to 2", true),
+            ("revert a --to 2 --dry-run", false),
             ("get a", false),
         ] {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();

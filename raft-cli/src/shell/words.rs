@@ -41,9 +41,9 @@ pub(super) fn unquote(typed: &str) -> Result<String, Failure> {
     }
 
     // This was meant as JSON, and would silently lose its quotes.
-    if json_start(typed).is_some() && typed.replace("\\\"", "").contains('"') {
+    if json_start(typed).is_some() && typed.replace("\\\"", "").contains(['"', '\'']) {
         let message = format!("the value that starts with {typed} is not valid JSON");
-        return Err(Failure::usage(message).hint("correct it, or put it in single quotes"));
+        return Err(Failure::usage(message).hint("correct it, or put all of it in quotes"));
     }
 
     let words = shell_words::split(typed).map_err(|_| Failure::usage("unclosed quotation mark"))?;
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn broken_json_is_refused() {
-        for value in [r#"{"a":1,}"#, r#"{"a": 1"#, r#"["a"]x"#] {
+        for value in [r#"{"a":1,}"#, r#"{"a": 1"#, r#"["a"]x"#, "{'a':1}"] {
             let failure = split(&format!("put j {value}")).unwrap_err();
             assert!(failure.message.contains("not valid JSON"), "{value}");
         }

@@ -108,6 +108,12 @@ impl Ran {
         self
     }
 
+    /// Asserts that the command succeeded without output, and with this note on standard error.
+    #[track_caller]
+    pub(crate) fn only_notes(&self, text: &str) -> &Ran {
+        self.fails(0).says(text)
+    }
+
     /// Asserts that standard error contains this text.
     #[track_caller]
     pub(crate) fn says(&self, text: &str) -> &Ran {

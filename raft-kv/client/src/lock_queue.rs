@@ -21,6 +21,14 @@ pub fn key(name: &[u8], lease: LeaseId) -> Bytes {
     [name, format!("/{lease:x}").as_bytes()].concat().into()
 }
 
+/// The name of the lock that a key holds or waits for. None for an ordinary key.
+pub fn name(kv: &KeyValue) -> Option<&[u8]> {
+    if kv.lease == 0 {
+        return None;
+    }
+    kv.key.strip_suffix(&*key(b"", kv.lease))
+}
+
 /// All keys of the queue.
 pub fn keys(name: &[u8]) -> KeyRange {
     KeyRange::Prefix([name, b"/"].concat().into())

@@ -79,7 +79,7 @@ async fn history(reader: &Reader, version: &Version, shown: Revision) -> Result<
         let Some(revision) = older.take() else { break };
         match reader.get(&version.key, revision).await {
             Ok(Some(kv)) => {
-                rows += &row(version, &kv, shown);
+                rows += &row(version, &kv, revision, shown);
                 older = (kv.version > 1).then(|| kv.mod_revision - 1);
             }
             Ok(None) => end = "The key was deleted.".into(),
@@ -111,10 +111,11 @@ async fn history(reader: &Reader, version: &Version, shown: Revision) -> Result<
     ))
 }
 
-fn row(version: &Version, kv: &KeyValue, shown: Revision) -> String {
+fn row(version: &Version, kv: &KeyValue, read_at: Revision, shown: Revision) -> String {
     let revision = kv.mod_revision;
+    // The revision that wrote the value may be compacted.
     let target = View::Key(Version {
-        revision,
+        revision: read_at,
         ..version.clone()
     });
     let link = target.link(&revision.to_string());

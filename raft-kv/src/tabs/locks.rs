@@ -25,7 +25,7 @@ const CLIENTS_MAX: u64 = 6;
 pub(super) async fn draw(reader: &Reader, from: &Bytes) -> Result<String, Error> {
     let mut names = BTreeSet::new();
     let visit = |kv: &KeyValue| {
-        if let Some(name) = lock_of(kv).filter(|name| !names.contains(*name)) {
+        if let Some(name) = lock_queue::name(kv).filter(|name| !names.contains(*name)) {
             if names.len() == LOCKS_MAX {
                 return ControlFlow::Break(());
             }
@@ -61,16 +61,9 @@ pub(super) async fn draw(reader: &Reader, from: &Bytes) -> Result<String, Error>
         let headings = ["Name", "Client", "Lease", "Value", "Since revision"];
         show::table("locks", &headings, &rows)
     };
+    let scope = search::scope(from, next.as_ref());
     let pager = search::pager(from, next, names.is_empty(), |from| View::Locks { from });
-    Ok(format!("<h2>{found}</h2>{list}{pager}"))
-}
-
-/// The name of the lock that a key holds or waits for.
-fn lock_of(kv: &KeyValue) -> Option<&[u8]> {
-    if kv.lease == 0 {
-        return None;
-    }
-    kv.key.strip_suffix(&lock_queue::key(b"", kv.lease)[..])
+    Ok(format!("<h2>{found}{scope}</h2>{list}{pager}"))
 }
 
 /// The rows of a lock: its holder, then the clients that wait, in the order of their turns.

@@ -81,6 +81,14 @@ impl Error {
         }
     }
 
+    /// A tab with only this error, and with the text in the search field.
+    fn content(&self, searched: &str) -> TabContent {
+        TabContent {
+            status: self.status(),
+            html: layout(searched, "", &self.html(), ""),
+        }
+    }
+
     fn html(&self) -> String {
         let words = show::line(self.to_string().as_bytes());
         format!(r#"<p class="problem" role="alert">{words}</p>"#)
@@ -104,8 +112,13 @@ impl Tabs for DataTabs {
 
     fn draw(self: Arc<Self>, tab: Tab, query: String, visitor: Visitor) -> BoxFuture<TabContent> {
         Box::pin(async move {
+            let view = match View::parse(tab, &query) {
+                Ok(view) => view,
+                Err(error) => return error.content(""),
+            };
+
             let deadline = Instant::now() + TIME_MAX;
-            let drawn = timeout_at(deadline, self.content(tab, &query, visitor, deadline)).await;
+            let drawn = timeout_at(deadline, self.content(&view, visitor, deadline)).await;
             let too_late = |_| Err(Error::Unavailable("it is too busy".into()));
 
             match drawn.unwrap_or_else(too_late) {
@@ -113,10 +126,7 @@ impl Tabs for DataTabs {
                     status: StatusCode::OK,
                     html,
                 },
-                Err(error) => TabContent {
-                    status: error.status(),
-                    html: layout("", "", &error.html(), ""),
-                },
+                Err(error) => error.content(view.searched()),
             }
         })
     }
@@ -125,27 +135,21 @@ impl Tabs for DataTabs {
 impl DataTabs {
     async fn content(
         &self,
-        tab: Tab,
-        query: &str,
+        view: &View,
         visitor: Visitor,
         deadline: Instant,
     ) -> Result<String, Error> {
-        let view = View::parse(tab, query)?;
         let _turn = self.turns.wait(&visitor.user).await;
         let reader = (self.connect)(visitor, deadline)?;
 
         // First, so that the page shows at least this revision.
         let revision = reader.revision().await?;
-        let body = body(&reader, &view).await?;
+        let body = body(&reader, view).await?;
         let status = reader.status().await;
 
-        let searched = match &view {
-            View::Search { text, .. } => text.as_str(),
-            _ => "",
-        };
         let usage = status.as_ref().map(usage).unwrap_or_default();
         let source = self.source(revision, status.as_ref());
-        Ok(layout(searched, &usage, &body, &source))
+        Ok(layout(view.searched(), &usage, &body, &source))
     }
 
     /// Says whose state the page shows, and warns if that may be old.
@@ -202,6 +206,7 @@ fn layout(searched: &str, usage: &str, body: &str, source: &str) -> String {
 
 /// How full the store is. Empty if the node hides the sizes from the visitor.
 fn usage(status: &NodeStatus) -> String {
+    // A node hides the sizes by reporting zeros. Its log alone takes more than that.
     if status.disk_bytes == 0 {
         return String::new();
     }

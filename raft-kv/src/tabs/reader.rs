@@ -21,8 +21,10 @@ use super::Error;
 
 /// The most keys in one read of a scan. The store also limits a reply to 1 MiB.
 const SCAN_KEYS_MAX: u64 = 10_000;
-/// The most reads of a scan.
-const SCAN_READS_MAX: usize = 10;
+/// A scan ends after this many reads, or once its keys have this many bytes. That is enough for a
+/// million keys of 32 bytes.
+const SCAN_READS_MAX: usize = 250;
+const SCAN_BYTES_MAX: usize = 32 << 20;
 
 /// Makes a reader whose reads end at a deadline.
 pub(super) type Connect = dyn Fn(Visitor, Instant) -> Result<Reader, Error> + Send + Sync;
@@ -33,6 +35,10 @@ pub(super) fn connector(port: &HttpPort<KvService>) -> Box<Connect> {
     Box::new(move |visitor, deadline| {
         let not_running = || Error::Unavailable("it is starting or stopping".into());
         let rules = clients.rules().ok_or_else(not_running)?;
+        // Without a user, the reads would be those of the node itself, which may read everything.
+        if visitor.user.is_empty() && rules.is_closed() {
+            return Err(Error::Denied("it needs a certificate or a token".into()));
+        }
         let readable = readable(&rules, &visitor.user);
 
         let mut options = Options::default();
@@ -50,13 +56,17 @@ pub(super) fn connector(port: &HttpPort<KvService>) -> Box<Connect> {
 }
 
 /// The keys that a user's grants allow to read, in the order of their starts. They may overlap.
+///
+/// Grants count even while access is open. Otherwise, a visit would keep `access close` from
+/// succeeding, because it would read keys that the user may not read afterwards.
 fn readable(rules: &Rules, name: &str) -> Vec<Span> {
-    if !rules.is_closed() || rules.is_admin(name.as_bytes()) {
-        return vec![Span::of_prefix(&Bytes::new())];
+    let all = vec![Span::of_prefix(&Bytes::new())];
+    if rules.is_admin(name.as_bytes()) {
+        return all;
     }
     let access = rules.access();
     let Some(user) = access.users.get(name) else {
-        return Vec::new();
+        return if rules.is_closed() { Vec::new() } else { all };
     };
 
     let roles = user.roles.iter().filter_map(|role| access.roles.get(role));
@@ -165,12 +175,21 @@ impl Reader {
 
     /// The first keys of a span that the visitor may read, without their values. Needs one read.
     pub(super) async fn keys(&self, span: &Span, limit: u64) -> Result<Chunk, Error> {
-        self.chunk(span, limit, true).await
+        let query = |part: &Span| Query {
+            limit,
+            keys_only: true,
+            ..part.query()
+        };
+        self.chunk(span, query).await
     }
 
     /// Like [`keys`](Self::keys), with the values.
     pub(super) async fn values(&self, span: &Span, limit: u64) -> Result<Chunk, Error> {
-        self.chunk(span, limit, false).await
+        let query = |part: &Span| Query {
+            limit,
+            ..part.query()
+        };
+        self.chunk(span, query).await
     }
 
     /// The number of keys in a span that the visitor may read.
@@ -191,7 +210,7 @@ impl Reader {
     }
 
     /// Visits the keys that the visitor may read, starting with `from`, without their values. Ends
-    /// early if `visit` refuses a key, or after a number of reads. Then returns where to continue.
+    /// early if `visit` refuses a key, or at the limits of a scan. Then returns where to continue.
     pub(super) async fn scan(
         &self,
         from: &Bytes,
@@ -202,6 +221,7 @@ impl Reader {
             to: None,
         };
 
+        let mut bytes = 0;
         for _ in 0..SCAN_READS_MAX {
             let chunk = self.keys(&span, SCAN_KEYS_MAX).await?;
             if let Some(refused) = chunk.kvs.iter().find(|kv| visit(kv).is_break()) {
@@ -211,20 +231,21 @@ impl Reader {
                 Some(rest) => span = rest,
                 None => return Ok(None),
             }
+
+            bytes += chunk.kvs.iter().map(|kv| kv.key.len()).sum::<usize>();
+            if bytes >= SCAN_BYTES_MAX {
+                break;
+            }
         }
         Ok(Some(span.from))
     }
 
-    async fn chunk(&self, span: &Span, limit: u64, keys_only: bool) -> Result<Chunk, Error> {
+    /// Reads the first part of a span that the visitor may read, with the query for that part.
+    async fn chunk(&self, span: &Span, query: impl FnOnce(&Span) -> Query) -> Result<Chunk, Error> {
         let Some(part) = self.first_readable(span) else {
             return Ok(Chunk::default());
         };
-        let query = Query {
-            limit,
-            keys_only,
-            ..part.query()
-        };
-        let QueryReply { kvs, more, .. } = self.query(query).await?;
+        let QueryReply { kvs, more, .. } = self.query(query(&part)).await?;
 
         let rest = match kvs.last() {
             // The next possible key has an additional zero byte.

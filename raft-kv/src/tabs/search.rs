@@ -33,7 +33,8 @@ pub(super) async fn draw(reader: &Reader, text: &str, from: &Bytes) -> Result<St
     let next = reader.scan(from, visit).await?;
 
     let found = count(rows.len() as u64, "key", "keys");
-    let heading = format!("<h2>{found} with “{}”</h2>", show::short(&bytes));
+    let scope = scope(from, next.as_ref());
+    let heading = format!("<h2>{found} with “{}”{scope}</h2>", show::short(&bytes));
     let table = if rows.is_empty() {
         String::new()
     } else {
@@ -51,6 +52,12 @@ pub(super) async fn draw(reader: &Reader, text: &str, from: &Bytes) -> Result<St
 fn row(kv: &KeyValue) -> String {
     let key = View::key(&kv.key).link(&show::short(&kv.key));
     format!("<tr><td>{key}</td><td>{}</td></tr>\n", kv.mod_revision)
+}
+
+/// What to add to the number of things that a scan has found.
+pub(super) fn scope(from: &Bytes, next: Option<&Bytes>) -> &'static str {
+    let is_complete = from.is_empty() && next.is_none();
+    if is_complete { "" } else { " in this part" }
 }
 
 /// Says which keys a scan has covered, and links to the others. The browser continues a scan by

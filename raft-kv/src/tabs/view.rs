@@ -48,6 +48,14 @@ pub(super) struct Version {
 }
 
 impl View {
+    /// The text of the search field.
+    pub(super) fn searched(&self) -> &str {
+        match self {
+            Self::Search { text, .. } => text,
+            _ => "",
+        }
+    }
+
     /// The current value of a key.
     pub(super) fn key(key: &Bytes) -> Self {
         Self::Key(Version {

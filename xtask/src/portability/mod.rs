@@ -38,7 +38,7 @@ pub struct Arguments {
     list: bool,
 }
 
-const PARTS: [Part; 8] = [
+const PARTS: [Part; 9] = [
     Part {
         name: "wasm",
         what: "raft-core compiles for WebAssembly",
@@ -56,7 +56,12 @@ const PARTS: [Part; 8] = [
     },
     Part {
         name: "windows",
-        what: "all crates compile for Windows, without warnings",
+        what: "all crates compile for Windows with Microsoft's tools, without warnings",
+        run: || compile::workspace("x86_64-pc-windows-msvc"),
+    },
+    Part {
+        name: "mingw",
+        what: "all crates compile for Windows with the GNU tools, without warnings",
         run: || compile::workspace(wine::WINDOWS),
     },
     Part {
@@ -132,7 +137,7 @@ fn target_dir() -> PathBuf {
 fn cargo_for(target: &str, verb: &str) -> Command {
     let mut command = cargo::command(&[verb, "--locked", "--target", target]);
     command.env("CARGO_TARGET_DIR", target_dir());
-    // Incremental builds for five targets would take many gigabytes.
+    // Incremental builds for so many targets would take many gigabytes.
     command.env("CARGO_INCREMENTAL", "0");
     command
 }

@@ -41,8 +41,9 @@ fn main() -> io::Result<()> {
     if arguments.first().is_some_and(|verb| verb == "cluster") {
         arguments.remove(0);
         program = "xtask-cluster";
-        // With options, the program checks them first and then builds the others.
-        if arguments.is_empty() {
+        // With options, the program checks them first and then builds the others. On Windows
+        // it always does, because there its own dependencies change the features of theirs.
+        if arguments.is_empty() && !cfg!(windows) {
             build.args(["--bin", "raft-kv", "--bin", "raft-cli"]);
         }
     }

@@ -14,8 +14,12 @@ pub(crate) fn hand_over(command: &mut Command) -> io::Result<()> {
 /// Runs the command, and exits with its status. Windows cannot replace a process.
 #[cfg(windows)]
 pub(crate) fn hand_over(command: &mut Command) -> io::Result<()> {
+    use signal_hook::consts::{SIGBREAK, SIGINT};
+
     // Ctrl-C reaches both processes. This one must stay until the command has stopped its nodes.
-    signal_hook::flag::register(signal_hook::consts::SIGINT, std::sync::Arc::default())?;
+    for signal in [SIGINT, SIGBREAK] {
+        signal_hook::flag::register(signal, std::sync::Arc::default())?;
+    }
 
     let status = command.status()?;
     std::process::exit(status.code().unwrap_or(1))

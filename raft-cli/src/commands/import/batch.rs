@@ -1,14 +1,13 @@
 //! The requests of an import. Each is one transaction, with one step for each key of a batch.
-//!
-//! A branch has too few steps for that, so the steps are grouped in nested transactions.
 
 use bytes::Bytes;
 use raft_kv_client::Client;
 use raft_kv_client::api::{
-    Condition, Field, Put, Relation, STEPS_MAX, Step, StepReply, Transaction,
+    Condition, Field, Put, Relation, Revision, STEPS_MAX, Step, StepReply, Transaction,
 };
 
-use crate::failure::{Exit, Failure, Outcome};
+use crate::failure::{Exit, Failure};
+use crate::many_keys::grouped;
 
 /// The most keys of a batch. With these, [`compare`] stays within a node's limits on the parts of
 /// a transaction, and on the large values that it compares.
@@ -87,10 +86,18 @@ pub(super) async fn create(client: &Client, pairs: &[Pair]) -> Result<Vec<Pair>,
     Ok(existing.map(|(pair, _)| pair.clone()).collect())
 }
 
-/// Writes all keys.
-pub(super) async fn put(client: &Client, pairs: Vec<Pair>) -> Outcome {
-    send(client, pairs.into_iter().map(put_step).collect()).await?;
-    Ok(())
+/// Writes all keys. Returns the revision, unless there are none.
+pub(super) async fn put(client: &Client, pairs: Vec<Pair>) -> Result<Option<Revision>, Failure> {
+    if pairs.is_empty() {
+        return Ok(None);
+    }
+
+    let steps: Vec<Step> = pairs.into_iter().map(put_step).collect();
+    let mut transaction = client.transaction();
+    for group in grouped(&steps) {
+        transaction = transaction.then(group);
+    }
+    Ok(Some(transaction.await?.revision))
 }
 
 fn put_step(pair: Pair) -> Step {
@@ -108,11 +115,8 @@ async fn send(client: &Client, steps: Vec<Step>) -> Result<Vec<StepReply>, Failu
     }
 
     let mut transaction = client.transaction();
-    for group in steps.chunks(STEPS_MAX) {
-        transaction = transaction.then(Step::Transaction(Transaction {
-            then: group.to_vec(),
-            ..Transaction::default()
-        }));
+    for group in grouped(&steps) {
+        transaction = transaction.then(group);
     }
 
     let mut replies = Vec::with_capacity(steps.len());

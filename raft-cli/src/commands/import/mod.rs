@@ -1,6 +1,6 @@
 //! `import`. It has three steps, and only the last one changes the cluster:
 //!
-//! 1. It reads and checks the whole input, and keeps the records in a [`Spool`].
+//! 1. It reads and checks the whole input, and keeps its records.
 //! 2. It compares the records with the cluster, if a conflict would stop it.
 //! 3. It writes the records, with one transaction for each batch.
 //!
@@ -8,31 +8,33 @@
 //! has failed.
 
 mod batch;
-mod spool;
+mod input;
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, IsTerminal};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use bytes::Bytes;
 use clap::Args;
-use raft_kv_api::counted;
+use raft_kv_api::{KeyRange, Revision, counted};
 use raft_kv_client::Client;
 use serde_json::{Value, json};
 
 use self::batch::{Pair, State};
-use self::spool::{Spool, SpoolWriter};
+use self::input::{Input, InputBuilder};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::key_file::{self, Record};
-use crate::output::DisplayKey;
+use crate::key_file;
+use crate::output::{DisplayKey, note};
 use crate::progress;
+use crate::values::{note_no_match, optional_prefix};
 
 const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing keeps them";
 
 /// Write the keys and values of a file from `export`
 ///
-/// The JSON of `range` and `get` works too, and so do lines such as {"key": "a", "value": "1"}.
+/// The JSON of `range`, `get` and `delete --prev` works too, and so do lines such as
+/// {"key": "a", "value": "1"}.
+///
 /// The whole input is checked first. Nothing is written if it is invalid or truncated, or if a key
 /// already exists with another value. No key is deleted. Keys that had a lease are skipped, so
 /// that no lock comes back.
@@ -50,9 +52,9 @@ pub(crate) struct ImportArgs {
     #[arg(default_value = "-")]
     file: PathBuf,
     /// Import only keys that start with PREFIX [default: all keys]
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", value_parser = optional_prefix())]
     prefix: Option<OsString>,
-    /// Replace keys that exist with another value
+    /// Replace keys that exist with another value or with a lease
     #[arg(long)]
     overwrite: bool,
     /// Keep keys that exist with another value
@@ -84,17 +86,17 @@ impl ImportArgs {
 }
 
 pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
-    let (mut spool, leased) = read_input(context, &args)?;
+    let (mut input, leased) = read_input(context, &args)?;
     let client = context.patient_client();
     let on_conflict = args.on_conflict();
 
     let counts = if args.dry_run {
-        preview(&client, &mut spool, on_conflict).await?
+        preview(&client, &mut input, on_conflict).await?
     } else {
         if on_conflict == OnConflict::Fail {
-            preview(&client, &mut spool, on_conflict).await?;
+            preview(&client, &mut input, on_conflict).await?;
         }
-        write(context, &mut spool, on_conflict).await?
+        write(context, &mut input, on_conflict).await?
     };
 
     let text = counts.text(leased, args.dry_run);
@@ -103,63 +105,48 @@ pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
 }
 
 /// Reads and checks the whole input. Also returns how many keys it has skipped for their leases.
-fn read_input(context: &Context, args: &ImportArgs) -> Result<(Spool, u64), Failure> {
-    let prefix = args.prefix.as_deref().unwrap_or_default();
-    let mut writer = SpoolWriter::new();
+fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Failure> {
+    let prefix = Bytes::from(args.prefix.clone().unwrap_or_default().into_encoded_bytes());
+    let mut builder = InputBuilder::new();
     let mut leased = 0;
 
-    read_records(context, &args.file, |record| {
-        if !record.key.starts_with(prefix.as_encoded_bytes()) {
+    key_file::read(context, &args.file, |record| {
+        if !record.key.starts_with(&prefix) {
             return Ok(());
         }
         if record.lease != 0 {
             leased += 1;
             return Ok(());
         }
-        writer.push(&record.key, &record.value)
+        builder.push(record.key, record.value)
     })?;
 
-    let mut spool = writer.finish()?;
-    if let Some(key) = spool.repeated_key()? {
-        let message = format!("the input has key {} more than once", DisplayKey(&key));
-        return Err(Failure::usage(message).hint("keep only the line with the value that you want"));
-    }
-    Ok((spool, leased))
-}
-
-/// Reads a file, or standard input for `-`.
-fn read_records(context: &Context, path: &Path, accept: impl FnMut(Record) -> Outcome) -> Outcome {
-    if path == Path::new("-") {
-        if context.is_shell {
-            let message = "the shell reads its commands from standard input; give a FILE";
-            return Err(Failure::usage(message));
-        }
-        if io::stdin().is_terminal() {
-            let failure = Failure::usage("there is nothing to import");
-            return Err(failure.hint("name a file, or use a pipe: raft-cli import FILE"));
-        }
-        // No bar, because an `export` at the other end of the pipe shows its own.
-        return key_file::read(io::stdin().lock(), "standard input", accept);
+    let mut input = builder.finish()?;
+    if !prefix.is_empty() && input.count() + leased == 0 {
+        note(format!(
+            "no key of the input starts with {}",
+            DisplayKey(&prefix)
+        ));
+        note_no_match(&KeyRange::Prefix(prefix));
     }
 
-    let name = path.display().to_string();
-    let unopened = |error| Failure::usage(format!("cannot open {name}: {error}"));
-    let file = File::open(path).map_err(unopened)?;
-    let bar = progress::bytes("reading", file.metadata().map_err(unopened)?.len());
-    key_file::read(bar.wrap_read(file), &name, accept)
+    if let Some(key) = input.repeated_key()? {
+        return Err(key_file::repeated(&key));
+    }
+    Ok((input, leased))
 }
 
 /// Counts what an import would do now. Fails if the import would.
 async fn preview(
     client: &Client,
-    spool: &mut Spool,
+    input: &mut Input,
     on_conflict: OnConflict,
 ) -> Result<Counts, Failure> {
-    let bar = progress::keys("comparing", spool.count());
+    let bar = progress::keys("comparing", input.count());
     let mut counts = Counts::default();
     let mut first_conflict = None;
 
-    let mut batches = spool.batches()?;
+    let mut batches = input.batches()?;
     while let Some(pairs) = batches.next_batch()? {
         for (pair, state) in pairs.iter().zip(batch::compare(client, &pairs).await?) {
             counts.add(state, on_conflict);
@@ -191,16 +178,16 @@ fn conflicts(first_key: &[u8], count: u64) -> Failure {
 /// Writes all records. A failure says how far the import has come.
 async fn write(
     context: &Context,
-    spool: &mut Spool,
+    input: &mut Input,
     on_conflict: OnConflict,
 ) -> Result<Counts, Failure> {
     let client = context.patient_client();
-    let total = spool.count();
+    let total = input.count();
     let bar = progress::keys("writing", total);
     let mut counts = Counts::default();
 
     let write_batches = async {
-        let mut batches = spool.batches()?;
+        let mut batches = input.batches()?;
         while let Some(pairs) = batches.next_batch()? {
             match on_conflict {
                 OnConflict::Overwrite => overwrite(&client, pairs, &mut counts).await?,
@@ -210,15 +197,8 @@ async fn write(
         }
         Ok(())
     };
-    let caught = context.interrupt.catch();
-    let outcome: Outcome = tokio::select! {
-        outcome = write_batches => outcome,
-        () = caught.signal() => {
-            Err(Failure::new(Exit::Unknown, "interrupted; the last write may have been applied"))
-        }
-    };
 
-    match outcome {
+    match context.interrupt.or_stop(write_batches).await {
         Ok(()) => Ok(counts),
         Err(failure) => Err(stopped(failure, &counts, total)),
     }
@@ -229,8 +209,10 @@ async fn overwrite(client: &Client, pairs: Vec<Pair>, counts: &mut Counts) -> Ou
     let states = batch::compare(client, &pairs).await?;
     let changes = pairs.into_iter().zip(&states);
     let changes = changes.filter(|(_, state)| **state != State::Same);
-    batch::put(client, changes.map(|(pair, _)| pair).collect()).await?;
+    let revision = batch::put(client, changes.map(|(pair, _)| pair).collect()).await?;
 
+    let before = revision.map(|revision| revision.saturating_sub(1));
+    counts.revision_before = counts.revision_before.or(before);
     for state in states {
         counts.add(state, OnConflict::Overwrite);
     }
@@ -271,10 +253,7 @@ fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
         failure.message
     );
 
-    // A script takes "unavailable" to mean that nothing was changed.
-    if failure.exit == Exit::Unavailable && counts.created + counts.replaced > 0 {
-        failure.exit = Exit::Unknown;
-    }
+    let failure = failure.after_writing(counts.created + counts.changed);
     if failure.exit == Exit::Unknown {
         return failure.hint("run the same command again to continue");
     }
@@ -285,11 +264,13 @@ fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
 #[derive(Default)]
 struct Counts {
     created: u64,
-    replaced: u64,
+    changed: u64,
     /// Keys that had their value already.
     unchanged: u64,
     /// Keys that keep another value.
     kept: u64,
+    /// With --overwrite, the last revision before the first write. It has the old values.
+    revision_before: Option<Revision>,
 }
 
 impl Counts {
@@ -297,19 +278,19 @@ impl Counts {
         match state {
             State::Missing => self.created += 1,
             State::Same => self.unchanged += 1,
-            State::Different if on_conflict == OnConflict::Overwrite => self.replaced += 1,
+            State::Different if on_conflict == OnConflict::Overwrite => self.changed += 1,
             State::Different => self.kept += 1,
         }
     }
 
     fn total(&self) -> u64 {
-        self.created + self.replaced + self.unchanged + self.kept
+        self.created + self.changed + self.unchanged + self.kept
     }
 
     fn text(&self, leased: u64, is_dry_run: bool) -> String {
         let mut text = format!("{} created", counted(self.created, "key"));
         for (count, what) in [
-            (self.replaced, "replaced"),
+            (self.changed, "changed"),
             (self.unchanged, "unchanged"),
             (self.kept, "kept with another value"),
             (leased, "skipped because of a lease"),
@@ -319,6 +300,9 @@ impl Counts {
             }
         }
 
+        if let Some(revision) = self.revision_before.filter(|_| self.changed > 0) {
+            text += &format!("; the old values are at revision {revision}, see `revert --help`");
+        }
         if is_dry_run {
             text += " (dry run; nothing was written)";
         }
@@ -328,10 +312,11 @@ impl Counts {
     fn json(&self, leased: u64, is_dry_run: bool) -> Value {
         json!({
             "created": self.created,
-            "replaced": self.replaced,
+            "changed": self.changed,
             "unchanged": self.unchanged,
             "kept": self.kept,
-            "leased": leased,
+            "skipped": leased,
+            "revision_before": self.revision_before,
             "dry_run": is_dry_run,
         })
     }

@@ -13,9 +13,10 @@ use raft_kv_client::Client;
 use raft_kv_client::api::{KeyRange, KeyValue, Put, Revision};
 use serde_json::{Value, json};
 
-use super::spool::SpoolReader;
 use crate::failure::Failure;
+use crate::many_keys::Pages;
 use crate::output::{Output, add, bytes_json};
+use crate::spool::SpoolReader;
 
 /// The keys of a state that are not read yet.
 pub(super) enum State {
@@ -31,7 +32,7 @@ impl State {
             client: client.clone(),
             revision,
             received: VecDeque::new(),
-            rest: Some(keys.clone()),
+            pages: Pages::new(keys.clone()),
         })
     }
 
@@ -48,19 +49,16 @@ pub(super) struct StoredKeys {
     client: Client,
     revision: Revision,
     received: VecDeque<KeyValue>,
-    /// The keys that are not requested yet.
-    rest: Option<KeyRange>,
+    pages: Pages,
 }
 
 impl StoredKeys {
     async fn next(&mut self) -> Result<Option<Put>, Failure> {
+        let request = |rest| self.client.range(rest).at(self.revision);
         if self.received.is_empty()
-            && let Some(rest) = self.rest.take()
+            && let Some(page) = self.pages.next(request).await?
         {
-            let listed = self.client.range(rest.clone()).at(self.revision).await?;
-            let last = listed.kvs.last().filter(|_| listed.more);
-            self.rest = last.map(|last| rest.after(&last.key, false));
-            self.received = listed.kvs.into();
+            self.received = page.into();
         }
 
         Ok(self.received.pop_front().map(|kv| Put {

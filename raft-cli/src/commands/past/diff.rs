@@ -1,8 +1,6 @@
 //! `diff`.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -11,11 +9,11 @@ use raft_kv_client::api::{KeyRange, Put, Revision};
 
 use super::comparison::{Comparison, State, Values};
 use super::selection::Selection;
-use super::spool::{Spool, SpoolReader};
 use super::{check_exists, newest_revision, revision};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::key_file;
+use crate::spool::{Spool, SpoolReader};
 
 /// Limit on the memory for sorting a file whose keys are not in order.
 const SORTED_BYTES_MAX: usize = 64 << 20;
@@ -31,7 +29,8 @@ const SORTED_OVERHEAD_BYTES: usize = 160;
 ///   change  KEY  OLD-VALUE  NEW-VALUE
 ///   delete  KEY  OLD-VALUE
 ///
-/// Only keys and values count, not leases.
+/// Only keys and values count, not leases. With --file, select no more keys than the export did.
+/// Others would count as new.
 #[derive(Args, Debug)]
 #[command(
     verbatim_doc_comment,
@@ -44,7 +43,7 @@ Example:
 )]
 pub(crate) struct DiffArgs {
     #[command(flatten)]
-    selection: Selection,
+    pub(crate) selection: Selection,
     /// Take the old state from this revision
     #[arg(long, value_name = "REVISION", value_parser = revision())]
     from: Option<Revision>,
@@ -82,6 +81,10 @@ pub(crate) async fn diff(context: &mut Context, args: DiffArgs) -> Outcome {
         }
     }
 
+    if count == 0 {
+        args.selection.note_no_match();
+    }
+
     // Before the result of printing, because a closed pipe would count as success.
     if args.exit_code && count > 0 {
         return Err(Failure::new(Exit::ConditionFailed, "the keys differ").answered());
@@ -94,7 +97,7 @@ async fn compare(context: &Context, args: &DiffArgs) -> Result<Comparison, Failu
     let keys = args.selection.keys();
     // The file comes first, because a pipe may be slow, and the newest state should be recent.
     let file = match &args.file {
-        Some(path) => Some(read_file(context, path, &keys)?),
+        Some(path) => Some(read_sorted(context, path, &keys)?),
         None => None,
     };
 
@@ -108,26 +111,10 @@ async fn compare(context: &Context, args: &DiffArgs) -> Result<Comparison, Failu
     Ok(Comparison::new(old, State::at(&client, &keys, to)))
 }
 
-/// Reads the selected keys of a file, or of standard input for `-`.
-fn read_file(context: &Context, path: &Path, keys: &KeyRange) -> Result<SpoolReader<Put>, Failure> {
-    if path == Path::new("-") {
-        if context.is_shell {
-            let message = "the shell reads its commands from standard input; give a FILE";
-            return Err(Failure::usage(message));
-        }
-        return read_sorted(io::stdin().lock(), "standard input", keys);
-    }
-
-    let name = path.display().to_string();
-    let file = File::open(path);
-    let file = file.map_err(|error| Failure::usage(format!("cannot open {name}: {error}")))?;
-    read_sorted(file, &name, keys)
-}
-
-/// Reads and checks a whole file. An export is sorted already, so it can have any size.
+/// Reads the selected keys of a file. An export is sorted already, so it can have any size.
 fn read_sorted(
-    source: impl Read,
-    name: &str,
+    context: &Context,
+    path: &Path,
     keys: &KeyRange,
 ) -> Result<SpoolReader<Put>, Failure> {
     let mut spool = Spool::new();
@@ -135,7 +122,7 @@ fn read_sorted(
     let mut is_sorted = true;
     let mut bytes = 0;
 
-    key_file::read(source, name, |record| {
+    key_file::read(context, path, |record| {
         if !keys.contains(&record.key) {
             return Ok(());
         }
@@ -150,18 +137,20 @@ fn read_sorted(
         return Ok(records);
     }
     if bytes > SORTED_BYTES_MAX {
-        let message = format!("the keys in {name} are not in byte order, and too many to sort");
+        let message = "the keys of the file are not in byte order, and too many to sort";
         return Err(Failure::new(Exit::Refused, message)
             .hint("compare fewer keys at a time, with a longer --prefix"));
     }
     sort(records)
 }
 
-/// Sorts records by key. Of several with the same key, the last one counts.
+/// Sorts records by key. Fails if a key occurs twice, as `import` does.
 fn sort(mut records: SpoolReader<Put>) -> Result<SpoolReader<Put>, Failure> {
     let mut values = BTreeMap::new();
     while let Some(record) = records.read()? {
-        values.insert(record.key, record.value);
+        if values.insert(record.key.clone(), record.value).is_some() {
+            return Err(key_file::repeated(&record.key));
+        }
     }
 
     let mut sorted = Spool::new();

@@ -7,11 +7,11 @@ use serde_json::json;
 
 use super::replay::Replay;
 use super::selection::Selection;
-use super::{check_exists, check_order, newest_revision, note, revision};
+use super::{check_exists, check_order, newest_revision, revision};
 use crate::commands::watch::print_event;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::output::Output;
+use crate::output::{Output, note};
 
 /// How often to look for the oldest revision. It moves on while a busy node discards history.
 const START_ATTEMPTS_MAX: u32 = 10;
@@ -21,7 +21,8 @@ const START_ATTEMPTS_MAX: u32 = 10;
 /// Print one line per change, oldest first: the revision, `put` or `delete`, the key and the value.
 /// A revision is the number of a change. The store records no time of day.
 ///
-/// The history goes back to the last compaction. To undo revision 17, use `revert --to 16`.
+/// The history goes back to the last compaction. To undo revision 17 and all later ones, use
+/// `revert --to 16`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -30,7 +31,7 @@ Example:
   raft-cli history --all --from 17 --to 17   what did revision 17 do?")]
 pub(crate) struct HistoryArgs {
     #[command(flatten)]
-    selection: Selection,
+    pub(crate) selection: Selection,
     /// Start at this revision [default: the oldest]
     #[arg(long, visible_alias = "rev", value_name = "REVISION", value_parser = revision())]
     from: Option<Revision>,
@@ -74,13 +75,13 @@ pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome
     context.output.flush()?;
     let selection = &args.selection;
     match last_change {
-        None => note(format!(
-            "no changes in revisions {first} to {last}{}",
-            selection.prefix_advice()
-        )),
+        None => {
+            note(format!("no changes in revisions {first} to {last}"));
+            selection.note_no_match();
+        }
         // It is easy to name the revision of the mistake instead of the one before it.
         Some(revision) if revision > first && context.output.is_terminal() => note(format!(
-            "to undo only the last of these revisions: raft-cli revert {selection} --to {}",
+            "to undo revision {revision} and any later ones: raft-cli revert {selection} --to {}",
             revision - 1
         )),
         Some(_) => {}

@@ -5,7 +5,6 @@
 //! - `selection` is the keys that the arguments name.
 //! - `replay` reads the changes between two revisions.
 //! - `comparison` finds the differences between two states.
-//! - `spool` keeps a list that may not fit into memory.
 
 mod comparison;
 pub(super) mod diff;
@@ -13,10 +12,6 @@ pub(super) mod history;
 mod replay;
 pub(super) mod revert;
 mod selection;
-mod spool;
-
-use std::fmt;
-use std::io::{self, Write};
 
 use clap::builder::RangedU64ValueParser;
 use raft_kv_client::api::{KeyRange, Revision, RevisionError};
@@ -52,10 +47,4 @@ fn check_order(from: Option<Revision>, to: Option<Revision>) -> Outcome {
         }
         _ => Ok(()),
     }
-}
-
-/// Prints a note for people on standard error.
-fn note(text: impl fmt::Display) {
-    // If standard error cannot be written, there is no other place to report that.
-    let _ = writeln!(io::stderr(), "note: {text}");
 }

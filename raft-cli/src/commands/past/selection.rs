@@ -7,15 +7,15 @@ use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::api::KeyRange;
 
-use crate::output::{printable, quote};
-use crate::values::name;
+use crate::output::quote;
+use crate::values::{name, note_no_match, prefix_arguments};
 
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
-pub(super) struct Selection {
+pub(crate) struct Selection {
     /// One key
     #[arg(value_parser = name())]
-    key: Option<OsString>,
+    pub(crate) key: Option<OsString>,
     /// Select all keys that start with PREFIX
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
@@ -38,15 +38,9 @@ impl Selection {
         self.prefix.as_ref().is_some_and(|prefix| prefix.is_empty())
     }
 
-    /// What to say if a single key gives no result, because it was probably meant as a prefix.
-    pub(super) fn prefix_advice(&self) -> String {
-        match &self.key {
-            Some(key) => {
-                let key = printable(&quote(key));
-                format!("; for the keys that start with it, use --prefix {key}")
-            }
-            None => String::new(),
-        }
+    /// Says what to type instead, after a command has found nothing.
+    pub(super) fn note_no_match(&self) {
+        note_no_match(&self.keys());
     }
 }
 
@@ -54,11 +48,11 @@ impl Selection {
 impl fmt::Display for Selection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.key, &self.prefix) {
-            (Some(key), _) => f.write_str(&printable(&quote(key))),
-            (None, Some(prefix)) if !prefix.is_empty() => {
-                write!(f, "--prefix {}", printable(&quote(prefix)))
+            (Some(key), _) => f.write_str(&quote(key)),
+            (None, prefix) => {
+                let prefix = prefix.as_deref().unwrap_or_default().to_string_lossy();
+                f.write_str(&prefix_arguments(&prefix))
             }
-            (None, _) => f.write_str("--all"),
         }
     }
 }

@@ -53,6 +53,8 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; scr
 
 /// Keeps browsers from loading an answer into the page of another site, such as by an `img` tag.
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+/// Another site that opens a page of ours gets no handle to its window.
+const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 
 /// The files that the pages load. They tell nothing about the cluster.
 const FILES: [&str; 4] = ["/page.css", "/page.js", "/tabs.css", "/favicon.ico"];
@@ -236,6 +238,7 @@ impl Site {
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (header::REFERRER_POLICY, "no-referrer"),
             (RESOURCE_POLICY, "same-origin"),
+            (OPENER_POLICY, "same-origin"),
             (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         ] {
             headers.insert(name, HeaderValue::from_static(value));
@@ -423,7 +426,7 @@ impl Site {
             // Some browsers ask for it, and would show an error in their console.
             "/favicon.ico" => answer(StatusCode::NO_CONTENT, TEXT, ""),
             _ => {
-                let pages = "there is no such page; there are /status.json, /metrics, /livez, /readyz and /health";
+                let pages = "there is no such page; there are /, /status.json, /metrics, /livez, /readyz and /health";
                 text(StatusCode::NOT_FOUND, pages)
             }
         }

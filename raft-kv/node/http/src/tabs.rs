@@ -3,12 +3,15 @@
 //! The site finds out who the visitor is, and keeps other sites away. The program draws the content
 //! with the rights of that visitor. So unlike the status, a tab is never shared between requests.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap};
+use hyper::http::uri::Authority;
 use hyper::{Request, StatusCode, Uri};
 use raft_node_protocol::access::Token;
+use raft_node_protocol::host_of;
 
 use crate::handler::BoxFuture;
 use crate::html::text;
@@ -145,6 +148,11 @@ pub(crate) async fn respond(
         return answer(StatusCode::FORBIDDEN, HTML, page);
     }
 
+    if is_alias_of_localhost(request.headers()) {
+        let page = r#"<main class="status"><p>Open this page as localhost.</p></main>"#;
+        return answer(StatusCode::FORBIDDEN, HTML, frame.around(page));
+    }
+
     let query = request.uri().query().unwrap_or_default();
     let content = tabs.clone().draw(tab, query.into(), visitor.clone()).await;
     let main = format!(
@@ -166,6 +174,15 @@ fn is_from_other_site(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site");
     let is_other = site.is_some_and(|site| site != "none" && site != "same-origin");
     is_other || headers.contains_key(header::ORIGIN)
+}
+
+/// Whether a request names an address such as `0.0.0.0` or `[::ffff:127.0.0.1]`. It reaches a node
+/// on `localhost`, but a browser does not say which site has caused the request.
+fn is_alias_of_localhost(headers: &HeaderMap) -> bool {
+    let host = headers.get(header::HOST);
+    let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let address = host.and_then(|host| host_of(host.host()).parse::<IpAddr>().ok());
+    address.is_some_and(|address| address.is_unspecified() || address.to_canonical() != address)
 }
 
 /// A main element without data, for a visitor who has followed a link from another site.

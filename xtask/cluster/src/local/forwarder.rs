@@ -22,8 +22,9 @@ use std::time::{Duration, Instant};
 
 use super::frames::{Passed, Reporter};
 
-/// How long a node may take to accept a connection.
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+/// How long a node may take to accept a connection. On Windows, each attempt to reach a dead node
+/// takes all of this time.
+const CONNECT_WITHIN: Duration = Duration::from_millis(if cfg!(windows) { 100 } else { 1000 });
 /// How long to wait for the first bytes of a connection.
 const GREETING_WITHIN: Duration = Duration::from_millis(100);
 const BUFFER_BYTES: usize = 64 * 1024;

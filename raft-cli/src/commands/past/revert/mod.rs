@@ -16,11 +16,11 @@ use self::plan::{Counts, Plan, Transactions};
 use self::writer::Writer;
 use super::comparison::{Comparison, Difference, State, Values};
 use super::selection::Selection;
-use super::{check_exists, newest_revision, note, revision};
+use super::{check_exists, newest_revision, revision};
 use crate::confirm::{can_ask, confirm};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::Output;
+use crate::output::{Output, note};
 use crate::progress;
 
 /// How many keys of each action the preview lists at a terminal, without --dry-run.
@@ -46,7 +46,7 @@ Example:
   raft-cli revert config --to 16 --yes        one key, without a question")]
 pub(crate) struct RevertArgs {
     #[command(flatten)]
-    selection: Selection,
+    pub(crate) selection: Selection,
     /// Go back to the state right after this revision
     #[arg(long, value_name = "REVISION", value_parser = revision())]
     to: Revision,
@@ -55,7 +55,7 @@ pub(crate) struct RevertArgs {
     yes: bool,
     /// List all changes, but do not make them
     #[arg(long)]
-    dry_run: bool,
+    pub(crate) dry_run: bool,
     /// Fail if the keys have changed after this revision, such as that of a dry run
     #[arg(long, value_name = "REVISION", value_parser = revision())]
     if_unchanged_since: Option<Revision>,
@@ -74,7 +74,8 @@ pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
     check_exists(args.to.max(args.if_unchanged_since.unwrap_or(0)), previewed)?;
 
     let mut writer = Writer::new(client, keys, args.if_unchanged_since.unwrap_or(previewed));
-    writer.check_unchanged_until(previewed).await?;
+    let checked = writer.check_unchanged_until(previewed).await;
+    checked.map_err(nothing_changed)?;
 
     let plan = preview(context, &args, previewed).await;
     let plan = plan.map_err(|failure| preview_failure(failure, &args))?;
@@ -94,7 +95,8 @@ pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
 
     let mut transactions = plan.into_transactions()?;
     let progress = progress_bar(counts);
-    let written = write(&mut writer, &mut transactions, &progress).await;
+    let writes = write(&mut writer, &mut transactions, &progress);
+    let written = context.interrupt.or_stop(writes).await;
     progress.finish_and_clear();
     written.map_err(|failure| write_failure(failure, &args, counts, &writer, previewed))?;
 
@@ -172,10 +174,10 @@ fn explain(args: &RevertArgs, counts: Counts, previewed: Revision) {
 
     if counts.written() == 0 && counts.skipped == 0 {
         let to = args.to;
-        let advice = args.selection.prefix_advice();
         note(format!(
-            "nothing differs from revision {to}; to undo a revision, name the one before it{advice}"
+            "nothing differs from revision {to}; to undo a revision, name the one before it"
         ));
+        args.selection.note_no_match();
     } else if counts.written() > 0 && args.dry_run {
         note(format!(
             "to make exactly these changes, replace --dry-run by --yes --if-unchanged-since {previewed}"
@@ -225,25 +227,30 @@ fn write_failure(
 ) -> Failure {
     let written = writer.written();
     if written == 0 && failure.exit == Exit::Unknown {
-        return failure.hint("run the command again; it changes only what still differs");
+        return failure.hint(format!(
+            "run the command again; it changes only what still differs, and --to {previewed} goes back"
+        ));
     }
     if written == 0 {
-        return failure;
+        return nothing_changed(failure);
     }
 
-    // That nothing was changed is true only of the last transaction.
-    if failure.exit == Exit::Unavailable {
-        failure.exit = Exit::Unknown;
-    }
-    let cause = failure.message.trim_start_matches("nothing was changed: ");
     let total = counts.written();
-    failure.message = format!("stopped after {written} of {total} keys: {cause}");
+    failure.message = format!(
+        "stopped after {written} of {total} keys: {}",
+        failure.message
+    );
 
     let selection = &args.selection;
-    failure.hint(format!(
+    failure.after_writing(written).hint(format!(
         "continue with `raft-cli revert {selection} --to {}`, or go back with --to {previewed}; both also undo what others have written since",
         args.to
     ))
+}
+
+fn nothing_changed(mut failure: Failure) -> Failure {
+    failure.message = format!("nothing was changed: {}", failure.message);
+    failure
 }
 
 /// Prints the last line. `revision` is that of the last write, if there was one.

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use raft_kv_client::api::{Delete, KeyRange, Put, Step};
 
 use crate::commands::past::comparison::Difference;
-use crate::commands::past::spool::{Spool, SpoolReader};
 use crate::failure::Failure;
+use crate::spool::{Spool, SpoolReader};
 
 /// The most keys in one transaction.
 pub(super) const KEYS_MAX: usize = 10_000;

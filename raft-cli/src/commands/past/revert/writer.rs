@@ -7,14 +7,13 @@
 //! in a busy cluster while a person reads the preview. A watch has the longer history on disk. If
 //! it finds no change, the writer tries again with the revision that the watch has reached.
 
-use raft_kv_client::api::{
-    Condition, Event, KeyRange, PARTS_MAX, Revision, STEPS_MAX, Step, Transaction,
-};
+use raft_kv_client::api::{Condition, Event, KeyRange, PARTS_MAX, Revision, STEPS_MAX, Step};
 use raft_kv_client::{Client, WatchError};
 
 use super::plan::KEYS_MAX;
 use crate::commands::past::replay::Replay;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::many_keys::grouped;
 use crate::output::DisplayKey;
 
 /// How often to send a transaction whose condition the store cannot decide.
@@ -70,12 +69,8 @@ impl Writer {
         for _ in 0..ATTEMPTS_MAX {
             let unchanged = Condition::unchanged_since(self.keys.clone(), self.checked);
             let mut transaction = self.client.transaction().only_if(unchanged);
-            // A branch has only a few steps, but each of them can be a transaction.
-            for chunk in steps.chunks(STEPS_MAX) {
-                transaction = transaction.then(Step::Transaction(Transaction {
-                    then: chunk.to_vec(),
-                    ..Transaction::default()
-                }));
+            for group in grouped(steps) {
+                transaction = transaction.then(group);
             }
 
             let reply = transaction.await?;
@@ -87,7 +82,7 @@ impl Writer {
             self.check_unchanged_until(reply.revision).await?;
         }
 
-        let message = "nothing was changed: other keys change too fast to verify the preview";
+        let message = "other keys change too fast to verify the preview";
         Err(Failure::new(Exit::Unavailable, message).hint("try again when there are fewer writes"))
     }
 
@@ -119,16 +114,14 @@ fn changed(event: &Event, revision: Revision) -> Failure {
     };
 
     let key = DisplayKey(key);
-    let message = format!(
-        "nothing was changed: key {key} was {action} at revision {revision}, after the preview"
-    );
+    let message = format!("key {key} was {action} at revision {revision}, after the preview");
     Failure::new(Exit::ConditionFailed, message).hint(PREVIEW_HINT)
 }
 
 fn unverified(error: WatchError) -> Failure {
     let mut failure = Failure::from(error);
     if failure.exit == Exit::Compacted {
-        failure.message = "nothing was changed: the history since the preview is compacted".into();
+        failure.message = "the history since the preview is compacted".into();
         return failure.hint(PREVIEW_HINT);
     }
     failure

@@ -1,29 +1,24 @@
 //! Keeps the checked keys and values of an import, because a pipe can be read only once, and a file
 //! can change.
-//!
-//! A small spool is in memory. A large one is in a temporary file that others cannot open, and that
-//! the system removes when the process ends. Each key and each value follows its length.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
 use bytes::Bytes;
-use tempfile::SpooledTempFile;
+use raft_kv_client::api::Put;
 
 use super::batch::{self, Pair};
-use crate::failure::{Exit, Failure, Outcome};
+use crate::failure::{Failure, Outcome};
+use crate::spool::{Spool, SpoolReader};
 
-/// A larger spool moves to a file.
-const MEMORY_BYTES_MAX: usize = 8 << 20;
 /// About how much memory the search for repeated keys may take.
 const SET_BYTES_MAX: u64 = 32 << 20;
 /// About how much memory a key takes in a set, besides its bytes.
 const SET_BYTES_PER_KEY: u64 = 128;
 
-/// Fills a [`Spool`].
-pub(super) struct SpoolWriter {
-    file: BufWriter<SpooledTempFile>,
+/// Collects an [`Input`].
+pub(super) struct InputBuilder {
+    puts: Spool<Put>,
     keys: KeySummary,
     last_key: Bytes,
 }
@@ -36,10 +31,10 @@ struct KeySummary {
     is_ascending: bool,
 }
 
-impl SpoolWriter {
-    pub(super) fn new() -> SpoolWriter {
-        SpoolWriter {
-            file: BufWriter::new(SpooledTempFile::new(MEMORY_BYTES_MAX)),
+impl InputBuilder {
+    pub(super) fn new() -> InputBuilder {
+        InputBuilder {
+            puts: Spool::new(),
             keys: KeySummary {
                 count: 0,
                 bytes: 0,
@@ -49,33 +44,30 @@ impl SpoolWriter {
         }
     }
 
-    pub(super) fn push(&mut self, key: &Bytes, value: &[u8]) -> Outcome {
-        write_bytes(&mut self.file, key).map_err(failure)?;
-        write_bytes(&mut self.file, value).map_err(failure)?;
-
+    pub(super) fn push(&mut self, key: Bytes, value: Bytes) -> Outcome {
         self.keys.count += 1;
         self.keys.bytes += key.len() as u64;
-        self.keys.is_ascending &= *key > self.last_key;
+        self.keys.is_ascending &= key > self.last_key;
         self.last_key = key.clone();
-        Ok(())
+
+        self.puts.push(&Put::new(key, value))
     }
 
-    pub(super) fn finish(self) -> Result<Spool, Failure> {
-        let file = self.file.into_inner();
-        Ok(Spool {
-            file: file.map_err(|error| failure(error.into_error()))?,
+    pub(super) fn finish(self) -> Result<Input, Failure> {
+        Ok(Input {
+            puts: self.puts.into_reader()?,
             keys: self.keys,
         })
     }
 }
 
 /// Keys and values that can be read any number of times.
-pub(super) struct Spool {
-    file: SpooledTempFile,
+pub(super) struct Input {
+    puts: SpoolReader<Put>,
     keys: KeySummary,
 }
 
-impl Spool {
+impl Input {
     /// The number of keys.
     pub(super) fn count(&self) -> u64 {
         self.keys.count
@@ -83,10 +75,9 @@ impl Spool {
 
     /// Starts to read from the first key.
     pub(super) fn batches(&mut self) -> Result<Batches<'_>, Failure> {
-        self.file.rewind().map_err(failure)?;
+        self.puts.rewind()?;
         Ok(Batches {
-            file: BufReader::new(&mut self.file),
-            unread: self.keys.count,
+            puts: &mut self.puts,
             left_over: None,
         })
     }
@@ -101,14 +92,15 @@ impl Spool {
         self.repeated_key_in(set_bytes.div_ceil(SET_BYTES_MAX))
     }
 
-    /// Reads the spool several times. Each pass remembers only its share of the keys.
+    /// Reads the input several times. Each pass remembers only its share of the keys.
     fn repeated_key_in(&mut self, passes: u64) -> Result<Option<Bytes>, Failure> {
         let hasher = RandomState::new();
         for pass in 0..passes {
             let mut seen = HashSet::new();
-            let mut batches = self.batches()?;
-            while let Some(Pair { key, .. }) = batches.next_pair()? {
-                if hasher.hash_one(&key) % passes == pass && !seen.insert(key.clone()) {
+            self.puts.rewind()?;
+            while let Some(Put { key, .. }) = self.puts.read()? {
+                // The set gets a copy, because the key shares its memory with the value.
+                if hasher.hash_one(&key) % passes == pass && !seen.insert(key.to_vec()) {
                     return Ok(Some(key));
                 }
             }
@@ -117,10 +109,9 @@ impl Spool {
     }
 }
 
-/// Reads a [`Spool`] in batches that fit into one request.
+/// Reads an [`Input`] in batches that fit into one request.
 pub(super) struct Batches<'a> {
-    file: BufReader<&'a mut SpooledTempFile>,
-    unread: u64,
+    puts: &'a mut SpoolReader<Put>,
     /// The pair that did not fit into the last batch.
     left_over: Option<Pair>,
 }
@@ -142,59 +133,35 @@ impl Batches<'_> {
     }
 
     fn next_pair(&mut self) -> Result<Option<Pair>, Failure> {
-        if self.left_over.is_some() || self.unread == 0 {
-            return Ok(self.left_over.take());
+        if let Some(pair) = self.left_over.take() {
+            return Ok(Some(pair));
         }
 
-        self.unread -= 1;
-        let key = read_bytes(&mut self.file).map_err(failure)?;
-        let value = read_bytes(&mut self.file).map_err(failure)?;
-        Ok(Some(Pair { key, value }))
+        let put = self.puts.read()?;
+        Ok(put.map(|Put { key, value, .. }| Pair { key, value }))
     }
-}
-
-fn write_bytes(file: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
-    file.write_all(&bytes.len().to_ne_bytes())?;
-    file.write_all(bytes)
-}
-
-fn read_bytes(file: &mut impl Read) -> io::Result<Bytes> {
-    let mut length = [0; size_of::<usize>()];
-    file.read_exact(&mut length)?;
-
-    let mut bytes = vec![0; usize::from_ne_bytes(length)];
-    file.read_exact(&mut bytes)?;
-    Ok(bytes.into())
-}
-
-fn failure(error: io::Error) -> Failure {
-    let dir = std::env::temp_dir();
-    let message = format!("cannot keep the input in {}: {error}", dir.display());
-    let variable = if cfg!(windows) { "TMP" } else { "TMPDIR" };
-    Failure::new(Exit::Other, message)
-        .hint(format!("set {variable} to a directory with enough space"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn spool(keys: impl IntoIterator<Item = u32>, value: &[u8]) -> Spool {
-        let mut writer = SpoolWriter::new();
+    fn input(keys: impl IntoIterator<Item = u32>, value: &Bytes) -> Input {
+        let mut builder = InputBuilder::new();
         for key in keys {
-            writer.push(&format!("{key:04}").into(), value).unwrap();
+            let key = format!("{key:04}");
+            builder.push(key.into(), value.clone()).unwrap();
         }
-        writer.finish().unwrap()
+        builder.finish().unwrap()
     }
 
     #[test]
-    fn a_large_spool_is_in_a_file_and_can_be_read_twice() {
-        let value = vec![7; 400 << 10];
-        let mut spool = spool(0..23, &value);
-        assert!(spool.file.is_rolled());
+    fn a_large_input_can_be_read_twice() {
+        let value = Bytes::from(vec![7; 400 << 10]);
+        let mut input = input(0..23, &value);
 
         for _ in 0..2 {
-            let mut batches = spool.batches().unwrap();
+            let mut batches = input.batches().unwrap();
             let mut sizes = Vec::new();
             while let Some(pairs) = batches.next_batch().unwrap() {
                 assert!(pairs.iter().all(|pair| pair.value == value));
@@ -207,10 +174,10 @@ mod tests {
     #[test]
     fn a_repeated_key_is_found_with_any_number_of_passes() {
         for passes in 1..20 {
-            let mut distinct = spool((0..50).rev(), b"");
+            let mut distinct = input((0..50).rev(), &Bytes::new());
             assert_eq!(distinct.repeated_key_in(passes).unwrap(), None);
 
-            let mut repeated = spool((0..50).chain([17]), b"");
+            let mut repeated = input((0..50).chain([17]), &Bytes::new());
             assert_eq!(repeated.repeated_key_in(passes).unwrap().unwrap(), "0017");
         }
     }

@@ -15,27 +15,27 @@ use crate::failure::{Exit, Failure, Outcome};
 const MEMORY_BYTES_MAX: usize = 8 << 20;
 
 /// A list that is being written. Each element is stored as its length and its encoding.
-pub(super) struct Spool<T> {
+pub(crate) struct Spool<T> {
     file: BufWriter<SpooledTempFile>,
     element: PhantomData<T>,
 }
 
 impl<T: Serialize> Spool<T> {
-    pub(super) fn new() -> Spool<T> {
+    pub(crate) fn new() -> Spool<T> {
         Spool {
             file: BufWriter::new(SpooledTempFile::new(MEMORY_BYTES_MAX)),
             element: PhantomData,
         }
     }
 
-    pub(super) fn push(&mut self, element: &T) -> Outcome {
+    pub(crate) fn push(&mut self, element: &T) -> Outcome {
         let encoded = packed::append(Vec::new(), element);
         let length = encoded.len().to_ne_bytes();
         self.file.write_all(&length).map_err(failure)?;
         self.file.write_all(&encoded).map_err(failure)
     }
 
-    pub(super) fn into_reader(self) -> Result<SpoolReader<T>, Failure> {
+    pub(crate) fn into_reader(self) -> Result<SpoolReader<T>, Failure> {
         let file = self.file.into_inner();
         let mut file = file.map_err(|error| failure(error.into_error()))?;
         file.rewind().map_err(failure)?;
@@ -47,14 +47,19 @@ impl<T: Serialize> Spool<T> {
 }
 
 /// A list that is being read.
-pub(super) struct SpoolReader<T> {
+pub(crate) struct SpoolReader<T> {
     file: BufReader<SpooledTempFile>,
     element: PhantomData<T>,
 }
 
 impl<T: DeserializeOwned> SpoolReader<T> {
+    /// Goes back to the first element.
+    pub(crate) fn rewind(&mut self) -> Outcome {
+        self.file.rewind().map_err(failure)
+    }
+
     /// The next element, or None at the end.
-    pub(super) fn read(&mut self) -> Result<Option<T>, Failure> {
+    pub(crate) fn read(&mut self) -> Result<Option<T>, Failure> {
         if self.file.fill_buf().map_err(failure)?.is_empty() {
             return Ok(None);
         }
@@ -73,7 +78,9 @@ impl<T: DeserializeOwned> SpoolReader<T> {
 fn failure(error: io::Error) -> Failure {
     let dir = std::env::temp_dir();
     let message = format!("cannot use a temporary file in {}: {error}", dir.display());
-    Failure::new(Exit::Other, message).hint("free space there, or set TMPDIR to another directory")
+    let variable = if cfg!(windows) { "TMP" } else { "TMPDIR" };
+    let hint = format!("free space there, or set {variable} to another directory");
+    Failure::new(Exit::Other, message).hint(hint)
 }
 
 #[cfg(test)]
