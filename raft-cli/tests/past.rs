@@ -143,8 +143,10 @@ fn revert_restores_the_keys_at_one_revision_and_can_be_undone() {
     let world = after_a_mistake();
     let preview = "change\tapp/a\t5\t1\ncreate\tapp/b\t2\ndelete\tapp/new\t4\n";
 
-    cli(&world, "revert --prefix app/ --to 4 --yes")
-        .ok(&format!("{preview}OK 9; to undo this revert, use --to 8\n"));
+    let reverted = cli(&world, "revert --prefix app/ --to 4 --yes");
+    reverted.exits(0).says("this also undoes later writes");
+    let result = "OK 9; to undo this revert, use --to 8\n";
+    assert_eq!(reverted.out, format!("{preview}{result}"));
     cli(&world, "range --prefix app/").ok("app/a\t1\napp/b\t2\napp/same\t3\n");
     cli(&world, "get other").ok("6\n");
     // Watchers of a key that was right already see no change.
@@ -155,6 +157,16 @@ fn revert_restores_the_keys_at_one_revision_and_can_be_undone() {
 
     cli(&world, "revert --prefix app/ --to 8 --yes").exits(0);
     cli(&world, "diff --all --from 8").ok("");
+}
+
+#[test]
+fn an_export_of_an_old_revision_brings_back_only_the_deleted_keys() {
+    let world = after_a_mistake();
+    let old = cli(&world, "export --prefix app/ --rev 4").out;
+
+    let mut import = world.command(&words("import --skip-existing"));
+    world.run(&mut import, &old).exits(0);
+    cli(&world, "diff --all --from 8").ok("create\tapp/b\t2\n");
 }
 
 #[test]
@@ -385,6 +397,7 @@ fn at_a_terminal_history_names_the_revert_and_revert_asks() {
     let world = World::new(1);
     fill(&world, 12, 50);
     delete_all(&world);
+    cli(&world, "put app/later 1").exits(0);
     let at_terminal = |arguments: &str, answer: &str| {
         let line = format!("{} {arguments}", env!("CARGO_BIN_EXE_raft-cli"));
         let mut script = std::process::Command::new("script");
@@ -399,8 +412,11 @@ fn at_a_terminal_history_names_the_revert_and_revert_asks() {
 
     let declined = at_terminal(advice, "n\n");
     assert!(declined.contains("… and 2 more"), "{declined}");
-    assert!(declined.contains("create 12 keys? [y/N]"), "{declined}");
-    assert_eq!(revision(&world), 3);
+    assert!(
+        declined.contains("create 12 keys, delete 1 key? [y/N]"),
+        "{declined}"
+    );
+    assert_eq!(revision(&world), 4);
 
     at_terminal(advice, "y\n");
     cli(&world, "diff --all --from 2").ok("");

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::many_keys::Pages;
-use crate::output::{bytes_json, note, table};
+use crate::output::{bytes_json, note, quote, table};
 use crate::values::{format_lease_id, name};
 
 /// The most clients of one lock that are listed. The others are only counted.
@@ -58,10 +58,10 @@ struct Queue {
 }
 
 pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
-    let names = match args.name {
-        Some(name) => BTreeSet::from([name.into_encoded_bytes().into()]),
+    let names = match &args.name {
+        Some(name) => BTreeSet::from([Bytes::copy_from_slice(name.as_encoded_bytes())]),
         None => {
-            let prefix = args.prefix.unwrap_or_default().into_encoded_bytes();
+            let prefix = args.prefix.clone().unwrap_or_default().into_encoded_bytes();
             find_names(context, prefix.into()).await?
         }
     };
@@ -78,6 +78,12 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
         context.output.json(&json!({ "locks": locks }))?;
     } else if queues.is_empty() {
         note("no lock is held");
+        if let Some(name) = &args.name {
+            let name = quote(name);
+            note(format_args!(
+                "NAME is one lock; for several, use --prefix {name}"
+            ));
+        }
     } else {
         let heading = ["LOCK", "STATE", "TOKEN", "KEY", "VALUE"];
         let rows: Vec<Vec<String>> = queues.iter().flat_map(queue_rows).collect();

@@ -81,6 +81,10 @@ async fn history(reader: &Reader, version: &Version, shown: Revision) -> Result<
             Ok(Some(kv)) => {
                 rows += &row(version, &kv, revision, shown);
                 older = (kv.version > 1).then(|| kv.mod_revision - 1);
+                if older.is_none() {
+                    let command = show::command_for("history", &version.key);
+                    end = format!("To see whether it existed before: {command}");
+                }
             }
             Ok(None) => end = "The key was deleted.".into(),
             Err(error @ (Error::Compacted { .. } | Error::Refused(_))) => {

@@ -58,7 +58,7 @@ pub(super) async fn draw(reader: &Reader, from: &Bytes) -> Result<String, Error>
         let command = command("raft-cli lock nightly -- sleep 60");
         format!(r#"<p class="hint">A lock is listed while a client holds it. Try: {command}</p>"#)
     } else {
-        let headings = ["Name", "Client", "Lease", "Value", "Since revision"];
+        let headings = ["Name", "State", "Lease", "Value", "Token"];
         show::table("locks", &headings, &rows)
     };
     let scope = search::scope(from, next.as_ref());

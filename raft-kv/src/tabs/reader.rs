@@ -4,6 +4,7 @@
 //! the parts that the visitor's grants cover. The store still checks each of these reads.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{
@@ -25,6 +26,8 @@ const SCAN_KEYS_MAX: u64 = 10_000;
 /// million keys of 32 bytes.
 const SCAN_READS_MAX: usize = 250;
 const SCAN_BYTES_MAX: usize = 32 << 20;
+/// A busy node ends a scan earlier. So it shows a part, and does not miss the request's deadline.
+const SCAN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Makes a reader whose reads end at a deadline.
 pub(super) type Connect = dyn Fn(Visitor, Instant) -> Result<Reader, Error> + Send + Sync;
@@ -221,6 +224,7 @@ impl Reader {
             to: None,
         };
 
+        let begun = Instant::now();
         let mut bytes = 0;
         for _ in 0..SCAN_READS_MAX {
             let chunk = self.keys(&span, SCAN_KEYS_MAX).await?;
@@ -233,7 +237,7 @@ impl Reader {
             }
 
             bytes += chunk.kvs.iter().map(|kv| kv.key.len()).sum::<usize>();
-            if bytes >= SCAN_BYTES_MAX {
+            if bytes >= SCAN_BYTES_MAX || begun.elapsed() >= SCAN_TIME_MAX {
                 break;
             }
         }

@@ -36,7 +36,7 @@ pub(super) async fn draw(reader: &Reader, text: &str, from: &Bytes) -> Result<St
     let scope = scope(from, next.as_ref());
     let heading = format!("<h2>{found} with “{}”{scope}</h2>", show::short(&bytes));
     let table = if rows.is_empty() {
-        String::new()
+        r#"<p class="hint">Values are not searched.</p>"#.to_owned()
     } else {
         show::table("found", &["Key", "Revision"], &rows.concat())
     };

@@ -45,7 +45,7 @@ pub(crate) struct DiffArgs {
     #[command(flatten)]
     pub(crate) selection: Selection,
     /// Take the old state from this revision
-    #[arg(long, value_name = "REVISION", value_parser = revision())]
+    #[arg(long, alias = "rev", value_name = "REVISION", value_parser = revision())]
     from: Option<Revision>,
     /// Take the old state from a file that `export` wrote; - for standard input
     #[arg(long, value_name = "FILE")]

@@ -59,6 +59,7 @@ pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome
 
     let mut summary = Summary::default();
     let mut last_change = None;
+    let mut last_deletion = None;
     while let Some(update) = next {
         if args.summary {
             summary.add(&mut context.output, &update)?;
@@ -69,12 +70,17 @@ pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome
         }
 
         last_change = Some(update.revision);
+        let is_deletion = |event| matches!(event, &Event::Deleted { .. });
+        if update.events.iter().any(is_deletion) {
+            last_deletion = last_change;
+        }
         next = replay.next().await.map_err(failure)?;
     }
 
     context.output.flush()?;
     let selection = &args.selection;
-    match last_change {
+    // A deletion is the most likely mistake, also if other writes have followed.
+    match last_deletion.or(last_change) {
         None => {
             note(format!("no changes in revisions {first} to {last}"));
             selection.note_no_match();

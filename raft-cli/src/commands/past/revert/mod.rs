@@ -39,16 +39,19 @@ const LISTED_MAX: u64 = 10;
 /// Up to 10,000 changed keys and 1.5 MiB are written atomically. More take several transactions,
 /// and the preview says so. If these are interrupted, run the same command again to continue.
 #[derive(Args, Debug)]
-#[command(after_help = "\
+#[command(aliases = ["undo", "rollback"], after_help = "\
 Example:
   raft-cli history --prefix app/ --summary    shows that revision 17 deleted the keys
   raft-cli revert --prefix app/ --to 16       brings them back
-  raft-cli revert config --to 16 --yes        one key, without a question")]
+  raft-cli revert config --to 16 --yes        one key, without a question
+
+To bring back only the deleted keys, and keep all later writes:
+  raft-cli export --prefix app/ --rev 16 | raft-cli import --skip-existing")]
 pub(crate) struct RevertArgs {
     #[command(flatten)]
     pub(crate) selection: Selection,
-    /// Go back to the state right after this revision
-    #[arg(long, value_name = "REVISION", value_parser = revision())]
+    /// Go back to the state right after this revision; `history` lists them
+    #[arg(long, alias = "rev", value_name = "REVISION", value_parser = revision())]
     to: Revision,
     /// Do not ask
     #[arg(short, long)]
@@ -163,7 +166,12 @@ fn preview_failure(failure: Failure, args: &RevertArgs) -> Failure {
 /// Says what the list of the preview does not show.
 fn explain(args: &RevertArgs, counts: Counts, previewed: Revision) {
     if counts.skipped > 0 {
-        note("skipped keys have a lease, or had one at that revision; they stay as they are");
+        note(
+            "skipped keys have a lease, or had one at that revision; to keep a key from expiring, `put` it without one",
+        );
+    }
+    if counts.created > 0 && counts.changed + counts.deleted > 0 {
+        note("this also undoes later writes; to bring back only the deleted keys, see --help");
     }
     if counts.transactions > 1 {
         note(format!(
