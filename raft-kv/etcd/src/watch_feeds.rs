@@ -533,9 +533,9 @@ mod tests {
 
     #[test]
     fn progress_is_due_between_the_history_and_the_future() {
-        let is_due = |start, seen| watcher(start, 10).is_progress_due(seen, true, Duration::MAX);
-        assert!(!is_due(2, 9) && is_due(2, 10));
-        assert!(!is_due(20, 18) && is_due(20, 19));
+        let is_due = |start, seen| watcher(start, 100).is_progress_due(seen, true, Duration::MAX);
+        assert!(!is_due(2, 99) && is_due(2, 100));
+        assert!(!is_due(200, 198) && is_due(200, 199));
     }
 
     #[test]
