@@ -1,0 +1,216 @@
+//! The exit status and the hint for each error of the client.
+
+use raft_kv_client::api::{Denied, DeniedAction, KvError, Refusal, RequestError, RevisionError};
+use raft_kv_client::{AdminError, ConnectError, ReadError, WatchError, WriteError, WriteRefusal};
+use serde_json::{Value, json};
+
+use super::{Exit, Failure};
+use crate::output::{DisplayKey, kv_json, quote};
+
+/// What to do if a node does not know who asks.
+pub(super) const PROOF_HINT: &str =
+    "use --tls-dir with the certificate of a user, or add --token-file; an admin can create both";
+
+impl Failure {
+    /// A node has refused the request.
+    pub(crate) fn refused(error: &RequestError) -> Failure {
+        let failure = Failure::new(Exit::Refused, error.to_string());
+        match error {
+            RequestError::App(KvError::Forbidden(denied)) => failure.hint(denied_hint(denied)),
+            RequestError::UnknownUser(user) => failure.hint(denied_hint(&Denied {
+                user: user.clone(),
+                action: DeniedAction::Anything,
+            })),
+            RequestError::Unauthenticated => failure.hint(PROOF_HINT),
+            RequestError::App(KvError::ShareUsed { user, .. }) => failure.hint(format!(
+                "an admin can set a limit in percent of --state-max: raft-cli user limit {user} 60"
+            )),
+            _ => failure,
+        }
+    }
+
+    /// The revision is no longer available. `oldest` is the oldest one that is.
+    fn compacted(message: String, oldest: u64) -> Failure {
+        Failure {
+            detail: Some(("oldest", json!(oldest))),
+            ..Failure::new(Exit::Compacted, message)
+        }
+    }
+}
+
+impl From<ConnectError> for Failure {
+    fn from(error: ConnectError) -> Failure {
+        let failure = Failure::usage(error.to_string());
+        if failure.message.to_lowercase().contains("permission denied") {
+            failure.hint(
+                "the files belong to another user, such as root; for the daily backup: chown -R raft-kv: /etc/raft-kv/admin",
+            )
+        } else {
+            failure
+        }
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Failure {
+        match error {
+            ReadError::Refused(error) => Failure::refused(&error),
+            ReadError::Revision(error @ RevisionError::Compacted { oldest }) => {
+                Failure::compacted(error.to_string(), oldest)
+            }
+            ReadError::Revision(error) => Failure::new(Exit::Refused, error.to_string()),
+            ReadError::Unavailable(failure) => Failure::unavailable(&failure),
+        }
+    }
+}
+
+impl From<WriteError> for Failure {
+    fn from(error: WriteError) -> Failure {
+        let message = error.to_string();
+        match error {
+            WriteError::ConditionFailed { current, .. } => {
+                let message = match &current {
+                    Some(kv) => format!(
+                        "the condition does not hold: key {} is at revision {}",
+                        DisplayKey(&kv.key),
+                        kv.mod_revision
+                    ),
+                    None => "the condition does not hold: there is no such key".to_owned(),
+                };
+                let current = current.as_ref().map_or(Value::Null, kv_json);
+                Failure {
+                    detail: Some(("current", current)),
+                    ..Failure::new(Exit::ConditionFailed, message)
+                }
+            }
+            WriteError::Refused(WriteRefusal::Store(Refusal::NoSuchLease)) => {
+                Failure::new(Exit::NotFound, message)
+            }
+            WriteError::Refused(WriteRefusal::Store(Refusal::ReplyTooLarge)) => {
+                Failure::new(Exit::Refused, message)
+                    .hint("use fewer keys at a time, or leave out --prev")
+            }
+            WriteError::Refused(refusal) => refused_write(&refusal),
+            WriteError::NotApplied(failure) => Failure {
+                // Keep the message of the write error, because only it says that nothing was
+                // applied.
+                message,
+                ..Failure::unavailable(&failure)
+            },
+            WriteError::Unknown(_) => Failure::new(Exit::Unknown, message)
+                .hint("read the key before you try again: the write may have been applied, or may be applied later"),
+        }
+    }
+}
+
+impl From<WatchError> for Failure {
+    fn from(error: WatchError) -> Failure {
+        let message = error.to_string();
+        match error {
+            WatchError::Compacted { oldest } => Failure::compacted(message, oldest)
+                .hint("read the current data, then watch again with --rev and the next revision"),
+            WatchError::Refused(error) => Failure::refused(&error),
+            WatchError::Unavailable(failure) => Failure::unavailable(&failure),
+        }
+    }
+}
+
+impl From<AdminError> for Failure {
+    fn from(error: AdminError) -> Failure {
+        let message = error.to_string();
+        match error {
+            AdminError::Refused(error) => Failure::refused(&error),
+            AdminError::NotApplied(failure) => Failure::unavailable(&failure),
+            AdminError::Unknown(_) => Failure::new(Exit::Unknown, message)
+                .hint("see `raft-cli member list`; it is safe to run the command again"),
+        }
+    }
+}
+
+/// A write that a node or the store has refused.
+pub(crate) fn refused_write(refusal: &WriteRefusal) -> Failure {
+    match refusal {
+        WriteRefusal::Request(error) => Failure::refused(error),
+        WriteRefusal::Store(error @ Refusal::AccessChanged { .. }) => {
+            Failure::new(Exit::Refused, error.to_string()).hint(
+                "compare the file with `access show`, or remove `version` from it to replace everything",
+            )
+        }
+        WriteRefusal::Store(Refusal::Forbidden(denied)) => {
+            Failure::refused(&RequestError::App(KvError::Forbidden(denied.clone())))
+        }
+        refusal => Failure::new(Exit::Refused, refusal.to_string()),
+    }
+}
+
+/// The command with which an admin can allow a request.
+fn denied_hint(denied: &Denied) -> String {
+    let user = &denied.user;
+    let grant = match &denied.action {
+        DeniedAction::Read(keys) => format!("r:{keys}"),
+        DeniedAction::Write(keys) => format!("w:{keys}"),
+        DeniedAction::Anything if !user.is_empty() => {
+            return format!(
+                "an admin can add the user, unless it was removed: raft-cli user add {user}"
+            );
+        }
+        _ => return "use --tls-dir with the certificate of the user admin".to_owned(),
+    };
+
+    // A key can contain characters that the shell would interpret.
+    let grant = quote(grant);
+    format!("an admin can allow it: raft-cli user allow {user} {grant}")
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use raft_kv_client::api::KeyRange;
+    use raft_kv_client::{Cause, Failure as ClientFailure};
+
+    use super::*;
+
+    #[test]
+    fn an_error_in_json_says_whether_the_write_may_have_been_applied() {
+        let failure = ClientFailure {
+            cause: Cause::Deadline,
+            endpoints: Vec::new(),
+        };
+        let unknown = Failure::from(WriteError::Unknown(failure.clone()));
+        assert_eq!(unknown.exit as u8, 7);
+        assert_eq!(
+            unknown.json(),
+            json!({"error": {
+                "code": "unknown",
+                "message": "outcome unknown, it may have been applied: no answer in time",
+                "maybe_applied": true
+            }})
+        );
+        let not_applied = Failure::from(WriteError::NotApplied(failure));
+        assert_eq!(not_applied.exit as u8, 6);
+        assert_eq!(not_applied.json()["error"]["maybe_applied"], json!(false));
+    }
+
+    #[test]
+    fn a_refused_read_names_the_command_that_allows_it() {
+        let hint = |keys| {
+            denied_hint(&Denied {
+                user: "web".into(),
+                action: DeniedAction::Read(Box::new(keys)),
+            })
+        };
+        let allow = "an admin can allow it: raft-cli user allow web";
+        let app = KeyRange::Prefix(Bytes::from_static(b"/app/"));
+        assert_eq!(hint(app), format!("{allow} 'r:/app/*'"));
+        // This is one key, and not all of them.
+        let star = KeyRange::Key(Bytes::from_static(b"*"));
+        assert_eq!(hint(star), format!(r"{allow} 'r:\x2a'"));
+    }
+
+    #[test]
+    fn a_certificate_of_another_user_has_a_hint() {
+        let denied = "tls.key: Permission denied (os error 13)";
+        let failure = Failure::from(ConnectError::Tls(denied.into()));
+        assert!(failure.hint.unwrap().contains("chown"));
+    }
+}

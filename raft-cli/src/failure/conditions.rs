@@ -1,0 +1,159 @@
+//! Says which condition of a write does not hold.
+
+use bytes::Bytes;
+use raft_kv_client::WriteError;
+use raft_kv_client::api::{Condition, KeyValue, Token};
+
+use super::Failure;
+use crate::output::DisplayKey;
+
+/// The conditions of a write, to report which one does not hold.
+#[derive(Debug, Default)]
+pub(crate) struct Conditions {
+    pub(crate) absent: bool,
+    pub(crate) revision: Option<u64>,
+    pub(crate) value: Option<Bytes>,
+    /// The key that holds a lock, and the fencing token.
+    pub(crate) lock: Option<(Bytes, Token)>,
+}
+
+impl Conditions {
+    /// Requires that the lock is still held.
+    pub(crate) fn lock(&self) -> Option<Condition> {
+        let (key, token) = self.lock.clone()?;
+        Some(Condition::create_revision(key, token))
+    }
+
+    /// The failure of a write of `key` that was sent with these conditions.
+    pub(crate) fn failure(&self, key: &[u8], error: WriteError) -> Failure {
+        let reason = match &error {
+            WriteError::ConditionFailed { current, .. } => self.reason(key, current.as_ref()),
+            _ => None,
+        };
+
+        let mut failure = Failure::from(error);
+        if let Some(reason) = reason {
+            failure.message = format!("the condition does not hold: {reason}");
+        }
+        failure
+    }
+
+    /// Says which condition does not hold. `current` is the key-value that the failed condition is
+    /// about.
+    fn reason(&self, key: &[u8], current: Option<&KeyValue>) -> Option<String> {
+        // It may be the lock's key, if that was deleted and created again. Then the lock is lost.
+        let current = current.filter(|current| current.key == key);
+        let key = DisplayKey(key);
+        let Some(current) = current else {
+            // Revision 0 asks for a missing key, so that condition holds.
+            let needs_key =
+                self.revision.is_some_and(|revision| revision != 0) || self.value.is_some();
+            let no_key = needs_key.then(|| format!("there is no key {key}"));
+            let no_lock = self.lock.as_ref().map(|(key, token)| {
+                let key = DisplayKey(key);
+                format!("key {key} does not hold a lock with token {token}")
+            });
+            return match (no_key, no_lock) {
+                (Some(no_key), Some(no_lock)) => Some(format!("{no_key}, or {no_lock}")),
+                (no_key, no_lock) => no_key.or(no_lock),
+            };
+        };
+
+        let at = current.mod_revision;
+        if self.absent || self.revision == Some(0) {
+            return Some(format!("key {key} already exists (revision {at})"));
+        }
+        if let Some(revision) = self.revision
+            && revision != at
+        {
+            return Some(format!("key {key} is at revision {at}, not {revision}"));
+        }
+        if self
+            .value
+            .as_ref()
+            .is_some_and(|value| *value != current.value)
+        {
+            return Some(format!("key {key} has another value (revision {at})"));
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_failed_condition_is_named() {
+        let current = KeyValue {
+            key: Bytes::from_static(b"a"),
+            value: Bytes::from_static(b"v"),
+            create_revision: 2,
+            mod_revision: 6,
+            version: 3,
+            lease: 0,
+        };
+        let cases = [
+            (true, None, None, "key \"a\" already exists (revision 6)"),
+            (
+                false,
+                Some(0),
+                None,
+                "key \"a\" already exists (revision 6)",
+            ),
+            (false, Some(4), None, "key \"a\" is at revision 6, not 4"),
+            (
+                false,
+                Some(4),
+                Some("x"),
+                "key \"a\" is at revision 6, not 4",
+            ),
+            (
+                false,
+                Some(6),
+                Some("x"),
+                "key \"a\" has another value (revision 6)",
+            ),
+            (
+                false,
+                None,
+                Some("x"),
+                "key \"a\" has another value (revision 6)",
+            ),
+        ];
+        for (absent, revision, value, reason) in cases {
+            let conditions = Conditions {
+                absent,
+                revision,
+                value: value.map(Bytes::from),
+                lock: None,
+            };
+            assert_eq!(
+                conditions.reason(b"a", Some(&current)).as_deref(),
+                Some(reason)
+            );
+        }
+        let conditions = Conditions {
+            revision: Some(6),
+            ..Conditions::default()
+        };
+        assert_eq!(
+            conditions.reason(b"a", None).as_deref(),
+            Some("there is no key \"a\"")
+        );
+        let lock = Some((Bytes::from_static(b"l/1f"), 7));
+        let conditions = Conditions { lock, ..conditions };
+        assert_eq!(
+            conditions.reason(b"a", None).as_deref(),
+            Some("there is no key \"a\", or key \"l/1f\" does not hold a lock with token 7")
+        );
+        let conditions = Conditions {
+            revision: None,
+            ..conditions
+        };
+        assert_eq!(
+            conditions.reason(b"a", None).as_deref(),
+            Some("key \"l/1f\" does not hold a lock with token 7")
+        );
+    }
+}

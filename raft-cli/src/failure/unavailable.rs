@@ -1,0 +1,208 @@
+//! What to do if the cluster does not answer. The advice depends on what each endpoint has said.
+
+use std::borrow::Cow;
+
+use raft_kv_client::api::RequestError;
+use raft_kv_client::{Cause, EndpointState, Failure as ClientFailure};
+
+use super::client_errors::PROOF_HINT;
+use super::{Exit, Failure};
+
+/// What to do while a cluster is not formed yet.
+pub(crate) const FORMING_HINT: &str = "start all nodes in the --cluster list, with the same list on each; if the cluster already runs, name one of its members with --endpoints";
+
+/// What to do if another cluster runs at the endpoints now.
+const OTHER_CLUSTER_HINT: &str =
+    "if the cluster was restored from a backup, start raft-cli again to use the new one";
+
+impl Failure {
+    /// The cluster did not answer in time, and nothing was changed. The hint depends on what the
+    /// endpoints answered.
+    pub(crate) fn unavailable(failure: &ClientFailure) -> Failure {
+        let any = |is: fn(&EndpointState) -> bool| {
+            let mut states = failure.endpoints.iter().map(|report| &report.state);
+            states.any(is)
+        };
+
+        let hint = if failure.cause == Cause::OtherCluster {
+            Some(OTHER_CLUSTER_HINT)
+        } else if !matches!(failure.cause, Cause::Deadline | Cause::Refusing) {
+            // For other causes, the answers of the endpoints are not the reason.
+            None
+        } else if any(is_disk_full) {
+            // Waiting does not help against a full disk, whatever the other nodes answer.
+            Some(
+                "free space on the disks that `raft-cli status` names, but delete nothing in a data directory; the cluster then continues by itself",
+            )
+        } else if any(is_forming) && !any(knows_leader) {
+            // If another node knew a leader, the cluster would exist, and only this node would be
+            // missing.
+            Some(FORMING_HINT)
+        } else if any(knows_leader) && any(is_about_tls) {
+            // The message already explains the TLS problem.
+            None
+        } else if any(knows_leader) {
+            Some(
+                "there is a leader, but it did not answer in time; use a longer --timeout, or check with `raft-cli status` that a majority is running, and that no data file is damaged",
+            )
+        } else if any(refuses_for_now) && any(|state| *state == EndpointState::NotAsked) {
+            // A stale read asks only one node, so nothing is known about a majority.
+            Some("name another member first in --endpoints; `raft-cli status` lists them")
+        } else if any(has_answered) {
+            Some(
+                "start enough members for a majority and check their network, see `raft-cli status`, which also reports damaged files; if a majority is lost permanently, see `raft-kv recover --help`",
+            )
+        } else {
+            let states = failure.endpoints.iter().map(|report| &report.state);
+            Some(no_answer_hint(states))
+        };
+
+        Failure {
+            hint: hint.map(Cow::Borrowed),
+            ..Failure::new(Exit::Unavailable, failure.to_string())
+        }
+    }
+}
+
+/// Whether this endpoint knows a leader.
+fn knows_leader(state: &EndpointState) -> bool {
+    matches!(
+        state,
+        EndpointState::Leads | EndpointState::Follows(Some(_))
+    )
+}
+
+fn is_forming(state: &EndpointState) -> bool {
+    matches!(state, EndpointState::Error(RequestError::NotFormed(_)))
+}
+
+fn is_disk_full(state: &EndpointState) -> bool {
+    matches!(state, EndpointState::Error(RequestError::DiskFull))
+}
+
+fn refuses_for_now(state: &EndpointState) -> bool {
+    matches!(state, EndpointState::Error(RequestError::NotNow(_)))
+}
+
+fn is_about_tls(state: &EndpointState) -> bool {
+    matches!(state, EndpointState::TlsMismatch(_))
+}
+
+/// Whether this endpoint knows anything about the cluster.
+fn has_answered(state: &EndpointState) -> bool {
+    !matches!(
+        state,
+        EndpointState::Unreachable(_)
+            | EndpointState::TlsMismatch(_)
+            | EndpointState::Unidentified(_)
+            | EndpointState::Connecting
+            | EndpointState::NotAsked
+            | EndpointState::Silent
+            | EndpointState::OtherCluster
+    )
+}
+
+/// What to do if no endpoint has answered. It depends on how the attempts to reach them ended.
+pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>) -> &'static str {
+    let mut is_silent = false;
+    let mut is_connecting = false;
+    let mut is_unknown = false;
+    let mut has_tls_problem = false;
+    let mut is_other_cluster = false;
+
+    for state in states {
+        match state {
+            EndpointState::Unidentified(_)
+            | EndpointState::Error(RequestError::Unauthenticated) => is_unknown = true,
+            EndpointState::TlsMismatch(_) => has_tls_problem = true,
+            EndpointState::OtherCluster => is_other_cluster = true,
+            EndpointState::Silent => is_silent = true,
+            EndpointState::Connecting => is_connecting = true,
+            _ => {}
+        }
+    }
+
+    // From the most specific reason to the most general one.
+    if is_other_cluster {
+        OTHER_CLUSTER_HINT
+    } else if is_unknown {
+        PROOF_HINT
+    } else if has_tls_problem {
+        "if the cluster uses TLS, give --tls-dir or RAFT_TLS_DIR with the certificate of one of its users; if not, leave them out"
+    } else if is_silent {
+        "the process there may be paused, overloaded or another program; see its log; if it is far away, use a longer --timeout"
+    } else if is_connecting {
+        "no node answered in time; check --endpoints (or RAFT_ENDPOINTS), or use a longer --timeout"
+    } else {
+        "check that the cluster is running there, or choose other addresses with --endpoints or RAFT_ENDPOINTS"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_client::{EndpointReport, WriteError};
+
+    use super::*;
+
+    #[test]
+    fn the_hint_depends_on_the_answers_of_the_endpoints() {
+        let cases = [
+            (EndpointState::Leads, "use a longer --timeout"),
+            (
+                EndpointState::Error(RequestError::DiskFull),
+                "free space on the disks",
+            ),
+            (
+                EndpointState::Error(RequestError::NotFormed(String::new())),
+                "start all nodes in the --cluster list",
+            ),
+            (EndpointState::Follows(None), "start enough members"),
+            (
+                EndpointState::Unreachable(String::new()),
+                "check that the cluster is running there",
+            ),
+            // A name in the reason does not matter.
+            (
+                EndpointState::TlsMismatch("not the certificate of token-1".into()),
+                "if the cluster uses TLS",
+            ),
+            (
+                EndpointState::Unidentified(String::new()),
+                "add --token-file",
+            ),
+            (EndpointState::OtherCluster, "restored from a backup"),
+            (EndpointState::Silent, "may be paused"),
+            (EndpointState::Connecting, "no node answered in time"),
+        ];
+        for (state, hint) in cases {
+            let endpoints = [EndpointState::Unreachable(String::new()), state]
+                .into_iter()
+                .map(|state| EndpointReport {
+                    address: "a:1".to_owned(),
+                    state,
+                })
+                .collect();
+            let failure = ClientFailure {
+                cause: Cause::Deadline,
+                endpoints,
+            };
+            let failure = Failure::from(WriteError::NotApplied(failure));
+            assert!(failure.hint.as_ref().unwrap().contains(hint), "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn a_stale_read_at_a_removed_node_gets_no_advice_to_recover() {
+        let removed = EndpointState::Error(RequestError::NotNow("removed".into()));
+        let endpoints = [removed, EndpointState::NotAsked].map(|state| EndpointReport {
+            address: "a:1".to_owned(),
+            state,
+        });
+
+        let failure = Failure::unavailable(&ClientFailure {
+            cause: Cause::Deadline,
+            endpoints: endpoints.into(),
+        });
+        assert!(failure.hint.unwrap().contains("name another member"));
+    }
+}
