@@ -12,6 +12,7 @@ use crate::commands::certs::CertsCommand;
 use crate::commands::lock::LockArgs;
 use crate::context::Global;
 use crate::failure::Failure;
+use crate::values::prefix_hint;
 
 const AFTER_HELP: &str = "\
 Exit status (0 is success):
@@ -140,6 +141,7 @@ impl CommandLine for ShellLine {
 fn parse_with_hints<L: CommandLine>(words: &[OsString]) -> Result<L, clap::Error> {
     let mut error = match try_parse::<L>(words) {
         Err(error) if lacks_prefix(&error) => error,
+        Err(error) => return Err(suggest_prefix::<L>(error, words)),
         parsed => return parsed,
     };
 
@@ -157,6 +159,27 @@ fn try_parse<'a, L: CommandLine>(
 ) -> Result<L, clap::Error> {
     let words: Vec<OsString> = words.into_iter().cloned().collect();
     L::from_arg_matches(&environment::parse(L::command(), &words)?)
+}
+
+/// Adds a hint to the error for `export app/`, if the line is right with `--prefix`.
+fn suggest_prefix<L: CommandLine>(mut error: clap::Error, words: &[OsString]) -> clap::Error {
+    if error.kind() != ErrorKind::UnknownArgument {
+        return error;
+    }
+    let Some(word) = error.get(ContextKind::InvalidArg).map(ToString::to_string) else {
+        return error;
+    };
+    let Some(position) = words.iter().rposition(|other| *other == *word) else {
+        return error;
+    };
+
+    let mut corrected = words.to_vec();
+    corrected.insert(position, "--prefix".into());
+    if try_parse::<L>(&corrected).is_ok() {
+        let hint = ContextValue::StyledStrs(vec![prefix_hint(&word).into()]);
+        error.insert(ContextKind::Suggested, hint);
+    }
+    error
 }
 
 /// Whether the error is that `--prefix` has no value.

@@ -1,6 +1,7 @@
 //! What every command works with: the global options, the client, the deadline, the output, and
 //! SIGINT (Ctrl-C) and SIGTERM.
 
+use std::env;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -21,6 +22,8 @@ use crate::output::{Format, Output, quote};
 use crate::system::{self, StopSignals};
 use crate::values::duration;
 
+/// The nodes of `cargo xtask cluster`.
+const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 /// How long a member may take to answer a question about its status. So with the default
 /// `--timeout`, `status` takes less than a second, even if members are down.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(900);
@@ -46,7 +49,7 @@ pub(crate) struct Global {
         value_name = "A,B,C",
         value_delimiter = ',',
         hide_default_value = true,
-        default_value = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
+        default_value = DEFAULT_ENDPOINTS,
         value_parser = trimmed
     )]
     pub(crate) endpoints: Vec<String>,
@@ -229,6 +232,51 @@ impl Context {
             }
         }
         variables
+    }
+
+    /// The start of a command for the user to paste. It repeats the options that have chosen the
+    /// cluster. Without them, the command could change another one.
+    pub(crate) fn program(&self) -> String {
+        let mut program = "raft-cli".to_owned();
+        if self.is_shell {
+            return program;
+        }
+
+        let Global {
+            endpoints,
+            tls_dir,
+            token_file,
+            tunnel,
+            ..
+        } = &self.global;
+        let endpoints = OsString::from(endpoints.join(","));
+        let options = [
+            ("--endpoints", "RAFT_ENDPOINTS", Some(endpoints)),
+            (
+                "--tls-dir",
+                "RAFT_TLS_DIR",
+                tls_dir.clone().map(OsString::from),
+            ),
+            (
+                "--token-file",
+                "RAFT_TOKEN_FILE",
+                token_file.clone().map(OsString::from),
+            ),
+            (
+                "--tunnel",
+                "RAFT_TUNNEL",
+                tunnel.clone().map(OsString::from),
+            ),
+        ];
+
+        for (option, variable, value) in options {
+            let implied = env::var_os(variable).filter(|value| !value.is_empty());
+            let implied = implied.or((option == "--endpoints").then(|| DEFAULT_ENDPOINTS.into()));
+            if let Some(value) = value.filter(|value| Some(value) != implied.as_ref()) {
+                program += &format!(" {option} {}", quote(value));
+            }
+        }
+        program
     }
 
     /// Restarts the time limit of `--timeout`.

@@ -23,7 +23,8 @@
 //! The reader takes any sequence of JSON objects, with any white space, and ignores unknown fields.
 //! So it also reads several exports in a row, records without header and trailer, and the JSON of
 //! `get`. An object with a list `kvs` of records is the JSON of `range`, and one with `deleted` and
-//! then a list `previous` is that of `delete --prev`. Records may come in any order.
+//! then a list `previous` is that of `delete --prev`. Records may come in any order. A byte
+//! order mark at the start is skipped.
 //!
 //! Input without any object is an error, because a command that fails early leaves just that. The
 //! reader keeps one record in memory, also within `kvs`.
@@ -31,7 +32,7 @@
 use std::cell::Cell;
 use std::fmt;
 use std::fs::File;
-use std::io::{self, BufReader, IsTerminal, Read};
+use std::io::{self, BufRead, BufReader, IsTerminal, Read};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -95,12 +96,13 @@ fn line(json: String) -> String {
 
 /// Reads a file to its end, or standard input for `-`, and passes each record to `accept`.
 ///
-/// Only success shows that the input is complete. So `accept` must not do anything final.
+/// Only success shows that the input is complete. So `accept` must not do anything final. If the
+/// input has exactly one export, the result is its prefix.
 pub(crate) fn read(
     context: &Context,
     path: &Path,
     accept: impl FnMut(Record) -> Outcome,
-) -> Outcome {
+) -> Result<Option<Bytes>, Failure> {
     if path == Path::new("-") {
         if context.is_shell {
             let message = "the shell reads its commands from standard input; give a FILE";
@@ -122,17 +124,25 @@ pub(crate) fn read(
 }
 
 /// Parses `source` to its end. Errors call it `name`.
-fn parse(source: impl Read, name: &str, mut accept: impl FnMut(Record) -> Outcome) -> Outcome {
+fn parse(
+    source: impl Read,
+    name: &str,
+    mut accept: impl FnMut(Record) -> Outcome,
+) -> Result<Option<Bytes>, Failure> {
     let allowance = Cell::new(RECORD_BYTES_MAX);
-    let source = BufReader::new(Limited {
+    let mut source = BufReader::new(Limited {
         source,
         allowance: &allowance,
     });
+    check_encoding(&mut source, name)?;
+
     let mut json = serde_json::Deserializer::from_reader(source);
     let mut reader = Reader {
         accept: &mut accept,
         allowance: &allowance,
         export_count: None,
+        exports: 0,
+        prefix: None,
         failure: None,
     };
 
@@ -157,7 +167,27 @@ fn parse(source: impl Read, name: &str, mut accept: impl FnMut(Record) -> Outcom
     if reader.export_count.is_some() {
         return Err(truncated(name, "the last line of the export is missing"));
     }
-    Ok(())
+    Ok(reader.prefix.filter(|_| reader.exports == 1))
+}
+
+/// Skips the mark with which some editors start UTF-8. Fails if the input is no such text at all.
+fn check_encoding(source: &mut impl BufRead, name: &str) -> Outcome {
+    let start = source.fill_buf();
+    let start = start.map_err(|error| unreadable(name, &serde_json::Error::io(error)))?;
+
+    match start {
+        [0xef, 0xbb, 0xbf, ..] => {
+            source.consume(3);
+            Ok(())
+        }
+        [0x1f, 0x8b, ..] => Err(Failure::usage(format!("{name} is compressed"))
+            .hint("read it through a pipe from `gzip -dc`")),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            Err(Failure::usage(format!("{name} is UTF-16, not UTF-8"))
+                .hint("Windows PowerShell converts output; export again in cmd.exe"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The failure for input that has a key twice. The reader itself does not remember keys.
@@ -210,6 +240,7 @@ impl<R: Read> Read for Limited<'_, R> {
 struct Fields {
     format: Option<String>,
     version: Option<u64>,
+    prefix: Option<JsonBytes>,
     key: Option<JsonBytes>,
     value: Option<JsonBytes>,
     lease: Option<String>,
@@ -227,6 +258,9 @@ struct Reader<'a> {
     allowance: &'a Cell<usize>,
     /// The number of records since the header, until the trailer comes.
     export_count: Option<u64>,
+    /// The number of headers, and the prefix of the last one.
+    exports: u64,
+    prefix: Option<Bytes>,
     /// Why `accept` has failed. The parser's error can only carry a text.
     failure: Option<Failure>,
 }
@@ -238,6 +272,8 @@ impl Reader<'_> {
         if let Some(JsonBytes(key)) = fields.key {
             self.record(record(key, fields.value, fields.lease)?)
         } else if let Some(format) = fields.format {
+            self.exports += 1;
+            self.prefix = fields.prefix.map(|JsonBytes(prefix)| prefix);
             self.header(&format, fields.version)
         } else if fields.is_trailer {
             self.trailer(fields.count)
@@ -337,6 +373,7 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
             match name.as_str() {
                 "format" => fields.format = map.next_value()?,
                 "version" => fields.version = map.next_value()?,
+                "prefix" => fields.prefix = map.next_value()?,
                 "key" => fields.key = map.next_value()?,
                 "value" => fields.value = map.next_value()?,
                 "lease" => fields.lease = map.next_value()?,
@@ -467,7 +504,7 @@ mod tests {
             records.push(record);
             Ok(())
         });
-        outcome.map(|()| records).map_err(|failure| failure.message)
+        outcome.map(|_| records).map_err(|failure| failure.message)
     }
 
     #[test]
@@ -534,6 +571,16 @@ mod tests {
             assert!(error.contains("at line 2"), "{line}: {error}");
         }
         assert_eq!(records(&b" \n"[..]), Err("FILE is empty".to_owned()));
+    }
+
+    #[test]
+    fn other_encodings_are_recognized() {
+        let marked = format!("\u{feff}{GOLDEN}");
+        assert_eq!(records(marked.as_bytes()), Ok(golden_records()));
+
+        let error = |start: &[u8]| records(start).unwrap_err();
+        assert_eq!(error(b"\x1f\x8b\x08"), "FILE is compressed");
+        assert_eq!(error(b"\xff\xfe{\0"), "FILE is UTF-16, not UTF-8");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Keys and values come from other users. At a terminal, their control characters become `\xNN`.
 //! Otherwise, a key could hide lines or type commands. A pipe or a file gets the exact bytes.
 
+use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
@@ -155,6 +156,20 @@ pub(crate) fn quote(word: impl AsRef<OsStr>) -> String {
     }
 }
 
+/// The start of a long value, with an ellipsis.
+pub(crate) fn shortened(value: &[u8]) -> Cow<'_, [u8]> {
+    const SHOWN_BYTES: usize = 60;
+    if value.len() <= SHOWN_BYTES {
+        return value.into();
+    }
+
+    // A cut within a character of UTF-8 would show its bytes as numbers.
+    let starts_character = |at: &usize| value.get(*at).is_some_and(|byte| byte & 0xc0 != 0x80);
+    let end = (SHOWN_BYTES - 3..=SHOWN_BYTES).rfind(starts_character);
+    let (start, _) = value.split_at(end.unwrap_or(SHOWN_BYTES));
+    [start, "…".as_bytes()].concat().into()
+}
+
 /// A key or value in JSON: a string if it is UTF-8, otherwise `{"base64": "..."}`.
 pub(crate) fn bytes_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
@@ -262,6 +277,17 @@ mod tests {
                 .output();
             assert_eq!(shown.unwrap().stdout, word.as_bytes(), "{script}");
         }
+    }
+
+    #[test]
+    fn a_long_value_is_cut_between_characters() {
+        let text = |value: String| String::from_utf8(shortened(value.as_bytes()).into()).unwrap();
+        assert_eq!(text("a".repeat(60)), "a".repeat(60));
+        assert_eq!(text("a".repeat(61)), "a".repeat(60) + "…");
+        assert_eq!(
+            text(format!("a{}", "€".repeat(20))),
+            format!("a{}…", "€".repeat(19))
+        );
     }
 
     #[test]

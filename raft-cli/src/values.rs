@@ -1,5 +1,5 @@
-//! Parses arguments that several commands share: names, tokens, leases, durations and ranges of
-//! keys.
+//! Parses arguments that several commands share: names, revisions, tokens, leases, durations and
+//! ranges of keys.
 
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use raft_kv_client::api::{KeyRange, LeaseId, TTL_MS_MAX, TTL_MS_MIN, Token};
+use raft_kv_client::api::{KeyRange, LeaseId, Revision, TTL_MS_MAX, TTL_MS_MIN, Token};
 
 use crate::failure::Failure;
 use crate::output::{DisplayKey, note, quote};
@@ -34,6 +34,15 @@ pub(crate) fn optional_prefix() -> impl TypedValueParser<Value = OsString> {
             Ok(prefix)
         }
     })
+}
+
+/// Parses a revision.
+pub(crate) fn revision(text: &str) -> Result<Revision, &'static str> {
+    match text.parse() {
+        Ok(0) => Err("the first revision is 1, the empty store"),
+        Ok(revision) => Ok(revision),
+        Err(_) => Err("expected the number of a revision; `history` lists them"),
+    }
 }
 
 /// The option that protects a write with a lock.

@@ -212,8 +212,12 @@ fn no_lock_comes_back_and_no_imported_key_expires() {
     target.cli(&["put", "config", "1", "--ttl", "1h"]).exits(0);
     import(&target, &[], &export).fails(4).says("with a lease");
 
-    import(&target, &["--overwrite"], &export)
-        .ok("0 keys created, 1 changed, 1 skipped because of a lease; the old values are at revision 2, see `revert --help`\n");
+    let imported = import(&target, &["--overwrite"], &export);
+    imported.exits(0).says(r#"skipped, such as "lock/1""#);
+    assert_eq!(
+        imported.out,
+        "0 keys created, 1 changed, 1 skipped because of a lease; the values from before this run are at revision 2, see `revert --help`\n"
+    );
     target.cli(&["ls"]).ok("config\n");
     let config = target.cli(&["-o", "json", "get", "config"]);
     assert_eq!(config.json()[0]["lease"], json!(null));

@@ -61,3 +61,15 @@ fn a_name_or_a_prefix_selects_locks() {
     assert_eq!(other["holder"]["token"], json!(held[2].token()));
     assert_eq!(other["waiting_count"], json!(0));
 }
+
+#[test]
+fn a_folder_of_ordinary_keys_is_not_shown_as_a_lock() {
+    let world = World::new(1);
+    world.shell(&[], "put app/a 1\nput app/b 2\n").exits(0);
+
+    let listed = world.cli(&words("locks app"));
+    listed.only_notes(r#"2 other keys would block it, first "app/a""#);
+    world
+        .cli(&words("locks --all"))
+        .only_notes("no lock is held");
+}

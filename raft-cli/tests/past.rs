@@ -69,7 +69,7 @@ fn history_lists_the_changes_and_ends() {
     cli(&world, "history --prefix app/ --from 5 --to 6")
         .ok("5\tput\tapp/new\t4\n6\tput\tapp/a\t5\n");
     cli(&world, "history --all --from 7 --summary")
-        .ok("7\t0 put\t1 deleted\n8\t1 put\t0 deleted\n");
+        .ok("7\t0 put\t1 deleted\tapp/b\n8\t1 put\t0 deleted\tother\n");
 
     let changes = cli(&world, "-o json history app/a --prev").json();
     assert_eq!(changes.len(), 2);
@@ -80,6 +80,19 @@ fn history_lists_the_changes_and_ends() {
     cli(&world, "history app/a --from 9")
         .fails(9)
         .says("8 is the newest");
+}
+
+#[test]
+fn a_limit_counts_whole_revisions_and_names_the_next_one() {
+    let world = World::new(1);
+    fill(&world, 2, 1);
+    run_all(&world, &["put other 1", "put app/later 2"]);
+
+    let first = cli(&world, "history --prefix app/ --limit 1");
+    first.exits(0).says("continue with --from 4");
+    assert_eq!(first.out, "2\tput\tapp/00000\tv\n2\tput\tapp/00001\tv\n");
+
+    cli(&world, "history --prefix app/ --limit 1 --from 4").ok("4\tput\tapp/later\t2\n");
 }
 
 #[test]
@@ -136,6 +149,28 @@ fn diff_compares_with_a_file_in_any_order() {
 
     // A truncated file must not look as if keys were new.
     diff(&old[..old.len() / 2]).fails(2).says("truncated");
+}
+
+#[test]
+fn diff_warns_if_the_export_has_fewer_keys_than_are_selected() {
+    let world = after_a_mistake();
+    let export = cli(&world, "export --prefix app/").out;
+    let diff = |line| world.run(&mut world.command(&words(line)), &export);
+
+    diff("diff --prefix app/a --file -").ok("");
+    let wider = diff("diff --all --file -");
+    wider.exits(0).says(r#"only keys that start with "app/""#);
+    assert_eq!(wider.out, "create\tother\t6\n");
+}
+
+#[test]
+fn a_revert_without_changes_says_what_may_be_mistyped() {
+    let world = after_a_mistake();
+
+    let revision = cli(&world, "revert --prefix app/ --to 7");
+    revision.exits(0).says("name the one before it");
+    let prefix = cli(&world, "revert --prefix apps/ --to 4");
+    prefix.exits(0).says("no such key, now or at revision 4");
 }
 
 #[test]
@@ -212,6 +247,7 @@ fn wrong_selections_are_refused() {
         "history",
         "history a --prefix b",
         "history a --from 3 --to 2",
+        "history a --prev",
         "diff a",
         "diff a --from 2 --file f",
         "revert --to 2",
@@ -221,6 +257,9 @@ fn wrong_selections_are_refused() {
     ] {
         alone(&words(line)).fails(2);
     }
+    alone(&words("export app/"))
+        .fails(2)
+        .says("use --prefix app/");
 }
 
 #[test]
@@ -343,7 +382,7 @@ fn ten_thousand_keys_come_back_or_go_at_one_revision() {
         &format!("history --all --from {} --summary", good + 1),
     )
     .ok(&format!(
-        "{}\t0 put\t10000 deleted\n{}\t10000 put\t0 deleted\n",
+        "{}\t0 put\t10000 deleted\tapp/00000 …\n{}\t10000 put\t0 deleted\tapp/00000 …\n",
         good + 1,
         good + 2
     ));
@@ -368,7 +407,7 @@ fn a_large_revert_says_that_it_is_not_atomic_and_can_be_continued() {
         .fault([Fault::LostAndUnknown, Fault::EndSession]);
     let stopped = cli(&world, &line);
     stopped.exits(7).says("not atomic: it takes 3 transactions");
-    stopped.says("stopped after 3 of 7 keys");
+    stopped.says("stopped after at least 3 of 7 keys");
 
     cli(&world, &line).exits(0).says("it takes 2 transactions");
     cli(&world, &format!("diff --all --from {good}")).ok("");
@@ -407,8 +446,21 @@ fn at_a_terminal_history_names_the_revert_and_revert_asks() {
     };
 
     let listed = at_terminal("history --prefix app/ --summary", "");
-    let (_, advice) = listed.trim_end().split_once(": raft-cli ").unwrap();
-    assert_eq!(advice, "revert --prefix app/ --to 2");
+    let advice = listed
+        .lines()
+        .filter_map(|line| line.split_once(": raft-cli "));
+    let advice: Vec<&str> = advice.map(|(_, command)| command).collect();
+    assert_eq!(
+        advice,
+        ["revert --prefix app/ --to 2", "revert --prefix app/ --to 3"]
+    );
+    let advice = advice[0];
+
+    // An option has chosen the cluster, so the advice must choose it too.
+    let endpoints = format!("--endpoints {0},{0}", world.endpoints());
+    let listed = at_terminal(&format!("{endpoints} history app/00000"), "");
+    let repeated = format!("raft-cli --endpoints '{0},{0}' revert", world.endpoints());
+    assert!(listed.contains(&repeated), "{listed}");
 
     let declined = at_terminal(advice, "n\n");
     assert!(declined.contains("… and 2 more"), "{declined}");

@@ -43,9 +43,18 @@ fn a_command_that_fails_ends_the_watch() {
     let failed = watch(&world, "2", "echo ran; exit 7");
     assert_eq!(failed.exits(1).out, "ran\n");
     failed.says("exit status: 7").says("--rev 2");
+}
 
-    let missing = world.cli(&words("watch a --rev 1 -- /no/such/program"));
-    missing.fails(1).says("cannot run /no/such/program");
+#[test]
+fn a_mistyped_command_fails_before_the_first_change() {
+    let world = World::new(1);
+    for program in ["/no/such/program", "no-such-program"] {
+        let missing = world.cli(&["watch", "a", "--", program]);
+        missing.fails(2).says("there is no program");
+    }
+
+    let without_hyphens = world.cli(&words("watch a ./reload"));
+    without_hyphens.fails(2).says("put -- before it");
 }
 
 #[test]

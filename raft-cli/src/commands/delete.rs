@@ -106,7 +106,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
         note_no_match(&keys);
     }
     if can_ask()
-        && let Some(command) = undo_command(&keys, &deleted)
+        && let Some(command) = undo_command(context, &keys, &deleted)
     {
         note(format_args!("to bring the keys back: {command}"));
     }
@@ -114,7 +114,7 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
 }
 
 /// The command that undoes the deletion of a prefix. None if that took several revisions.
-fn undo_command(keys: &KeyRange, deleted: &Deleted) -> Option<String> {
+fn undo_command(context: &Context, keys: &KeyRange, deleted: &Deleted) -> Option<String> {
     let KeyRange::Prefix(prefix) = keys else {
         return None;
     };
@@ -124,7 +124,8 @@ fn undo_command(keys: &KeyRange, deleted: &Deleted) -> Option<String> {
 
     let selection = prefix_arguments(str::from_utf8(prefix).ok()?);
     let before = deleted.revision.saturating_sub(1);
-    Some(format!("raft-cli revert {selection} --to {before}"))
+    let program = context.program();
+    Some(format!("{program} revert {selection} --to {before}"))
 }
 
 async fn dry_run(context: &mut Context, keys: KeyRange, with_values: bool) -> Outcome {

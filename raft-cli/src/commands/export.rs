@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::many_keys::Pages;
 use crate::output::note;
-use crate::values::{note_no_match, optional_prefix};
+use crate::values::{note_no_match, optional_prefix, revision};
 use crate::{key_file, progress};
 
 /// Print keys and values as JSON lines, for `import`
@@ -31,8 +31,11 @@ pub(crate) struct ExportArgs {
     /// Export only keys that start with PREFIX [default: all keys]
     #[arg(long, value_name = "PREFIX", value_parser = optional_prefix())]
     prefix: Option<OsString>,
+    /// Export every key, which is the default
+    #[arg(long, conflicts_with = "prefix")]
+    all: bool,
     /// Read the data as it was at this revision
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "REVISION", value_parser = revision)]
     rev: Option<Revision>,
     /// Read from any node; the data may be old, but no leader is needed
     #[arg(long)]

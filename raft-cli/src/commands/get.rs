@@ -11,7 +11,7 @@ use super::range::{ListOptions, list};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{DisplayKey, add, bytes_json, kv_json};
-use crate::values::{name, no_match_hint};
+use crate::values::{name, no_match_hint, revision};
 
 /// Print the value of a key
 #[derive(Args, Debug)]
@@ -31,7 +31,7 @@ pub(crate) struct GetArgs {
     #[arg(short, long)]
     no_newline: bool,
     /// Read the data as it was at this revision
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "REVISION", value_parser = revision)]
     rev: Option<u64>,
     /// Read from any node; the data may be old, but no leader is needed
     #[arg(long)]

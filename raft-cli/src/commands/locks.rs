@@ -4,24 +4,22 @@
 //! lease in its name. All keys under `NAME/` are then its queue, the oldest first.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv_api::{KeyRange, KeyValue, SortBy, escape};
+use raft_kv_api::{KeyRange, KeyValue, SortBy, counted, escape};
 use raft_kv_client::raw::lock_queue;
 use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::many_keys::Pages;
-use crate::output::{bytes_json, note, quote, table};
+use crate::output::{DisplayKey, bytes_json, note, quote, shortened, table};
 use crate::values::{format_lease_id, name};
 
 /// The most clients of one lock that are listed. The others are only counted.
 const QUEUE_SHOWN_MAX: u64 = 1000;
-/// The most characters of a value in the table.
-const VALUE_WIDTH: usize = 60;
 
 /// List locks and elections, with their holders and queues
 ///
@@ -45,6 +43,9 @@ pub(crate) struct LocksArgs {
     /// List the locks whose names start with PREFIX
     #[arg(long, value_name = "PREFIX", conflicts_with = "name")]
     prefix: Option<OsString>,
+    /// List every lock, which is the default
+    #[arg(long, conflicts_with_all = ["name", "prefix"])]
+    all: bool,
 }
 
 /// A lock that is held.
@@ -55,6 +56,14 @@ struct Queue {
     waiting: Vec<KeyValue>,
     /// The number of all waiting clients.
     waiting_count: u64,
+}
+
+impl Queue {
+    /// Whether any of its keys is that of a client of this lock.
+    fn has_client(&self) -> bool {
+        let mut keys = std::iter::once(&self.holder).chain(&self.waiting);
+        keys.any(|kv| lock_queue::name(kv) == Some(&self.name))
+    }
 }
 
 pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
@@ -84,12 +93,30 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
                 "NAME is one lock; for several, use --prefix {name}"
             ));
         }
+    } else if let (Some(name), [queue]) = (&args.name, &queues[..])
+        && !queue.has_client()
+    {
+        note_other_keys(name, queue);
     } else {
         let heading = ["LOCK", "STATE", "TOKEN", "KEY", "VALUE"];
         let rows: Vec<Vec<String>> = queues.iter().flat_map(queue_rows).collect();
         context.output.text(table(&heading, &["TOKEN"], &rows))?;
     }
     Ok(())
+}
+
+/// Explains a queue without clients. Usually, the user has named a folder instead of a lock.
+fn note_other_keys(name: &OsStr, queue: &Queue) {
+    let name = quote(name);
+    let count = counted(queue.waiting_count + 1, "other key");
+    let first = DisplayKey(&queue.holder.key);
+
+    note(format_args!(
+        "no client holds the lock {name}, but {count} would block it, first {first}"
+    ));
+    note(format_args!(
+        "NAME is one lock; for several, use --prefix {name}"
+    ));
 }
 
 /// The names of the locks that start with a prefix.
@@ -148,7 +175,7 @@ fn queue_rows(queue: &Queue) -> Vec<Vec<String>> {
             state.to_owned(),
             kv.create_revision.to_string(),
             escape(&kv.key).to_string(),
-            shortened(&escape(&kv.value)),
+            escape(&shortened(&kv.value)).to_string(),
         ]
     };
 
@@ -161,12 +188,4 @@ fn queue_rows(queue: &Queue) -> Vec<Vec<String>> {
         rows.push(vec![name, "waits".to_owned(), String::new(), more]);
     }
     rows
-}
-
-fn shortened(value: &str) -> String {
-    let mut shown: String = value.chars().take(VALUE_WIDTH).collect();
-    if shown.len() < value.len() {
-        shown.push('…');
-    }
-    shown
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::output::{DisplayKey, kv_json, note};
-use crate::values::{key_range, no_match_hint, prefix_hint};
+use crate::values::{key_range, no_match_hint, prefix_hint, revision};
 
 /// List keys and values
 ///
@@ -55,7 +55,7 @@ pub(super) struct ListOptions {
     #[arg(long)]
     reverse: bool,
     /// Read the data as it was at this revision
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "REVISION", value_parser = revision)]
     rev: Option<u64>,
     /// Read from any node; the data may be old, but no leader is needed
     #[arg(long)]

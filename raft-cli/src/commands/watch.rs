@@ -1,6 +1,7 @@
 //! `watch`. It runs until it is interrupted; --timeout applies to the start.
 
 use std::ffi::OsString;
+use std::io::{self, IsTerminal};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -14,12 +15,15 @@ use tokio::time::sleep;
 use super::watch_command;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::output::{add, bytes_json, kv_json, note};
-use crate::values::{key_range, note_no_match};
+use crate::output::{DisplayKey, add, bytes_json, kv_json, note};
+use crate::values::{key_range, note_no_match, revision};
 
 /// Limits on the time between two checks whether the cluster answers. Within them, it is --timeout.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// For `watch config ./reload`, which names a range of keys.
+const COMMAND_HINT: &str = "to run a command, put -- before it";
 
 /// Print changes as they happen
 ///
@@ -51,12 +55,12 @@ pub(crate) struct WatchArgs {
     #[arg(long, conflicts_with_all = ["key", "prefix"])]
     all: bool,
     /// Start at this revision [default: now]
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "REVISION", value_parser = revision)]
     rev: Option<u64>,
     /// Exit after N changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Include the previous value (JSON only)
+    /// Include the previous value; needs -o json
     #[arg(long)]
     prev: bool,
     /// Command to run for each change, with its arguments
@@ -85,7 +89,9 @@ impl WatchArgs {
         match (self.key.take().map(bytes), self.end.take()) {
             (None, _) => Err(Failure::usage("KEY is missing")
                 .hint("name it before the command: watch KEY -- COMMAND")),
-            (Some(key), Some(end)) => key_range(key, Some(bytes(end))),
+            (Some(key), Some(end)) => {
+                key_range(key, Some(bytes(end))).map_err(|failure| failure.hint(COMMAND_HINT))
+            }
             (Some(key), None) if key.is_empty() => {
                 Err(Failure::usage("a key must not be empty").hint("to watch every key, use --all"))
             }
@@ -96,6 +102,7 @@ impl WatchArgs {
 
 pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome {
     let keys = args.take_keys()?;
+    check_previous(context, args.prev)?;
     // The lines of the shell may come from another program, which must not start programs here.
     if context.is_shell && !args.command.is_empty() {
         return Err(Failure::usage(
@@ -103,8 +110,23 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
         ));
     }
 
-    // A watch of the wrong key is silent, so the user would wait in vain.
+    // The first change may come days later, when nobody sees the error.
+    if let Some(program) = args.command.first() {
+        watch_command::check_exists(program)?;
+    }
+
+    // A watch of the wrong keys is silent, so the user would wait in vain.
     note_no_match(&keys);
+    if let KeyRange::Range(from, Some(to)) = &keys
+        && args.command.is_empty()
+        && io::stderr().is_terminal()
+    {
+        let from = DisplayKey(from);
+        let to = DisplayKey(to);
+        note(format!(
+            "watching the keys from {from} up to {to}; {COMMAND_HINT}"
+        ));
+    }
 
     let mut watch = context.client().watch(keys);
     if let Some(revision) = args.rev {
@@ -139,6 +161,14 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
             return Ok(());
         }
     }
+}
+
+/// Fails if --prev would have no effect.
+pub(super) fn check_previous(context: &Context, with_previous: bool) -> Outcome {
+    if with_previous && !context.output.is_json() {
+        return Err(Failure::usage("only JSON has the previous values").hint("add -o json"));
+    }
+    Ok(())
 }
 
 pub(super) fn print_event(

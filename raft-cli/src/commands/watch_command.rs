@@ -4,8 +4,9 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::thread;
+use std::{env, thread};
 
 use bytes::Bytes;
 use raft_kv_api::{Event, Revision, escape};
@@ -14,6 +15,29 @@ use tokio::task::spawn_blocking;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{DisplayKey, quote};
+
+/// Fails if there is no such file, or, for a plain name, none in the folders of PATH.
+pub(super) fn check_exists(program: &OsStr) -> Outcome {
+    let path = Path::new(program);
+    let is_program = |path: PathBuf| {
+        path.is_file()
+            || path
+                .with_added_extension(env::consts::EXE_EXTENSION)
+                .is_file()
+    };
+
+    let exists = match env::var_os("PATH") {
+        _ if path.components().count() > 1 => is_program(path.to_owned()),
+        Some(folders) => env::split_paths(&folders).any(|folder| is_program(folder.join(path))),
+        // The system then has its own list of folders.
+        None => true,
+    };
+    if !exists {
+        let failure = Failure::usage(format!("there is no program {}", quote(program)));
+        return Err(failure.hint("give its path, such as ./reload"));
+    }
+    Ok(())
+}
 
 /// Runs the program for a change, and waits until it has ended. Fails if the program does.
 pub(super) async fn run(

@@ -10,12 +10,19 @@ use crate::failure::Failure;
 /// The characters between words.
 const SPACES: [char; 3] = [' ', '\t', '\n'];
 
+/// Words that mean something in other shells. Here, they would become keys or values.
+const OPERATORS: [&str; 5] = ["|", ">", ">>", "<", "&&"];
+
 /// The words of a line, up to a comment.
 pub(super) fn split(line: &str) -> Result<Vec<String>, Failure> {
     let mut words = Vec::new();
     for typed in typed_words(line) {
         if typed.starts_with('#') {
             break;
+        }
+        if OPERATORS.contains(&typed) {
+            let failure = Failure::usage(format!("this shell has no operator {typed}"));
+            return Err(failure.hint("run the command outside of it, or put a value in quotes"));
         }
         words.push(unquote(typed)?);
     }
@@ -112,6 +119,12 @@ mod tests {
             let failure = split(&format!("put j {value}")).unwrap_err();
             assert!(failure.message.contains("not valid JSON"), "{value}");
         }
+    }
+
+    #[test]
+    fn an_operator_is_a_value_only_in_quotes() {
+        assert!(split("range a > file").is_err());
+        assert_eq!(split("put a '>'").unwrap(), ["put", "a", ">"]);
     }
 
     #[test]

@@ -38,7 +38,7 @@ pub(super) async fn draw(reader: &Reader, folder: &Bytes, from: &Bytes) -> Resul
     let kvs = first_values(reader, span.starting_at(from)).await?;
     let mut facts = count(total, "key", "keys") + limited;
     if (kvs.len() as u64) < total {
-        facts += &format!(", {} of them here", kvs.len());
+        facts += &format!("; the table has {}", kvs.len());
     }
 
     let rows: String = kvs.iter().map(|kv| row(folder, kv)).collect();

@@ -70,7 +70,10 @@ pub(super) fn pager(
 ) -> String {
     let mut html = String::new();
     if !from.is_empty() {
-        html += &format!("<span>This part starts at {}.</span>", show::short(from));
+        let from = show::short(from);
+        html += &format!(
+            "<span>This part starts at {from}. Earlier keys are not checked again.</span>"
+        );
         html += &starting_at(Bytes::new()).link("Back to the start");
     }
 

@@ -31,6 +31,10 @@ use crate::large_value::{Fetch, without_evicted};
 /// The approximate memory of a change without its items, in bytes.
 const CHANGE_OVERHEAD_BYTES: u64 = 96;
 
+/// The most bytes of keys that a condition compares. The size of the history does not limit them,
+/// because a key counts there only when it is changed or deleted.
+const SEARCHED_KEY_BYTES_MAX: usize = 16 << 20;
+
 /// A change of a key at one revision: the item before and after. At least one of them exists.
 #[derive(Clone, Debug)]
 pub struct KeyChange {
@@ -453,14 +457,24 @@ impl History {
         found
     }
 
-    /// The last revision from `from` on that changed a key in a range. Without one, it is the last
-    /// revision that is not replicated, because that may have changed any key. So all nodes find
-    /// the same, however much history they keep.
+    /// The last revision from `from` on that may have changed a key in a range.
+    ///
+    /// The search goes back from the newest revision. It ends before a revision that is not
+    /// replicated, or that exceeds [`SEARCHED_KEY_BYTES_MAX`], and returns that one. So all nodes
+    /// find the same, however much history they keep.
     pub(super) fn last_change(&self, keys: &KeyRange, from: Revision) -> Revision {
-        let revisions = self.iter_from(from.max(self.replicated));
-        let changed = revisions.filter(|(_, changes)| changes.iter().any(|it| it.concerns(keys)));
-        let unknown = self.replicated.saturating_sub(1);
-        changed.last().map_or(unknown, |(revision, _)| revision)
+        let mut key_bytes = 0;
+
+        for revision in (from.max(self.replicated)..=self.newest()).rev() {
+            let changes = self.at(revision).map_or(&[][..], |(_, changes)| changes);
+            let changed_keys = changes.iter().filter_map(KeyChange::key);
+            key_bytes += changed_keys.map(<[u8]>::len).sum::<usize>();
+
+            if key_bytes > SEARCHED_KEY_BYTES_MAX || changes.iter().any(|it| it.concerns(keys)) {
+                return revision;
+            }
+        }
+        self.replicated.saturating_sub(1)
     }
 
     /// The number of changes in the revisions `from..to`.

@@ -437,6 +437,23 @@ fn searches_of_the_history_are_limited() {
     assert!(put_if("a", "1", searches(1)).validate().is_err());
 }
 
+/// New keys hardly count in the size of the history. A search must not compare a gigabyte of them.
+#[test]
+fn a_search_of_the_history_ends_after_16_mib_of_keys() {
+    let mut client = Client::new(Settings::default());
+    let start = client.store().revision();
+
+    // Each revision creates 256 KiB of keys.
+    for revision in 0..65 {
+        let key = |number| format!("{:b>KEY_BYTES_MAX$}", format!("{revision}/{number}"));
+        let puts = (0..64).map(|number| step_put(&key(number), ""));
+        assert!(steps(client.run(transact(vec![], puts.collect(), vec![]))).0);
+    }
+
+    assert!(is_unchanged_since(client.store(), start + 1));
+    assert!(!is_unchanged_since(client.store(), start));
+}
+
 /// A store from a damaged snapshot has no history, so it could take the other branch.
 #[test]
 fn a_salvaged_store_stops_at_a_condition_on_its_lost_history() {

@@ -34,6 +34,7 @@ mod operations;
 mod package;
 mod partition;
 mod quick_start;
+mod revert;
 mod status_page;
 mod strace;
 mod tls;

@@ -109,6 +109,7 @@ fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Fail
     let prefix = Bytes::from(args.prefix.clone().unwrap_or_default().into_encoded_bytes());
     let mut builder = InputBuilder::new();
     let mut leased = 0;
+    let mut first_leased = None;
 
     key_file::read(context, &args.file, |record| {
         if !record.key.starts_with(&prefix) {
@@ -116,6 +117,7 @@ fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Fail
         }
         if record.lease != 0 {
             leased += 1;
+            first_leased.get_or_insert(record.key);
             return Ok(());
         }
         builder.push(record.key, record.value)
@@ -132,6 +134,10 @@ fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Fail
 
     if let Some(key) = input.repeated_key()? {
         return Err(key_file::repeated(&key));
+    }
+    if let Some(key) = first_leased {
+        let key = DisplayKey(&key);
+        note(format!("keys that had a lease are skipped, such as {key}"));
     }
     Ok((input, leased))
 }
@@ -253,6 +259,11 @@ fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
         failure.message
     );
 
+    // The next run names only the revision before its own writes.
+    if let Some(revision) = counts.revision_before {
+        failure.message += &format!("; the values from before this run are at revision {revision}");
+    }
+
     let failure = failure.after_writing(counts.created + counts.changed);
     if failure.exit == Exit::Unknown {
         return failure.hint("run the same command again to continue");
@@ -301,7 +312,9 @@ impl Counts {
         }
 
         if let Some(revision) = self.revision_before.filter(|_| self.changed > 0) {
-            text += &format!("; the old values are at revision {revision}, see `revert --help`");
+            text += &format!(
+                "; the values from before this run are at revision {revision}, see `revert --help`"
+            );
         }
         if is_dry_run {
             text += " (dry run; nothing was written)";
@@ -338,5 +351,16 @@ mod tests {
         };
         assert_eq!(exit(0), Exit::Unavailable);
         assert_eq!(exit(1), Exit::Unknown);
+    }
+
+    #[test]
+    fn an_import_that_stops_names_the_revision_with_the_old_values() {
+        let counts = Counts {
+            changed: 1,
+            revision_before: Some(100),
+            ..Counts::default()
+        };
+        let failure = stopped(Failure::new(Exit::Unknown, "no answer"), &counts, 9);
+        assert!(failure.message.ends_with("are at revision 100"));
     }
 }

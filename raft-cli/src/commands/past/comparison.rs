@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::many_keys::Pages;
-use crate::output::{Output, add, bytes_json};
+use crate::output::{Output, add, bytes_json, shortened};
 use crate::spool::SpoolReader;
 
 /// The keys of a state that are not read yet.
@@ -175,32 +175,5 @@ impl Difference {
         let mut fields: Vec<&[u8]> = vec![action.as_bytes(), &self.key];
         fields.extend(values.iter().map(AsRef::as_ref));
         output.fields(&fields)
-    }
-}
-
-/// The start of a long value, with an ellipsis.
-fn shortened(value: &[u8]) -> Cow<'_, [u8]> {
-    const SHOWN_BYTES: usize = 40;
-    // A cut within a character of UTF-8 would show its bytes as numbers.
-    let starts_character = |at: &usize| value.get(*at).is_some_and(|byte| byte & 0xc0 != 0x80);
-
-    if value.len() <= SHOWN_BYTES {
-        return value.into();
-    }
-    let end = (SHOWN_BYTES - 3..=SHOWN_BYTES).rfind(starts_character);
-    let (start, _) = value.split_at(end.unwrap_or(SHOWN_BYTES));
-    [start, "…".as_bytes()].concat().into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_long_value_is_cut_between_characters() {
-        let text = |value: String| String::from_utf8(shortened(value.as_bytes()).into()).unwrap();
-        assert_eq!(text("a".repeat(40)), "a".repeat(40));
-        assert_eq!(text("a".repeat(41)), "a".repeat(40) + "…");
-        assert_eq!(text("€".repeat(14)), "€".repeat(13) + "…");
     }
 }

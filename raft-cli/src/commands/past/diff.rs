@@ -9,11 +9,13 @@ use raft_kv_client::api::{KeyRange, Put, Revision};
 
 use super::comparison::{Comparison, State, Values};
 use super::selection::Selection;
-use super::{check_exists, newest_revision, revision};
+use super::{check_exists, newest_revision};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::key_file;
+use crate::output::{DisplayKey, note};
 use crate::spool::{Spool, SpoolReader};
+use crate::values::revision;
 
 /// Limit on the memory for sorting a file whose keys are not in order.
 const SORTED_BYTES_MAX: usize = 64 << 20;
@@ -45,13 +47,13 @@ pub(crate) struct DiffArgs {
     #[command(flatten)]
     pub(crate) selection: Selection,
     /// Take the old state from this revision
-    #[arg(long, alias = "rev", value_name = "REVISION", value_parser = revision())]
+    #[arg(long, alias = "rev", value_name = "REVISION", value_parser = revision)]
     from: Option<Revision>,
     /// Take the old state from a file that `export` wrote; - for standard input
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Take the new state from this revision [default: the newest]
-    #[arg(long, value_name = "REVISION", value_parser = revision())]
+    #[arg(long, value_name = "REVISION", value_parser = revision)]
     to: Option<Revision>,
     /// Print no values
     #[arg(long)]
@@ -122,7 +124,7 @@ fn read_sorted(
     let mut is_sorted = true;
     let mut bytes = 0;
 
-    key_file::read(context, path, |record| {
+    let exported = key_file::read(context, path, |record| {
         if !keys.contains(&record.key) {
             return Ok(());
         }
@@ -131,6 +133,15 @@ fn read_sorted(
         bytes += record.key.len() + record.value.len() + SORTED_OVERHEAD_BYTES;
         spool.push(&Put::new(record.key, record.value))
     })?;
+
+    if let Some(prefix) = exported
+        && !is_within(keys, &prefix)
+    {
+        let prefix = DisplayKey(&prefix);
+        note(format!(
+            "the export has only keys that start with {prefix}, so all others count as created"
+        ));
+    }
 
     let records = spool.into_reader()?;
     if is_sorted {
@@ -142,6 +153,11 @@ fn read_sorted(
             .hint("compare fewer keys at a time, with a longer --prefix"));
     }
     sort(records)
+}
+
+/// Whether all selected keys start with a prefix.
+fn is_within(keys: &KeyRange, prefix: &[u8]) -> bool {
+    matches!(keys, KeyRange::Key(start) | KeyRange::Prefix(start) if start.starts_with(prefix))
 }
 
 /// Sorts records by key. Fails if a key occurs twice, as `import` does.

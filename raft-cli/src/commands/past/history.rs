@@ -1,17 +1,22 @@
 //! `history`.
 
+use std::num::NonZeroU64;
+
+use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::api::{Event, Revision};
 use raft_kv_client::{Update, WatchError};
 use serde_json::json;
 
+use super::mistakes::Mistakes;
 use super::replay::Replay;
 use super::selection::Selection;
-use super::{check_exists, check_order, newest_revision, revision};
-use crate::commands::watch::print_event;
+use super::{check_exists, check_order, newest_revision};
+use crate::commands::watch::{check_previous, print_event};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::output::{Output, note};
+use crate::output::{Output, bytes_json, note, shortened};
+use crate::values::revision;
 
 /// How often to look for the oldest revision. It moves on while a busy node discards history.
 const START_ATTEMPTS_MAX: u32 = 10;
@@ -19,7 +24,8 @@ const START_ATTEMPTS_MAX: u32 = 10;
 /// List the past changes of keys, to find out when something happened
 ///
 /// Print one line per change, oldest first: the revision, `put` or `delete`, the key and the value.
-/// A revision is the number of a change. The store records no time of day.
+/// A revision is the number of a change. The store records no time of day. A terminal shows only the
+/// start of a long value; `get KEY --rev REVISION` prints all of it.
 ///
 /// The history goes back to the last compaction. To undo revision 17 and all later ones, use
 /// `revert --to 16`.
@@ -33,21 +39,26 @@ pub(crate) struct HistoryArgs {
     #[command(flatten)]
     pub(crate) selection: Selection,
     /// Start at this revision [default: the oldest]
-    #[arg(long, visible_alias = "rev", value_name = "REVISION", value_parser = revision())]
+    #[arg(long, visible_alias = "rev", value_name = "REVISION", value_parser = revision)]
     from: Option<Revision>,
     /// End with this revision [default: the newest]
-    #[arg(long, value_name = "REVISION", value_parser = revision())]
+    #[arg(long, value_name = "REVISION", value_parser = revision)]
     to: Option<Revision>,
-    /// Print one line per revision, with the numbers of keys that it put and deleted
+    /// Stop after N revisions that have changed the keys
+    #[arg(long, value_name = "N")]
+    limit: Option<NonZeroU64>,
+    /// Print one line per revision: how many keys it put and deleted, and the first of them
     #[arg(long)]
     summary: bool,
-    /// Include the previous value (JSON only)
+    /// Include the previous value; needs -o json
     #[arg(long, conflicts_with = "summary")]
     prev: bool,
 }
 
 pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome {
     check_order(args.from, args.to)?;
+    check_previous(context, args.prev)?;
+
     let newest = newest_revision(&context.client(), &args.selection.keys()).await?;
     let last = args.to.unwrap_or(newest);
     check_exists(last.max(args.from.unwrap_or(0)), newest)?;
@@ -58,39 +69,49 @@ pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome
     }
 
     let mut summary = Summary::default();
-    let mut last_change = None;
-    let mut last_deletion = None;
+    let mut mistakes = Mistakes::default();
+    let mut listed = 0;
     while let Some(update) = next {
+        if args.limit.is_some_and(|limit| listed == limit.get()) {
+            context.output.flush()?;
+            let revision = update.revision;
+            note(format!(
+                "there are more changes; continue with --from {revision}"
+            ));
+            return Ok(());
+        }
+
         if args.summary {
             summary.add(&mut context.output, &update)?;
         } else {
-            for event in &update.events {
-                print_event(context, update.revision, event, args.prev)?;
-            }
+            print_changes(context, &update, args.prev)?;
         }
 
-        last_change = Some(update.revision);
-        let is_deletion = |event| matches!(event, &Event::Deleted { .. });
-        if update.events.iter().any(is_deletion) {
-            last_deletion = last_change;
+        listed += u64::from(update.complete);
+        for event in &update.events {
+            mistakes.add(update.revision, event);
         }
         next = replay.next().await.map_err(failure)?;
     }
 
     context.output.flush()?;
-    let selection = &args.selection;
-    // A deletion is the most likely mistake, also if other writes have followed.
-    match last_deletion.or(last_change) {
-        None => {
-            note(format!("no changes in revisions {first} to {last}"));
-            selection.note_no_match();
+    if listed == 0 {
+        note(format!("no changes in revisions {first} to {last}"));
+        args.selection.note_no_match();
+    } else if context.output.is_terminal() {
+        mistakes.note_reverts(context, &args.selection, first);
+    }
+    Ok(())
+}
+
+fn print_changes(context: &mut Context, update: &Update, with_previous: bool) -> Outcome {
+    let is_brief = context.output.is_terminal() && !context.output.is_json();
+
+    for mut event in update.events.iter().cloned() {
+        if is_brief && let Event::Put { kv, .. } = &mut event {
+            kv.value = shortened(&kv.value).into_owned().into();
         }
-        // It is easy to name the revision of the mistake instead of the one before it.
-        Some(revision) if revision > first && context.output.is_terminal() => note(format!(
-            "to undo revision {revision} and any later ones: raft-cli revert {selection} --to {}",
-            revision - 1
-        )),
-        Some(_) => {}
+        print_event(context, update.revision, &event, with_previous)?;
     }
     Ok(())
 }
@@ -137,25 +158,45 @@ fn failure(error: WatchError) -> Failure {
 struct Summary {
     put: u64,
     deleted: u64,
+    first_key: Bytes,
 }
 
 impl Summary {
     /// Counts an update, and prints the line of its revision if that is complete.
     fn add(&mut self, output: &mut Output, update: &Update) -> Outcome {
         for event in &update.events {
-            match event {
-                Event::Put { .. } => self.put += 1,
-                Event::Deleted { .. } => self.deleted += 1,
+            let (count, kv) = match event {
+                Event::Put { kv, .. } => (&mut self.put, kv),
+                Event::Deleted { previous } => (&mut self.deleted, previous),
+            };
+            *count += 1;
+
+            if self.first_key.is_empty() {
+                self.first_key = kv.key.clone();
             }
         }
         if !update.complete {
             return Ok(());
         }
 
-        let Summary { put, deleted } = std::mem::take(self);
+        let Summary {
+            put,
+            deleted,
+            first_key,
+        } = std::mem::take(self);
         let revision = update.revision;
-        let text = format!("{revision}\t{put} put\t{deleted} deleted");
-        let json = json!({ "revision": revision, "put": put, "deleted": deleted });
-        Ok(output.result(text, &json)?)
+        if output.is_json() {
+            let json = json!({
+                "revision": revision,
+                "put": put,
+                "deleted": deleted,
+                "first_key": bytes_json(&first_key),
+            });
+            return Ok(output.json(&json)?);
+        }
+
+        output.text(format!("{revision}\t{put} put\t{deleted} deleted\t"))?;
+        let others = if put + deleted > 1 { " …" } else { "" };
+        Ok(output.fields(&[&[&first_key, others.as_bytes()].concat()])?)
     }
 }

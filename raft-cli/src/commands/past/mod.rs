@@ -5,24 +5,20 @@
 //! - `selection` is the keys that the arguments name.
 //! - `replay` reads the changes between two revisions.
 //! - `comparison` finds the differences between two states.
+//! - `mistakes` guesses which revisions the user wants to undo.
 
 mod comparison;
 pub(super) mod diff;
 pub(super) mod history;
+mod mistakes;
 mod replay;
 pub(super) mod revert;
 mod selection;
 
-use clap::builder::RangedU64ValueParser;
 use raft_kv_client::api::{KeyRange, Revision, RevisionError};
 use raft_kv_client::{Client, ReadError};
 
 use crate::failure::{Failure, Outcome};
-
-/// Parses a revision. The first one is 1, the empty store.
-fn revision() -> RangedU64ValueParser {
-    clap::value_parser!(u64).range(1..)
-}
 
 /// The revision of the store. Fails if the user may not read the keys.
 async fn newest_revision(client: &Client, keys: &KeyRange) -> Result<Revision, Failure> {

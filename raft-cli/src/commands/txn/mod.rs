@@ -51,7 +51,7 @@ Example:
 /// three are optional. Print the branch that ran and its revision, then one line per step.
 ///
 /// All changes get the same revision. If the transaction changes nothing, for example because it
-/// puts a key and deletes it again, no revision is used.
+/// puts a key and deletes it again, no revision is used. To write many keys, use `import`.
 #[derive(Args, Debug)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct TxnArgs {

@@ -102,8 +102,9 @@ impl Condition {
     /// Requires that no key of a range was created, changed or deleted after a revision. The range
     /// can have any number of keys.
     ///
-    /// The condition is also false if the store cannot tell. It knows the last 50,000 revisions, up
-    /// to 16 MiB, unless they are compacted. A watch can find a newer revision to try again with.
+    /// The condition is also false if the store cannot tell. It knows the last 50,000 revisions,
+    /// unless they are compacted, or have more than 16 MiB of keys or of replaced data. A watch can
+    /// find a newer revision to try again with.
     #[must_use]
     pub fn unchanged_since(keys: impl Into<KeyRange>, revision: Revision) -> Self {
         let next = revision.saturating_add(1);

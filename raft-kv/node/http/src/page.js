@@ -26,7 +26,9 @@ async function refresh() {
     const answer = await fetch(location.origin + location.pathname + query, { signal: AbortSignal.timeout(isTab ? 12000 : 4000) });
     // A tab explains its own errors.
     if (!answer.headers.get("content-type").startsWith("text/html")) throw new Error(answer.statusText);
-    update(main, new DOMParser().parseFromString(await answer.text(), "text/html").querySelector("main"));
+    const now = new DOMParser().parseFromString(await answer.text(), "text/html").querySelector("main");
+    // A scan that has ended early, as on a busy node, must not take away what an earlier one found.
+    if (!now.querySelector("a[data-follow]")) update(main, now);
     document.title = main.dataset.title;
     answered = new Date();
     lost.hidden = true;

@@ -16,12 +16,13 @@ use self::plan::{Counts, Plan, Transactions};
 use self::writer::Writer;
 use super::comparison::{Comparison, Difference, State, Values};
 use super::selection::Selection;
-use super::{check_exists, newest_revision, revision};
+use super::{check_exists, newest_revision};
 use crate::confirm::{can_ask, confirm};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Output, note};
 use crate::progress;
+use crate::values::revision;
 
 /// How many keys of each action the preview lists at a terminal, without --dry-run.
 const LISTED_MAX: u64 = 10;
@@ -37,7 +38,7 @@ const LISTED_MAX: u64 = 10;
 /// at that revision, so that no lock comes back or is taken away.
 ///
 /// Up to 10,000 changed keys and 1.5 MiB are written atomically. More take several transactions,
-/// and the preview says so. If these are interrupted, run the same command again to continue.
+/// and the preview says so. If these are interrupted, revert to the same revision again.
 #[derive(Args, Debug)]
 #[command(aliases = ["undo", "rollback"], after_help = "\
 Example:
@@ -51,7 +52,7 @@ pub(crate) struct RevertArgs {
     #[command(flatten)]
     pub(crate) selection: Selection,
     /// Go back to the state right after this revision; `history` lists them
-    #[arg(long, alias = "rev", value_name = "REVISION", value_parser = revision())]
+    #[arg(long, alias = "rev", value_name = "REVISION", value_parser = revision)]
     to: Revision,
     /// Do not ask
     #[arg(short, long)]
@@ -60,7 +61,7 @@ pub(crate) struct RevertArgs {
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Fail if the keys have changed after this revision, such as that of a dry run
-    #[arg(long, value_name = "REVISION", value_parser = revision())]
+    #[arg(long, value_name = "REVISION", value_parser = revision)]
     if_unchanged_since: Option<Revision>,
 }
 
@@ -84,6 +85,9 @@ pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
     let plan = plan.map_err(|failure| preview_failure(failure, &args))?;
     let counts = plan.counts();
     explain(&args, counts, previewed);
+    if counts.written() == 0 && counts.skipped == 0 {
+        explain_no_difference(context, &args, previewed).await?;
+    }
     if args.dry_run || counts.written() == 0 {
         return print_result(&mut context.output, &args, counts, previewed, None);
     }
@@ -101,7 +105,10 @@ pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
     let writes = write(&mut writer, &mut transactions, &progress);
     let written = context.interrupt.or_stop(writes).await;
     progress.finish_and_clear();
-    written.map_err(|failure| write_failure(failure, &args, counts, &writer, previewed))?;
+    if let Err(failure) = written {
+        let hint = continuation_hint(context, &args, previewed);
+        return Err(write_failure(failure, counts, writer.written(), hint));
+    }
 
     let revision = Some(writer.revision());
     print_result(&mut context.output, &args, counts, previewed, revision)
@@ -179,18 +186,34 @@ fn explain(args: &RevertArgs, counts: Counts, previewed: Revision) {
             counts.transactions
         ));
     }
-
-    if counts.written() == 0 && counts.skipped == 0 {
-        let to = args.to;
-        note(format!(
-            "nothing differs from revision {to}; to undo a revision, name the one before it"
-        ));
-        args.selection.note_no_match();
-    } else if counts.written() > 0 && args.dry_run {
+    if counts.written() > 0 && args.dry_run {
         note(format!(
             "to make exactly these changes, replace --dry-run by --yes --if-unchanged-since {previewed}"
         ));
     }
+}
+
+/// Says what the user may have mistyped: the revision, or the keys.
+async fn explain_no_difference(
+    context: &Context,
+    args: &RevertArgs,
+    previewed: Revision,
+) -> Outcome {
+    let selection = &args.selection;
+    let to = args.to;
+    let request = context.patient_client().range(selection.keys());
+
+    if request.at(previewed).count_only().await?.count > 0 {
+        note(format!(
+            "nothing differs from revision {to}; to undo a revision, name the one before it"
+        ));
+    } else {
+        note(format!(
+            "there is no such key, now or at revision {to}; `history {selection} --summary` shows whether there ever was"
+        ));
+        selection.note_no_match();
+    }
+    Ok(())
 }
 
 fn ask(context: &mut Context, args: &RevertArgs, counts: Counts) -> Outcome {
@@ -226,34 +249,33 @@ async fn write(
 }
 
 /// Adds to a failure how far the revert has come, and how to go on.
-fn write_failure(
-    mut failure: Failure,
-    args: &RevertArgs,
-    counts: Counts,
-    writer: &Writer,
-    previewed: Revision,
-) -> Failure {
-    let written = writer.written();
-    if written == 0 && failure.exit == Exit::Unknown {
-        return failure.hint(format!(
-            "run the command again; it changes only what still differs, and --to {previewed} goes back"
-        ));
-    }
-    if written == 0 {
+fn write_failure(mut failure: Failure, counts: Counts, written: u64, hint: String) -> Failure {
+    if written == 0 && failure.exit != Exit::Unknown {
         return nothing_changed(failure);
     }
 
+    // The transaction without an answer may have been applied too.
+    let at_least = if failure.exit == Exit::Unknown {
+        "at least "
+    } else {
+        ""
+    };
     let total = counts.written();
     failure.message = format!(
-        "stopped after {written} of {total} keys: {}",
+        "stopped after {at_least}{written} of {total} keys: {}",
         failure.message
     );
+    failure.after_writing(written).hint(hint)
+}
 
-    let selection = &args.selection;
-    failure.after_writing(written).hint(format!(
-        "continue with `raft-cli revert {selection} --to {}`, or go back with --to {previewed}; both also undo what others have written since",
-        args.to
-    ))
+/// The command has neither --yes nor --if-unchanged-since. With the first, the user would not see
+/// what others have written. The second would fail at the writes of this revert.
+fn continuation_hint(context: &Context, args: &RevertArgs, previewed: Revision) -> String {
+    let program = context.program();
+    let RevertArgs { selection, to, .. } = args;
+    format!(
+        "continue with `{program} revert {selection} --to {to}`, or go back with --to {previewed}; both also undo what others have written since"
+    )
 }
 
 fn nothing_changed(mut failure: Failure) -> Failure {

@@ -1,0 +1,109 @@
+//! Guesses which revisions the reader of a history wants to undo, and names the commands for that.
+//! Without help, people give `revert` the revision of the mistake instead of the one before it.
+//!
+//! Keys with leases do not count. They come and go by themselves, and `revert` skips them.
+
+use raft_kv_client::api::{Event, Revision};
+
+use super::selection::Selection;
+use crate::context::Context;
+use crate::output::note;
+
+#[derive(Default)]
+pub(super) struct Mistakes {
+    last_change: Option<Revision>,
+    /// The first of the last deletions that follow each other. One command can take several
+    /// revisions, if it deletes many keys.
+    last_deletion: Option<Revision>,
+    is_deleting: bool,
+}
+
+impl Mistakes {
+    pub(super) fn add(&mut self, revision: Revision, event: &Event) {
+        let is_deletion = match event {
+            Event::Put { kv, .. } if kv.lease == 0 => false,
+            Event::Deleted { previous } if previous.lease == 0 => true,
+            _ => return,
+        };
+
+        if is_deletion && !self.is_deleting {
+            self.last_deletion = Some(revision);
+        }
+        self.is_deleting = is_deletion;
+        self.last_change = Some(revision);
+    }
+
+    /// The revisions that may be the mistake, oldest first, each with its description.
+    fn candidates(&self) -> Vec<(Revision, &'static str)> {
+        let deletion = self
+            .last_deletion
+            .map(|at| (at, "the deletion at revision"));
+        let change = self.last_change.map(|at| (at, "revision"));
+
+        let mut candidates: Vec<_> = deletion.into_iter().chain(change).collect();
+        candidates.dedup_by_key(|(revision, _)| *revision);
+        candidates
+    }
+
+    /// `first` is the first revision that was listed. The one before it may be compacted.
+    pub(super) fn note_reverts(&self, context: &Context, selection: &Selection, first: Revision) {
+        let program = context.program();
+        for (revision, what) in self.candidates() {
+            if revision > first {
+                let revert = format!("{program} revert {selection} --to {}", revision - 1);
+                note(format!(
+                    "to undo {what} {revision} and all after it: {revert}"
+                ));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_client::api::KeyValue;
+
+    use super::*;
+
+    /// The candidates after one change for each letter, from revision 1 on: `p` puts a key and `d`
+    /// deletes it. With a capital letter, the key has a lease.
+    fn candidates(changes: &str) -> Vec<Revision> {
+        let mut mistakes = Mistakes::default();
+        for (revision, letter) in (1..).zip(changes.chars()) {
+            let kv = KeyValue {
+                key: "k".into(),
+                value: "v".into(),
+                create_revision: 1,
+                mod_revision: 1,
+                version: 1,
+                lease: letter.is_uppercase().into(),
+            };
+            let event = match letter {
+                'p' | 'P' => Event::Put { kv, previous: None },
+                _ => Event::Deleted { previous: kv },
+            };
+            mistakes.add(revision, &event);
+        }
+
+        let candidates = mistakes.candidates().into_iter();
+        candidates.map(|(revision, _)| revision).collect()
+    }
+
+    #[test]
+    fn the_last_deletion_and_the_last_change_are_candidates() {
+        assert_eq!(candidates("ppp"), [3]);
+        assert_eq!(candidates("pdpd"), [4]);
+        assert_eq!(candidates("pdpp"), [2, 4]);
+    }
+
+    #[test]
+    fn a_deletion_in_parts_starts_with_its_first_part() {
+        assert_eq!(candidates("pddPdp"), [2, 6]);
+    }
+
+    #[test]
+    fn the_release_of_a_lock_is_no_mistake() {
+        assert_eq!(candidates("PpdD"), [3]);
+        assert!(candidates("PD").is_empty());
+    }
+}
