@@ -27,6 +27,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         Some(since + self.config.suspect_after)
     }
 
+    pub(super) fn run_round_if_due(&mut self, now: Time) {
+        if self.is_seeking(now) && now >= self.next_round_at {
+            self.run_round(now);
+        }
+    }
+
     /// Asks all connected endpoints who leads, and connects to the others. The interval between
     /// rounds increases.
     pub(super) fn run_round(&mut self, now: Time) {

@@ -393,6 +393,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Reports the time.
     pub fn tick(&mut self, now: Time) {
         self.advance(now);
+        // A request that was just sent makes a silent leader suspect again. The caller must not
+        // need a second tick at the same time for that.
+        self.run_round_if_due(now);
     }
 
     /// Returns the next action for the I/O layer. None if there is nothing to do until the next
@@ -476,10 +479,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         // First, so that no expired request is sent.
         self.expire(now);
 
-        if self.is_seeking(now) && now >= self.next_round_at {
-            self.run_round(now);
-        }
-
+        self.run_round_if_due(now);
         self.check_streams(now);
         self.flush(now);
         self.flush_streams(now);
