@@ -1,7 +1,6 @@
 //! What every command works with: the global options, the client, the deadline, the output, and
 //! SIGINT (Ctrl-C) and SIGTERM.
 
-use std::env;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -234,49 +233,29 @@ impl Context {
         variables
     }
 
-    /// The start of a command for the user to paste. It repeats the options that have chosen the
-    /// cluster. Without them, the command could change another one.
-    pub(crate) fn program(&self) -> String {
-        let mut program = "raft-cli".to_owned();
+    /// A command for the user to paste. It names the cluster, even if a variable has chosen that.
+    /// The variable may have been set for only one command, and the next would change another cluster.
+    pub(crate) fn command_line(&self, arguments: &str) -> String {
         if self.is_shell {
-            return program;
+            return arguments.to_owned();
         }
 
-        let Global {
-            endpoints,
-            tls_dir,
-            token_file,
-            tunnel,
-            ..
-        } = &self.global;
-        let endpoints = OsString::from(endpoints.join(","));
+        let global = &self.global;
+        let endpoints = Some(global.endpoints.join(",")).filter(|list| list != DEFAULT_ENDPOINTS);
         let options = [
-            ("--endpoints", "RAFT_ENDPOINTS", Some(endpoints)),
-            (
-                "--tls-dir",
-                "RAFT_TLS_DIR",
-                tls_dir.clone().map(OsString::from),
-            ),
-            (
-                "--token-file",
-                "RAFT_TOKEN_FILE",
-                token_file.clone().map(OsString::from),
-            ),
-            (
-                "--tunnel",
-                "RAFT_TUNNEL",
-                tunnel.clone().map(OsString::from),
-            ),
+            ("--endpoints", endpoints.map(quote)),
+            ("--tls-dir", global.tls_dir.as_ref().map(quote)),
+            ("--token-file", global.token_file.as_ref().map(quote)),
+            ("--tunnel", global.tunnel.as_ref().map(quote)),
         ];
 
-        for (option, variable, value) in options {
-            let implied = env::var_os(variable).filter(|value| !value.is_empty());
-            let implied = implied.or((option == "--endpoints").then(|| DEFAULT_ENDPOINTS.into()));
-            if let Some(value) = value.filter(|value| Some(value) != implied.as_ref()) {
-                program += &format!(" {option} {}", quote(value));
+        let mut line = format!("raft-cli {arguments}");
+        for (option, value) in options {
+            if let Some(value) = value {
+                line += &format!(" {option} {value}");
             }
         }
-        program
+        line
     }
 
     /// Restarts the time limit of `--timeout`.

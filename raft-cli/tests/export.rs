@@ -202,6 +202,18 @@ fn options_decide_about_keys_with_another_value() {
 }
 
 #[test]
+fn an_overwrite_without_an_answer_names_the_revision_with_the_old_values() {
+    let world = World::new(1);
+    put(&world, "a", "old");
+
+    world
+        .cluster
+        .fault([Fault::AppliedButUnknown, Fault::EndSession]);
+    let stopped = import(&world, &["--overwrite"], r#"{"key":"a","value":"new"}"#);
+    stopped.exits(7).says("before this run are at revision 2");
+}
+
+#[test]
 fn no_lock_comes_back_and_no_imported_key_expires() {
     let source = World::new(1);
     source.cli(&["put", "lock/1", "", "--ttl", "1h"]).exits(0);

@@ -450,17 +450,14 @@ fn at_a_terminal_history_names_the_revert_and_revert_asks() {
         .lines()
         .filter_map(|line| line.split_once(": raft-cli "));
     let advice: Vec<&str> = advice.map(|(_, command)| command).collect();
-    assert_eq!(
-        advice,
-        ["revert --prefix app/ --to 2", "revert --prefix app/ --to 3"]
-    );
+    let revert = |to| {
+        format!(
+            "revert --prefix app/ --to {to} --endpoints {}",
+            world.endpoints()
+        )
+    };
+    assert_eq!(advice, [revert(2), revert(3)]);
     let advice = advice[0];
-
-    // An option has chosen the cluster, so the advice must choose it too.
-    let endpoints = format!("--endpoints {0},{0}", world.endpoints());
-    let listed = at_terminal(&format!("{endpoints} history app/00000"), "");
-    let repeated = format!("raft-cli --endpoints '{0},{0}' revert", world.endpoints());
-    assert!(listed.contains(&repeated), "{listed}");
 
     let declined = at_terminal(advice, "n\n");
     assert!(declined.contains("… and 2 more"), "{declined}");

@@ -48,7 +48,7 @@ fn a_command_that_fails_ends_the_watch() {
 #[test]
 fn a_mistyped_command_fails_before_the_first_change() {
     let world = World::new(1);
-    for program in ["/no/such/program", "no-such-program"] {
+    for program in ["/no/such/program", "no-such-program", "./Cargo.toml"] {
         let missing = world.cli(&["watch", "a", "--", program]);
         missing.fails(2).says("there is no program");
     }

@@ -124,8 +124,7 @@ fn undo_command(context: &Context, keys: &KeyRange, deleted: &Deleted) -> Option
 
     let selection = prefix_arguments(str::from_utf8(prefix).ok()?);
     let before = deleted.revision.saturating_sub(1);
-    let program = context.program();
-    Some(format!("{program} revert {selection} --to {before}"))
+    Some(context.command_line(&format!("revert {selection} --to {before}")))
 }
 
 async fn dry_run(context: &mut Context, keys: KeyRange, with_values: bool) -> Outcome {

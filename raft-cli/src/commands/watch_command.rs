@@ -2,6 +2,7 @@
 //!
 //! The value goes to its standard input, because a variable holds neither large nor binary values.
 
+use std::env::consts::EXE_EXTENSION;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -15,15 +16,14 @@ use tokio::task::spawn_blocking;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{DisplayKey, quote};
+use crate::system;
 
-/// Fails if there is no such file, or, for a plain name, none in the folders of PATH.
+/// Fails if there is no such program, or, for a plain name, none in the folders of PATH.
 pub(super) fn check_exists(program: &OsStr) -> Outcome {
     let path = Path::new(program);
+    let is_executable = |path: &Path| path.metadata().is_ok_and(|it| system::is_executable(&it));
     let is_program = |path: PathBuf| {
-        path.is_file()
-            || path
-                .with_added_extension(env::consts::EXE_EXTENSION)
-                .is_file()
+        is_executable(&path) || is_executable(&path.with_added_extension(EXE_EXTENSION))
     };
 
     let exists = match env::var_os("PATH") {
@@ -34,7 +34,7 @@ pub(super) fn check_exists(program: &OsStr) -> Outcome {
     };
     if !exists {
         let failure = Failure::usage(format!("there is no program {}", quote(program)));
-        return Err(failure.hint("give its path, such as ./reload"));
+        return Err(failure.hint("give its path, such as ./reload, and make the file executable"));
     }
     Ok(())
 }

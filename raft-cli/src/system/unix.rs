@@ -42,6 +42,11 @@ pub(crate) fn is_open_to_all(file: &Metadata) -> bool {
     file.mode() & 0o007 != 0
 }
 
+/// Whether anybody may run a file.
+pub(crate) fn is_executable(file: &Metadata) -> bool {
+    file.is_file() && file.mode() & 0o111 != 0
+}
+
 /// Creates a directory and its missing parents. Only their owner can open them.
 #[cfg(feature = "tls")]
 pub(crate) fn create_private_dir(dir: &std::path::Path) -> io::Result<()> {

@@ -39,6 +39,11 @@ pub(crate) fn is_open_to_all(_: &Metadata) -> bool {
     false
 }
 
+/// Files have no mark for that.
+pub(crate) fn is_executable(file: &Metadata) -> bool {
+    file.is_file()
+}
+
 /// A new directory inherits the access rights of its parent.
 #[cfg(feature = "tls")]
 pub(crate) fn create_private_dir(dir: &std::path::Path) -> io::Result<()> {

@@ -215,10 +215,20 @@ async fn overwrite(client: &Client, pairs: Vec<Pair>, counts: &mut Counts) -> Ou
     let states = batch::compare(client, &pairs).await?;
     let changes = pairs.into_iter().zip(&states);
     let changes = changes.filter(|(_, state)| **state != State::Same);
-    let revision = batch::put(client, changes.map(|(pair, _)| pair).collect()).await?;
+    let changes: Vec<Pair> = changes.map(|(pair, _)| pair).collect();
 
-    let before = revision.map(|revision| revision.saturating_sub(1));
-    counts.revision_before = counts.revision_before.or(before);
+    // The first write may be applied without an answer, so its own revision may stay unknown.
+    let is_first_write = counts.revision_before.is_none();
+    if is_first_write && let Some(pair) = changes.first() {
+        let read = client.range(KeyRange::Key(pair.key.clone())).count_only();
+        counts.revision_before = Some(read.await?.header.revision);
+    }
+
+    let revision = batch::put(client, changes).await?;
+    if is_first_write {
+        counts.revision_before = revision.map(|revision| revision.saturating_sub(1));
+    }
+
     for state in states {
         counts.add(state, OnConflict::Overwrite);
     }

@@ -12,10 +12,10 @@ use crate::output::note;
 #[derive(Default)]
 pub(super) struct Mistakes {
     last_change: Option<Revision>,
+    last_deletion: Option<Revision>,
     /// The first of the last deletions that follow each other. One command can take several
     /// revisions, if it deletes many keys.
-    last_deletion: Option<Revision>,
-    is_deleting: bool,
+    series_start: Option<Revision>,
 }
 
 impl Mistakes {
@@ -26,31 +26,34 @@ impl Mistakes {
             _ => return,
         };
 
-        if is_deletion && !self.is_deleting {
+        if is_deletion {
+            if self.last_deletion.is_none() || self.last_deletion != self.last_change {
+                self.series_start = Some(revision);
+            }
             self.last_deletion = Some(revision);
         }
-        self.is_deleting = is_deletion;
         self.last_change = Some(revision);
     }
 
     /// The revisions that may be the mistake, oldest first, each with its description.
     fn candidates(&self) -> Vec<(Revision, &'static str)> {
-        let deletion = self
-            .last_deletion
-            .map(|at| (at, "the deletion at revision"));
+        let deletions = [self.series_start, self.last_deletion]
+            .into_iter()
+            .flatten();
+        let deletions = deletions.map(|at| (at, "the deletion at revision"));
         let change = self.last_change.map(|at| (at, "revision"));
 
-        let mut candidates: Vec<_> = deletion.into_iter().chain(change).collect();
+        let mut candidates: Vec<_> = deletions.chain(change).collect();
         candidates.dedup_by_key(|(revision, _)| *revision);
         candidates
     }
 
     /// `first` is the first revision that was listed. The one before it may be compacted.
     pub(super) fn note_reverts(&self, context: &Context, selection: &Selection, first: Revision) {
-        let program = context.program();
         for (revision, what) in self.candidates() {
             if revision > first {
-                let revert = format!("{program} revert {selection} --to {}", revision - 1);
+                let revert =
+                    context.command_line(&format!("revert {selection} --to {}", revision - 1));
                 note(format!(
                     "to undo {what} {revision} and all after it: {revert}"
                 ));
@@ -97,8 +100,8 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_in_parts_starts_with_its_first_part() {
-        assert_eq!(candidates("pddPdp"), [2, 6]);
+    fn deletions_in_a_row_may_be_one_mistake_or_several() {
+        assert_eq!(candidates("pddPdp"), [2, 5, 6]);
     }
 
     #[test]

@@ -38,9 +38,9 @@ pub enum Field {
     Version(u64),
     /// The lease that the key is bound to; 0 for none.
     Lease(LeaseId),
-    /// The last revision that created, changed or deleted any of the keys. Commands see only the
-    /// newest history, so this is at least the last revision before that. Only a transaction can
-    /// compare it, and at most twice. See [`Condition::unchanged_since`].
+    /// The last revision that may have created, changed or deleted any of the keys. A command
+    /// searches only the newest history, and any revision before that counts as a change. Only a
+    /// transaction can compare it, and at most twice. See [`Condition::unchanged_since`].
     LastChange(Revision),
 }
 

@@ -3,6 +3,7 @@
 const lost = document.querySelector(".lost");
 const isTab = location.pathname !== "/";
 let answered = new Date();
+let emptyScans = 0;
 
 // Changes only what differs. So focus, selection and scroll positions stay, and a screen reader
 // reads the verdict only when it changes.
@@ -27,8 +28,9 @@ async function refresh() {
     // A tab explains its own errors.
     if (!answer.headers.get("content-type").startsWith("text/html")) throw new Error(answer.statusText);
     const now = new DOMParser().parseFromString(await answer.text(), "text/html").querySelector("main");
-    // A scan that has ended early, as on a busy node, must not take away what an earlier one found.
-    if (!now.querySelector("a[data-follow]")) update(main, now);
+    // On a busy node, a scan may end before what is shown. If that repeats, it is probably gone.
+    emptyScans = now.querySelector("a[data-follow]") ? emptyScans + 1 : 0;
+    if (emptyScans === 0 || emptyScans > 2) update(main, now);
     document.title = main.dataset.title;
     answered = new Date();
     lost.hidden = true;

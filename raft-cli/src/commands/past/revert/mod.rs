@@ -271,10 +271,9 @@ fn write_failure(mut failure: Failure, counts: Counts, written: u64, hint: Strin
 /// The command has neither --yes nor --if-unchanged-since. With the first, the user would not see
 /// what others have written. The second would fail at the writes of this revert.
 fn continuation_hint(context: &Context, args: &RevertArgs, previewed: Revision) -> String {
-    let program = context.program();
-    let RevertArgs { selection, to, .. } = args;
+    let revert = context.command_line(&format!("revert {} --to {}", args.selection, args.to));
     format!(
-        "continue with `{program} revert {selection} --to {to}`, or go back with --to {previewed}; both also undo what others have written since"
+        "continue with `{revert}`, or go back with --to {previewed}; both also undo what others have written since"
     )
 }
 
