@@ -1,10 +1,10 @@
 //! The requests of an import. Each is one transaction, with one step for each key of a batch.
 
 use bytes::Bytes;
-use raft_kv_client::Client;
 use raft_kv_client::api::{
-    Condition, Field, Put, Relation, Revision, STEPS_MAX, Step, StepReply, Transaction,
+    Condition, Field, KeyRange, Put, Relation, Revision, STEPS_MAX, Step, StepReply, Transaction,
 };
+use raft_kv_client::{Client, ReadError};
 
 use crate::failure::{Exit, Failure};
 use crate::many_keys::grouped;
@@ -46,6 +46,11 @@ pub(super) enum State {
 /// Returns the state of each key. It sends the values instead of reading them, because those in the
 /// cluster may be too large for one reply.
 pub(super) async fn compare(client: &Client, pairs: &[Pair]) -> Result<Vec<State>, Failure> {
+    // This is the usual case, and one count costs far less than a step for each key.
+    if is_range_empty(client, pairs).await? {
+        return Ok(vec![State::Missing; pairs.len()]);
+    }
+
     let step = |pair: &Pair| {
         let is_missing = Transaction {
             conditions: vec![Condition::absent(pair.key.clone())],
@@ -68,6 +73,23 @@ pub(super) async fn compare(client: &Client, pairs: &[Pair]) -> Result<Vec<State
         _ => State::Different,
     };
     Ok(replies.iter().map(state).collect())
+}
+
+/// Whether the cluster is known to have no key from the lowest of the pairs to the highest.
+async fn is_range_empty(client: &Client, pairs: &[Pair]) -> Result<bool, Failure> {
+    let keys = || pairs.iter().map(|pair| &pair.key);
+    let (Some(lowest), Some(highest)) = (keys().min(), keys().max()) else {
+        return Ok(true);
+    };
+
+    let end = [highest, &b"\0"[..]].concat();
+    let range = client.range(KeyRange::Range(lowest.clone(), Some(end.into())));
+    match range.count_only().await {
+        Ok(listed) => Ok(listed.count == 0),
+        // The user may have no right to the keys in between.
+        Err(ReadError::Refused(_)) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Writes the keys that do not exist. Returns the other pairs.

@@ -90,13 +90,14 @@ pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
     let client = context.patient_client();
     let on_conflict = args.on_conflict();
 
-    let counts = if args.dry_run {
-        preview(&client, &mut input, on_conflict).await?
+    let previewed = if args.dry_run || on_conflict == OnConflict::Fail {
+        Some(preview(&client, &mut input, on_conflict).await?)
     } else {
-        if on_conflict == OnConflict::Fail {
-            preview(&client, &mut input, on_conflict).await?;
-        }
-        write(context, &mut input, on_conflict).await?
+        None
+    };
+    let counts = match previewed {
+        Some(counts) if args.dry_run || counts.unchanged == counts.total() => counts,
+        _ => write(context, &mut input, on_conflict).await?,
     };
 
     let text = counts.text(leased, args.dry_run);
