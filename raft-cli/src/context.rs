@@ -233,8 +233,8 @@ impl Context {
         variables
     }
 
-    /// A command for the user to paste. It names the cluster, even if a variable has chosen that.
-    /// The variable may have been set for only one command, and the next would change another cluster.
+    /// A command for the user to paste. It names the cluster even if a variable has chosen it,
+    /// because the variable may have been set for only one command.
     pub(crate) fn command_line(&self, arguments: &str) -> String {
         if self.is_shell {
             return arguments.to_owned();

@@ -88,15 +88,13 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
     } else if queues.is_empty() {
         note("no lock is held");
         if let Some(name) = &args.name {
-            let name = quote(name);
-            note(format_args!(
-                "NAME is one lock; for several, use --prefix {name}"
-            ));
+            suggest_prefix(name);
         }
     } else if let (Some(name), [queue]) = (&args.name, &queues[..])
         && !queue.has_client()
     {
         note_other_keys(name, queue);
+        suggest_prefix(name);
     } else {
         let heading = ["LOCK", "STATE", "TOKEN", "KEY", "VALUE"];
         let rows: Vec<Vec<String>> = queues.iter().flat_map(queue_rows).collect();
@@ -114,6 +112,10 @@ fn note_other_keys(name: &OsStr, queue: &Queue) {
     note(format_args!(
         "no client holds the lock {name}, but {count} would block it, first {first}"
     ));
+}
+
+fn suggest_prefix(name: &OsStr) {
+    let name = quote(name);
     note(format_args!(
         "NAME is one lock; for several, use --prefix {name}"
     ));

@@ -121,6 +121,7 @@ mod tests {
                 "key \"a\" has another value (revision 6)",
             ),
         ];
+
         for (absent, revision, value, reason) in cases {
             let conditions = Conditions {
                 absent,
@@ -133,6 +134,7 @@ mod tests {
                 Some(reason)
             );
         }
+
         let conditions = Conditions {
             revision: Some(6),
             ..Conditions::default()
@@ -141,12 +143,14 @@ mod tests {
             conditions.reason(b"a", None).as_deref(),
             Some("there is no key \"a\"")
         );
+
         let lock = Some((Bytes::from_static(b"l/1f"), 7));
         let conditions = Conditions { lock, ..conditions };
         assert_eq!(
             conditions.reason(b"a", None).as_deref(),
             Some("there is no key \"a\", or key \"l/1f\" does not hold a lock with token 7")
         );
+
         let conditions = Conditions {
             revision: None,
             ..conditions

@@ -174,6 +174,7 @@ mod tests {
             (EndpointState::Silent, "may be paused"),
             (EndpointState::Connecting, "no node answered in time"),
         ];
+
         for (state, hint) in cases {
             let endpoints = [EndpointState::Unreachable(String::new()), state]
                 .into_iter()
@@ -186,6 +187,7 @@ mod tests {
                 cause: Cause::Deadline,
                 endpoints,
             };
+
             let failure = Failure::from(WriteError::NotApplied(failure));
             assert!(failure.hint.as_ref().unwrap().contains(hint), "{failure:?}");
         }

@@ -24,8 +24,8 @@ const START_ATTEMPTS_MAX: u32 = 10;
 /// List the past changes of keys, to find out when something happened
 ///
 /// Print one line per change, oldest first: the revision, `put` or `delete`, the key and the value.
-/// A revision is the number of a change. The store records no time of day. A terminal shows only the
-/// start of a long value; `get KEY --rev REVISION` prints all of it.
+/// A revision is the number of a change. The store records no time of day. A terminal shows only
+/// the start of a long value; `get KEY --rev REVISION` prints all of it.
 ///
 /// The history goes back to the last compaction. To undo revision 17 and all later ones, use
 /// `revert --to 16`.
@@ -197,6 +197,7 @@ impl Summary {
 
         output.text(format!("{revision}\t{put} put\t{deleted} deleted\t"))?;
         let others = if put + deleted > 1 { " …" } else { "" };
-        Ok(output.fields(&[&[&first_key, others.as_bytes()].concat()])?)
+        let keys = [&first_key, others.as_bytes()].concat();
+        Ok(output.fields(&[&keys])?)
     }
 }
