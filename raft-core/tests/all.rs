@@ -1,6 +1,6 @@
 //! The tests of the core, in one program, so that the harness is compiled only once.
 //!
-//! `cargo test -p raft-core --test all golden::` runs the tests of one file. Tests that measure the
+//! `cargo test --test raft-core golden::` runs the tests of one file. Tests that measure the
 //! whole process, or run differently, are programs of their own. `Cargo.toml` lists them.
 #![allow(
     clippy::unwrap_used,

@@ -127,7 +127,7 @@ fn a_healthy_majority_has_a_leader_and_keeps_it() {
                 if let Err(panic) = result {
                     eprintln!("led by n{leader}, then {}", network.name);
                     eprintln!(
-                        "replay with: RAFT_SEED={seed} cargo test -p raft-core --test all partial_partitions::"
+                        "replay with: RAFT_SEED={seed} cargo test --test raft-core partial_partitions::"
                     );
                     std::panic::resume_unwind(panic);
                 }

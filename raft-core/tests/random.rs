@@ -409,7 +409,7 @@ fn safety_at_every_step_and_progress_in_calm() {
                 .for_each(|(sum, count)| *sum += count),
             Err(panic) => {
                 eprintln!(
-                    "replay with: RAFT_SEED={seed} cargo test -p raft-core --test all random::"
+                    "replay with: RAFT_SEED={seed} cargo test --test raft-core random::"
                 );
                 std::panic::resume_unwind(panic);
             }

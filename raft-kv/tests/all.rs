@@ -1,7 +1,7 @@
 //! The tests that run servers, clients or the program. They are one program, because linking one
 //! for each file would take long.
 //!
-//! `cargo test -p raft-kv --all-features --test all serve_cluster::` runs the tests of one file.
+//! `cargo test --test raft-kv serve_cluster::` runs the tests of one file.
 //! Some files need features, and are left out without them. Tests that measure the memory of their
 //! process are separate programs, which `Cargo.toml` lists.
 #![allow(

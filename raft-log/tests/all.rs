@@ -1,5 +1,5 @@
 //! All tests of the log are one program, so that the harness is compiled and linked once.
-//! `cargo test -p raft-log --test all damage_cases::` runs the tests of one file. Only the test
+//! `cargo test --test raft-log damage_cases::` runs the tests of one file. Only the test
 //! that measures the memory of its whole process is a program of its own.
 #![allow(
     clippy::unwrap_used,

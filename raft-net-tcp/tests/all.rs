@@ -1,5 +1,5 @@
-//! All tests are one program, so that it is linked only once. `cargo test -p raft-net-tcp --test
-//! all peer::` runs the tests of one file.
+//! All tests are one program, so that it is linked only once. `cargo test --test
+//! raft-net-tcp peer::` runs the tests of one file.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

@@ -1,6 +1,6 @@
 //! The metrics of the store. `raft-node-http` has those of every node.
 //!
-//! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test -p raft-kv-service documented`
+//! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test --lib documented`
 //! writes the second table in `docs/metrics.md`.
 
 use raft_node_runtime::ReplicaOf;

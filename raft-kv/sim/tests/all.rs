@@ -1,6 +1,6 @@
 //! The tests of the simulator, and those that drive scripted nodes.
 //!
-//! `cargo test -p raft-kv-sim --test all replica_crash::` runs the tests of one file.
+//! `cargo test --test raft-kv-sim replica_crash::` runs the tests of one file.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

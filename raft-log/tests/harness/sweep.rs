@@ -304,7 +304,7 @@ impl<'a, F: Files> Sweep<'a, F> {
         // Other tests repeat their earlier history themselves.
         if self.base.operations() == 0 {
             message += &format!(
-                "\nreplay: {REPLAY}={case} cargo test -p raft-log --test all crash::replay"
+                "\nreplay: {REPLAY}={case} cargo test --test raft-log crash::replay"
             );
         }
         message

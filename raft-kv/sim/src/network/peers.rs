@@ -126,7 +126,7 @@ impl<A: App> World<A> {
         peer.link = Some(link);
         peer.open = false;
 
-        debug_assert_eq!(address(to), peer.address);
+        assert_eq!(address(to), peer.address);
         self.dial(
             link,
             Endpoint::Host(host),

@@ -3,7 +3,7 @@
 //! A value that dashboards and alerts for etcd use has its etcd name as well. Labels contain node
 //! ids and fixed words, never data or addresses.
 //!
-//! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test -p raft-node-http documented`
+//! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test --lib documented`
 //! writes the first table in `docs/metrics.md`.
 
 use std::time::Duration;

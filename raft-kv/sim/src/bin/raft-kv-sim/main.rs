@@ -10,6 +10,9 @@ use clap::Parser;
 
 use arguments::Arguments;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     raft_kv_sim::keep_panics_quiet();
     match run(&Arguments::parse()) {
