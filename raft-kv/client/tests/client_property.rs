@@ -467,14 +467,6 @@ proptest! {
     }
 }
 
-/// With this seed, a tick ends the last request to a silent leader, and sends the next one.
-#[test]
-fn a_tick_starts_the_search_for_a_leader_that_it_makes_due() {
-    let mut world = World::new(12_774_212_466_671_327_122);
-    world.run();
-    world.check();
-}
-
 /// Known fault F-C14.
 #[test]
 fn without_faults_nearly_all_requests_are_answered() {

@@ -35,6 +35,32 @@ fn a_silent_leader_is_suspected_even_if_all_requests_expire_early() {
 }
 
 #[test]
+fn a_tick_starts_the_search_for_a_leader_that_it_makes_due() {
+    let mut config = Config::default();
+    config.in_flight_max = 1;
+    config.suspect_after = ms(500);
+    let mut script = Script::with(config, &["a:1"]);
+    let first = script.get(500);
+    script.get(10_000);
+    let leader = script.up("a:1");
+    script.say(leader, "leader", 1, None);
+
+    let is_read = |request: &Request| matches!(request, Request::App(KvRequest::Read { .. }));
+    assert!(script.take(leader, is_read).is_some());
+    assert!(script.sent.is_empty(), "the second read does not wait");
+
+    // One tick ends the only request to the silent leader, and sends the next one.
+    script.now += ms(500);
+    script.machine.tick(script.now);
+    script.drain();
+    assert!(script.ends.contains_key(&first));
+    assert!(script.take(leader, is_read).is_some());
+
+    assert!(probe(&mut script, leader).is_some());
+    assert!(script.machine.next_deadline().unwrap() > script.now);
+}
+
+#[test]
 fn a_stale_read_leaves_a_silent_node_and_then_gets_more_time() {
     let mut script = Script::new(&["a:1", "b:1"]);
     let read = Ask::Read {

@@ -17,6 +17,7 @@ use raft_node_protocol::wire::Encoded;
 
 use super::super::{Obstacle, RecoverError, recover_with};
 use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir, options, summary};
+use crate::directories::Directories;
 use crate::machine::Recoverable;
 
 const KEYS: usize = 200;
@@ -224,6 +225,27 @@ fn a_history_file_in_a_directory_without_a_log_supplies_lost_keys() {
     assert_eq!(recovered.unused[0].path, dir(0));
 }
 
+#[test]
+fn a_state_that_was_completed_from_other_files_can_be_read() {
+    let mut cluster = with_snapshot(1, WHOLE, true);
+    let snapshot = cluster.last();
+    cluster.save_history(0);
+    // This change refers to the last one of the snapshot, which a damaged history lacks.
+    let cluster = finish(cluster, [delete(8)]);
+    let disk = with_zeros(&cluster, &[block(3), block(7)]);
+
+    // This also reads the backup.
+    let (recovered, _) = cluster.recover(&disk).unwrap();
+    assert_eq!(recovered.snapshot, Some(snapshot));
+    assert!(recovered.is_complete(), "{recovered:?}");
+
+    for file in files(&disk, "history") {
+        disk.lose(&file);
+    }
+    let (recovered, _) = cluster.recover(&disk).unwrap();
+    assert!(!recovered.lost.is_empty(), "no other file was needed");
+}
+
 /// Takes the snapshot of a store for its own, and reads whatever it gets.
 struct OtherMachine(Vec<u8>);
 
@@ -362,6 +384,44 @@ fn absent_voters_do_not_confirm_the_entries_of_a_deposed_leader() {
     assert_eq!(recovered.unapplied.unwrap().obstacle, Obstacle::Unproven);
 }
 
+/// A later leader can replace an entry that a majority has stored (paper, figure 8).
+#[test]
+fn an_uncertain_branch_supplies_no_items() {
+    let mut cluster = with_snapshot(3, CHECKPOINTS, true);
+    let fork = cluster.last();
+    let command = cluster.command(Operation::Put(put(KEYS, "b"), vec![]));
+    let dead = cluster.entry_after(fork, command);
+    for node in [0, 1] {
+        cluster.write(node, std::slice::from_ref(&dead), fork.index);
+    }
+    cluster.stop(0);
+
+    cluster.term += 1;
+    cluster.append(Payload::Noop);
+    let noop = cluster.last();
+    cluster.execute(Operation::Put(put(KEYS, "c"), vec![]));
+    let last = cluster.last();
+    cluster.replicate(1..3, true);
+    (1..3).for_each(|node| cluster.snapshot(node, 2));
+    cluster.stop_all();
+
+    let disk = &cluster.disk;
+    destroy_value(disk, KEYS);
+    damage_entry(disk, noop, 0xff);
+    damage_entry(disk, last, 0xff);
+
+    // The replaced entry now seems to lead to the checkpoint. Its item has the id of the lost one.
+    let directories = Directories::read(&disk.fork(), &[0, 1, 2].map(dir)).unwrap();
+    let log = crate::log::Log::new(&directories);
+    assert_eq!(log.trusted_after(fork), [dead.id]);
+    let item_after = |entry| cluster.states[&entry].item(key(KEYS).as_bytes()).unwrap();
+    assert_eq!(item_after(dead.id).id(), item_after(last).id());
+
+    let (recovered, _) = cluster.recover(disk).unwrap();
+    assert_eq!(recovered.backup.last, last);
+    assert_eq!(recovered.lost.named, [key(KEYS)]);
+}
+
 #[test]
 fn a_damaged_last_write_before_a_crash_is_reported() {
     let mut cluster = Cluster::new(1, WHOLE);
@@ -447,6 +507,42 @@ fn a_complete_older_state_is_reported_with_the_way_to_it() {
     let (recovered, _) = cluster.recover(&disk).unwrap();
     assert_eq!(recovered.backup.last, older);
     assert!(recovered.lost.is_empty() && recovered.older.is_none());
+}
+
+#[test]
+fn a_refused_start_keeps_compacted_segments() {
+    let cluster = finish(with_snapshot(1, CHECKPOINTS, false), []);
+    let disk = &cluster.disk;
+    let segments = files(disk, ".seg");
+    let [reusable, damaged, _active, next] = &segments[..] else {
+        panic!("expected two compacted segments: {segments:?}");
+    };
+
+    destroy_value(disk, 5);
+    disk.rot(damaged, |bytes| bytes[20] ^= 3);
+    let before = disk.fork();
+    let is_unchanged = |file: &PathBuf| disk.content(file) == before.content(file);
+
+    // Each start writes the record of its boot, until one of these begins the next segment.
+    let mut starts = 0;
+    while is_unchanged(next) {
+        starts += 1;
+        assert!(starts < 1000, "no start begins a segment");
+
+        assert!(!Cluster::start(disk, 0), "start {starts} is not refused");
+        assert!(is_unchanged(reusable), "start {starts} reuses a segment");
+        assert!(is_unchanged(damaged), "start {starts} removes a segment");
+    }
+    let begun = disk.content(next).unwrap();
+    assert!(!records(&begun).is_empty(), "no start has begun a segment");
+
+    // Now no file is prepared for the next segment.
+    assert!(!Cluster::start(disk, 0));
+    assert!(cluster.recover(disk).unwrap().0.is_complete());
+
+    disk.lose(reusable);
+    let (recovered, _) = cluster.recover(disk).unwrap();
+    assert!(!recovered.lost.is_empty(), "the segment was not needed");
 }
 
 #[test]

@@ -303,8 +303,8 @@ impl Cluster {
         (0..self.nodes.len()).for_each(|node| self.stop(node));
     }
 
-    /// Does with a directory what the start of its node does, which may be refused.
-    pub(super) fn start(disk: &SimDisk, node: usize) {
+    /// Does with a directory what the start of its node does, and returns false if that is refused.
+    pub(super) fn start(disk: &SimDisk, node: usize) -> bool {
         let MemberId {
             node: id,
             incarnation,
@@ -318,9 +318,12 @@ impl Cluster {
             incarnation,
             &mut empty(),
         );
-        if let Ok((directory, _)) = loaded {
-            directory.log.close().unwrap();
-        }
+        let Ok((directory, _)) = loaded else {
+            return false;
+        };
+
+        directory.log.close().unwrap();
+        true
     }
 
     /// Recovers from the directories that have files, and checks that the result has nothing wrong

@@ -437,23 +437,6 @@ fn any_damage_costs_only_what_has_no_copy_and_a_start_costs_nothing() {
     run(first..first + number("RAFT_CASES").unwrap_or(60));
 }
 
-#[test]
-fn an_uncertain_branch_supplies_no_items() {
-    run(204..205);
-}
-
-#[test]
-fn a_state_that_was_completed_from_other_files_can_be_read() {
-    run(530..531);
-}
-
-#[test]
-fn a_refused_start_keeps_compacted_segments() {
-    run(2045..2046);
-    run(2784..2785);
-    run(3982..3983);
-}
-
 fn run(seeds: Range<u64>) {
     let mut prepared = None;
     let mut kinds = BTreeMap::<_, u32>::new();
