@@ -16,7 +16,7 @@ use crate::hostile::{self, COPY_TAGS, SEAL_ALL, push_part};
 use proptest::prelude::*;
 
 use raft_log::inspect::Inspection;
-use raft_log::{Batch, OpenError, Record};
+use raft_log::{Batch, Damage, OpenError, Record};
 use raft_log_sim::{Fault, SimDisk};
 
 type Target = (&'static str, fn(&[u8]));
@@ -109,6 +109,20 @@ fn the_corpus_goes_deep() {
     }
     println!("{sound} sound, {trimmed} trimmed, {damaged} damaged, {entries} with entries");
     assert!(sound >= 5 && trimmed >= 1 && damaged >= 5 && entries >= 3);
+}
+
+/// The fuzzer found this checkpoint, whose last entry has a term but no index. After a change of
+/// the format, an earlier check might refuse the saved input.
+#[test]
+fn the_saved_checkpoint_that_contradicts_itself_is_reached() {
+    let bytes = fs::read(home().join("corpus/directory/found_checkpoint_terms")).unwrap();
+    let inspection = Inspection::open_with(hostile::image(&bytes), hostile::dir()).unwrap();
+
+    let error = inspection.verify().unwrap_err();
+    let OpenError::Corrupt { what, .. } = error else {
+        panic!("{error}");
+    };
+    assert_eq!(what, Damage::Checkpoint);
 }
 
 /// Memory is limited by fixed buffers and the actual size of the files, whatever lengths they

@@ -712,11 +712,18 @@ fn garbage_collection_on_both_sides_does_not_disturb_a_transfer() {
     leader.apply((20..100).map(|key| put(key, 700)));
     let file = leader.checkpoint().unwrap();
     let expected = copy_of(&leader.store);
+
+    let mut has_collected = [false; 2];
     let (_, is_installed) = follower.fetch(&mut leader, file, usize::MAX, |follower, leader| {
         leader.apply((0..100).map(|key| put(key, 600)));
-        leader.checkpoint().unwrap();
-        follower.checkpoint().unwrap();
+        for (side, node) in [leader, follower].into_iter().enumerate() {
+            let files = node.data_files();
+            node.checkpoint().unwrap();
+            has_collected[side] |= files.iter().any(|file| !node.data_files().contains(file));
+        }
     });
+
+    assert_eq!(has_collected, [true; 2], "a side has removed no file");
     assert!(is_installed);
     follower
         .restart(Keep::Nothing)
