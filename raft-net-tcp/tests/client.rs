@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{address, dial, echo_client, listen, local, soon};
+use crate::common::{address, dial, echo_client, listen, local, patient_network, soon};
 use raft_net_tcp::{
     Client, CloseReason, Connection, Link, NetworkConfig, NotSent, Refusal, RequestError, Role,
     SendError,
@@ -22,10 +22,10 @@ async fn connected(config: NetworkConfig) -> (Client, Link) {
 /// flight wait.
 #[tokio::test]
 async fn pipelining() {
-    for (in_flight_max, count) in [(NetworkConfig::default().in_flight_max, 5000u32), (3, 100)] {
+    for (in_flight_max, count) in [(patient_network().in_flight_max, 5000u32), (3, 100)] {
         let client = echo_client(NetworkConfig {
             in_flight_max,
-            ..NetworkConfig::default()
+            ..patient_network()
         })
         .await;
         let request = |number: u32| {
@@ -43,7 +43,7 @@ async fn pipelining() {
 /// Responses may come in another order than the requests.
 #[tokio::test]
 async fn answers_out_of_order() {
-    let (client, mut link) = connected(NetworkConfig::default()).await;
+    let (client, mut link) = connected(patient_network()).await;
     tokio::spawn(async move {
         let first = link.receiver.recv().await.unwrap();
         let second = link.receiver.recv().await.unwrap();
@@ -67,7 +67,7 @@ async fn answers_out_of_order() {
 async fn a_dropped_request() {
     let client = echo_client(NetworkConfig {
         in_flight_max: 1,
-        ..NetworkConfig::default()
+        ..patient_network()
     })
     .await;
     let given_up = tokio::time::timeout(Duration::ZERO, client.request(1, "never mind")).await;
@@ -82,7 +82,7 @@ async fn a_dropped_request() {
 /// been sent.
 #[tokio::test]
 async fn not_sent_and_maybe_sent() {
-    let mut config = NetworkConfig::default();
+    let mut config = patient_network();
     config.client.receive_queue_bytes = 1;
     let (client, mut link) = connected(config).await;
     // The server does not read, and 60 MiB exceed the buffers of both sockets.
@@ -114,7 +114,7 @@ async fn not_sent_and_maybe_sent() {
 
 #[tokio::test]
 async fn an_open_request_learns_why_the_server_closed() {
-    let (client, mut link) = connected(NetworkConfig::default()).await;
+    let (client, mut link) = connected(patient_network()).await;
     let request = tokio::spawn({
         let client = client.clone();
         async move { client.request(1, "shut down").await }
@@ -131,7 +131,7 @@ async fn an_open_request_learns_why_the_server_closed() {
 /// Only the request that is too large fails.
 #[tokio::test]
 async fn a_request_above_the_limit() {
-    let client = echo_client(NetworkConfig::default()).await;
+    let client = echo_client(patient_network()).await;
     let error = soon(client.request(1, vec![0; (2 << 20) + 1]))
         .await
         .unwrap_err();
@@ -153,7 +153,7 @@ async fn a_request_above_the_limit() {
 /// The connection closes when the last clone of the client is dropped.
 #[tokio::test]
 async fn dropping_the_client_closes() {
-    let (client, mut link) = connected(NetworkConfig::default()).await;
+    let (client, mut link) = connected(patient_network()).await;
     let clone = client.clone();
     drop(client);
     assert_eq!(clone.close_reason(), None);
@@ -172,7 +172,7 @@ async fn closes_with_its_hello() -> String {
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         let now = Duration::ZERO;
-        let mut connection = Connection::accept(Arc::new(NetworkConfig::default()), now);
+        let mut connection = Connection::accept(Arc::new(patient_network()), now);
         while connection.next_event().is_none() {
             let read = stream.read_buf(&mut connection.read_buffer()).await;
             connection.handle_read(read.unwrap(), now);

@@ -5,10 +5,11 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::{
-    address, dial, dial_node, listen, listen_on, local, pair, read_to_end, refused, soon, until,
+    PATIENCE, address, dial, dial_node, ignore_stalls, listen, listen_on, local, pair,
+    patient_network, read_to_end, refused, soon, until,
 };
 use raft_net_tcp::{
     AdmitAll, CloseReason, ConnectError, Dial, Hello, Link, Listener, Local, NetworkConfig, Plain,
@@ -16,10 +17,11 @@ use raft_net_tcp::{
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 #[tokio::test]
 async fn frames_go_both_ways_in_order() {
-    let mut listener = listen(1, NetworkConfig::default()).await;
+    let mut listener = listen(1, patient_network()).await;
     let (mut near, mut far) = pair(&mut listener, Role::Peer).await;
     assert_eq!((near.hello.identity.node, far.hello.identity.node), (1, 9));
     assert_eq!((near.version, far.version), (1, 1));
@@ -43,7 +45,7 @@ async fn frames_go_both_ways_in_order() {
 
 #[tokio::test]
 async fn what_was_sent_before_a_close_arrives() {
-    let mut listener = listen(1, NetworkConfig::default()).await;
+    let mut listener = listen(1, patient_network()).await;
     let (near, mut far) = pair(&mut listener, Role::Client).await;
     for id in 0..100 {
         near.sender.try_send(1, id, vec![id as u8; 10_000]).unwrap();
@@ -63,7 +65,8 @@ async fn what_was_sent_before_a_close_arrives() {
 /// A slow receiver makes the sender wait. Memory stays bounded and no frame is lost.
 #[tokio::test]
 async fn backpressure_reaches_the_sender() {
-    let mut config = NetworkConfig::default();
+    ignore_stalls();
+    let mut config = patient_network();
     config.client.receive_queue_bytes = 64 * 1024;
     let mut listener = listen(1, config).await;
     let (near, mut far) = pair(&mut listener, Role::Client).await;
@@ -103,7 +106,7 @@ async fn backpressure_reaches_the_sender() {
 
 #[tokio::test]
 async fn many_frames_are_received_as_few_batches() {
-    let mut listener = listen(1, NetworkConfig::default()).await;
+    let mut listener = listen(1, patient_network()).await;
     let (near, mut far) = pair(&mut listener, Role::Client).await;
     for id in 0..10_000 {
         near.sender.try_send(1, id, vec![1; 300]).unwrap();
@@ -121,7 +124,7 @@ async fn many_frames_are_received_as_few_batches() {
 /// connection is one batch here.
 #[tokio::test]
 async fn a_busy_connection_has_short_turns() {
-    let mut listener = listen(1, NetworkConfig::default()).await;
+    let mut listener = listen(1, patient_network()).await;
     let (near, mut far) = pair(&mut listener, Role::Client).await;
     for id in 0..2000 {
         near.sender.try_send(1, id, vec![0; 3000]).unwrap();
@@ -138,7 +141,7 @@ async fn a_busy_connection_has_short_turns() {
 /// The expected node moved, and another one listens at its address.
 #[tokio::test]
 async fn the_wrong_node_is_refused() {
-    let listener = listen(3, NetworkConfig::default()).await;
+    let listener = listen(3, patient_network()).await;
     let error = soon(dial_node(Role::Peer, 2).connect(&address(&listener)))
         .await
         .unwrap_err();
@@ -165,7 +168,7 @@ async fn a_lower_boot_number_is_refused() {
         *seen = hello.identity.boot;
         Ok(())
     };
-    let listener = listen_on("127.0.0.1:0", 1, NetworkConfig::default(), policy).await;
+    let listener = listen_on("127.0.0.1:0", 1, patient_network(), policy).await;
     let to = address(&listener);
     let with_boot = |boot| {
         connect_with(
@@ -185,7 +188,7 @@ async fn a_lower_boot_number_is_refused() {
 
 #[tokio::test]
 async fn the_dialers_policy_counts_too() {
-    let mut listener = listen(1, NetworkConfig::default()).await;
+    let mut listener = listen(1, patient_network()).await;
     let refusal = Refusal::Application {
         code: 12,
         message: "not with me".into(),
@@ -215,7 +218,7 @@ async fn the_identity_may_change() {
         };
         Local::new(Versions::only(1), identity)
     };
-    let listener = Listener::bind("127.0.0.1:0", NetworkConfig::default(), local, AdmitAll)
+    let listener = Listener::bind("127.0.0.1:0", patient_network(), local, AdmitAll)
         .await
         .unwrap();
     let seen = async || {
@@ -234,7 +237,7 @@ async fn the_identity_may_change() {
 /// Each role has its own quota, so clients cannot use up the connections of peers.
 #[tokio::test]
 async fn quotas_are_by_role_and_given_back() {
-    let mut config = NetworkConfig::default();
+    let mut config = patient_network();
     config.client.connections_max = 2;
     config.peer.connections_max = 1;
     let mut listener = listen(1, config).await;
@@ -273,13 +276,13 @@ async fn connect_as(node: u64, incarnation: u64, to: &str) -> Result<Link, Conne
 
 async fn connect_with(identity: ProcessIdentity, to: &str) -> Result<Link, ConnectError> {
     let local = move || Local::new(Versions::only(1), identity);
-    soon(Dial::new(NetworkConfig::default(), Role::Peer, local).connect(to)).await
+    soon(Dial::new(patient_network(), Role::Peer, local).connect(to)).await
 }
 
 /// After a network failure, the listener may still wait for the earlier connection to time out.
 #[tokio::test]
 async fn a_node_that_connects_again_takes_its_place_back() {
-    let mut config = NetworkConfig::default();
+    let mut config = patient_network();
     config.peer.connections_max = 2;
     let mut listener = listen(1, config).await;
     let to = address(&listener);
@@ -311,7 +314,7 @@ impl Policy for KnowsTwo {
 
 #[tokio::test]
 async fn unknown_nodes_take_no_places_of_known_ones() {
-    let mut config = NetworkConfig::default();
+    let mut config = patient_network();
     config.peer.connections_max = 3;
     let listener = listen_on("127.0.0.1:0", 1, config, KnowsTwo).await;
     let to = address(&listener);
@@ -335,8 +338,7 @@ async fn unknown_nodes_take_no_places_of_known_ones() {
 async fn a_thousand_idle_connections_do_not_keep_a_peer_out() {
     let config = NetworkConfig {
         pending_handshakes_max: 64,
-        handshake_timeout: Duration::from_secs(60),
-        ..NetworkConfig::default()
+        ..patient_network()
     };
     let mut listener = listen(1, config).await;
     let mut idle = Vec::new();
@@ -376,8 +378,7 @@ struct Blocks {
 impl Transport for Blocks {
     async fn accept(&self, socket: Socket) -> io::Result<Secured> {
         self.begun.send(()).unwrap();
-        let limit = Duration::from_secs(10);
-        let may = self.go_on.lock().unwrap().recv_timeout(limit);
+        let may = self.go_on.lock().unwrap().recv_timeout(PATIENCE);
         may.map_err(|_| io::ErrorKind::TimedOut)?;
         Plain.accept(socket).await
     }
@@ -406,7 +407,7 @@ async fn a_slow_handshake_delays_no_connection() {
     let mut listener = {
         let _entered = handshakes.enter();
         let socket = tokio::net::TcpListener::from_std(socket).unwrap();
-        let config = NetworkConfig::default();
+        let config = patient_network();
         Listener::from_tcp(socket, config, transport, local(1), AdmitAll, None).unwrap()
     };
     release.send(()).unwrap();
@@ -455,7 +456,7 @@ async fn handshakes_from_one_address_do_not_delay_those_from_others() {
     let steps = Arc::new(Steps::default());
     let socket = tokio::net::TcpListener::bind("0.0.0.0:0").await.unwrap();
     let port = socket.local_addr().unwrap().port();
-    let config = NetworkConfig::default();
+    let config = patient_network();
     let _listener =
         Listener::from_tcp(socket, config, steps.clone(), local(1), AdmitAll, None).unwrap();
     let connect = async |from: &str, first: u8| {
@@ -480,9 +481,10 @@ async fn handshakes_from_one_address_do_not_delay_those_from_others() {
 /// The handshake has one deadline. Sending a byte now and then does not extend it.
 #[tokio::test]
 async fn slow_loris() {
+    ignore_stalls();
     let config = NetworkConfig {
         handshake_timeout: Duration::from_millis(200),
-        ..NetworkConfig::default()
+        ..patient_network()
     };
     let listener = listen(1, config).await;
     let (mut read, mut write) = TcpStream::connect(listener.local_addr())
@@ -506,7 +508,7 @@ async fn slow_loris() {
 
 #[tokio::test]
 async fn other_protocols_do_not_disturb_the_listener() {
-    let mut listener = listen(1, NetworkConfig::default()).await;
+    let mut listener = listen(1, patient_network()).await;
     for hello in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xFF; 4096], b"raft"] {
         let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
         stream.write_all(hello).await.unwrap();
@@ -520,11 +522,12 @@ async fn other_protocols_do_not_disturb_the_listener() {
 /// One port serves HTTP and frames. The listener passes HTTP connections on without reading them.
 #[tokio::test]
 async fn http_connections_are_handed_to_the_owner() {
+    ignore_stalls();
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (http, mut connections) = tokio::sync::mpsc::channel(1);
     let config = NetworkConfig {
         handshake_timeout: Duration::from_millis(200),
-        ..NetworkConfig::default()
+        ..patient_network()
     };
     let mut listener = Listener::from_tcp(
         socket,
@@ -582,7 +585,8 @@ async fn dialling_an_http_server() {
 /// After the handshake, the other side disappears without closing the connection.
 #[tokio::test]
 async fn a_half_open_connection_is_closed() {
-    let mut config = NetworkConfig::default();
+    ignore_stalls();
+    let mut config = patient_network();
     config.peer.silence_timeout = Duration::from_millis(200);
     config.peer.ping_interval = Duration::from_millis(50);
     let mut listener = listen(1, config.clone()).await;
@@ -610,7 +614,8 @@ async fn a_half_open_connection_is_closed() {
 /// An idle connection stays open for many times its silence timeout, because both ends send pings.
 #[tokio::test]
 async fn an_idle_connection_stays_open() {
-    let mut config = NetworkConfig::default();
+    ignore_stalls();
+    let mut config = patient_network();
     config.peer.silence_timeout = Duration::from_millis(300);
     config.peer.ping_interval = Duration::from_millis(100);
     let mut listener = listen(1, config).await;
@@ -626,7 +631,7 @@ async fn an_idle_connection_stays_open() {
 async fn an_invalid_configuration_is_named() {
     let config = NetworkConfig {
         in_flight_max: 0,
-        ..NetworkConfig::default()
+        ..patient_network()
     };
     let error = Listener::bind("127.0.0.1:0", config, local(1), AdmitAll)
         .await

@@ -2,11 +2,14 @@
 
 use std::io;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::common::{dial_node, listen_on, soon, spawn_peer, status};
-use raft_net_tcp::{AdmitAll, NetworkConfig, Role};
+use crate::common::{
+    dial_node, free_ports, ignore_stalls, listen_on, patient_network, soon, spawn_peer, status,
+};
+use raft_net_tcp::{AdmitAll, Role};
 use tokio::io::AsyncReadExt;
+use tokio::time::Instant;
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Collects the log output.
@@ -46,6 +49,7 @@ impl Log {
 #[tokio::test]
 async fn a_proxy_without_a_node_is_logged_once() {
     const ATTEMPTS: u32 = 14;
+    ignore_stalls();
     let log = Log::default();
     let subscriber = tracing_subscriber::fmt()
         .with_writer(log.clone())
@@ -54,8 +58,8 @@ async fn a_proxy_without_a_node_is_logged_once() {
     // The runtime has one thread, so the subscriber also gets the messages of the peer's tasks.
     let _guard = tracing::subscriber::set_default(subscriber);
 
-    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = proxy.local_addr().unwrap().to_string();
+    let address = free_ports::addresses(1).remove(&1).unwrap();
+    let proxy = tokio::net::TcpListener::bind(&address).await.unwrap();
     let peer = spawn_peer(&address, dial_node(Role::Peer, 1));
     let begun = Instant::now();
     for attempt in 0..ATTEMPTS {
@@ -76,7 +80,7 @@ async fn a_proxy_without_a_node_is_logged_once() {
     assert_eq!(log.count("", "peer"), 1);
 
     drop(proxy);
-    let mut listener = listen_on(&address, 1, NetworkConfig::default(), AdmitAll).await;
+    let mut listener = listen_on(&address, 1, patient_network(), AdmitAll).await;
     let _link = soon(listener.accept()).await;
     status(&peer, |status| status.connected.is_some()).await;
     assert_eq!(log.count("INFO", "peer connected"), 1);

@@ -3,7 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::common::{address, dial, dial_node, listen, listen_on, local, soon, spawn_peer, status};
+use crate::common::{
+    address, dial, dial_node, free_ports, ignore_stalls, listen, listen_on, local, patient_network,
+    soon, spawn_peer, status,
+};
 use raft_net_tcp::{
     AdmitAll, CloseReason, ConnectError, Dial, Link, NetworkConfig, Overflow, Peer, PeerError,
     PeerStatus, Refusal, Role, SendError,
@@ -14,12 +17,8 @@ fn spawn(address: impl ToString, node: u64) -> Peer {
 }
 
 /// An address without a listener. A test can bind it later.
-async fn free_address() -> SocketAddr {
-    tokio::net::TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap()
+fn free_address() -> SocketAddr {
+    ([127, 0, 0, 1], free_ports::port()).into()
 }
 
 fn connected(status: &PeerStatus) -> bool {
@@ -34,7 +33,7 @@ async fn frame_with(link: &mut Link, id: u64) {
 /// drop the frames that wait, so that none is delivered late.
 #[tokio::test]
 async fn the_peer_may_start_before_the_listener() {
-    let address = free_address().await;
+    let address = free_address();
     let peer = spawn(address, 1);
     peer.try_send(1, 1, "old").unwrap();
     status(&peer, |status| status.failures >= 2).await;
@@ -49,7 +48,7 @@ async fn the_peer_may_start_before_the_listener() {
         other => panic!("{other:?}"),
     }
 
-    let mut listener = listen_on(&address.to_string(), 1, NetworkConfig::default(), AdmitAll).await;
+    let mut listener = listen_on(&address.to_string(), 1, patient_network(), AdmitAll).await;
     let mut link = soon(listener.accept()).await;
     status(&peer, connected).await;
     peer.try_send(1, 2, "new").unwrap();
@@ -59,10 +58,10 @@ async fn the_peer_may_start_before_the_listener() {
 /// A restarted peer is connected again without delay, each time.
 #[tokio::test]
 async fn a_restarted_peer_is_found_again() {
-    let address = free_address().await.to_string();
+    let address = free_address().to_string();
     let peer = spawn(&address, 1);
     for round in 1..=5 {
-        let mut listener = listen_on(&address, 1, NetworkConfig::default(), AdmitAll).await;
+        let mut listener = listen_on(&address, 1, patient_network(), AdmitAll).await;
         let mut link = soon(listener.accept()).await;
         status(&peer, |status| {
             connected(status) && status.connections == round
@@ -79,7 +78,7 @@ async fn a_restarted_peer_is_found_again() {
 /// frames.
 #[tokio::test]
 async fn another_node_at_the_address() {
-    let wrong = listen(3, NetworkConfig::default()).await;
+    let wrong = listen(3, patient_network()).await;
     let peer = spawn(address(&wrong), 2);
     let seen = status(&peer, |status| status.failures >= 2).await;
     let refusal = Refusal::WrongNode {
@@ -95,7 +94,7 @@ async fn another_node_at_the_address() {
     );
     assert_eq!(wrong.stats().accepted, 0);
 
-    let mut right = listen(2, NetworkConfig::default()).await;
+    let mut right = listen(2, patient_network()).await;
     peer.set_addresses(address(&right), vec![]);
     let mut link = soon(right.accept()).await;
     status(&peer, connected).await;
@@ -105,8 +104,8 @@ async fn another_node_at_the_address() {
 
 #[tokio::test]
 async fn a_peer_that_moves_is_followed() {
-    let mut old = listen(1, NetworkConfig::default()).await;
-    let mut new = listen(1, NetworkConfig::default()).await;
+    let mut old = listen(1, patient_network()).await;
+    let mut new = listen(1, patient_network()).await;
     let peer = spawn(address(&old), 1);
     let mut before = soon(old.accept()).await;
     status(&peer, connected).await;
@@ -124,9 +123,9 @@ async fn a_peer_that_moves_is_followed() {
 /// If a node is not at its first address, the peer tries the others.
 #[tokio::test]
 async fn a_peer_is_tried_at_other_addresses() {
-    let first = free_address().await;
-    let third = listen(3, NetworkConfig::default()).await;
-    let mut other = listen(2, NetworkConfig::default()).await;
+    let first = free_address();
+    let third = listen(3, patient_network()).await;
+    let mut other = listen(2, patient_network()).await;
     let peer = spawn(first, 2);
     let others = vec![address(&third), address(&other)];
     peer.set_addresses(first.to_string(), others.clone());
@@ -141,7 +140,7 @@ async fn a_peer_is_tried_at_other_addresses() {
 
     peer.set_addresses(first.to_string(), others);
     soon(other.accept()).await;
-    let mut back = listen_on(&first.to_string(), 2, NetworkConfig::default(), AdmitAll).await;
+    let mut back = listen_on(&first.to_string(), 2, patient_network(), AdmitAll).await;
     soon(back.accept()).await;
     status(&peer, |status| {
         let connected = status.connected.as_ref();
@@ -154,17 +153,18 @@ async fn a_peer_is_tried_at_other_addresses() {
 /// peer are not delayed.
 #[tokio::test]
 async fn a_black_hole_delays_nobody_else() {
+    ignore_stalls();
     let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let black_holed = {
         let config = NetworkConfig {
             connect_timeout: Duration::from_millis(300),
-            ..NetworkConfig::default()
+            ..patient_network()
         };
         let dial = Dial::new(config, Role::Peer, local(9)).expect_node(1);
         spawn_peer(hole.local_addr().unwrap(), dial)
     };
-    let absent = spawn(free_address().await, 2);
-    let mut listener = listen(3, NetworkConfig::default()).await;
+    let absent = spawn(free_address(), 2);
+    let mut listener = listen(3, patient_network()).await;
     let healthy = spawn(address(&listener), 3);
     let mut link = soon(listener.accept()).await;
     status(&healthy, connected).await;
@@ -192,8 +192,9 @@ async fn a_black_hole_delays_nobody_else() {
 /// silence timeout and dials again.
 #[tokio::test]
 async fn a_silent_peer_is_dialled_again() {
+    ignore_stalls();
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut config = NetworkConfig::default();
+    let mut config = patient_network();
     config.peer.silence_timeout = Duration::from_millis(200);
     config.peer.ping_interval = Duration::from_millis(50);
     let dial = Dial::new(config, Role::Peer, local(9));
@@ -215,7 +216,7 @@ async fn a_silent_peer_is_dialled_again() {
 async fn answer_once(stream: &mut tokio::net::TcpStream) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let now = Duration::ZERO;
-    let mut machine = raft_net_tcp::Connection::accept(NetworkConfig::default().into(), now);
+    let mut machine = raft_net_tcp::Connection::accept(patient_network().into(), now);
     while machine.next_event().is_none() {
         let mut bytes = [0; 1024];
         let count = soon(stream.read(&mut bytes)).await.unwrap();
@@ -231,7 +232,7 @@ async fn answer_once(stream: &mut tokio::net::TcpStream) {
 /// not delayed.
 #[tokio::test]
 async fn bulk_does_not_delay_heartbeats() {
-    let mut listener = listen(1, NetworkConfig::default()).await;
+    let mut listener = listen(1, patient_network()).await;
     let urgent = spawn(address(&listener), 1);
     let mut urgent_link = soon(listener.accept()).await;
     let bulk = Peer::spawn(
@@ -272,7 +273,7 @@ async fn bulk_does_not_delay_heartbeats() {
 
 #[tokio::test]
 async fn dropping_a_peer_closes_its_connection() {
-    let mut listener = listen(1, NetworkConfig::default()).await;
+    let mut listener = listen(1, patient_network()).await;
     let peer = spawn(address(&listener), 1);
     let mut link = soon(listener.accept()).await;
     status(&peer, connected).await;

@@ -6,7 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use crate::common::{dial, dial_node, echo, local, read_to_end, refused, soon, status};
+use crate::common::{
+    dial, dial_node, echo, ignore_stalls, local, patient_network, read_to_end, refused, soon,
+    status,
+};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{
     AdmitAll, CloseReason, ConnectError, Hello, Link, Listener, Local, NetworkConfig, Overflow,
@@ -40,7 +43,7 @@ fn client(dir: impl AsRef<Path>) -> Arc<Tls> {
 
 /// Listens as node 1.
 async fn listen(transport: Arc<dyn Transport>) -> Listener {
-    listen_with(transport, NetworkConfig::default(), None).await
+    listen_with(transport, patient_network(), None).await
 }
 
 async fn listen_with(
@@ -105,7 +108,7 @@ async fn both_sides_know_who_the_other_is() {
     let node_2 = node(ca.node(2), 2);
     let dial_peer = || {
         let identity = local(2);
-        raft_net_tcp::Dial::new(NetworkConfig::default(), Role::Peer, identity).expect_node(1)
+        raft_net_tcp::Dial::new(patient_network(), Role::Peer, identity).expect_node(1)
     };
     let near = connect(&listener, dial_peer(), node_2).await.unwrap();
     let far = soon(listener.accept()).await;
@@ -127,7 +130,7 @@ async fn both_sides_know_who_the_other_is() {
             application: application.into(),
             ..local(9)()
         };
-        raft_net_tcp::Dial::new(NetworkConfig::default(), Role::Client, with)
+        raft_net_tcp::Dial::new(patient_network(), Role::Client, with)
     };
     for wrong in ["", "x"] {
         let result = connect(&listener, with(wrong), client(&token)).await;
@@ -219,7 +222,7 @@ async fn a_removed_ca_is_refused_by_every_protocol() {
     replace(&dir.join("ca.crt"), &(ca.pem() + &old.pem()));
     let tls = node(&dir, 1);
     let (http, mut pages) = mpsc::channel(8);
-    let mut listener = listen_with(tls.clone(), NetworkConfig::default(), Some(http)).await;
+    let mut listener = listen_with(tls.clone(), patient_network(), Some(http)).await;
     // It trusts both CAs, so only the node refuses.
     let web = old.user("web");
     replace(&web.join("ca.crt"), &(ca.pem() + &old.pem()));
@@ -297,7 +300,7 @@ async fn long_chains_are_refused_by_both_sides() {
     let home = home();
     let ca = Authority::new(home.path());
     let (http, mut pages) = mpsc::channel(8);
-    let listener = listen_with(node(ca.node(1), 1), NetworkConfig::default(), Some(http)).await;
+    let listener = listen_with(node(ca.node(1), 1), patient_network(), Some(http)).await;
     tokio::spawn(async move {
         while let Some(mut page) = pages.recv().await {
             page.stream.shutdown().await.unwrap();
@@ -472,7 +475,7 @@ async fn a_peer_connects_again_after_a_ca_was_removed() {
     replace(&dir.join("ca.crt"), &(ca.pem() + &old.pem()));
     let tls = node(&dir, 9);
     // Nothing else ends these connections.
-    let mut config = NetworkConfig::default();
+    let mut config = patient_network();
     config.peer.silence_timeout = Duration::from_secs(600);
     let listener = listen_with(node(ca.node(1), 1), config.clone(), None).await;
     let address = listener.local_addr().to_string();
@@ -552,7 +555,7 @@ fn unsafe_and_missing_files_are_named() {
 async fn everything_is_sent_without_another_write() {
     let home = home();
     let ca = Authority::new(home.path());
-    let mut config = NetworkConfig::default();
+    let mut config = patient_network();
     config.client.silence_timeout = Duration::from_secs(600);
     config.client.ping_interval = Duration::from_secs(300);
     let mut listener = listen_with(node(ca.node(1), 1), config.clone(), None).await;
@@ -603,12 +606,12 @@ async fn a_killed_process_ends_the_connection() {
 /// handshake, and some send a byte of it now and then.
 #[tokio::test]
 async fn unfinished_handshakes_keep_nobody_out() {
+    ignore_stalls();
     let home = home();
     let ca = Authority::new(home.path());
     let config = NetworkConfig {
         pending_handshakes_max: 32,
-        handshake_timeout: Duration::from_secs(60),
-        ..NetworkConfig::default()
+        ..patient_network()
     };
     let mut listener = listen_with(node(ca.node(1), 1), config, None).await;
     let mut idle = Vec::new();

@@ -2,9 +2,11 @@
 
 #[cfg(feature = "tls")]
 pub(crate) mod certificates;
+mod clock;
+pub(crate) mod free_ports;
+mod timeouts;
 
 use std::future::Future;
-use std::time::Duration;
 
 use raft_net_tcp::{
     AdmitAll, Client, CloseReason, ConnectError, Dial, Link, Listener, Local, NetworkConfig,
@@ -13,8 +15,8 @@ use raft_net_tcp::{
 use tokio::io::AsyncRead;
 use tokio::time::timeout;
 
-/// Longer than any step takes on a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) use clock::ignore_stalls;
+pub(crate) use timeouts::{PATIENCE, patient_network};
 
 pub(crate) async fn soon<T>(what: impl Future<Output = T>) -> T {
     timeout(PATIENCE, what).await.expect("it took too long")
@@ -70,11 +72,7 @@ pub(crate) fn address(listener: &Listener) -> String {
 }
 
 pub(crate) fn dial(role: Role) -> Dial {
-    let config = NetworkConfig {
-        connect_timeout: Duration::from_secs(2),
-        ..NetworkConfig::default()
-    };
-    Dial::new(config, role, local(9))
+    Dial::new(patient_network(), role, local(9))
 }
 
 pub(crate) fn dial_node(role: Role, node: u64) -> Dial {
