@@ -431,7 +431,7 @@ mod tests {
             stream
                 .set_read_timeout(Some(Duration::from_millis(100)))
                 .unwrap();
-            let silence = stream.read(&mut [0; 8]).unwrap_err();
+            let silence = stream.read_exact(&mut [0]).unwrap_err();
             assert_eq!(
                 silence.kind(),
                 io::ErrorKind::WouldBlock,
@@ -489,12 +489,10 @@ mod tests {
         let mut stream = echo_through(&forwarder);
         round_trip(&mut stream, b"x");
         stream.shutdown(Shutdown::Write).unwrap();
-        assert_eq!(stream.read(&mut [0; 8]).unwrap(), 0);
+        assert_eq!(stream.read_to_end(&mut Vec::new()).unwrap(), 0);
 
-        let gone = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-            .unwrap()
-            .local_addr()
-            .unwrap();
+        let port = crate::local::free_ports(1).unwrap()[0];
+        let gone = (Ipv4Addr::LOCALHOST, port).into();
         let address = forwarder.open(1, 3, gone).unwrap();
         let mut stream = TcpStream::connect(address).unwrap();
         stream

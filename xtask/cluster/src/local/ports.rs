@@ -1,45 +1,49 @@
 //! Free ports for nodes.
 
-use std::net::{Ipv4Addr, TcpListener};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::ops::Range;
 
 use anyhow::{Result, bail};
 
-/// The first port to try, and the number of ports.
+/// The ports to try. The tests of the other crates use the ports before these.
 ///
 /// The kernel uses higher ports for outgoing connections. With a port from that range, such a
 /// connection could take the port of a killed node before its restart. So binding to port 0 does
 /// not work here.
-const FIRST: u16 = 12_000;
-const COUNT: u16 = 20_000;
+const PORTS: Range<u16> = 22_000..32_000;
+const BLOCK_PORTS: u16 = 10;
 
-/// Finds `count` ports of 127.0.0.1 that are free, and that no other caller in this process has.
+/// Finds `count` ports of 127.0.0.1 that are free, and that no other caller in any process has.
+///
+/// Reserves blocks of ports until the end of this process. A block belongs to the process that has
+/// bound its first port for UDP.
 ///
 /// # Errors
 /// If there are not enough.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Start at different ports in different processes, because they may run at the same time.
-    let start = std::process::id().wrapping_mul(977) % u32::from(COUNT);
-    let start = u16::try_from(start).unwrap_or(0);
+    // Each run starts elsewhere, because an interrupted one may have left nodes behind.
+    let mut blocks: Vec<u16> = PORTS.step_by(BLOCK_PORTS.into()).collect();
+    let start = std::process::id() as usize % blocks.len();
+    blocks.rotate_left(start);
 
     let mut found = Vec::new();
-    for _ in 0..COUNT {
+    for first in blocks {
+        let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, first)) else {
+            continue;
+        };
+        std::mem::forget(reservation);
+
+        let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+        let free = (first..first + BLOCK_PORTS).filter(is_free);
+        found.extend(free.take(count - found.len()));
         if found.len() == count {
             return Ok(found);
-        }
-
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = FIRST + start.wrapping_add(step) % COUNT;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            found.push(port);
         }
     }
 
     bail!(
-        "found only {} of {count} free ports on 127.0.0.1 in {FIRST}..{}",
-        found.len(),
-        FIRST + COUNT
+        "found only {} of {count} free ports on 127.0.0.1 in {PORTS:?}",
+        found.len()
     )
 }
 
@@ -50,12 +54,10 @@ mod tests {
     #[test]
     fn no_port_is_returned_twice() {
         let first = free_ports(3).unwrap();
-        let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, first[0])).unwrap();
         let second = free_ports(3).unwrap();
         assert!(
             first.iter().all(|port| !second.contains(port)),
             "{first:?} {second:?}"
         );
-        drop(taken);
     }
 }
