@@ -8,7 +8,7 @@
 )]
 
 mod common;
-#[path = "../../raft-kv/tests/free_ports.rs"]
+#[path = "../../raft-net-tcp/tests/common/free_ports.rs"]
 mod free_ports;
 
 mod access;

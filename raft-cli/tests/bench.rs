@@ -5,9 +5,10 @@ use std::process::Stdio;
 use serde_json::json;
 use xtask_process::{Process, Signal};
 
-use crate::common::{PATIENCE, World, command, run, wait_until, words};
+use crate::common::{PATIENCE, World, command, wait_until, words};
 
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn bench_reports_results_and_deletes_its_keys() {
     let world = World::new(3);
     for op in ["put", "get", "mix"] {
@@ -45,9 +46,9 @@ fn bench_reports_results_and_deletes_its_keys() {
 #[test]
 fn bench_detects_wrong_answers() {
     let world = World::new(1);
-    let line = "bench --op get --clients 2 --seconds 2 --keys 1 --warm-up 0";
+    let line = "bench --op get --clients 2 --seconds 600 --keys 1 --warm-up 0";
     let mut bench = world.command(&words(line));
-    let bench = std::thread::spawn(move || run(&mut bench, ""));
+    let bench = Process::start(bench.stdout(Stdio::piped()).stderr(Stdio::piped())).unwrap();
     let mut key = String::new();
     wait_until("there is a key", || {
         key = world.cli(&["ls", "bench/"]).out;
@@ -60,8 +61,18 @@ fn bench_detects_wrong_answers() {
             "something else that is long enough to be a value",
         ])
         .ok("OK 3\n");
-    let ran = bench.join().unwrap();
-    ran.exits(1).says("a value that was never written for it");
+
+    let before = world.cluster.requests(1);
+    wait_until("it has read the value", || {
+        world.cluster.requests(1) > before + 20
+    });
+    bench.signal(Signal::INT).unwrap();
+
+    let output = bench.finish(PATIENCE).unwrap();
+    let message = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{message}");
+    let why = "a value that was never written for it";
+    assert!(message.contains(why), "{message}");
 }
 
 #[test]

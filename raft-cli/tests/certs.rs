@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use crate::common::{Ran, command, run, words};
+use crate::common::{Ran, SHORT_TIMEOUT, command, run, words};
 use crate::free_ports::port;
 
 /// A directory in which certificates are created.
@@ -290,11 +290,15 @@ fn bench_and_commands_with_a_lock_use_the_certificates() {
     let by_token = ["--tls-dir", "certs/ca", "--token-file"];
     let ran = cli(&[&by_token, &["valid"][..], &bench].concat());
     ran.exits(0);
-    let ran = cli(&[&by_token, &["invalid", "--timeout", "1s", "get", "a"][..]].concat());
+    let ran = cli(&[
+        &by_token,
+        &["invalid", "--timeout", SHORT_TIMEOUT, "get", "a"][..],
+    ]
+    .concat());
     ran.exits(6)
         .says("hint: use --tls-dir with the certificate of a user");
 
-    let ran = cli(&["--timeout", "1s", "get", "a"]);
+    let ran = cli(&["--timeout", SHORT_TIMEOUT, "get", "a"]);
     ran.exits(6).says("hint: if the cluster uses TLS");
     let ran = cli(&["--tls-dir", "certs/ca", "get", "a"]);
     ran.exits(2).says("certs/ca has no tls.crt");

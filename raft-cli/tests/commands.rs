@@ -8,7 +8,7 @@ use raft_kv::fake::Fault;
 use raft_kv_api::{DELETED_MAX, Operation, Put, STEPS_MAX, Step, Transaction};
 use serde_json::json;
 
-use crate::common::{Ran, World, alone, command, run};
+use crate::common::{Ran, SHORT_TIMEOUT, World, alone, command, run};
 
 #[test]
 fn snapshot_restore_names_the_right_command() {
@@ -137,7 +137,8 @@ fn empty_variables_count_as_unset() {
             .env("RAFT_ENDPOINTS", ""),
         "",
     );
-    assert_ne!(ran.status, 2, "{}", ran.err);
+    // These are the statuses of wrong usage and of a panic.
+    assert!(![2, 101].contains(&ran.status), "{}", ran.err);
     let world = World::new(1);
     let ran = world.run(command().args(["get", "a"]).env("RAFT_TIMEOUT", ""), "");
     ran.exits(3);
@@ -175,9 +176,9 @@ fn put_with_ttl_creates_a_lease() {
     assert!(shown.contains("ttl\t30s\n"), "{shown}");
     assert!(shown.contains("key\ta\n"), "{shown}");
 
-    let put = world.cli(&["-o", "json", "put", "b", "1", "--ttl", "5s"]);
+    let put = world.cli(&["-o", "json", "put", "b", "1", "--ttl", "50s"]);
     let answer = &put.json()[0];
-    assert_eq!(answer["ttl_ms"], json!(5000));
+    assert_eq!(answer["ttl_ms"], json!(50_000));
     world
         .cli(&["lease", "revoke", answer["lease"].as_str().unwrap()])
         .ok("1\n");
@@ -201,7 +202,7 @@ fn a_put_with_an_unknown_outcome_keeps_its_lease() {
     let world = World::new(1);
     // The first write is the grant.
     world.cluster.fault([Fault::Nothing, Fault::NoAnswer]);
-    let put = world.cli(&["--timeout", "1s", "put", "a", "1", "--ttl", "1h"]);
+    let put = world.cli(&["--timeout", SHORT_TIMEOUT, "put", "a", "1", "--ttl", "1h"]);
     put.exits(7);
     world.cli(&["get", "a"]).ok("1\n");
     let leases = world.cli(&["lease", "list"]).out;
@@ -475,18 +476,18 @@ fn a_closed_pipe_is_no_error() {
 fn an_unknown_outcome_exits_with_7_and_not_applied_with_6() {
     let world = World::new(3);
     world.cluster.fault([Fault::NoAnswer]);
-    let unknown = world.cli(&["--timeout", "400ms", "put", "a", "1"]);
+    let unknown = world.cli(&["--timeout", SHORT_TIMEOUT, "put", "a", "1"]);
     unknown
         .fails(7)
         .says("outcome unknown, it may have been applied")
         .says("\nhint: ");
     world.cluster.fault([Fault::NoAnswer]);
-    let unknown = world.cli(&["--timeout", "400ms", "-o", "json", "put", "a", "2"]);
+    let unknown = world.cli(&["--timeout", SHORT_TIMEOUT, "-o", "json", "put", "a", "2"]);
     assert_eq!(unknown.json()[0]["error"]["maybe_applied"], json!(true));
     assert_eq!(unknown.json()[0]["error"]["code"], json!("unknown"));
 
     world.cluster.lead(None);
-    let sure = world.cli(&["--timeout", "400ms", "put", "a", "3"]);
+    let sure = world.cli(&["--timeout", SHORT_TIMEOUT, "put", "a", "3"]);
     sure.exits(6);
     for endpoint in world.cluster.endpoints() {
         sure.says(&format!("{endpoint}: knows no leader"));
@@ -549,7 +550,7 @@ get a
 
     world.cluster.fault([Fault::NoAnswer]);
     let json = world.shell(
-        &["-o", "json", "--timeout", "300ms"],
+        &["-o", "json", "--timeout", SHORT_TIMEOUT],
         "put a 1\nput a 2\nfrobnicate\nget none\nhelp\nexit\nput a 3\n",
     );
     let lines: Vec<_> = json

@@ -6,7 +6,7 @@ use std::process::{ChildStdout, Stdio};
 use serde_json::{Value, json};
 use xtask_process::Process;
 
-use crate::common::{PATIENCE, World, command, wait_until};
+use crate::common::{PATIENCE, SHORT_TIMEOUT, World, command, in_parallel, wait_until};
 
 /// A running `raft-cli`, and its output.
 struct Lines {
@@ -213,8 +213,11 @@ fn keep_alive_runs_until_the_lease_ends() {
     assert_eq!(keeper.next(), "6s\n");
     assert_eq!(keeper.next(), "6s\n");
     world.cli(&["lease", "revoke", id]).ok("0\n");
-    assert_eq!(keeper.next(), "");
     assert_eq!(keeper.process.wait(PATIENCE).unwrap().code(), Some(3));
+    // On a slow machine, further renewals come before the revocation.
+    for line in keeper.stdout.lines() {
+        assert_eq!(line.unwrap(), "6s");
+    }
 }
 
 /// Known fault F-C11.
@@ -311,7 +314,7 @@ fn a_watch_prints_every_event_while_nodes_restart() {
 fn a_watch_reports_outages() {
     let world = World::new(1);
     let mut command = command();
-    command.args(["--timeout", "300ms", "watch", "a"]);
+    command.args(["--timeout", SHORT_TIMEOUT, "watch", "a"]);
     command.env("RAFT_ENDPOINTS", world.endpoints());
     let mut watch = Process::start(command.stderr(Stdio::piped())).unwrap();
     let mut message = BufReader::new(watch.stderr.take().unwrap()).lines();
@@ -441,7 +444,7 @@ fn everything_that_waits_ends_when_the_cluster_is_replaced() {
 fn without_a_leader_the_exit_status_is_6() {
     let world = World::new(2);
     world.cluster.lead(None);
-    for arguments in [
+    let cases = [
         &["lease", "grant", "10s"][..],
         &["lease", "list"],
         &["lease", "keep-alive", "1"],
@@ -449,12 +452,13 @@ fn without_a_leader_the_exit_status_is_6() {
         &["elect", "--observe", "e"],
         &["compact", "1"],
         &["get", "a", "--rev", "1"],
-    ] {
-        let ran = world.cli(&[&["--timeout", "400ms"], arguments].concat());
+    ];
+    in_parallel(cases, |arguments| {
+        let ran = world.cli(&[&["--timeout", SHORT_TIMEOUT], arguments].concat());
         ran.fails(6).says("knows no leader");
-    }
+    });
     let form = r#"{"then": [{"put": "a", "value": "1"}]}"#;
-    let ran = world.run(command().args(["--timeout", "400ms", "txn"]), form);
+    let ran = world.run(command().args(["--timeout", SHORT_TIMEOUT, "txn"]), form);
     ran.exits(6);
 }
 

@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use xtask_process::{Process, Signal};
 
-use crate::common::{PATIENCE, World, alone, command, run, wait_until, words};
+use crate::common::{
+    PATIENCE, SHORT_TIMEOUT, World, alone, command, in_parallel, run, wait_until, words,
+};
 use crate::free_ports::port;
 
 /// A running `raft-cli` in its own directory.
@@ -100,7 +102,10 @@ fn revoke(world: &World, leases: impl IntoIterator<Item = u64>) {
 
 fn assert_nothing_left(world: &World) {
     assert_eq!(world.cluster.store(|store| store.lease_count()), 0);
-    assert_eq!(world.cluster.store(Sessions::session_count), 0);
+    // The client waits only briefly for the end of its session.
+    wait_until("no session is left", || {
+        world.cluster.store(Sessions::session_count) == 0
+    });
 }
 
 #[test]
@@ -232,7 +237,7 @@ fn a_client_that_gives_up_names_the_holder() {
     let late = "error: timed out waiting for the lock\n".to_owned();
     for (arguments, plain, with_command, message) in [
         (&["--try"][..], 4, 124, &taken),
-        (&["--wait", "100ms"], 5, 124, &late),
+        (&["--wait", SHORT_TIMEOUT], 5, 124, &late),
     ] {
         let ran = world.cli(&[&["lock", "job"], arguments].concat());
         assert_eq!(
@@ -252,7 +257,7 @@ fn a_client_that_gives_up_names_the_holder() {
         (ran.status, &error["code"]),
         (4, &json!("condition_failed"))
     );
-    let ran = world.cli(&["-o", "json", "lock", "job", "--wait", "100ms"]);
+    let ran = world.cli(&["-o", "json", "lock", "job", "--wait", SHORT_TIMEOUT]);
     assert_eq!(
         (ran.status, &ran.json()[0]["error"]["code"]),
         (5, &json!("timed_out"))
@@ -268,17 +273,18 @@ fn without_a_leader_a_client_that_waits_reports_the_outage() {
     let world = World::new(1);
     let mut held = Holder::start(&world, &["lock", "job"]);
     held.line();
-    let mut waits = Holder::start(&world, &["lock", "job", "--wait", "3s"]);
+    let mut waits = Holder::start(&world, &["lock", "job", "--wait", "5s"]);
     wait_until("it waits", || queued(&world, "job").len() == 2);
     world.cluster.lead(None);
     let (status, message) = waits.wait();
     assert_eq!(status, 6, "{message}");
     assert!(message.contains("knows no leader"), "{message}");
 
-    for (command, status) in [(&[][..], 6), (&["--", "echo", "never"], 125)] {
-        let ran = world.cli(&[&["lock", "free", "--wait", "200ms"], command].concat());
+    let cases = [(&[][..], 6), (&["--", "echo", "never"], 125)];
+    in_parallel(cases, |(command, status)| {
+        let ran = world.cli(&[&["lock", "free", "--wait", SHORT_TIMEOUT], command].concat());
         ran.fails(status).says("knows no leader");
-    }
+    });
 }
 
 #[test]
@@ -368,8 +374,8 @@ fn the_command_inherits_ignored_signals() {
 fn revoking_the_lease_ends_the_command() {
     let world = World::new(1);
     let script = "trap '' TERM; echo > ready; while :; do sleep 0.01; done";
-    let mut held = Holder::script(&world, &["lock", "job", "--ttl", "3s"], script);
-    let mut plain = Holder::start(&world, &["lock", "other", "--ttl", "3s"]);
+    let mut held = Holder::script(&world, &["lock", "job", "--ttl", "10s"], script);
+    let mut plain = Holder::start(&world, &["lock", "other", "--ttl", "10s"]);
     plain.line();
     let leases: Vec<u64> = world
         .cluster
@@ -386,6 +392,7 @@ fn revoking_the_lease_ends_the_command() {
 
 /// The inner lock is still held, and alone would give its command ten seconds after SIGTERM. F-C11.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_nested_lock_ends_with_the_outer_one() {
     let world = World::new(1);
     let script = "trap '' TERM; echo $$ > pid; echo > ready; while :; do sleep 0.01; done";
@@ -415,6 +422,7 @@ fn a_nested_lock_ends_with_the_outer_one() {
 
 /// The holder learns from its own clock that the lock may be lost. F-C11.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_silent_cluster_ends_the_command_in_time() {
     let world = World::new(1);
     let script = "exec 2> /dev/null; trap 'echo > asked; exit 0' TERM; echo > ready; while :; do sleep 0.01; done";
@@ -464,12 +472,13 @@ fn a_command_can_read_from_the_terminal() {
 #[test]
 fn without_a_cluster_the_command_is_not_run() {
     let endpoint = format!("127.0.0.1:{}", port());
-    for (arguments, status) in [
+    let cases = [
         (&["lock", "job"][..], 6),
         (&["lock", "job", "--", "echo", "ran"], 125),
-    ] {
-        let common = ["--endpoints", &endpoint, "--timeout", "300ms"];
+    ];
+    in_parallel(cases, |(arguments, status)| {
+        let common = ["--endpoints", &endpoint, "--timeout", SHORT_TIMEOUT];
         let ran = run(command().args(common).args(arguments), "");
         ran.fails(status).says(&endpoint);
-    }
+    });
 }

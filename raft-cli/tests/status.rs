@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::common::{World, alone, command, run, wait_until};
+use crate::common::{SHORT_TIMEOUT, World, alone, command, run, wait_until};
 
 #[test]
 fn status_shows_members_that_do_not_answer() {
@@ -95,7 +95,7 @@ fn health_exits_with_10_and_a_reason() {
         .cli(&["health"])
         .ok("healthy: node 1 leads, 3 of 3 voters answer\n");
     world.cluster.lead(None);
-    let ill = world.cli(&["--timeout", "500ms", "health"]);
+    let ill = world.cli(&["health"]);
     ill.exits(10)
         .says_first("error: unhealthy: there is no leader\n");
     world.cluster.lead(Some(1));
@@ -126,11 +126,14 @@ fn check_needs_two_answers() {
 
 /// The silent member uses up its time limit, and there must be time left for the read.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn health_works_with_a_silent_member() {
     let world = World::new(3);
     world.cluster.silence(3, true);
     let healthy = with_node_3_silent();
-    world.cli(&["health", "--wait", "1ms"]).ok(&healthy);
+    world
+        .cli(&["--timeout", "5s", "health", "--wait", "1ms"])
+        .ok(&healthy);
     world.cli(&["--timeout", "900ms", "health"]).ok(&healthy);
 }
 
@@ -184,6 +187,6 @@ fn any_endpoint_finds_the_leader() {
         [json!({"id": 3, "address": endpoints[2], "term": 2})]
     );
     world.cluster.lead(None);
-    let none = world.cli(&["--timeout", "300ms", "leader"]);
+    let none = world.cli(&["--timeout", SHORT_TIMEOUT, "leader"]);
     none.exits(6).says("there is no leader");
 }

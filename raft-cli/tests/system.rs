@@ -15,6 +15,7 @@ use crate::common::{PATIENCE, World, command, run, wait_until};
 use crate::free_ports::port;
 
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_lease_is_renewed_even_if_nobody_reads_the_output() {
     let world = World::new(1);
     let id = world.cli(&["lease", "grant", "1s"]).out;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::common::{World, alone, command, run, words};
+use crate::common::{SHORT_TIMEOUT, World, alone, command, in_parallel, run, words};
 use crate::free_ports::addresses;
 
 /// Much longer than the time limit on the command line, and much shorter than RAFT_TIMEOUT.
@@ -229,18 +229,24 @@ fn closed_ports() -> Vec<String> {
 #[test]
 fn without_a_server_the_error_names_every_endpoint() {
     let endpoints = closed_ports();
-    for arguments in [
+    let cases = [
         ["put", "a", "1"].as_slice(),
         &["get", "a"],
         &["range"],
         &["delete", "a"],
         &["leader"],
-    ] {
+    ];
+    in_parallel(cases, |arguments| {
         let begun = Instant::now();
         let ran = run(
             command()
                 .env("RAFT_TIMEOUT", "600s")
-                .args(["--endpoints", &endpoints.join(","), "--timeout", "600ms"])
+                .args([
+                    "--endpoints",
+                    &endpoints.join(","),
+                    "--timeout",
+                    SHORT_TIMEOUT,
+                ])
                 .args(arguments),
             "",
         );
@@ -250,7 +256,7 @@ fn without_a_server_the_error_names_every_endpoint() {
             ran.says(endpoint.as_str());
         }
         ran.says("refused").says("\nhint: ");
-    }
+    });
     let put = format!(
         "--endpoints {} --timeout 300ms -o json put a 1",
         endpoints[0]
@@ -275,7 +281,14 @@ fn the_client_gives_up_on_a_silent_server() {
     assert!(begun.elapsed() < PATIENCE, "it has a timeout of its own");
     ran.says(&endpoint);
 
-    let ran = alone(&["--endpoints", &endpoint, "--timeout", "2s", "get", "a"]);
+    let ran = alone(&[
+        "--endpoints",
+        &endpoint,
+        "--timeout",
+        SHORT_TIMEOUT,
+        "get",
+        "a",
+    ]);
     ran.exits(6);
     let message = "connection accepted, but no answer";
     ran.says(message);

@@ -198,6 +198,7 @@ fn a_command_that_ignores_sigterm_is_killed_with_its_group() {
 }
 
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_renewal_postpones_the_end_unless_it_is_too_late() {
     let script = "trap 'echo > told' USR1; trap 'echo > asked' TERM; echo > ready; \
         while :; do sleep 0.01; done";
@@ -228,11 +229,12 @@ fn a_lost_lock_kills_the_command_at_once() {
 /// Known fault F-C11.
 #[test]
 fn the_command_ends_with_the_holder() {
-    for script in [
-        "trap 'echo > asked; exit 0' TERM; echo > ready; while :; do sleep 0.01; done".to_owned(),
-        format!("echo > ready; {STUBBORN}"),
+    let polite = "trap 'echo > asked; exit 0' TERM; echo > ready; while :; do sleep 0.01; done";
+    for (script, grace_period) in [
+        (polite.to_owned(), LATER),
+        (format!("echo > ready; {STUBBORN}"), 500),
     ] {
-        let mut watchdog = Watchdog::start(&script, LATER, LATER + 500);
+        let mut watchdog = Watchdog::start(&script, LATER, LATER + grace_period);
         let group = watchdog.group();
         watchdog.wait_for_file("ready");
         watchdog
@@ -279,6 +281,7 @@ fn a_watchdog_ignores_signals_until_the_command_ends() {
 
 /// As in a paused container: all processes are stopped until the deadline has passed. F-C11.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_stopped_watchdog_ends_the_command_when_it_continues() {
     let (mut watchdog, group) = Watchdog::running(STUBBORN, "ticks");
     let end = now() + 1000;
@@ -348,7 +351,7 @@ fn after_the_deadline_no_command_is_started() {
 
 #[test]
 fn an_invalid_message_ends_the_command() {
-    let mut watchdog = Watchdog::start("exec sleep 1000", LATER, LATER);
+    let mut watchdog = Watchdog::start("exec sleep 1000", LATER, 2 * LATER);
     let group = watchdog.group();
     watchdog.send(&"x".repeat(10_000));
     assert_eq!(watchdog.report(), ended("Signaled", 15, "HolderGone"));

@@ -15,7 +15,11 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 
 /// How long something may take that must happen, on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A timeout that a test waits for. After a stall of two seconds, the client still has time to send
+/// its request, and to learn why it fails.
+pub(crate) const SHORT_TIMEOUT: &str = "3s";
 
 /// Waits until a condition holds.
 pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
@@ -24,6 +28,15 @@ pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
         assert!(started.elapsed() < PATIENCE, "waited in vain until {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
+}
+
+/// Checks all cases at the same time, so that their timeouts do not add up.
+pub(crate) fn in_parallel<T: Send>(cases: impl IntoIterator<Item = T>, check: impl Fn(T) + Sync) {
+    std::thread::scope(|scope| {
+        for case in cases {
+            scope.spawn(|| check(case));
+        }
+    });
 }
 
 /// A fake cluster, and its runtime.
@@ -139,7 +152,7 @@ impl Ran {
     }
 }
 
-/// `raft-cli` without the variables of this machine's environment.
+/// `raft-cli` without the variables of this machine's environment, and with a long timeout.
 pub(crate) fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raft-cli"));
     command
@@ -147,7 +160,7 @@ pub(crate) fn command() -> Command {
         .env_remove("RAFT_TLS_DIR")
         .env_remove("RAFT_TOKEN_FILE")
         .env_remove("RAFT_TUNNEL")
-        .env_remove("RAFT_TIMEOUT");
+        .env("RAFT_TIMEOUT", format!("{}s", PATIENCE.as_secs()));
     command
 }
 
