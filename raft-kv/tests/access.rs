@@ -16,11 +16,11 @@ use raft_kv_api::access::{Token, encode_hello};
 use raft_kv_api::wire::{self, NOT_ASKED, kind};
 use raft_kv_api::*;
 use raft_net_tcp::tls::Tls;
-use raft_net_tcp::{Dial, Link, Local, NetworkConfig, ProcessIdentity, Role};
+use raft_net_tcp::{Dial, Link, Local, ProcessIdentity, Role};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::nodes::{soon, until};
+use crate::nodes::{PATIENCE, SHORT_TIMEOUT, found, patient, patient_network, soon, until};
 use crate::tls::certificates::Authority;
 use crate::tls::{self, Nodes};
 use crate::{binary, free_ports, http};
@@ -72,8 +72,7 @@ fn by_token(endpoints: Vec<String>, home: &Path, ca: &Authority, token: &Token) 
     let dir = home.join("ca-only");
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("ca.crt"), ca.pem()).unwrap();
-    let mut options = Options::default();
-    options.timeout = Duration::from_secs(30);
+    let mut options = patient();
     options.tls_dir = Some(dir);
     options.token = Some(token.clone());
     Client::connect(endpoints, options).unwrap()
@@ -81,7 +80,7 @@ fn by_token(endpoints: Vec<String>, home: &Path, ca: &Authority, token: &Token) 
 
 /// Whether no node lets a client connect, because its token is not valid.
 async fn is_kept_out(client: &Client) -> bool {
-    let get = client.timeout(Duration::from_secs(2)).get("/web/a");
+    let get = client.timeout(SHORT_TIMEOUT).get("/web/a");
     match soon(get).await {
         Err(ReadError::Unavailable(why)) => format!("{why:?}").contains("the token is not valid"),
         // An open connection ends with this answer.
@@ -172,7 +171,7 @@ impl Raw {
             application: hello.clone(),
             ..Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default())
         };
-        let dial = Dial::new(NetworkConfig::default(), Role::Client, claims);
+        let dial = Dial::new(patient_network(), Role::Client, claims);
         let dial = dial.transport(Arc::new(Tls::for_client(certificates).unwrap()));
         let link = soon(dial.connect(address)).await;
         link.map(Self).map_err(|error| error.to_string())
@@ -222,7 +221,7 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     }
     // A leader hands over when it stops. The entry for that would say that the closing is
     // committed.
-    let alone = 1 + soon(admin.leader()).await.unwrap().node % 3;
+    let alone = 1 + found(async || admin.leader().await).await.node % 3;
     let address = nodes.cluster[&alone].clone();
     let status = || async { soon(admin.status(&address)).await.unwrap() };
     while status().await.first == 1 {
@@ -242,10 +241,10 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
         nodes.stop(id).await;
     }
     // An operator has forgotten to change it back.
-    let config = tls::migrating(early(nodes.config(alone)));
+    let config = tls::hasty(tls::migrating(early(nodes.config(alone))));
     nodes.again(alone, config).await;
     let claims = || Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default());
-    let peer = Dial::new(NetworkConfig::default(), Role::Peer, claims);
+    let peer = Dial::new(patient_network(), Role::Peer, claims);
     let error = soon(peer.connect(&address)).await.unwrap_err().to_string();
     assert!(error.contains("TLS only"), "{error}");
     // It has the keys, and does not know that access is closed.
@@ -267,17 +266,12 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
         assert!(!matches!(told, Ok(Ok(_))), "{told:?}");
     }
     // The owner of the data can see it as soon as there is a leader.
-    let admin = at_node("admin");
-    let web = at_node("web");
+    let admin = at_node("admin").timeout(PATIENCE);
+    let web = at_node("web").timeout(PATIENCE);
     for id in others {
         nodes.again(id, early(nodes.config(id))).await;
     }
-    let found = soon(
-        admin
-            .timeout(Duration::from_secs(60))
-            .get("/secret")
-            .stale(),
-    );
+    let found = soon(admin.get("/secret").stale());
     assert_eq!(found.await.unwrap().kv.unwrap().value, "1");
     let refused = soon(web.get("/secret").stale()).await.unwrap_err();
     assert_eq!(refused.to_string(), r#"user web may not read "/secret""#);
@@ -367,8 +361,7 @@ async fn the_certificate_of_a_removed_node_is_refused() {
     // The other member may learn of the removal a moment later.
     soon(async { while pages(other).await != "401" {} }).await;
     // The removed node itself still accepts its certificate, so ask only the members.
-    let mut options = Options::default();
-    options.timeout = Duration::from_secs(60);
+    let mut options = patient();
     options.tls_dir = Some(certificate);
     let members = [leader, other].map(|id| nodes.cluster[&id].clone());
     let new = Client::connect(members, options).unwrap();
@@ -387,8 +380,9 @@ async fn the_certificate_of_a_removed_node_is_refused() {
 
 /// Requests that the node has received before may wait for a long time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
-    let nodes = Nodes::start(|config| config).await;
+    let nodes = Nodes::start(tls::hasty).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     let token = add_worker(&admin).await;
     soon(admin.put("/a", "1")).await.unwrap();
@@ -527,7 +521,7 @@ async fn closing_ends_connections_without_tls() {
         ..ProcessIdentity::default()
     };
     let claims = move || Local::new(raft_kv_api::wire::PROTOCOL, identity);
-    let dial = Dial::new(NetworkConfig::default(), Role::Peer, claims);
+    let dial = Dial::new(patient_network(), Role::Peer, claims);
     let mut peer = soon(dial.connect(address)).await.unwrap();
     let status = |address: String, path: &'static str| async move {
         let asked = tokio::task::spawn_blocking(move || http::get(&address, path).status);
@@ -656,8 +650,7 @@ async fn a_token_is_never_written_down() {
         .stderr(File::create(&log).unwrap());
     let mut node = xtask_process::Process::start(&mut command).unwrap();
     let endpoint = format!("127.0.0.1:{port}");
-    let mut options = Options::default();
-    options.timeout = Duration::from_secs(60);
+    let mut options = patient();
     options.tls_dir = Some(ca.user("admin"));
     let admin = Client::connect([endpoint.clone()], options).unwrap();
     let token = add_worker(&admin).await;

@@ -11,8 +11,11 @@
 )]
 
 mod binary;
+#[path = "../../raft-net-tcp/tests/common/free_ports.rs"]
 mod free_ports;
 mod nodes;
+#[path = "../../raft-net-tcp/tests/common/timeouts.rs"]
+mod timeouts;
 
 #[cfg(feature = "tls")]
 mod access;
@@ -31,6 +34,7 @@ mod evicted_values;
 mod failing_disk;
 mod file_check;
 mod http;
+mod killed_leader;
 mod log_binary;
 mod metrics;
 mod node_embedded;

@@ -7,7 +7,7 @@ use raft_kv::api::{Event, KeyRange};
 use raft_kv::client::{Client, LockError, Range, Watch, WatchError};
 use tokio::time::sleep;
 
-use crate::nodes::{Nodes, found, soon, until};
+use crate::nodes::{Nodes, SHORT_TIMEOUT, found, soon, until};
 
 /// Returns the revision and the value of the next event, which must be a put.
 async fn next(watch: &mut Watch) -> (u64, String) {
@@ -111,7 +111,7 @@ async fn a_client_that_times_out_leaves_the_queue_of_a_lock() {
     let nodes = Nodes::start(1).await;
     let client = nodes.client();
     let held = soon(client.lock("l").acquire()).await.unwrap();
-    let waited = client.lock("l").wait(Duration::from_millis(300)).await;
+    let waited = client.lock("l").wait(SHORT_TIMEOUT).await;
     assert!(matches!(waited, Err(LockError::TimedOut)), "{waited:?}");
     // Only the holder's lease is left.
     assert_eq!(client.leases().await.unwrap().len(), 1);

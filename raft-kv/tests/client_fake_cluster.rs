@@ -1,5 +1,7 @@
 //! The client library against a fake cluster, with real sockets and scripted faults.
 
+#[path = "../../raft-net-tcp/tests/common/clock.rs"]
+mod clock;
 mod coordination;
 mod watch;
 
@@ -14,21 +16,26 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 
-fn options(timeout_ms: u64) -> Options {
-    let mut options = Options::default();
-    options.timeout = Duration::from_millis(timeout_ms);
+use crate::nodes::{PATIENCE, patient, soon};
+use clock::ignore_stalls;
+
+/// A timeout that a test waits for. Such a test ignores stalls, or runs alone.
+const HASTY: Duration = Duration::from_millis(300);
+
+fn options() -> Options {
+    let mut options = patient();
     options.seed = Some(1);
     options
 }
 
-fn client(cluster: &FakeCluster, timeout_ms: u64) -> Client {
-    Client::connect(cluster.endpoints(), options(timeout_ms)).unwrap()
+fn client(cluster: &FakeCluster) -> Client {
+    Client::connect(cluster.endpoints(), options()).unwrap()
 }
 
 #[tokio::test]
 async fn writes_are_read_back_and_conditions_are_checked() {
     let cluster = FakeCluster::start(3).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let first = client.put("a", "1").if_absent().await.unwrap();
     assert_eq!(first.revision, 2);
     let WriteError::ConditionFailed {
@@ -80,7 +87,7 @@ async fn writes_are_read_back_and_conditions_are_checked() {
 async fn one_follower_is_enough_to_find_the_leader() {
     let cluster = FakeCluster::start(3).await;
     cluster.lead(Some(3));
-    let client = Client::connect([cluster.endpoints()[1].clone()], options(5000)).unwrap();
+    let client = Client::connect([cluster.endpoints()[1].clone()], options()).unwrap();
     client.put("a", "1").await.unwrap();
     assert_eq!(client.leader().await.unwrap().node, 3);
 }
@@ -101,7 +108,7 @@ async fn a_cluster_far_away_is_reached() {
             });
         }
     });
-    let mut options = options(30_000);
+    let mut options = options();
     options.connect_timeout = Duration::from_millis(200);
     let client = Client::connect([address], options).unwrap();
     client.put("a", "1").await.unwrap();
@@ -109,8 +116,9 @@ async fn a_cluster_far_away_is_reached() {
 
 #[tokio::test]
 async fn a_write_is_applied_once_however_its_answer_is_lost() {
+    ignore_stalls();
     let mut cluster = FakeCluster::start(3).await;
-    let client = client(&cluster, 10_000);
+    let client = client(&cluster);
     client.put("n", "0").await.unwrap();
     let faults = [
         Fault::LoseResponse,
@@ -150,8 +158,9 @@ async fn a_write_is_applied_once_however_its_answer_is_lost() {
 
 #[tokio::test]
 async fn without_an_answer_the_outcome_is_unknown_and_without_a_leader_not_applied() {
+    ignore_stalls();
     let cluster = FakeCluster::start(2).await;
-    let client = client(&cluster, 300);
+    let client = client(&cluster).timeout(HASTY);
     client.put("a", "1").await.unwrap();
     cluster.fault([Fault::NoAnswer]);
     let error = client.put("a", "2").await.unwrap_err();
@@ -181,8 +190,9 @@ async fn without_an_answer_the_outcome_is_unknown_and_without_a_leader_not_appli
 
 #[tokio::test]
 async fn the_outcome_is_unknown_if_the_session_ends_between_two_attempts() {
+    ignore_stalls();
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     client.put("a", "1").await.unwrap();
     cluster.fault([Fault::AppliedButUnknown, Fault::EndSession]);
     let error = client.put("a", "2").await.unwrap_err();
@@ -199,8 +209,9 @@ async fn the_outcome_is_unknown_if_the_session_ends_between_two_attempts() {
 
 #[tokio::test]
 async fn many_requests_share_the_connections_and_all_writes_are_applied_once() {
+    ignore_stalls();
     let cluster = FakeCluster::start(3).await;
-    let client = client(&cluster, 10_000);
+    let client = client(&cluster);
     let writes = (0..2000).map(|number| {
         let client = client.clone();
         tokio::spawn(async move { client.put(format!("k{number}"), "v").await })
@@ -222,12 +233,13 @@ async fn many_requests_share_the_connections_and_all_writes_are_applied_once() {
 
 #[tokio::test]
 async fn the_overview_has_all_members_even_if_one_is_down() {
+    ignore_stalls();
     let mut cluster = FakeCluster::start(3).await;
     let endpoints = cluster.endpoints();
     cluster.stop(2);
     cluster.silence(3, true);
-    let client = Client::connect([endpoints[0].clone()], options(400)).unwrap();
-    let overview = tokio::time::timeout(Duration::from_secs(20), client.overview());
+    let client = Client::connect([endpoints[0].clone()], options().timeout(HASTY)).unwrap();
+    let overview = tokio::time::timeout(PATIENCE, client.overview());
     let overview = overview
         .await
         .expect("it waits for a node that says nothing");
@@ -250,8 +262,9 @@ async fn the_overview_has_all_members_even_if_one_is_down() {
 
 #[tokio::test]
 async fn writes_over_a_limit_are_refused_and_not_retried() {
+    ignore_stalls();
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     client.put("a", "1").await.unwrap();
     let before = cluster.requests(1);
     let error = client.put(vec![b'k'; 5000], "v").await.unwrap_err();
@@ -269,14 +282,14 @@ async fn writes_over_a_limit_are_refused_and_not_retried() {
 #[tokio::test]
 async fn dropping_the_last_client_closes_its_connections() {
     let cluster = FakeCluster::start(1).await;
-    let client = Client::connect(cluster.endpoints(), options(5000)).unwrap();
+    let client = Client::connect(cluster.endpoints(), options()).unwrap();
     client.put("a", "1").await.unwrap();
     let clone = client.clone();
     drop(client);
     clone.put("a", "2").await.unwrap();
     assert_eq!((cluster.connections(), cluster.connections_open()), (1, 1));
     drop(clone);
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = Instant::now() + PATIENCE;
     while cluster.connections_open() > 0 {
         assert!(Instant::now() < deadline, "the connection is still open");
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -289,6 +302,6 @@ async fn the_request_for_a_backup_is_repeated_after_a_lost_connection() {
     let cluster = FakeCluster::start(1).await;
     cluster.fault([Fault::LoseRequest]);
 
-    let error = client(&cluster, 5000).backup().await.unwrap_err();
+    let error = client(&cluster).backup().await.unwrap_err();
     assert!(error.to_string().contains("no operator here"), "{error}");
 }

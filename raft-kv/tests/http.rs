@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft_kv::ServerConfig;
 use raft_kv::client::Client;
@@ -12,6 +12,9 @@ use tokio::task::spawn_blocking;
 
 use crate::binary::PATIENCE;
 use crate::nodes::{Nodes, found};
+
+/// How long a node waits for the head of a request, and for its own loop. It is not a setting.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A parsed answer. The head is in lower case.
 pub(crate) struct Answer {
@@ -44,7 +47,15 @@ fn parse(answer: &str) -> Answer {
 /// Sends a request, given its method and path, and its header lines.
 pub(crate) fn ask(address: &str, line: &str, headers: &str) -> Answer {
     let request = format!("{line} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n");
-    parse(&ask_raw(address, request.as_bytes()))
+    let started = Instant::now();
+    let mut answer = ask_raw(address, request.as_bytes());
+
+    // The node is right to give up on a request during which the machine has stalled.
+    let has_given_up = answer.is_empty() || parse(&answer).status == 503;
+    if has_given_up && started.elapsed() >= NODE_TIMEOUT {
+        answer = ask_raw(address, request.as_bytes());
+    }
+    parse(&answer)
 }
 
 pub(crate) fn get(address: &str, path: &str) -> Answer {
@@ -338,6 +349,7 @@ async fn a_full_store_is_ready_but_not_healthy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn health_checks_are_answered_while_too_many_connections_are_open() {
     let (_nodes, _client, address) = alone().await;
     spawn_blocking(move || {

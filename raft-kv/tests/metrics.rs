@@ -4,13 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
 
-use raft_kv::ServerConfig;
 use tokio::task::spawn_blocking;
 
 use crate::http::get;
-use crate::nodes::{Nodes, found};
+use crate::nodes::{Nodes, found, steady};
 
 fn docs(name: &str) -> PathBuf {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -50,10 +48,6 @@ fn described() -> BTreeMap<String, String> {
 async fn metrics_of_a_leader() -> String {
     let mut nodes = Nodes::new(3);
     // After an election, another node would have counted the requests.
-    let steady = |mut config: ServerConfig| {
-        config.node.election_timeout = Duration::from_secs(2);
-        config
-    };
     nodes.start_all(steady).await;
     let client = nodes.client();
     for key in 0..20 {

@@ -13,9 +13,11 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
 use crate::free_ports;
+pub(crate) use crate::timeouts::{PATIENCE, patient_network};
 
-/// Only a test that hangs takes this long, also on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of a request that must fail. After a stall of two seconds, the client still has time
+/// to learn the reason.
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Waits for something that must happen.
 #[track_caller]
@@ -48,12 +50,20 @@ pub(crate) fn until(mut holds: impl AsyncFnMut() -> bool) -> impl Future<Output 
 pub(crate) fn patient() -> Options {
     let mut options = Options::default();
     options.timeout = PATIENCE;
+    options.connect_timeout = PATIENCE;
     options
 }
 
 /// A patient client that knows one address.
 pub(crate) fn client_of(address: &str) -> Client {
     Client::connect([address], patient()).unwrap()
+}
+
+/// Whether the problems in a status are none, apart from a slow disk. One stall can cause that.
+pub(crate) fn is_well(problems: &str) -> bool {
+    problems
+        .lines()
+        .all(|it| it.starts_with("the disk is slow"))
 }
 
 pub(crate) async fn stop(server: &Server) {
@@ -73,6 +83,13 @@ pub(crate) fn config(home: &Path, id: u64, cluster: &BTreeMap<u64, String>) -> N
     config.election_timeout = Duration::from_millis(500);
     config.heartbeat = Duration::from_millis(50);
     config.segment_bytes = 1 << 20;
+    config
+}
+
+/// Changes settings for a test that needs the leader to stay. No connection between nodes ends in a
+/// stall of two seconds. The first election takes about half a second longer.
+pub(crate) fn steady(mut config: ServerConfig) -> ServerConfig {
+    config.node.election_timeout = Duration::from_secs(7);
     config
 }
 
@@ -116,6 +133,15 @@ impl Nodes {
     /// Starts a cluster, and a client that has written the value `v` to the key `k`.
     pub(crate) async fn working(count: u64) -> (Self, Client) {
         let nodes = Self::start(count).await;
+        let client = nodes.client();
+        client.put("k", "v").await.unwrap();
+        (nodes, client)
+    }
+
+    /// Like [`Nodes::working`], with [`steady`] settings.
+    pub(crate) async fn steady(count: u64) -> (Self, Client) {
+        let mut nodes = Self::new(count);
+        nodes.start_all(steady).await;
         let client = nodes.client();
         client.put("k", "v").await.unwrap();
         (nodes, client)

@@ -1,7 +1,7 @@
 //! The program `raft-kv serve`: flags, error messages, exit statuses, and the way it stops.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -202,10 +202,15 @@ fn an_error_about_the_files_of_another_user_has_a_hint() {
     let home = tempfile::tempdir().unwrap();
     let program = home.path().join("raft-kv");
     let dir = home.path().join("data");
-    fs::copy(env!("CARGO_BIN_EXE_raft-kv"), &program).unwrap();
+    // A file that is open for writing cannot be run. If this process wrote it, the children of
+    // other tests could inherit it.
+    let mut copy = Command::new("cp");
+    copy.arg(env!("CARGO_BIN_EXE_raft-kv")).arg(&program);
+    assert!(copy.status().unwrap().success());
     fs::create_dir(&dir).unwrap();
     let chmod = |path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     chmod(home.path(), 0o755);
+    chmod(&program, 0o755);
     chmod(&dir, 0o000);
     let mut command = Command::new(&program);
     if home.path().metadata().unwrap().uid() == 0 {
@@ -640,7 +645,13 @@ fn the_supervisor_is_notified_of_each_state() {
         let errors = home.path().join("stderr");
         let hears = || {
             let mut message = [0; 256];
-            let bytes = socket.recv(&mut message).ok()?;
+            let bytes = loop {
+                match socket.recv(&mut message) {
+                    // A pause of the process interrupts a read that has a timeout.
+                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                    received => break received.ok()?,
+                }
+            };
             Some(String::from_utf8(message[..bytes].to_vec()).unwrap())
         };
         let until = |wanted: &str| {

@@ -12,14 +12,14 @@ use raft_kv_api::{
 };
 use raft_kv_service::{KvService, StoreConfig};
 use raft_kv_store::{Settings, with_sessions};
-use raft_net_tcp::{Dial, Link, Local, NetworkConfig, Role};
+use raft_net_tcp::{Dial, Link, Local, Role};
 use raft_node_runtime::Handle;
 
-use crate::nodes::{Nodes, client_of, configs, soon, until};
+use crate::nodes::{Nodes, client_of, configs, patient_network, soon, until};
 
 /// Connects as a client with a limit on the size of received frames.
 async fn connect(address: &str, frame_bytes_max: u32) -> Link {
-    let mut config = NetworkConfig::default();
+    let mut config = patient_network();
     config.client.frame_bytes_max = frame_bytes_max;
     let identity = raft_net_tcp::ProcessIdentity::default();
     let local = move || Local::new(wire::PROTOCOL, identity);

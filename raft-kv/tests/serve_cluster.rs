@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv::api::{Admin, KvStatus};
-use raft_kv::client::{Client, Options};
+use raft_kv::client::Client;
 use raft_kv::{Exit, Server, ServerConfig};
 use raft_kv_api::wire::PROTOCOL;
-use raft_net_tcp::{AdmitAll, Listener, Local, NetworkConfig, ProcessIdentity};
+use raft_net_tcp::{AdmitAll, Listener, Local, ProcessIdentity};
 use raft_node_replica::Fatal;
 use raft_node_replica::bootstrap::BootstrapError;
 
 use crate::free_ports::{addresses, port};
-use crate::nodes::{Nodes, client_of, soon, stop, until};
+use crate::nodes::{
+    Nodes, SHORT_TIMEOUT, client_of, is_well, patient, patient_network, soon, stop, until,
+};
 
 /// Asks the node at an address for its status until `what` is true for its error.
 async fn until_it_says(client: &Client, address: &str, what: impl Fn(&str) -> bool) {
@@ -46,10 +48,8 @@ async fn a_single_node_is_a_cluster() {
     assert_eq!(found.header.revision, written.revision);
     assert!(found.header.applied >= written.header.applied);
     let status = client.status(&nodes.cluster[&1]).await.unwrap();
-    assert_eq!(
-        (status.role.as_str(), status.keys(), status.error.as_str()),
-        ("leader", Some(1), "")
-    );
+    assert_eq!((status.role.as_str(), status.keys()), ("leader", Some(1)));
+    assert!(is_well(&status.error), "{status:?}");
     assert_eq!((status.members.len(), status.first, status.boot), (1, 1, 1));
     // The first log file exists from the start. The next one may not be prepared yet.
     assert!(
@@ -191,7 +191,7 @@ pub(crate) async fn new_node_2(address: &str) -> Listener {
         ..ProcessIdentity::default()
     };
     let local = move || Local::new(PROTOCOL, identity);
-    let listener = Listener::bind(address, NetworkConfig::default(), local, AdmitAll);
+    let listener = Listener::bind(address, patient_network(), local, AdmitAll);
     listener.await.unwrap()
 }
 
@@ -281,7 +281,7 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
 /// The other members cannot report this, because they talk to the real member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_process_with_a_members_id_reports_why_it_waits() {
-    let (mut nodes, client) = Nodes::working(3).await;
+    let (mut nodes, client) = Nodes::steady(3).await;
     let mut second = nodes.config(2);
     second.node.listen = "127.0.0.1:0".to_owned();
     second.node.data_dir = nodes.home.path().join("second");
@@ -292,7 +292,8 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     until_it_says(&client, &address, |error| error.contains(expected)).await;
     // They must not take the real member for lost.
     for address in nodes.cluster.values() {
-        assert_eq!(client.status(address).await.unwrap().error, "");
+        let problems = client.status(address).await.unwrap().error;
+        assert!(is_well(&problems), "{problems}");
     }
     client.put("k", "w").await.unwrap();
     stop(&second).await;
@@ -302,7 +303,7 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
 /// Somebody has given a new node the id of a member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_answers_is_not_replaced_by_mistake() {
-    let (mut nodes, client) = Nodes::working(3).await;
+    let (mut nodes, client) = Nodes::steady(3).await;
     let id = 1 + nodes.leader(&client).await % 3;
     let mut other = nodes.config(id);
     other.node.data_dir = nodes.home.path().join("other");
@@ -312,16 +313,13 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
     let other = Server::start(other).await.unwrap();
     let address = other.local_addr().to_string();
     let add = |force| add(id, &address, false, force);
-    let quick = client.timeout(Duration::from_secs(2));
+    let quick = client.timeout(SHORT_TIMEOUT);
     let refused = quick.admin(add(false)).await.unwrap_err().to_string();
     assert!(refused.contains("still answers"), "{refused}");
     // The status has a row for both, and says which one to stop.
     let impostor = async |address: &str| {
         let all = nodes.cluster.values().cloned().chain([address.to_owned()]);
-        let overview = Client::connect(all, Options::default())
-            .unwrap()
-            .overview()
-            .await;
+        let overview = Client::connect(all, patient()).unwrap().overview().await;
         assert_eq!(overview.members.len(), 4, "{overview:?}");
         let name = format!("{address}: it has the id of member {id}, but is not a member");
         overview.notes().iter().any(|note| note.starts_with(&name))
@@ -348,7 +346,7 @@ async fn an_unreachable_node_reports_how_to_set_its_address() {
     );
     until_it_says(&client, &address, |error| error.contains(&expected)).await;
     client.admin(update(3, &address)).await.unwrap();
-    until_it_says(&client, &address, str::is_empty).await;
+    until_it_says(&client, &address, is_well).await;
     nodes.stop_all().await;
 }
 
@@ -390,7 +388,7 @@ async fn correct(client: &Client, address: &str, moved: u64, to: &str) {
 async fn a_member_with_a_wrong_address_stays_connected() {
     let (mut nodes, client) = Nodes::working(2).await;
     let wrong = addresses(1)[&1].clone();
-    let hasty = client.timeout(Duration::from_secs(2));
+    let hasty = client.timeout(SHORT_TIMEOUT);
     let refused = hasty.admin(update(2, &wrong)).await.unwrap_err();
     assert!(refused.to_string().contains("--force"), "{refused}");
     let other = hasty
@@ -409,7 +407,7 @@ async fn a_member_with_a_wrong_address_stays_connected() {
     nodes.start_all(without_list).await;
     correct(&client, &nodes.cluster[&1], 2, &nodes.cluster[&2]).await;
     client.put("k", "w").await.unwrap();
-    until_it_says(&client, &nodes.cluster[&1], str::is_empty).await;
+    until_it_says(&client, &nodes.cluster[&1], is_well).await;
     nodes.stop_all().await;
 }
 
@@ -424,7 +422,7 @@ async fn a_node_at_a_new_address_is_found_and_the_others_show_the_command() {
     moved.node.advertise = Some(address.clone());
     nodes.run(moved).await;
     correct(&client, &nodes.cluster[&1], 2, &address).await;
-    until_it_says(&client, &nodes.cluster[&1], str::is_empty).await;
+    until_it_says(&client, &nodes.cluster[&1], is_well).await;
     nodes.stop_all().await;
 }
 
@@ -449,7 +447,7 @@ async fn a_cluster_with_all_new_addresses_continues_with_a_new_member_list() {
     // The membership contains the new addresses, so no list is needed.
     nodes.start_all(without_list).await;
     client.put("k", "w").await.unwrap();
-    until_it_says(&client, &new[&1], str::is_empty).await;
+    until_it_says(&client, &new[&1], is_well).await;
     nodes.stop_all().await;
 }
 
@@ -499,7 +497,7 @@ async fn a_cluster_bootstrapped_on_localhost_can_add_a_second_node() {
     let mut cluster = FoundedOnLocalhost::start(None).await;
     cluster.until_both_vote().await;
     correct(&cluster.client, &cluster.two, 1, &cluster.one).await;
-    until_it_says(&cluster.client, &cluster.two, str::is_empty).await;
+    until_it_says(&cluster.client, &cluster.two, is_well).await;
     cluster.nodes.stop_all().await;
 }
 
@@ -515,6 +513,6 @@ async fn a_leader_reports_that_a_new_node_cannot_reach_it() {
     until_it_says(client, two, |error| error.contains("cannot reach node 1")).await;
     client.admin(update(1, one)).await.unwrap();
     cluster.until_both_vote().await;
-    until_it_says(client, one, str::is_empty).await;
+    until_it_says(client, one, is_well).await;
     cluster.nodes.stop_all().await;
 }

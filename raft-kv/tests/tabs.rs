@@ -344,8 +344,9 @@ mod rights {
         for key in ["app/db/secret", "app/web/a", "app/web/b/c", "shared/d"] {
             admin.put(key, format!("value of {key}")).await.unwrap();
         }
-        let _hidden = admin.lock("app/db/secret-lock").acquire().await.unwrap();
-        let _shown = admin.lock("shared/lock").acquire().await.unwrap();
+        let lock = |name| admin.lock(name).ttl(Duration::from_secs(600)).acquire();
+        let _hidden = lock("app/db/secret-lock").await.unwrap();
+        let _shown = lock("shared/lock").await.unwrap();
 
         let token = Token::generate("web").unwrap();
         change(&admin, |access| {

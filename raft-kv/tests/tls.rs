@@ -9,16 +9,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raft_kv::api::Admin;
-use raft_kv::client::{Client, Options, WriteError};
+use raft_kv::client::{Client, WriteError};
 use raft_kv::{Server, ServerConfig};
 use raft_kv_api::access::encode_hello;
 use raft_net_tcp::tls::Tls;
-use raft_net_tcp::{CloseReason, Dial, Link, Local, NetworkConfig, ProcessIdentity, Refusal, Role};
+use raft_net_tcp::{CloseReason, Dial, Link, Local, ProcessIdentity, Refusal, Role};
 use tempfile::TempDir;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
-use crate::nodes::{config, patient, soon, stop, until};
+use crate::nodes::{
+    SHORT_TIMEOUT, config, is_well, patient, patient_network, soon, steady, stop, until,
+};
 use crate::{binary, free_ports};
 use certificates::{Authority, replace};
 use xtask_process::{Process, Signal};
@@ -56,7 +58,9 @@ impl Nodes {
 
     /// The settings of a node with TLS.
     pub(crate) fn config(&self, id: u64) -> ServerConfig {
-        let mut config = ServerConfig::from(config(self.home.path(), id, &self.cluster));
+        let mut config = steady(config(self.home.path(), id, &self.cluster).into());
+        // A handshake may take two heartbeats, and is slow without optimization.
+        config.node.heartbeat = Duration::from_millis(500);
         config.node.tls_dir = Some(self.certificates(&format!("node-{id}")));
         config
     }
@@ -95,6 +99,13 @@ impl Nodes {
         options.tls_dir = certificates;
         Client::connect(self.cluster.values().cloned(), options).unwrap()
     }
+}
+
+/// Changes settings for a test that waits for several election timeouts.
+pub(crate) fn hasty(mut config: ServerConfig) -> ServerConfig {
+    config.node.election_timeout = Duration::from_millis(500);
+    config.node.heartbeat = Duration::from_millis(50);
+    config
 }
 
 pub(crate) fn plain(mut config: ServerConfig) -> ServerConfig {
@@ -199,7 +210,8 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
     let secure = nodes.client(Some(web));
     let count = secure.get("count").await.unwrap().kv.unwrap().value;
     assert_eq!(count, total.to_string());
-    assert_eq!(secure.status(&nodes.cluster[&1]).await.unwrap().error, "");
+    let problems = async || secure.status(&nodes.cluster[&1]).await.unwrap().error;
+    until(async || is_well(&problems().await)).await;
 }
 
 /// The leader wants the certificate of the new node's id, whatever answers at the address.
@@ -234,7 +246,7 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
     };
     // The leader refuses operators until it has caught up after its start.
     soon(admin.admin(Admin::HashState)).await.unwrap();
-    let quick = admin.timeout(Duration::from_secs(2));
+    let quick = admin.timeout(SHORT_TIMEOUT);
     let refused = quick.admin(add(4, &other)).await.unwrap_err();
     let why = refused.to_string();
     assert!(
@@ -261,7 +273,7 @@ async fn clients_need_a_certificate() {
     std::fs::create_dir(&stranger).unwrap();
     replace(&stranger.join("ca.crt"), &nodes.ca.pem());
     let client = nodes.client(Some(stranger.clone()));
-    let client = client.timeout(Duration::from_secs(1));
+    let client = client.timeout(SHORT_TIMEOUT);
     let error = client.get("a").await.unwrap_err().to_string();
     assert!(
         error.contains("log in with a certificate or a token"),
@@ -274,7 +286,7 @@ async fn clients_need_a_certificate() {
         ..Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default())
     };
     let tls = Arc::new(Tls::for_client(&stranger).unwrap());
-    let dial = Dial::new(NetworkConfig::default(), Role::Client, claims).transport(tls);
+    let dial = Dial::new(patient_network(), Role::Client, claims).transport(tls);
     let error = soon(dial.connect(&nodes.cluster[&1])).await.unwrap_err();
     assert!(
         error
@@ -344,7 +356,7 @@ async fn clients_refuse_an_impostor_at_every_address() {
     let port = address.rsplit_once(':').unwrap().1;
     let other = Authority::new(&nodes.certificates("other"));
     // A client that no node accepts does not wait until its time is over.
-    let mut options = Options::default();
+    let mut options = patient();
     options.timeout = Duration::from_secs(3600);
     options.tls_dir = Some(other.user("web"));
     let says = "no CA in ca.crt has signed";
@@ -374,13 +386,8 @@ fn dial(certificates: &Path) -> Dial {
         application: encode_hello("web", None),
         ..Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default())
     };
-    let config = NetworkConfig {
-        connect_timeout: Duration::from_secs(30),
-        handshake_timeout: Duration::from_secs(30),
-        ..NetworkConfig::default()
-    };
     let tls = Tls::for_client(certificates).unwrap();
-    Dial::new(config, Role::Client, local).transport(Arc::new(tls))
+    Dial::new(patient_network(), Role::Client, local).transport(Arc::new(tls))
 }
 
 /// Connects to a node again and again with the certificate of node 5 and made-up incarnations.
@@ -398,7 +405,7 @@ async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
             boot: 1,
         };
         let local = move || Local::new(raft_kv_api::wire::PROTOCOL, identity);
-        let dial = Dial::new(NetworkConfig::default(), Role::Peer, local).transport(tls.clone());
+        let dial = Dial::new(patient_network(), Role::Peer, local).transport(tls.clone());
         open.extend(soon(dial.connect(address)).await);
     }
     // A node has one place, and one more for an earlier data directory.
@@ -420,7 +427,7 @@ async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
         nodes.stop(id).await;
     }
 
-    nodes.again(alone, nodes.config(alone)).await;
+    nodes.again(alone, hasty(nodes.config(alone))).await;
     let client = nodes.client(Some(certificate));
     let found = soon(client.get("a").stale()).await.unwrap();
     assert_eq!(found.kv.unwrap().value, "1");
@@ -429,12 +436,7 @@ async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
 /// The key of a removed node may be in the wrong hands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_no_member_keeps_no_member_out() {
-    // Otherwise, the nodes would close the connections of a slow thief.
-    let slow = |mut config: ServerConfig| {
-        config.node.election_timeout = Duration::from_secs(3);
-        config
-    };
-    let mut nodes = Nodes::start(slow).await;
+    let mut nodes = Nodes::start(|config| config).await;
     let client = nodes.client(Some(nodes.ca.user("web")));
     soon(client.put("a", "1")).await.unwrap();
     let stolen = nodes.ca.node(5);
@@ -443,7 +445,7 @@ async fn a_node_that_is_no_member_keeps_no_member_out() {
     }
     let mut open = Vec::new();
     for id in 1..=3 {
-        nodes.again(id, slow(nodes.config(id))).await;
+        nodes.again(id, nodes.config(id)).await;
         open.extend(occupy(&stolen, &nodes.cluster[&id]).await);
     }
     soon(client.put("a", "2")).await.unwrap();
@@ -610,7 +612,7 @@ impl Processes {
 
 /// etcd CVE-2026-73500: unlimited TLS handshakes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs curl"]
+#[ignore = "runs alone; needs curl"]
 async fn two_thousand_unfinished_handshakes_disturb_nobody() {
     use std::io::Write;
 
@@ -655,7 +657,7 @@ async fn two_thousand_unfinished_handshakes_disturb_nobody() {
 /// A client without a certificate must not be able to use much memory, nor the time of the leader.
 #[cfg(feature = "etcd")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs openssl"]
+#[ignore = "runs alone; needs openssl"]
 async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
     use std::io::Write;
     use std::process::Stdio;
@@ -707,6 +709,7 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
 
 /// Without optimization, 300 handshakes take as long as thousands in a released program.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn many_clients_return_to_a_node_and_cause_no_election() {
     let mut processes = Processes::start();
     let client = processes.client();

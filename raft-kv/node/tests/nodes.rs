@@ -12,6 +12,10 @@ use crate::free_ports;
 /// Only a test that hangs takes this long, also on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
+/// The timeout of a request that must fail. After a stall of two seconds, the caller still has time
+/// to learn the reason.
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Waits for something that must happen.
 #[track_caller]
 pub(crate) fn soon<T>(what: impl IntoFuture<Output = T>) -> impl Future<Output = T> {

@@ -223,7 +223,12 @@ fn idle_nodes_are_cheap() {
     if std::env::var_os("RAFT_IS_ALONE").is_none() {
         let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
         alone.args(["one_port::idle_nodes_are_cheap", "--exact", "--nocapture"]);
-        return assert!(alone.env("RAFT_IS_ALONE", "1").status().unwrap().success());
+        alone.arg("--include-ignored");
+        let output = alone.env("RAFT_IS_ALONE", "1").output().unwrap();
+
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains("ok. 1 passed"), "{output:?}");
+        return;
     }
 
     let home = tempfile::tempdir().unwrap();

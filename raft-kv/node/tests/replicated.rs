@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::free_ports::port;
-use crate::nodes::{PATIENCE, configs, found, soon};
+use crate::nodes::{PATIENCE, SHORT_TIMEOUT, configs, found, soon};
 
 /// The first version of a program, and the second one, which can also transfer.
 mod v1 {
@@ -264,7 +264,7 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
             assert_eq!(node.apply(v2::deposit(1)).await, Ok(balance));
         }
         if !old.is_empty() {
-            let hasty = new[0].timeout(Duration::from_millis(200));
+            let hasty = new[0].timeout(SHORT_TIMEOUT);
             let refused = hasty.apply(v2::transfer(1)).await.unwrap_err();
             assert!(matches!(refused, NodeError::NotDone(_)), "{refused}");
             let refused = refused.to_string();
@@ -538,6 +538,7 @@ impl State for Pile {
 
 /// 64 MiB is the documented limit for a typed state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn a_snapshot_of_the_largest_state_causes_no_election() {
     const CHUNKS: u64 = 64;
     let home = tempfile::tempdir().unwrap();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use xtask_process::{Process, Signal};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raft-kv"));

@@ -9,11 +9,7 @@ use raft_kv_store::Store;
 
 use super::*;
 
-use crate::nodes::soon;
-
 const SECOND: Duration = Duration::from_secs(1);
-/// Only a test that hangs reaches this limit.
-const SOON: Duration = Duration::from_secs(20);
 
 async fn until(cluster: &FakeCluster, holds: impl Fn(&Sessions<Store>) -> bool) {
     soon(async {
@@ -41,7 +37,7 @@ fn contenders(cluster: &FakeCluster, lock: &str) -> usize {
 #[tokio::test]
 async fn a_transaction_takes_one_branch_at_one_revision() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     client.put("todo", "x").await.unwrap();
     let take = || {
         client
@@ -86,7 +82,7 @@ async fn a_transaction_takes_one_branch_at_one_revision() {
 #[tokio::test]
 async fn a_transaction_without_effect_creates_no_revision() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     client.put("a", "1").await.unwrap();
     let passing = |steps: Transaction| {
         let steps = steps.then_put("x", "passing");
@@ -116,7 +112,7 @@ async fn a_transaction_without_effect_creates_no_revision() {
 #[tokio::test]
 async fn a_transaction_over_its_limits_is_refused_without_a_request() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     for count in [129, 5000] {
         let mut many = client.transaction();
         for _ in 0..count {
@@ -138,7 +134,7 @@ async fn a_transaction_over_its_limits_is_refused_without_a_request() {
 #[tokio::test]
 async fn older_revisions_can_be_read_until_they_are_compacted() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
@@ -156,9 +152,10 @@ async fn older_revisions_can_be_read_until_they_are_compacted() {
 }
 
 #[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn a_lease_and_its_keys_last_while_the_client_has_it() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let lease = client.grant(SECOND).await.unwrap();
     client.put("a", "1").lease(lease.id()).await.unwrap();
     for _ in 0..4 {
@@ -190,8 +187,9 @@ async fn a_lease_and_its_keys_last_while_the_client_has_it() {
 
 #[tokio::test]
 async fn a_lease_expires_if_no_client_renews_it() {
+    ignore_stalls();
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let id = client.grant(SECOND).await.unwrap().into_id();
     client.put("a", "1").lease(id).await.unwrap();
     until(&cluster, |store| store.key_count() == 0).await;
@@ -199,9 +197,10 @@ async fn a_lease_expires_if_no_client_renews_it() {
 
 /// Known fault F-C11.
 #[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn a_client_loses_its_lease_before_a_silent_cluster_ends_it() {
     let cluster = FakeCluster::start(2).await;
-    let client = client(&cluster, 500);
+    let client = client(&cluster).timeout(HASTY);
     let lock = client.lock("l").ttl(SECOND).await.unwrap();
     lock.renewed().await;
     cluster.silence(1, true);
@@ -214,7 +213,7 @@ async fn a_client_loses_its_lease_before_a_silent_cluster_ends_it() {
     cluster.silence(1, false);
     tokio::time::sleep(SECOND / 2).await;
     assert!(lock.is_lost(), "and for good");
-    let late = client.timeout(SOON).put("a", "1").if_lock(&lock).await;
+    let late = client.timeout(PATIENCE).put("a", "1").if_lock(&lock).await;
     assert!(
         matches!(late, Err(WriteError::ConditionFailed { .. })),
         "{late:?}"
@@ -222,9 +221,10 @@ async fn a_client_loses_its_lease_before_a_silent_cluster_ends_it() {
 }
 
 #[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn a_lease_survives_lost_answers_and_a_new_leader() {
     let cluster = FakeCluster::start(3).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let lease = client.grant(2 * SECOND).await.unwrap();
     lease.renewed().await;
     cluster.lead(None);
@@ -240,8 +240,8 @@ async fn a_lease_survives_lost_answers_and_a_new_leader() {
 #[tokio::test]
 async fn a_client_notices_that_its_lease_was_revoked() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
-    let lease = client.grant(SECOND).await.unwrap();
+    let client = client(&cluster);
+    let lease = client.grant(5 * SECOND).await.unwrap();
     client.revoke(lease.id()).await.unwrap();
     soon(lease.lost()).await;
     assert!(lease.is_lost());
@@ -256,7 +256,7 @@ async fn a_client_notices_that_its_lease_was_revoked() {
 #[tokio::test]
 async fn clients_get_a_lock_in_order_and_tokens_increase() {
     let cluster = FakeCluster::start(3).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let first = client.lock("l").value("me").await.unwrap();
     let (send, mut got) = tokio::sync::mpsc::unbounded_channel();
     for number in 1..=4 {
@@ -297,8 +297,9 @@ async fn clients_get_a_lock_in_order_and_tokens_increase() {
 
 #[tokio::test]
 async fn a_waiting_client_sends_no_requests() {
+    ignore_stalls();
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let held = client.lock("l").ttl(60 * SECOND).await.unwrap();
     let waits = client.lock("l").ttl(60 * SECOND);
     let waits = tokio::spawn(waits.acquire());
@@ -313,14 +314,15 @@ async fn a_waiting_client_sends_no_requests() {
 
 #[tokio::test]
 async fn a_client_that_stops_waiting_leaves_the_queue() {
+    ignore_stalls();
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let held = client.lock("l").await.unwrap();
     let begun = Instant::now();
     let wait = Duration::from_millis(300);
     let waited = client.lock("l").wait(wait).await;
     assert!(matches!(waited, Err(LockError::TimedOut)), "{waited:?}");
-    assert!(begun.elapsed() >= wait && begun.elapsed() < SOON);
+    assert!(begun.elapsed() >= wait && begun.elapsed() < PATIENCE);
     assert_eq!(contenders(&cluster, "l"), 1, "it is gone when that is said");
 
     {
@@ -339,8 +341,9 @@ async fn a_client_that_stops_waiting_leaves_the_queue() {
 /// When it returns, nothing remains to be done in the background.
 #[tokio::test]
 async fn a_released_lock_has_no_key_left_in_the_queue() {
+    ignore_stalls();
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let held = client.lock("l").await.unwrap();
     let given_up = until(&cluster, |store| queued(store, "l").len() == 2);
     let error = soon(client.lock("l").ttl(60 * SECOND).acquire_unless(given_up));
@@ -353,7 +356,7 @@ async fn a_released_lock_has_no_key_left_in_the_queue() {
 #[tokio::test]
 async fn a_client_leaves_the_queue_when_its_lease_is_revoked() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let held = client.lock("l").await.unwrap();
     let waits = tokio::spawn(client.lock("l").acquire());
     until(&cluster, |store| queued(store, "l").len() == 2).await;
@@ -364,9 +367,10 @@ async fn a_client_leaves_the_queue_when_its_lease_is_revoked() {
 }
 
 #[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn a_waiting_client_enters_the_queue_again_after_an_outage() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 300);
+    let client = client(&cluster).timeout(HASTY);
     let held = client.lock("l").ttl(60 * SECOND).await.unwrap();
     let waits = tokio::spawn(client.lock("l").ttl(SECOND).acquire());
     until(&cluster, |store| queued(store, "l").len() == 2).await;
@@ -382,9 +386,10 @@ async fn a_waiting_client_enters_the_queue_again_after_an_outage() {
 /// Only the former leader knew when the leases expire. The next one starts them again with their
 /// full TTL.
 #[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn a_client_does_not_wait_for_its_own_old_key_after_an_outage() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 300);
+    let client = client(&cluster).timeout(HASTY);
     let held = client.lock("l").ttl(60 * SECOND).await.unwrap();
     let waits = tokio::spawn(client.lock("l").ttl(2 * SECOND).acquire());
     until(&cluster, |store| queued(store, "l").len() == 2).await;
@@ -403,9 +408,10 @@ async fn a_client_does_not_wait_for_its_own_old_key_after_an_outage() {
 
 #[tokio::test]
 async fn a_lock_cannot_be_acquired_without_a_leader() {
+    ignore_stalls();
     let cluster = FakeCluster::start(2).await;
     cluster.lead(None);
-    let client = client(&cluster, 400);
+    let client = client(&cluster).timeout(HASTY);
     let error = client.lock("l").await.unwrap_err();
     assert!(matches!(error, LockError::Unavailable(_)), "{error}");
 }
@@ -413,7 +419,7 @@ async fn a_lock_cannot_be_acquired_without_a_leader() {
 #[tokio::test]
 async fn an_observer_sees_each_leader_and_its_value() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let mut observer = client.observe("e");
     assert_eq!(observer.next().await.unwrap(), None);
     let first = client.campaign("e", "first").await.unwrap();
@@ -448,7 +454,7 @@ async fn an_observer_sees_each_leader_and_its_value() {
 #[tokio::test]
 async fn a_late_observer_sees_every_leader() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let mut observer = client.observe("e");
     let mut leader = client.campaign("e", "0").await.unwrap();
     assert_eq!(observer.next().await.unwrap().unwrap().value, "0");
@@ -474,8 +480,8 @@ async fn a_late_observer_sees_every_leader() {
 #[tokio::test]
 async fn an_observer_learns_that_leaders_may_be_missing() {
     let cluster = FakeCluster::start(1).await;
-    let leader = client(&cluster, 5000);
-    let mut slow = options(5000);
+    let leader = client(&cluster);
+    let mut slow = options();
     slow.machine.stream_bytes_max = 2000;
     let slow = Client::connect(cluster.endpoints(), slow).unwrap();
     let mut observer = slow.observe("e");
@@ -504,7 +510,7 @@ async fn an_observer_learns_that_leaders_may_be_missing() {
 #[tokio::test]
 async fn a_holder_whose_key_is_replaced_in_one_transaction_has_lost_the_lock() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let acquire = || client.lock("l").ttl(3600 * SECOND).acquire();
     let held = acquire().await.unwrap();
     let first = tokio::spawn(acquire());
@@ -531,7 +537,7 @@ async fn a_holder_whose_key_is_replaced_in_one_transaction_has_lost_the_lock() {
 #[tokio::test]
 async fn a_holder_whose_key_is_deleted_or_loses_its_lease_has_lost_the_lock() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     // The lease would last for an hour.
     let acquire = || client.lock("l").ttl(3600 * SECOND).acquire();
     let held = acquire().await.unwrap();
@@ -555,7 +561,7 @@ async fn a_holder_whose_key_is_deleted_or_loses_its_lease_has_lost_the_lock() {
 #[tokio::test]
 async fn a_waiting_client_notices_at_once_that_its_key_was_deleted() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let held = client.lock("l").await.unwrap();
     let waits = tokio::spawn(client.lock("l").ttl(3600 * SECOND).acquire());
     until(&cluster, |store| queued(store, "l").len() == 2).await;
@@ -568,7 +574,7 @@ async fn a_waiting_client_notices_at_once_that_its_key_was_deleted() {
 #[tokio::test]
 async fn the_error_names_a_key_that_blocks_a_lock_forever() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     client.put("l/config", "1").await.unwrap();
     let blocked = LockError::Blocked {
         key: "l/config".into(),
@@ -607,9 +613,10 @@ async fn the_error_names_a_key_that_blocks_a_lock_forever() {
 /// the queue again.
 #[tokio::test]
 async fn a_thousand_contenders_send_a_bounded_number_of_requests_each() {
+    ignore_stalls();
     const CONTENDERS: usize = 1000;
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 60_000);
+    let client = client(&cluster);
     // No lease is renewed in this time.
     let acquire = || client.lock("l").ttl(24 * 3600 * SECOND).acquire();
     let first = acquire().await.unwrap();

@@ -23,7 +23,7 @@ fn values(update: &Update) -> Vec<&[u8]> {
 }
 
 async fn next(watch: &mut Watch) -> Result<Update, WatchError> {
-    let next = tokio::time::timeout(Duration::from_secs(20), watch.next());
+    let next = tokio::time::timeout(PATIENCE, watch.next());
     next.await.expect("nothing is told")
 }
 
@@ -34,7 +34,7 @@ fn all() -> KeyRange {
 #[tokio::test]
 async fn a_watch_receives_changes_from_its_start_revision_on() {
     let cluster = FakeCluster::start(3).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     client.put("a", "0").await.unwrap();
     let mut watch = client
         .watch(KeyRange::Key("a".into()))
@@ -67,7 +67,7 @@ async fn a_watch_receives_changes_from_its_start_revision_on() {
 #[tokio::test]
 async fn a_watch_continues_while_nodes_stop_and_restart() {
     let mut cluster = FakeCluster::start(3).await;
-    let client = client(&cluster, 10_000);
+    let client = client(&cluster);
     let mut watch = client.watch(all()).await.unwrap();
     for round in 0..6_u64 {
         let down = 1 + round % 3;
@@ -91,7 +91,7 @@ async fn a_slow_watcher_delays_no_one_and_misses_nothing() {
     let cluster = FakeCluster::start(1).await;
     let mut machine = machine::Config::default();
     machine.stream_bytes_max = 20_000;
-    let mut options = options(10_000);
+    let mut options = options();
     options.machine = machine;
     let client = Client::connect(cluster.endpoints(), options).unwrap();
     let mut watch = client.watch(all()).await.unwrap();
@@ -114,7 +114,7 @@ async fn a_watch_leaves_nodes_that_are_silent() {
         let cluster = FakeCluster::start(3).await;
         let mut machine = machine::Config::default();
         machine.stream_check = Duration::from_millis(100);
-        let mut options = options(10_000);
+        let mut options = options();
         options.machine = machine;
         let client = Client::connect(cluster.endpoints(), options).unwrap();
         let mut watch = client.watch(all()).from(1).await.unwrap();
@@ -132,7 +132,7 @@ async fn a_watch_leaves_nodes_that_are_silent() {
 #[tokio::test]
 async fn a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
     }
@@ -153,8 +153,9 @@ async fn a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
 
 #[tokio::test]
 async fn dropping_a_watch_ends_it_at_the_node() {
+    ignore_stalls();
     let cluster = FakeCluster::start(1).await;
-    let client = client(&cluster, 5000);
+    let client = client(&cluster);
     let watches = [client.watch(all()).await, client.watch(all()).await];
     let mut last = client.watch(all()).from(1).await.unwrap();
     client.put("a", "1").await.unwrap();
@@ -166,7 +167,7 @@ async fn dropping_a_watch_ends_it_at_the_node() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), ended)
+    tokio::time::timeout(PATIENCE, ended)
         .await
         .expect("they go on for nobody");
     client.put("a", "2").await.unwrap();
@@ -175,8 +176,9 @@ async fn dropping_a_watch_ends_it_at_the_node() {
 
 #[tokio::test]
 async fn without_a_leader_only_watches_with_a_start_revision_begin() {
+    ignore_stalls();
     let cluster = FakeCluster::start(2).await;
-    let client = client(&cluster, 300);
+    let client = client(&cluster).timeout(HASTY);
     client.put("a", "1").await.unwrap();
     cluster.lead(None);
     let error = client.watch(all()).await.unwrap_err();

@@ -115,8 +115,11 @@ impl Stream {
     /// The next message; none if there is none within this time, or if the answer has ended.
     pub(crate) fn within(&mut self, time: Duration) -> Option<Value> {
         socket_timeout(&self.0, time);
-        if self.0.fill_buf().is_err() {
-            return None;
+        while let Err(error) = self.0.fill_buf() {
+            // A pause of the process interrupts a read that has a timeout.
+            if error.kind() != ErrorKind::Interrupted {
+                return None;
+            }
         }
         socket_timeout(&self.0, PATIENCE);
         let mut size = String::new();

@@ -20,9 +20,11 @@ use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
 use super::client::{Etcd, Stream, b64, number};
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, PATIENCE};
 
 const CASES: &str = include_str!("conformance.txt");
+/// The result of `next` for a stream without a message.
+const NOTHING: &str = "\"nothing\"";
 /// Fields with a revision. The last ones are in requests only.
 const REVISIONS: [&str; 10] = [
     "revision",
@@ -62,9 +64,10 @@ fn run(etcd: &Etcd) -> String {
             case = Case::begin(etcd, line);
             continue;
         };
-        let found = case.send(request);
         let expected = lines.next_if(|line| line.starts_with("    "));
-        if let Some(expected) = expected.map(str::trim_start)
+        let expected = expected.map(str::trim_start);
+        let found = case.send(request, expected);
+        if let Some(expected) = expected
             && found != expected
         {
             failed += &format!("{}\n  {request}\n  - {expected}\n  + {found}\n", case.name);
@@ -107,7 +110,7 @@ impl<'a> Case<'a> {
     }
 
     /// Sends a request, and returns the short form of the answer.
-    fn send(&mut self, request: &str) -> String {
+    fn send(&mut self, request: &str, expected: Option<&str>) -> String {
         let (path, body) = request.split_once(' ').unwrap_or((request, ""));
         match path {
             "open" => {
@@ -124,8 +127,11 @@ impl<'a> Case<'a> {
             }
             "next" => {
                 let stream = &mut self.streams[body.parse::<usize>().unwrap()];
-                let message = stream.within(std::time::Duration::from_secs(1));
-                message.map_or("\"nothing\"".into(), |message| {
+                let message = stream.within(match expected {
+                    Some(NOTHING) => std::time::Duration::from_secs(1),
+                    _ => PATIENCE,
+                });
+                message.map_or(NOTHING.into(), |message| {
                     self.short(None, &message).to_string()
                 })
             }

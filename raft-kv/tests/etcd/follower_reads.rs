@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use raft_kv::client::{Client, Options, ReadFrom};
+use raft_kv::client::{Client, ReadFrom};
 use serde_json::json;
 use tokio::task::block_in_place;
 
 use super::client::{Etcd, b64, number};
-use crate::nodes::{Nodes, soon};
+use crate::nodes::{Nodes, patient, soon};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_answers_reads_with_the_last_write() {
     let (nodes, writer) = Nodes::working(3).await;
-    let options = Options::default().read_from(ReadFrom::AllNodes);
+    let options = patient().read_from(ReadFrom::AllNodes);
     let reader = Client::connect(nodes.cluster.values().cloned(), options).unwrap();
 
     // The first reads go to the leader, until the client has all its connections.

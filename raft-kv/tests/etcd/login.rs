@@ -451,7 +451,11 @@ async fn a_node_without_a_majority_does_not_say_that_access_is_open() {
     nodes.stop(3).await;
     let briefly = ["--header", "grpc-timeout: 200m"];
     nobody.arguments.extend(briefly.map(str::to_owned));
-    assert_ne!(send(&nobody, "auth/status", json!({})), "ok");
+    let answer = send(&nobody, "auth/status", json!({}));
+    assert!(
+        answer.contains("no leader") || answer.contains("timed out"),
+        "{answer}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -373,6 +373,7 @@ async fn the_body_of_a_request_may_come_later() {
 
 /// A leader stops while a client writes and renews a lease through another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn a_change_of_the_leader_repeats_no_write_and_ends_no_lease() {
     let mut nodes = Nodes::start(3).await;
     let client = nodes.client();
@@ -482,8 +483,7 @@ async fn a_lock_outlives_a_second_request_for_it() {
 /// Scripts stop the old leader when this request is answered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leadership_transfer_is_complete_when_it_is_answered() {
-    let nodes = Nodes::start(3).await;
-    let client = nodes.client();
+    let (nodes, client) = Nodes::steady(3).await;
     for _ in 0..5 {
         let leader = nodes.leader(&client).await;
         let address = client.endpoints()[usize::try_from(leader).unwrap() - 1].clone();

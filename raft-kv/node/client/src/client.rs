@@ -497,7 +497,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let mut options = Options {
-            timeout: Duration::from_millis(300),
+            // Longer than a stall of the machine.
+            timeout: Duration::from_secs(3),
+            connect_timeout: Duration::from_secs(60),
             token: Some(Token::generate("web").unwrap()),
             ..Options::default()
         };

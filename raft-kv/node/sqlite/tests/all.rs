@@ -6,7 +6,7 @@
     reason = "a test may fail so"
 )]
 
-#[path = "../../../tests/free_ports.rs"]
+#[path = "../../../../raft-net-tcp/tests/common/free_ports.rs"]
 mod free_ports;
 mod nodes;
 

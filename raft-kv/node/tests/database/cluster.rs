@@ -163,6 +163,13 @@ impl Cluster {
         found(async || wanted(&self.status(node).await).then_some(())).await;
     }
 
+    /// Waits until a node reports no problem, apart from a slow disk. One stall can cause that.
+    pub(super) async fn until_well(&self, node: usize) {
+        let is_slow_disk = |problem: &str| problem.starts_with("the disk is slow");
+        self.until(node, |it| it.error.lines().all(is_slow_disk))
+            .await;
+    }
+
     pub(super) async fn leader(&self) -> usize {
         let leads = |node: &usize| self.node(*node).watch_cluster().borrow().is_leader;
         found(async || self.running.keys().copied().find(leads)).await

@@ -7,7 +7,7 @@ use raft_node::{Exit, Fatal, NodeStatus};
 
 use super::cluster::Cluster;
 use super::faulty::Apply;
-use crate::nodes::{found, soon};
+use crate::nodes::soon;
 
 #[tokio::test]
 async fn a_leader_with_a_full_disk_transfers_leadership_and_catches_up_later() {
@@ -26,7 +26,7 @@ async fn a_leader_with_a_full_disk_transfers_leadership_and_catches_up_later() {
 
     cluster.faults[full].set_apply(None);
     cluster.assert_equal().await;
-    cluster.until(full, |it| it.error.is_empty()).await;
+    cluster.until_well(full).await;
     assert_eq!(cluster.images_made(), 0);
 }
 
@@ -70,7 +70,7 @@ async fn a_commit_that_has_succeeded_after_all_is_not_repeated() {
     cluster.faults[0].set_apply(Some(Apply::CommitsAndFails));
     cluster.increment(0).await;
     cluster.increment(0).await;
-    found(async || cluster.status(0).await.error.is_empty().then_some(())).await;
+    cluster.until_well(0).await;
 }
 
 #[tokio::test]

@@ -134,7 +134,7 @@ async fn assert_replaced(cluster: &mut Cluster, node: usize, copies_before: u64)
     found(async || (cluster.copies_opened(node) > copies_before).then_some(())).await;
     cluster.increment(node).await;
     cluster.assert_counts().await;
-    cluster.until(node, |it| it.error.is_empty()).await;
+    cluster.until_well(node).await;
 }
 
 #[tokio::test]
@@ -176,8 +176,9 @@ async fn damage_that_a_check_of_the_files_finds_is_reported_and_repaired() {
         *cluster.faults[node].scan.lock().unwrap() = Some(Fault::Damaged);
 
         let address = cluster.configs[node].listen.clone();
-        let client = Client::<Opaque>::connect([&*address], Options::default());
-        let client = client.unwrap().timeout(PATIENCE);
+        let mut options = Options::default().timeout(PATIENCE);
+        options.connect_timeout = PATIENCE;
+        let client = Client::<Opaque>::connect([&*address], options).unwrap();
         client.check_files(&address, true).await.unwrap();
         assert_replaced(&mut cluster, node, copies).await;
 

@@ -1,12 +1,10 @@
 //! Backups, upgrades and comparisons.
 
-use std::time::Duration;
-
 use raft_node::NodeError;
 
 use super::cluster::{Cluster, count};
 use super::example;
-use crate::nodes::soon;
+use crate::nodes::{SHORT_TIMEOUT, soon};
 
 #[tokio::test]
 async fn a_backup_becomes_another_cluster() {
@@ -41,7 +39,7 @@ async fn a_new_version_comes_into_force_after_the_last_upgrade() {
     let first = cluster.try_start::<2>(0).await.unwrap();
     assert_eq!(first.propose("n").await.unwrap(), "2");
 
-    let hasty = first.timeout(Duration::from_millis(200));
+    let hasty = first.timeout(SHORT_TIMEOUT);
     let refused = hasty.propose_for(2, "n".into()).await.unwrap_err();
     assert!(matches!(refused, NodeError::NotDone(_)), "{refused}");
 

@@ -11,6 +11,7 @@ use crate::nodes::soon;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn a_command_that_blocks_all_nodes_delays_nothing_else() {
     let mut cluster = Cluster::new(3).without_compaction();
     for config in &mut cluster.configs {
