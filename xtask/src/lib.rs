@@ -7,6 +7,7 @@ pub mod bench;
 pub mod bugs;
 pub mod ci;
 pub mod command_line;
+mod go;
 pub mod kubernetes;
 pub mod package;
 pub mod portability;

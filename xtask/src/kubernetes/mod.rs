@@ -5,12 +5,13 @@
 
 mod abort;
 mod api;
-mod go;
 mod https;
 mod informer;
 mod load;
 mod object;
 mod processes;
+mod source;
+mod storage;
 mod table;
 
 use std::env;
@@ -26,6 +27,7 @@ use self::load::{Ledger, Load};
 use self::processes::{ApiServer, Store};
 use self::table::Table;
 use crate::cargo::Binaries;
+use crate::go;
 
 /// Run kube-apiserver on a store of three nodes, put load on it, and kill nodes
 ///
@@ -83,13 +85,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         None => Binaries::build_shipped(true),
     };
     if arguments.storage_tests {
-        let module = go::module_for_storage_tests()?;
-        return go::run_storage_tests(&module, &binaries()?.server);
+        go::ensure_installed()?;
+        return storage::run(&binaries()?.server);
     }
 
     let api_server = match arguments.api_server.clone().or_else(installed_api_server) {
         Some(program) => program,
-        None => go::build_api_server()?,
+        None => source::build_api_server()?,
     };
     let binaries = binaries()?;
     abort::on_signals()?;
@@ -118,6 +120,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         eprintln!("the logs are in {}", folder.keep().display());
     }
     outcome
+}
+
+/// Builds the server, and runs Kubernetes' storage tests against it.
+#[expect(dead_code, reason = "`cargo xtask long` will call it")]
+pub(crate) fn storage_tests() -> Result<()> {
+    go::ensure_installed()?;
+    storage::run(&Binaries::build_shipped(true)?.server)
 }
 
 fn installed_api_server() -> Option<PathBuf> {

@@ -45,12 +45,17 @@ func RunEtcd(t testing.TB, settings *embed.Config) *kubernetes.Client {
 
 // startNode returns the address of a new node, once it accepts connections.
 func startNode(t testing.TB, settings *embed.Config) string {
+	program := os.Getenv("RAFT_KV")
+	if program == "" {
+		t.Fatal("RAFT_KV is not set; run `cargo xtask kubernetes --storage-tests`")
+	}
+
 	free, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
 	address := free.Addr().String()
 	free.Close()
 
-	node := exec.Command(os.Getenv("RAFT_KV"), "serve", "--id=1", "--cluster=1="+address,
+	node := exec.Command(program, "serve", "--id=1", "--cluster=1="+address,
 		"--data-dir="+t.TempDir(), "--segment-bytes=4MiB", "--exit-with-stdin")
 	if settings != nil && settings.WatchProgressNotifyInterval > 0 {
 		interval := settings.WatchProgressNotifyInterval.String()
@@ -69,10 +74,11 @@ func startNode(t testing.TB, settings *embed.Config) string {
 	for begun := time.Now(); time.Since(begun) < time.Minute; time.Sleep(5 * time.Millisecond) {
 		if connection, err := net.Dial("tcp", address); err == nil {
 			connection.Close()
-			break
+			return address
 		}
 	}
-	return address
+	t.Fatalf("the node does not listen on %s; see its output above", address)
+	return ""
 }
 
 func check(t testing.TB, err error) {
