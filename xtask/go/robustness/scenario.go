@@ -1,0 +1,55 @@
+// Chooses the traffic and the settings of a run from its seed.
+
+package main
+
+import (
+	"fmt"
+
+	"go.etcd.io/etcd/tests/v3/robustness/traffic"
+)
+
+// scenarioCount consecutive seeds cover all combinations of traffic and settings.
+const scenarioCount = 40
+
+type namedTraffic struct {
+	name string
+	traffic.Traffic
+}
+
+var traffics = []namedTraffic{
+	{"EtcdPutDeleteLease", traffic.EtcdPutDeleteLease},
+	{"Kubernetes", traffic.Kubernetes},
+	{"EtcdPut", traffic.EtcdPut},
+	{"KubernetesCreateDelete", traffic.KubernetesCreateDelete},
+	{"EtcdDelete", traffic.EtcdDelete},
+}
+
+type scenario struct {
+	seed    uint64
+	traffic namedTraffic
+	// With frequent snapshots, a node that was away catches up from a snapshot.
+	snapshotsOften bool
+	// Whether a client compacts the history.
+	compacts bool
+}
+
+func scenarioOf(seed uint64) scenario {
+	return scenario{
+		seed:           seed,
+		traffic:        traffics[seed%uint64(len(traffics))],
+		snapshotsOften: seed%2 == 1,
+		// Compactions can make a history incomplete, so three runs of eight have none.
+		compacts: seed%4 != 0 && seed%8 != 3,
+	}
+}
+
+func (s scenario) String() string {
+	text := fmt.Sprintf("seed %d: traffic %s", s.seed, s.traffic.name)
+	if s.snapshotsOften {
+		text += ", frequent snapshots"
+	}
+	if s.compacts {
+		text += ", compactions"
+	}
+	return text
+}
