@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 use xtask_cluster::demo;
 
-use crate::{bench, bugs, ci, kubernetes, package, portability, search, sim, spec};
+use crate::{bench, bugs, ci, kubernetes, package, portability, robustness, search, sim, spec};
 
 /// Development commands for this repository
 #[derive(Parser)]
@@ -23,6 +23,7 @@ enum Verb {
     Spec(spec::Arguments),
     Bugs(bugs::Arguments),
     Kubernetes(kubernetes::Arguments),
+    Robustness(robustness::Arguments),
     Package(package::Arguments),
     Portability(portability::Arguments),
     Ci(ci::Arguments),
@@ -33,7 +34,11 @@ impl Verb {
     fn needs_linux(&self) -> bool {
         matches!(
             self,
-            Verb::Bench(_) | Verb::Kubernetes(_) | Verb::Package(_) | Verb::Portability(_)
+            Verb::Bench(_)
+                | Verb::Kubernetes(_)
+                | Verb::Robustness(_)
+                | Verb::Package(_)
+                | Verb::Portability(_)
         )
     }
 }
@@ -57,6 +62,7 @@ pub fn run() -> Result<()> {
         Verb::Spec(arguments) => spec::run(&arguments),
         Verb::Bugs(arguments) => bugs::run(&arguments),
         Verb::Kubernetes(arguments) => kubernetes::run(&arguments),
+        Verb::Robustness(arguments) => robustness::run(&arguments),
         Verb::Package(arguments) => package::run(&arguments),
         Verb::Portability(arguments) => portability::run(&arguments),
         Verb::Ci(arguments) => ci::run(&arguments),

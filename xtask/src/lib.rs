@@ -11,6 +11,7 @@ mod go;
 pub mod kubernetes;
 pub mod package;
 pub mod portability;
+pub mod robustness;
 pub mod search;
 pub mod sim;
 pub mod spec;
