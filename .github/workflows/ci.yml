@@ -26,7 +26,7 @@ jobs:
       # The checkout belongs to a user outside of the container, which git refuses otherwise.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      # Installs the tools that the tests need, and runs `cargo xtask ci`.
+      # Installs the tools that the tests need, and runs `cargo test` and `cargo xtask ci`.
       - run: .ci/run
 
   other-systems:
@@ -46,7 +46,13 @@ jobs:
         run: cargo build --locked --workspace --all-features
       - name: Test raft-core, raft-log and raft-net-tcp
         if: ${{ !cancelled() }}
-        run: cargo test --locked --no-fail-fast -p raft-core -p raft-log -p raft-net-tcp
+        # The slow tests too. Those that need other programs exist only on Linux.
+        run: >-
+          cargo test --locked --no-fail-fast -p raft-core -p raft-log -p raft-net-tcp --tests
+          -- --include-ignored --test-threads=1
+      - name: Test their documentation
+        if: ${{ !cancelled() }}
+        run: cargo test --locked --no-fail-fast -p raft-core -p raft-log -p raft-net-tcp --doc
 
   portability:
     runs-on: ubuntu-latest

@@ -584,6 +584,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn the_limit_is_for_one_record_and_fits_the_largest() {
         let largest = Record {
             key: vec![0; KEY_BYTES_MAX].into(),

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::common::{World, alone, command, run};
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn an_admin_manages_users_and_closes_access() {
     let world = World::new(3);
     world.cluster.set_user("admin");

@@ -245,6 +245,7 @@ fn wrong_files_and_names_are_explained() {
 
 /// `bench` has clients of its own. A command of `lock` runs in another directory.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn bench_and_commands_with_a_lock_use_the_certificates() {
     let certificates = Certificates::new();
     certificates.ok(&["node", "1"]);

@@ -368,6 +368,7 @@ fn range_and_delete() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn delete_has_no_limit() {
     let world = World::new(1);
     let _guard = world.runtime.enter();
@@ -413,6 +414,7 @@ fn a_failed_write_to_standard_output_is_an_error() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_list_can_be_larger_than_one_reply() {
     let world = World::new(1);
     let value = "x".repeat(300_000);
@@ -446,6 +448,7 @@ fn a_list_can_be_larger_than_one_reply() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_closed_pipe_is_no_error() {
     let world = World::new(1);
     let value = "x".repeat(500_000);
@@ -473,6 +476,7 @@ fn a_closed_pipe_is_no_error() {
 
 /// Known fault F-C2.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn an_unknown_outcome_exits_with_7_and_not_applied_with_6() {
     let world = World::new(3);
     world.cluster.fault([Fault::NoAnswer]);

@@ -311,6 +311,7 @@ fn a_watch_prints_every_event_while_nodes_restart() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_watch_reports_outages() {
     let world = World::new(1);
     let mut command = command();
@@ -393,6 +394,7 @@ fn observe_shows_the_leader_and_each_change() {
 
 /// As after a restore: another cluster answers at the same address. F-C16.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn everything_that_waits_ends_when_the_cluster_is_replaced() {
     let world = World::new(1);
     // The next renewal is far away.
@@ -441,6 +443,7 @@ fn everything_that_waits_ends_when_the_cluster_is_replaced() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn without_a_leader_the_exit_status_is_6() {
     let world = World::new(2);
     world.cluster.lead(None);

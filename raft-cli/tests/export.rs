@@ -65,6 +65,7 @@ fn an_export_has_the_keys_of_a_prefix_at_a_revision() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn any_keys_and_values_pass_through_a_pipe() {
     let source = World::new(1);
     let pairs: [(Bytes, Bytes); 4] = [
@@ -236,6 +237,7 @@ fn no_lock_comes_back_and_no_imported_key_expires() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn an_import_that_fails_says_how_far_it_came_and_can_be_continued() {
     let world = World::new(1);
     // A node limits how many large values a transaction compares.

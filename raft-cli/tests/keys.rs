@@ -37,6 +37,7 @@ fn a_key_is_one_key() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_prefix_means_the_same_in_every_command() {
     let world = world();
     for (command, out) in [

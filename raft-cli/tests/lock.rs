@@ -223,6 +223,7 @@ fn the_command_gets_the_endpoints() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_client_that_gives_up_names_the_holder() {
     let world = World::new(1);
     let mut held = Holder::start(&world, &["lock", "job"]);
@@ -269,6 +270,7 @@ fn a_client_that_gives_up_names_the_holder() {
 
 /// A script may ignore that another client holds the lock, but not that the cluster is down.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn without_a_leader_a_client_that_waits_reports_the_outage() {
     let world = World::new(1);
     let mut held = Holder::start(&world, &["lock", "job"]);

@@ -369,6 +369,7 @@ fn a_closed_output_is_not_a_successful_revert() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn ten_thousand_keys_come_back_or_go_at_one_revision() {
     let world = World::new(1);
     // With their keys, the values have nearly 1.5 MiB.

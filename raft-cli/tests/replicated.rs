@@ -180,6 +180,7 @@ fn load(nodes: &[&NodeProcess], stop: &Arc<AtomicBool>) -> thread::JoinHandle<()
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_dead_leader_is_replaced_under_load_and_nothing_is_lost_or_repeated() {
     let home = tempfile::tempdir().unwrap();
     let addresses: Vec<String> = addresses(4).into_values().collect();

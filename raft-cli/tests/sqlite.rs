@@ -37,6 +37,7 @@ async fn fill(db: &Sqlite) -> Vec<i64> {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn an_operator_replaces_a_dead_node_and_saves_a_backup() {
     let home = tempfile::tempdir().unwrap();
     let runtime = Runtime::new().unwrap();

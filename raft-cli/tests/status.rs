@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::common::{SHORT_TIMEOUT, World, alone, command, run, wait_until};
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn status_shows_members_that_do_not_answer() {
     let mut world = World::new(3);
     world.cli(&["put", "a", "1"]);

@@ -12,6 +12,7 @@ use crate::free_ports::addresses;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn wrong_usage_exits_with_2_and_one_error() {
     let wrong: &[&[&str]] = &[
         &[],

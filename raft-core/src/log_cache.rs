@@ -447,6 +447,7 @@ mod tests {
     proptest! {
         /// Compares the cache with a plain list.
         #[test]
+        #[ignore = "slow; use cargo xtask test"]
         fn as_a_plain_list(steps in prop::collection::vec(step(), 0..60)) {
             let mut tail = LogCache::default();
             let mut list: Vec<Entry> = Vec::new();

@@ -76,6 +76,7 @@ fn longest(nodes: u64, unequal: bool, notice: Notice) -> u64 {
 /// The first node to campaign is refused by those that heard the leader a moment ago. If only that
 /// node has the log to win, it must not wait for another election timeout.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn unequal_logs_cost_no_second_timeout() {
     for nodes in [3, 5] {
         assert!(longest(nodes, true, Notice::Disconnect) < TIMEOUT / 2);
@@ -85,6 +86,7 @@ fn unequal_logs_cost_no_second_timeout() {
 
 /// Followers with equal logs may campaign at the same moment and split the votes.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_split_vote_costs_no_second_timeout() {
     for nodes in [3, 5] {
         assert!(longest(nodes, false, Notice::Disconnect) < TIMEOUT * 3 / 2);
@@ -151,6 +153,7 @@ fn ticks_with_slow_disks(seed: u64) -> u64 {
 
 /// Two candidates must not depose each other again and again. F-P23.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn elections_end_although_disks_are_slow() {
     let mut ticks: Vec<u64> = (0..100).map(ticks_with_slow_disks).collect();
     ticks.sort_unstable();

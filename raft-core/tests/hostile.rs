@@ -49,6 +49,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn nothing_panics_and_all_is_repeatable(inputs in inputs()) {
         prop_assert_eq!(run(&inputs), run(&inputs));
     }
@@ -56,6 +57,7 @@ proptest! {
     /// A single voter says again and again that the node was removed. The node still campaigns, and
     /// the vote of the third one is enough (F-M7).
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn one_voter_cannot_remove_a_node(lies in prop::collection::vec((log_id(), 0u32..4), 1..60)) {
         let id = request(1);
         let mut inputs = vec![Input::Drain(usize::MAX), Input::Persist(usize::MAX)];
@@ -127,6 +129,7 @@ fn with_a_short_log() -> Vec<Input> {
 
 /// Shows that the generator is useful. Some runs reach every part of the core, and attack a leader.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn leaders_are_attacked_too() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut led_runs = 0;

@@ -3,10 +3,8 @@
 //! If a node can exchange messages with a majority, the cluster must elect a leader, keep it, and
 //! commit. It must also keep the leader when the network heals (thesis §4.2.3, §6.2, §9.6; F-P14,
 //! F-P15, F-N1). The first part needs CheckQuorum, and the second one needs pre-votes.
-//!
-//! `RAFT_SEED=n` runs one seed, and `RAFT_SEEDS=n` runs more of them.
 
-use crate::harness::{Cluster, seeds, short_timeouts};
+use crate::harness::{Cluster, short_timeouts};
 use raft_core::Outcome;
 
 /// Five nodes, and the links between them: first those in both directions, then those in one.
@@ -119,18 +117,13 @@ fn check(seed: u64, network: &Network, leader: u64) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_healthy_majority_has_a_leader_and_keeps_it() {
-    for seed in seeds(2) {
+    for seed in xtask_testing::seeds(0..2) {
         for network in &NETWORKS {
             for leader in 1..=5 {
-                let result = std::panic::catch_unwind(|| check(seed, network, leader));
-                if let Err(panic) = result {
-                    eprintln!("led by n{leader}, then {}", network.name);
-                    eprintln!(
-                        "replay with: RAFT_SEED={seed} cargo test --test raft-core partial_partitions::"
-                    );
-                    std::panic::resume_unwind(panic);
-                }
+                println!("led by n{leader}, then {}", network.name);
+                check(seed, network, leader);
             }
         }
     }

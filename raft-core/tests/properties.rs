@@ -79,6 +79,7 @@ fn repairs(leader: &[u64], follower: &[u64]) {
 
 /// Repairs every combination of two logs, with up to four entries in three terms.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn every_small_log_is_repaired() {
     let logs = logs(4, 3);
     let mut pairs = 0;
@@ -229,6 +230,7 @@ proptest! {
     /// match index decreases. The responses change nothing either. The same is true with entries
     /// that all nodes have, but that are not committed.
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn an_old_envelope_changes_nothing_that_counts(
         seed in any::<u64>(), deeds in prop::collection::vec(deed(), 0..60),
     ) {

@@ -2,10 +2,11 @@
 //! pauses, membership changes and leadership transfers.
 //!
 //! Every step checks the safety properties. At the end, all faults stop, and the cluster must elect
-//! a leader, commit, and have equal logs. `RAFT_SEED=n` repeats one run, and `RAFT_SEEDS=n` makes
-//! more of them. F-M2, F-M6, F-M7, F-N1, F-N2, F-P2, F-P14, F-S1, F-S4, F-S12.
+//! a leader, commit, and have equal logs.
+//!
+//! Known faults F-M2, F-M6, F-M7, F-N1, F-N2, F-P2, F-P14, F-S1, F-S4, F-S12.
 
-use crate::harness::{Checker, Cluster, seeds, short_timeouts};
+use crate::harness::{Checker, Cluster, short_timeouts};
 use crate::slow_leaders::stopped_for;
 use raft_core::{Envelope, RoleName, SnapshotPolicy};
 
@@ -396,25 +397,17 @@ fn make_room(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn safety_at_every_step_and_progress_in_calm() {
-    let seeds = seeds(60);
-    let count = seeds.end - seeds.start;
+    let seeds = xtask_testing::seeds(0..60);
+    let count = seeds.len() as u64;
     let mut sums = [0; 6];
     for seed in seeds {
-        let result = std::panic::catch_unwind(|| run(seed));
-        match result {
-            Ok(counts) => sums
-                .iter_mut()
-                .zip(counts)
-                .for_each(|(sum, count)| *sum += count),
-            Err(panic) => {
-                eprintln!(
-                    "replay with: RAFT_SEED={seed} cargo test --test raft-core random::"
-                );
-                std::panic::resume_unwind(panic);
-            }
+        for (sum, count) in sums.iter_mut().zip(run(seed)) {
+            *sum += count;
         }
     }
+
     let [elections, commits, taken, installed, changes, handed_over] = sums;
     println!(
         "{count} seeds, {elections} elections, {commits} entries committed, {taken} snapshots taken, {installed} installed, \

@@ -158,6 +158,7 @@ fn each_voter_gets_one_chance_if_the_load_makes_every_leader_slow() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_leader_that_had_to_stay_tries_again_after_half_an_hour() {
     let mut machines = Machines::new();
     machines.run(7, 0, quota);
@@ -211,6 +212,7 @@ fn a_leader_with_long_stops_leaves_within_five_seconds() {
 
 /// Each node pauses for up to 0.3 seconds, about once a second.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn random_pauses_do_not_move_leadership() {
     let mut rng = Rng::new(1);
     let mut machines = Machines::new();

@@ -90,6 +90,7 @@ impl SlowNetwork {
 /// be repaired, with round trips that are shorter and longer than a heartbeat interval. So a
 /// conflict must count, whichever copy of the probe it answers.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_follower_is_repaired_whatever_the_round_trip() {
     for delay in [1, 4, 5, 6, 8, 10, 15] {
         // The default settings: an election timeout of 100 ticks, and a heartbeat interval of 10.
@@ -149,8 +150,9 @@ fn a_long_way_is_no_loss() {
 /// three of the slowest round trips. They do not wait until heartbeats show a loss, which takes
 /// half an election timeout.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn overtaking_is_no_loss() {
-    for seed in 0..20 {
+    for seed in xtask_testing::seeds(0..20) {
         let mut network = SlowNetwork::new(Cluster::founded(Config::new(seed), 3), 1);
         network.elect();
         network.steps(100);
@@ -234,6 +236,7 @@ fn the_first_batch_is_bounded_too() {
 /// A follower whose disk hangs receives many requests. Its held responses must not fill the memory.
 /// F-O8.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn held_messages_are_bounded() {
     let mut cluster = Cluster::founded(Config::new(7), 3).without_trace();
     let leader = cluster.run_until_leader();

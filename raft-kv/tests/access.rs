@@ -90,6 +90,7 @@ async fn is_kept_out(client: &Client) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn users_may_do_only_what_is_granted() {
     let nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
@@ -206,6 +207,7 @@ fn read(keys: KeyRange, min_applied: u64) -> Request {
 
 /// The newest snapshot of a node may be from before the closing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     let early = |mut config: ServerConfig| {
         config.node.snapshot_every = 40;
@@ -282,6 +284,7 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_node_that_has_not_caught_up_denies_no_token_for_good() {
     let (mut nodes, token) = alone_without_token().await;
     let address = nodes.cluster[&1].clone();
@@ -444,6 +447,7 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
 
 /// Only the state that answers can tell, because a follower may not know a new user yet.
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_follower_confirms_nothing_for_a_stranger() {
     let nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
@@ -471,6 +475,7 @@ async fn a_follower_confirms_nothing_for_a_stranger() {
 
 /// Otherwise, clients that may do nothing could keep the leader busy with requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_stranger_gets_one_answer() {
     let nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
@@ -510,6 +515,7 @@ async fn a_stranger_gets_one_answer() {
 
 /// Nodes that migrate to TLS trust everyone without TLS, also those who say that they are nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn closing_ends_connections_without_tls() {
     let nodes = Nodes::start(tls::migrating).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
@@ -688,6 +694,7 @@ async fn a_token_is_never_written_down() {
 
 /// One user could fill `--state-max`, and nobody else could write or lock.
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_user_who_writes_without_end_leaves_room_for_others() {
     let nodes = Nodes::start(|mut config: ServerConfig| {
         config.state_max = 1 << 20;

@@ -82,6 +82,7 @@ fn options(backup: PathBuf, data_dir: PathBuf) -> RestoreOptions {
 
 /// Known fault F-O3.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn every_changed_or_missing_byte_of_a_backup_is_detected() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.snap");
@@ -237,35 +238,42 @@ fn save_to(path: &Path) -> Result<Backup, BackupWriteError> {
     draft.finish::<BackupState>()
 }
 
+/// Creates a special file. `kind` has the arguments of `mknod` that follow the name.
+fn mknod(path: &std::path::Path, kind: &[&str]) {
+    let mut mknod = std::process::Command::new("mknod");
+    assert!(mknod.arg(path).args(kind).status().unwrap().success());
+}
+
 #[test]
-fn a_backup_can_be_written_to_a_pipe_or_device() {
+fn a_backup_can_be_written_to_a_pipe() {
     let home = tempfile::tempdir().unwrap();
     let pipe = home.path().join("pipe");
-    let null = home.path().join("null");
-    let make = |arguments: &[&str]| {
-        let mut mknod = std::process::Command::new("mknod");
-        mknod.args(arguments).status().unwrap().success()
-    };
-    assert!(make(&[pipe.to_str().unwrap(), "p"]));
+    mknod(&pipe, &["p"]);
     let reader = std::thread::spawn({
         let pipe = pipe.clone();
         move || std::fs::read(pipe).unwrap()
     });
+
     save_to(&pipe).unwrap();
+
     assert_eq!(reader.join().unwrap(), bytes());
     assert!(pipe.symlink_metadata().unwrap().file_type().is_fifo());
-    // The device numbers of /dev/null. Only root can create the device, and not on all systems.
-    if make(&[null.to_str().unwrap(), "c", "1", "3"]) && std::fs::read(&null).is_ok() {
-        save_to(&null).unwrap();
-        let kind = null.symlink_metadata().unwrap().file_type();
-        assert!(kind.is_char_device(), "{kind:?}");
-    }
-    let names = std::fs::read_dir(home.path()).unwrap().map(Result::unwrap);
-    let names: Vec<_> = names.map(|entry| entry.file_name()).collect();
-    assert!(
-        names.iter().all(|name| name == "pipe" || name == "null"),
-        "{names:?}"
-    );
+    assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 1);
+}
+
+#[test]
+#[ignore = "needs devices"]
+fn a_backup_can_be_written_to_a_device() {
+    let home = tempfile::tempdir().unwrap();
+    let null = home.path().join("null");
+    // The device numbers of /dev/null.
+    mknod(&null, &["c", "1", "3"]);
+
+    save_to(&null).unwrap();
+
+    let kind = null.symlink_metadata().unwrap().file_type();
+    assert!(kind.is_char_device(), "{kind:?}");
+    assert_eq!(std::fs::read_dir(home.path()).unwrap().count(), 1);
 }
 
 #[test]

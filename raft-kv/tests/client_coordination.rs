@@ -28,6 +28,7 @@ async fn queued(client: &Client, lock: &str, count: u64) {
 
 /// The watch receives each change once, even if its node or the leader stops. F-C8, F-C9.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_watch_continues_while_nodes_restart() {
     let mut nodes = Nodes::start(3).await;
     let client = nodes.client();
@@ -57,6 +58,7 @@ async fn a_watch_continues_while_nodes_restart() {
 /// A new leader gives every lease its full time. So the client keeps the lock, and the next client
 /// gets it only after the release. F-C12.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_lock_survives_a_change_of_leader_and_is_granted_in_order() {
     let mut nodes = Nodes::start(3).await;
     let client = nodes.client();
@@ -155,6 +157,7 @@ async fn a_watch_from_a_compacted_revision_fails_with_the_oldest_one() {
 /// Changes that a slow watcher has not taken stay in the store. They do not delay writes on the
 /// same connection. F-C8, F-C9.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_slow_watch_delays_no_request_and_misses_no_change() {
     let nodes = Nodes::start(1).await;
     let client = nodes.client();

@@ -127,6 +127,7 @@ async fn has_all_keys(address: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn reads_commands_and_watches_get_evicted_values() {
     let (mut nodes, client) = filled(1).await;
     // After a start, no value is in memory.
@@ -171,6 +172,7 @@ async fn reads_commands_and_watches_get_evicted_values() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn verify_names_the_file_with_a_damaged_value() {
     let (mut nodes, _client) = filled(1).await;
     nodes.stop_all().await;
@@ -183,6 +185,7 @@ async fn verify_names_the_file_with_a_damaged_value() {
 
 /// The keys fit into the memory, but newer values of the history have taken it.
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_damaged_value_of_a_small_state_is_fetched_before_a_command_reads_it() {
     let (mut nodes, client) = filled(3).await;
     nodes.stop_all().await;
@@ -205,6 +208,7 @@ async fn a_damaged_value_of_a_small_state_is_fetched_before_a_command_reads_it()
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn running_nodes_fetch_their_damaged_values_from_each_other() {
     let (mut nodes, client) = filled(3).await;
     nodes.stop_all().await;
@@ -256,6 +260,7 @@ async fn shows(address: &str, words: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
     let (mut nodes, client) = filled(3).await;
     nodes.stop_all().await;
@@ -291,6 +296,7 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery() {
     for count in [1, 3] {
         let (mut nodes, client) = filled(count).await;
@@ -333,6 +339,7 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_needs() {
     let (mut nodes, client) = filled(3).await;
     nodes.stop_all().await;
@@ -375,6 +382,7 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_missing_data_file_can_be_put_back() {
     let (mut nodes, _) = filled(3).await;
     nodes.stop(1).await;
@@ -395,6 +403,7 @@ async fn a_missing_data_file_can_be_put_back() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_backup_of_data_files_is_restored() {
     let (mut nodes, _) = filled(1).await;
     nodes.stop_all().await;
@@ -412,6 +421,7 @@ async fn a_backup_of_data_files_is_restored() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_recovery_takes_each_value_from_a_directory_in_which_it_is_sound() {
     let (mut nodes, _) = filled(2).await;
     nodes.stop_all().await;
@@ -426,6 +436,7 @@ async fn a_recovery_takes_each_value_from_a_directory_in_which_it_is_sound() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() {
     let (mut nodes, client) = filled(1).await;
     let dirs = ["1", "copy"].map(|name| nodes.home.path().join(name));
@@ -482,6 +493,7 @@ async fn save(client: &Client, file: &Path, bases: &[PathBuf]) -> Result<Backup,
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn incremental_backups_have_only_the_changes_and_restore_everything() {
     let (mut nodes, client) = filled(1).await;
     let files = ["full", "first", "second", "whole"].map(|name| nodes.home.path().join(name));
@@ -524,6 +536,7 @@ async fn incremental_backups_have_only_the_changes_and_restore_everything() {
 
 /// The node still has them open, but the next start would not find them.
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_running_node_replaces_files_that_were_deleted() {
     for kind in ["/data-", ".snap", ".seg"] {
         let (mut nodes, client) = filled(1).await;

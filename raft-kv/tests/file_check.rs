@@ -149,6 +149,7 @@ async fn verify_names_all_damaged_files_and_its_advice_fits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_running_node_repairs_and_counts_damage_in_all_its_files() {
     let (mut nodes, client, dir) = filled(3).await;
     nodes.start_all(unhurried).await;
@@ -176,6 +177,7 @@ async fn a_running_node_repairs_and_counts_damage_in_all_its_files() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_voter_without_its_log_shows_its_damage_and_counts_the_repair_when_it_is_done() {
     let (mut nodes, client, dir) = filled(3).await;
     flip(&files(&dir, ".snap")[0], 100);

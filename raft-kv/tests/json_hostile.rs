@@ -41,6 +41,7 @@ fn post(address: &str, body: &str) -> String {
 
 /// Every user of the etcd API can send such requests.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn json_requests_need_memory_in_proportion_to_their_length() {
     let home = tempfile::tempdir().unwrap();
     let cluster = free_ports::addresses(1);

@@ -72,6 +72,7 @@ async fn metrics_of_a_leader() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn the_metrics_match_their_documentation() {
     let text = metrics_of_a_leader().await;
     assert_eq!(declared(&text), described());

@@ -75,6 +75,7 @@ pub(crate) fn count(output: Result<Bytes, NodeError>) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn commands_are_replicated_and_survive_a_restart() {
     let home = tempfile::tempdir().unwrap();
     let configs = configs(home.path(), 3);

@@ -125,6 +125,7 @@ fn files(dir: &Path) -> Vec<String> {
 
 /// Known faults F-O13, F-S7.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
     let home = tempfile::tempdir().unwrap();
     let (configs, mut nodes) = start_all(home.path()).await;
@@ -169,6 +170,7 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
 /// The leader's snapshot is damaged on the disk, which it notices when a follower refuses it. It
 /// takes a new one of the same state, even without further writes, and the follower receives that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_replaces_a_damaged_snapshot() {
     let home = tempfile::tempdir().unwrap();
     let (configs, mut nodes) = start_all(home.path()).await;
@@ -207,6 +209,7 @@ fn spoil(dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_node_with_a_damaged_snapshot_receives_that_of_the_leader() {
     let home = tempfile::tempdir().unwrap();
     let (configs, nodes) = start_all(home.path()).await;
@@ -225,6 +228,7 @@ async fn a_node_with_a_damaged_snapshot_receives_that_of_the_leader() {
 
 /// A script that moves the data directories has omitted the snapshots.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_missing_snapshot_can_be_put_back() {
     let home = tempfile::tempdir().unwrap();
     let (configs, nodes) = start_all(home.path()).await;

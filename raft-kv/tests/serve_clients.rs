@@ -112,6 +112,7 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
 
 /// The node has no room for all replies at the same time, so the client repeats some reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn more_large_values_than_there_is_room_for_arrive() {
     let (mut nodes, client) = Nodes::working(1).await;
     client.put("large", vec![7; 1_000_000]).await.unwrap();

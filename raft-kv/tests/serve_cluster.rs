@@ -60,6 +60,7 @@ async fn a_single_node_is_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn three_nodes_keep_the_writes_of_many_concurrent_clients() {
     let mut nodes = Nodes::start(3).await;
     let client = nodes.client();
@@ -196,6 +197,7 @@ pub(crate) async fn new_node_2(address: &str) -> Listener {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_replaced_member_is_not_reported_as_wiped() {
     let (mut nodes, client) = Nodes::working(3).await;
     nodes.stop(2).await;
@@ -280,6 +282,7 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
 
 /// The other members cannot report this, because they talk to the real member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     let (mut nodes, client) = Nodes::steady(3).await;
     let mut second = nodes.config(2);
@@ -302,6 +305,7 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
 
 /// Somebody has given a new node the id of a member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_member_that_answers_is_not_replaced_by_mistake() {
     let (mut nodes, client) = Nodes::steady(3).await;
     let id = 1 + nodes.leader(&client).await % 3;
@@ -334,6 +338,7 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
 
 /// The address that the node announces does not work either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn an_unreachable_node_reports_how_to_set_its_address() {
     let (mut nodes, client) = Nodes::working(3).await;
     let mut moved = nodes.config(3);
@@ -385,6 +390,7 @@ async fn correct(client: &Client, address: &str, moved: u64, to: &str) {
 
 /// With two voters, every commit needs both, also that of the corrected address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_member_with_a_wrong_address_stays_connected() {
     let (mut nodes, client) = Nodes::working(2).await;
     let wrong = addresses(1)[&1].clone();

@@ -81,6 +81,7 @@ fn a_node_exits_with_its_error_when_its_log_output_is_not_read() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn dropped_log_lines_are_counted_and_the_last_ones_are_kept() {
     let home = tempfile::tempdir().unwrap();
     let port = port();

@@ -142,6 +142,7 @@ async fn a_search_comes_in_parts_that_list_everything_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_scan_ends_early_and_says_where_to_continue() {
     // Long keys fill the replies of a scan soon.
     let keys = (0..8_700).map(|number| format!("{number:04}{}", "k".repeat(KEY_BYTES_MAX - 4)));

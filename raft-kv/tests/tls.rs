@@ -153,6 +153,7 @@ impl Counter {
 
 /// No step interrupts the clients, and each change is applied once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca() {
     let mut nodes = Nodes::start(plain).await;
     let client = nodes.client(None);
@@ -265,6 +266,7 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
 
 /// A client without a certificate can neither read nor write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn clients_need_a_certificate() {
     let nodes = Nodes::start(|config| config).await;
     let known = nodes.client(Some(nodes.ca.user("web")));
@@ -415,6 +417,7 @@ async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
 
 /// If there were users, it could have missed that one was removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
     let mut nodes = Nodes::start(|config| config).await;
     let certificate = nodes.ca.user("web");
@@ -435,6 +438,7 @@ async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
 
 /// The key of a removed node may be in the wrong hands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_node_that_is_no_member_keeps_no_member_out() {
     let mut nodes = Nodes::start(|config| config).await;
     let client = nodes.client(Some(nodes.ca.user("web")));
@@ -472,6 +476,7 @@ async fn connect_all(count: usize, dial: &Dial, address: &str) -> Vec<Link> {
 
 /// The connections end over the course of a minute. The first of 60 is enough here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn connections_end_after_their_ca_was_removed() {
     let nodes = Nodes::start(|config| config).await;
     let old = Authority::new(&nodes.certificates("old"));

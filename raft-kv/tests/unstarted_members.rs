@@ -59,6 +59,7 @@ fn joining(nodes: &Nodes, id: u64) -> ServerConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_member_counts_in_no_majority_until_its_node_has_joined() {
     let (mut nodes, client) = Nodes::working(3).await;
     let address = plan_node(&mut nodes, 4);
@@ -117,6 +118,7 @@ async fn a_member_is_bound_to_one_data_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_member_is_not_bound_to_a_removed_node_that_still_runs() {
     let (mut nodes, client) = Nodes::working(3).await;
     let id = 1 + nodes.leader(&client).await % 3;

@@ -193,6 +193,7 @@ fn scripted_workload() {
 
 /// The file of the vote's segment is used again, and still contains its old bytes. F-L13.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_vote_outlives_its_segment() {
     let tally = swept("vote-recycled");
     assert!(tally.cases > 1000 && tally.recyclings > 1);
@@ -218,6 +219,7 @@ fn a_vote_outlives_its_segment() {
 
 /// The files of a log that was replaced by a snapshot are recycled too.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn files_of_a_replaced_log_are_recycled() {
     let tally = swept("resets-recycled");
     assert!(tally.cases > 1000 && tally.recyclings > 3);
@@ -225,6 +227,7 @@ fn files_of_a_replaced_log_are_recycled() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn files_of_an_earlier_opening_are_recycled() {
     let tally = swept("reopened-recycled");
     assert!(tally.cases > 1000 && tally.recyclings > 1 && tally.stale > 50);
@@ -232,12 +235,14 @@ fn files_of_an_earlier_opening_are_recycled() {
 
 /// Batches are larger than the first segments, and openings find a small next segment.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn segments_grow() {
     assert!(swept("growing").cases > 500);
 }
 
 /// A recycled file never brings back old records.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_recycling_workload() {
     let tally = swept("recycling-0");
     assert!(tally.cases > 4000 && tally.recyclings > 5);
@@ -257,6 +262,7 @@ const SNAPSHOT_OPERATIONS: [&str; 7] = [
 /// The log opens with its newest snapshot, wherever a crash came between file, name, mark and
 /// compaction. F-L17, F-L23, F-L27.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn snapshots_survive() {
     let tally = swept("snapshots");
     assert!(tally.cases > 900 && tally.in_recovery > 500);
@@ -265,6 +271,7 @@ fn snapshots_survive() {
 
 /// A log that a snapshot replaces is either the old one or the new one. F-L23.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn installed_snapshots_survive() {
     let tally = swept("resets");
     assert!(tally.cases > 1500 && tally.in_recovery > 1000);
@@ -273,12 +280,14 @@ fn installed_snapshots_survive() {
 
 /// Known faults F-L7, F-L12.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn random_workloads_0_and_1() {
     assert!(swept("random-0").cases + swept("random-1").cases > 3000);
 }
 
 /// Known fault F-L19.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn random_workloads_4_and_5() {
     assert!(swept("random-4").cases + swept("random-5").cases > 3000);
 }

@@ -214,6 +214,7 @@ fn the_sweep_sees_a_missing_sync() {
 ///
 /// Without all of these, the sweep notices it.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn the_sweep_sees_every_single_sync() {
     let files = CarelessFiles::new(SimDisk::new(), Careless::Nothing);
     assert_eq!(

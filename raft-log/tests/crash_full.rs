@@ -131,11 +131,13 @@ fn sweep(compactions: bool) {
 
 /// A segment that was renamed for a larger one gets its name back durably before it is used.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn with_spare_files() {
     sweep(true);
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn without_spare_files() {
     sweep(false);
 }

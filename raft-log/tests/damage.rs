@@ -413,24 +413,28 @@ fn recycled_subject(close: bool) -> Subject {
 
 /// Known faults F-L3, F-L12, F-L16, F-L18, F-L20.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn after_a_clean_close() {
     sweep(&Subject::new(&three_segments(), true, options()));
 }
 
 /// Known fault F-L4.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn after_a_crash() {
     sweep(&Subject::new(&three_segments(), false, options()));
 }
 
 /// Known fault F-L3.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn recycled_after_a_clean_close() {
     sweep(&recycled_subject(true));
 }
 
 /// Known fault F-L4.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn recycled_after_a_crash() {
     sweep(&recycled_subject(false));
 }
@@ -498,18 +502,24 @@ fn damage_at_random(subject: &Subject, seed: u64, tally: &mut Tally) -> Option<V
     ))
 }
 
-/// `RAFT_CASES=n` tries more damages. F-L3, F-L4.
+/// Known faults F-L3, F-L4.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn random_damage_to_large_files() {
-    let cases = std::env::var("RAFT_CASES").map_or(50, |cases| cases.parse().unwrap());
     for close in [true, false] {
         let options = segments_of(2 << 20);
         let subject = Subject::new(&large(), close, options);
         let mut tally = Tally::default();
-        for seed in 0..cases {
+        let seeds = xtask_testing::seeds(0..50);
+        let cases = seeds.len() as u64;
+        for seed in seeds {
             damage_at_random(&subject, seed, &mut tally);
         }
-        assert!(tally.found > cases / 4 && (tally.trimmed == 0) == close);
+
+        assert!(!close || tally.trimmed == 0);
+        if cases > 1 {
+            assert!(tally.found > cases / 4 && (close || tally.trimmed > 0));
+        }
     }
 }
 

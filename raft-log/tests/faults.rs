@@ -85,8 +85,9 @@ fn a_compaction_that_is_visible_but_not_durable() {
 
 /// Every operation fails once, with `EIO` and with `ENOSPC`. F-L11.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn every_operation_fails_once() {
-    for seed in 20..24 {
+    for seed in xtask_testing::seeds(20..24) {
         for fault in [Fault::Io, Fault::NoSpace] {
             fail_each_operation(|disk| disk, &options(), &random_steps(seed, 20), fault)
                 .unwrap_or_else(|error| panic!("workload {seed}, {error}"));
@@ -246,6 +247,7 @@ fn batches_that_free_space_may_contain_more() {
 /// A failure while the next segment is prepared is final, unless there was no space. No file is
 /// tried again.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_failure_while_preparing_a_segment_is_final() {
     for background in [false, true] {
         for operation in [

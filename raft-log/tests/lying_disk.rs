@@ -97,6 +97,7 @@ fn places(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
 
 /// Every write of a workload goes to each of these places. F-L6.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_misdirected_write_is_found_or_harmless() {
     let dry = SimDisk::new();
     dry.record();

@@ -107,6 +107,7 @@ fn read_all(log: &Log) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn the_peak_does_not_grow_with_the_log() {
     let root = tempfile::tempdir().unwrap();
     let dirs = [SMALL, LARGE].map(|records| (root.path().join(records.to_string()), records));

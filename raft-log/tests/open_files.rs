@@ -31,11 +31,13 @@ fn append_many<F: Files>(log: &mut Log<F>, records: u64) {
 #[test]
 fn the_number_of_open_files_is_bounded() {
     let scratch = tempfile::tempdir().unwrap();
-    let dir = scratch.path().join("log");
+    let dir = scratch.path().canonicalize().unwrap().join("log");
     let (mut log, _) = Log::open(&dir, options()).unwrap();
     let segments = 100;
     append_many(&mut log, segments);
     assert!(log.counters().rotations + 2 > segments);
+    assert!(open_in(&dir) > 0, "the test does not see open files");
+
     let reader = log.reader();
     let read_all = |from: u64| {
         for index in from..=segments {

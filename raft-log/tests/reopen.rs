@@ -15,7 +15,7 @@ use raft_log_sim::{Fault, Keep, SimDisk};
 /// then fails at any operation of the next opening. Nothing acknowledged is missing.
 fn killed_then_power_lost(seeds: std::ops::Range<u64>) {
     let mut cases = 0;
-    for seed in seeds {
+    for seed in xtask_testing::seeds(seeds) {
         let steps = random_steps(seed, 16);
         // Larger segments contain old bytes after the end of the log.
         let options = segments_of(if seed % 2 == 1 { 3 * 4096 } else { 4096 });
@@ -57,11 +57,13 @@ fn killed_then_power_lost(seeds: std::ops::Range<u64>) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn killed_then_power_lost_first_half() {
     killed_then_power_lost(100..102);
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn killed_then_power_lost_second_half() {
     killed_then_power_lost(102..104);
 }

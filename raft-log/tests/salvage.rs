@@ -192,12 +192,12 @@ fn contents(disk: &SimDisk) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn random_damage_is_described_truthfully_and_repaired() {
-    let cases = std::env::var("RAFT_CASES").map_or(400, |cases| cases.parse().unwrap());
+    let seeds = xtask_testing::seeds(0..400);
+    let cases = seeds.len();
     let mut whole = 0;
     let mut shorter = 0;
     let mut unknown = 0;
-    for seed in 0..cases {
-        println!("seed {seed}");
+    for seed in seeds {
         let mut rng = Rng::with_seed(seed);
         let written = Written::random(&mut rng);
         let disk = &written.disk;
@@ -259,14 +259,15 @@ fn random_damage_is_described_truthfully_and_repaired() {
     }
     let least = cases / 10;
     assert!(
-        whole.min(shorter).min(2 * unknown) > least,
+        whole.min(shorter).min(2 * unknown) >= least,
         "{whole}, {shorter}, {unknown}"
     );
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_power_loss_leaves_a_log_that_is_repaired_or_can_be_repaired_again() {
-    for seed in 0..3 {
+    for seed in xtask_testing::seeds(0..3) {
         let mut rng = Rng::with_seed(seed);
         let (written, first) = loop {
             let written = Written::random(&mut rng);

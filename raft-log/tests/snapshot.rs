@@ -578,6 +578,7 @@ fn temporary_files_go() {
 /// Each operation of a snapshot fails once, with `EIO` and with `ENOSPC`. The error has the right
 /// type, no file is left, and the log stays usable.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_failure_of_a_snapshot_does_not_poison_the_log() {
     for fault in [Fault::Io, Fault::NoSpace] {
         let mut failed = 0;

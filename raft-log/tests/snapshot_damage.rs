@@ -151,6 +151,7 @@ impl Subject {
 
 /// Known fault F-L27.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn every_byte() {
     let subject = subject();
     let mut bytes = subject.bytes.clone();

@@ -37,6 +37,7 @@ proptest! {
     /// The frames are the same however the stream is split. A body in several chunks equals the
     /// body in one.
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn any_split_of_the_stream_gives_the_same_frames(
         frames in frames(),
         splits in prop::collection::vec(prop_oneof![1..40usize, 1..100_000usize], 1..40),
@@ -68,6 +69,7 @@ proptest! {
 
     /// After a partial write, sending continues where it stopped.
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn partial_writes_lose_nothing(frames in frames(), writes in prop::collection::vec(1..50_000usize, 1..20)) {
         let (mut sender, mut receiver) = pair();
         let mut writes = writes.iter().cycle();

@@ -467,6 +467,7 @@ async fn new_certificates_are_loaded_only_if_they_fit() {
 /// The other node may be an impostor with a stolen key. Each connection ends within a minute, so
 /// the first of 60 is enough here.
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_peer_connects_again_after_a_ca_was_removed() {
     let (home, old_home) = (home(), home());
     let ca = Authority::new(home.path());

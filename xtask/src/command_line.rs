@@ -4,7 +4,9 @@ use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 use xtask_cluster::demo;
 
-use crate::{bench, bugs, ci, kubernetes, package, portability, robustness, search, sim, spec};
+use crate::{
+    bench, bugs, ci, kubernetes, long, package, portability, robustness, search, sim, spec, test,
+};
 
 /// Development commands for this repository
 #[derive(Parser)]
@@ -17,6 +19,9 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Verb {
     Cluster(demo::Arguments),
+    Test(test::Arguments),
+    Ci(ci::Arguments),
+    Long(long::Arguments),
     Bench(bench::Arguments),
     Search(search::Arguments),
     Sim(sim::Arguments),
@@ -26,7 +31,6 @@ enum Verb {
     Robustness(robustness::Arguments),
     Package(package::Arguments),
     Portability(portability::Arguments),
-    Ci(ci::Arguments),
 }
 
 impl Verb {
@@ -34,7 +38,8 @@ impl Verb {
     fn needs_linux(&self) -> bool {
         matches!(
             self,
-            Verb::Bench(_)
+            Verb::Long(_)
+                | Verb::Bench(_)
                 | Verb::Kubernetes(_)
                 | Verb::Robustness(_)
                 | Verb::Package(_)
@@ -56,6 +61,9 @@ pub fn run() -> Result<()> {
 
     match verb {
         Verb::Cluster(arguments) => demo::run(&arguments),
+        Verb::Test(arguments) => test::run(&arguments),
+        Verb::Ci(arguments) => ci::run(&arguments),
+        Verb::Long(arguments) => long::run(&arguments),
         Verb::Bench(arguments) => bench::run(&arguments),
         Verb::Search(arguments) => search::run(&arguments),
         Verb::Sim(arguments) => sim::run(&arguments),
@@ -65,6 +73,5 @@ pub fn run() -> Result<()> {
         Verb::Robustness(arguments) => robustness::run(&arguments),
         Verb::Package(arguments) => package::run(&arguments),
         Verb::Portability(arguments) => portability::run(&arguments),
-        Verb::Ci(arguments) => ci::run(&arguments),
     }
 }

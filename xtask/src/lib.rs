@@ -5,16 +5,20 @@
 
 pub mod bench;
 pub mod bugs;
+mod checks;
 pub mod ci;
 pub mod command_line;
+mod git;
 mod go;
 pub mod kubernetes;
+pub mod long;
 pub mod package;
 pub mod portability;
 pub mod robustness;
 pub mod search;
 pub mod sim;
 pub mod spec;
+pub mod test;
 pub mod writers;
 
 pub use xtask_cluster::{cargo, local};

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::{bugs, cargo, ci};
+use crate::{bugs, cargo, git};
 
 /// How many seeds CI runs.
 const CI_SEEDS: u64 = 160;
@@ -14,23 +14,6 @@ const CI_SEEDS: u64 = 160;
 const CI_DATABASE_SEEDS: u64 = 60;
 /// How many it runs with reads at all nodes.
 const CI_READ_SEEDS: u64 = 12;
-
-/// Optimize our crates, because simulations are long. The dependencies stay as they are for the
-/// programs of a cluster, so that cargo need not compile them again.
-const OPTIMIZED: [&str; 11] = [
-    "profile.dev.opt-level=3",
-    "profile.dev.debug-assertions=false",
-    "profile.dev.overflow-checks=false",
-    "profile.dev.incremental=false",
-    "profile.dev.package.'*'.opt-level=0",
-    "profile.dev.package.'*'.debug-assertions=true",
-    "profile.dev.package.'*'.overflow-checks=true",
-    // Most of what a simulation uses of these is generic, and is optimized with the simulator.
-    "profile.dev.package.raft-kv-files.opt-level=0",
-    "profile.dev.package.raft-kv-service.opt-level=0",
-    "profile.dev.package.raft-node-disk.opt-level=0",
-    "profile.dev.package.raft-node-runtime.opt-level=0",
-];
 
 /// Simulate whole clusters under faults
 #[derive(Args)]
@@ -60,12 +43,10 @@ impl Programs {
         let packages = ["raft-kv-sim", "raft-core-search"];
         let names = packages.map(|package| format!("{package}{suffix}"));
 
-        // If cargo also selects the programs of a cluster, the dependencies have the same features.
-        command.args(cargo::PROGRAMS);
+        command.arg("--profile=sim");
         for (package, name) in packages.iter().zip(&names) {
             command.args(["--package", package, "--bin", name]);
         }
-        command.args(OPTIMIZED.iter().flat_map(|setting| ["--config", setting]));
 
         let [simulator, search] =
             cargo::executables(command, names.each_ref().map(String::as_str))?;
@@ -80,7 +61,7 @@ impl Programs {
 pub fn run(arguments: &Arguments) -> Result<()> {
     let mut command = Command::new(Programs::build()?.simulator);
     command.args(&arguments.arguments);
-    if let Some(commit) = commit() {
+    if let Ok(commit) = git::commit() {
         command.env("RAFT_COMMIT", commit);
     }
     simulate(&mut command)
@@ -105,10 +86,9 @@ pub(crate) fn ci() -> Result<()> {
 /// also shows that the deliberate bugs change nothing while they are off.
 pub(crate) fn replay() -> Result<()> {
     let program = bugs::programs()?.simulator;
-    // With other targets than in `test`, cargo would compile some dependencies again, and all that
-    // uses them.
-    let mut build = cargo::command(&["test", "--no-run", "--tests"]);
-    let [plain_program] = cargo::executables(build.args(ci::TESTED), ["raft-kv-sim"])?;
+    // `cargo build` would choose other features than `cargo test`, and compile everything again.
+    let mut build = cargo::command(&["test", "--no-run", "--test=raft-kv-sim"]);
+    let [plain_program] = cargo::executables(&mut build, ["raft-kv-sim"])?;
 
     let hashes = |program: &Path| printed(Command::new(program).args(["--hashes", "--seeds", "2"]));
     let optimized = hashes(&program)?;
@@ -143,15 +123,4 @@ fn printed(command: &mut Command) -> Result<String> {
         output.status
     );
     Ok(String::from_utf8(output.stdout)?)
-}
-
-/// The commit that is built, if this is a git checkout.
-fn commit() -> Option<String> {
-    let output = Command::new("git")
-        .args(["describe", "--always", "--dirty"])
-        .current_dir(cargo::workspace_root())
-        .output()
-        .ok()?;
-    let text = String::from_utf8(output.stdout).ok()?;
-    output.status.success().then(|| text.trim().to_owned())
 }

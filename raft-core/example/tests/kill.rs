@@ -3,7 +3,7 @@
 //! Each client adds 1, and receives the new total. If an acknowledged write was lost, a later one
 //! gets the same total. If a write was applied twice, the total exceeds the number of writes.
 //!
-//! `KILL_ROUNDS` sets the number of rounds, and `KILL_SEED` the seed.
+//! `RAFT_SEED_FACTOR` sets the number of rounds.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -217,16 +217,8 @@ async fn round(cluster: &mut Cluster, clients: &Clients, random: &mut fastrand::
     clients.check_totals_are_unique();
 }
 
-fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().unwrap())
-}
-
 #[tokio::test]
 async fn acknowledged_writes_survive_kills() {
-    let seed = setting("KILL_SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("KILL_SEED={seed}");
-    let mut random = fastrand::Rng::with_seed(seed);
-
     let mut cluster = Cluster::create();
     for node in NODES {
         cluster.start(node);
@@ -238,7 +230,8 @@ async fn acknowledged_writes_survive_kills() {
         tasks.spawn(clients.clone().write_forever());
     }
 
-    for _ in 0..setting("KILL_ROUNDS").unwrap_or(1) {
+    for seed in xtask_testing::seeds(0..1) {
+        let mut random = fastrand::Rng::with_seed(seed);
         let ended = timeout(PATIENCE, round(&mut cluster, &clients, &mut random)).await;
         ended.expect("the cluster makes no progress");
     }

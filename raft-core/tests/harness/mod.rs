@@ -12,7 +12,6 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
-use std::ops::Range;
 
 use bytes::Bytes;
 use raft_core::{
@@ -77,15 +76,6 @@ pub fn request(number: u64) -> RequestId {
     RequestId {
         boot: Boot(1),
         number,
-    }
-}
-
-/// The seed in `RAFT_SEED`, or the number of seeds in `RAFT_SEEDS`, or `count` seeds.
-pub fn seeds(count: u64) -> Range<u64> {
-    let number = |name| Some(std::env::var(name).ok()?.parse::<u64>().expect("a number"));
-    match number("RAFT_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("RAFT_SEEDS").unwrap_or(count),
     }
 }
 

@@ -74,6 +74,7 @@ fn timeouts_are_spread_over_t_to_2t() {
 /// first to campaign in the same tick. With ideal random numbers, it would be 23. The nodes use the
 /// same seed, and only their ids differ.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn few_campaign_at_the_same_tick() {
     let mut conflicts = 0;
     for seed in 0..1000 {

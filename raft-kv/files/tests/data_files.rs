@@ -383,9 +383,9 @@ fn busy_node(rng: &mut Rng) -> Node {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn results_do_not_depend_on_checkpoints_restarts_and_evictions() {
-    for seed in 0..5 {
-        println!("seed {seed}");
+    for seed in xtask_testing::seeds(0..5) {
         let mut rng = Rng::with_seed(seed);
         let mut node = Node::new();
         let mut expected = empty();
@@ -441,6 +441,7 @@ fn the_values_of_all_conditions_are_found_at_once() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_checkpoint_survives_a_power_loss_at_every_operation() {
     for keep in [Keep::Nothing, Keep::All, Keep::Random(1), Keep::Random(2)] {
         for operation in 1.. {
@@ -732,6 +733,7 @@ fn garbage_collection_on_both_sides_does_not_disturb_a_transfer() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn no_damaged_byte_causes_a_wrong_value() {
     let mut node = Node::new();
     node.apply([put(1, 10), put(2, 520), put(3, 520)]);

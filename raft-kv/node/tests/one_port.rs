@@ -63,6 +63,7 @@ fn runtime() -> Runtime {
 
 /// Each program has a runtime of its own. Its end closes all connections without a word.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn two_clusters_share_three_ports_and_survive_the_end_of_a_program() {
     let home = tempfile::tempdir().unwrap();
     let ports = addresses(3);
@@ -216,6 +217,7 @@ fn bytes_in(dir: &Path) -> u64 {
 /// With `--nocapture`, this prints what the nodes take.
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn idle_nodes_are_cheap() {
     const NODES: usize = 100;
 

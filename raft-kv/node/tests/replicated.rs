@@ -158,6 +158,7 @@ async fn leader<T: State>(nodes: &[Replicated<T>]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn every_node_applies_commands_and_reads_them() {
     let home = tempfile::tempdir().unwrap();
     let configs = configs(home.path(), 3);
@@ -179,6 +180,7 @@ async fn every_node_applies_commands_and_reads_them() {
 
 /// A program can keep a view of the state, and read it while the cluster does not work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_program_follows_the_changes_of_its_state() {
     let home = tempfile::tempdir().unwrap();
     let mut nodes = start_all::<v1::Bank>(&configs(home.path(), 2)).await;
@@ -245,6 +247,7 @@ async fn a_panic_of_a_read_ends_only_the_caller() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
     let home = tempfile::tempdir().unwrap();
     let configs = configs(home.path(), 3);
@@ -342,6 +345,7 @@ impl<const CORRECT: bool> State for Divided<CORRECT> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
     let home = tempfile::tempdir().unwrap();
     let configs = configs(home.path(), 3);
@@ -414,6 +418,7 @@ async fn sees<T: State>(node: &Replicated<T>, wanted: impl FnMut(&raft_node::Clu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn members_are_added_moved_replaced_and_removed() {
     let home = tempfile::tempdir().unwrap();
     let configs = configs(home.path(), 3);

@@ -251,6 +251,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn a_read_cannot_sort_or_filter_more_than_100_000_keys() {
         let mut store = with_sessions(Settings::default());
         for number in 1..=100_000 {

@@ -60,8 +60,9 @@ fn random_query(rng: &mut Rng, revision: Revision) -> Query {
 /// Restarts and snapshots interrupt writes and transfers at any point. Deleted keys must not come
 /// back, and files of different nodes overlap.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn all_keys_at_every_revision_equal_a_plain_map() {
-    for seed in 0..8 {
+    for seed in xtask_testing::seeds(0..8) {
         let rng = &mut Rng::with_seed(seed);
         let mut cluster = Cluster::new(3, SMALL);
         let mut maps = BTreeMap::<Revision, Vec<KeyValue>>::from([(1, Vec::new())]);
@@ -330,6 +331,7 @@ fn with_large_deletion(value_bytes: usize, count: usize) -> (Cluster, Revision) 
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_large_deletion_is_read_in_parts() {
     let (cluster, before) = with_large_deletion(1000, 6000);
     let node = &cluster.nodes[0];
@@ -450,6 +452,7 @@ fn a_compaction_at_a_deletion_frees_the_space_of_the_deleted_values() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn sorted_reads_of_old_revisions_have_limits() {
     for (value_bytes, count) in [(0, 100_100), (700_000, 100)] {
         let (cluster, before) = with_large_deletion(value_bytes, count);
@@ -489,6 +492,7 @@ fn a_watch_that_was_replaced_during_a_read_gets_nothing_of_it() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn reads_and_quiet_watches_do_not_walk_all_changes() {
     let config = HistoryConfig::new(2 << 30);
     let node = Node::start(SimDisk::new(), config, &empty_store(20_000));

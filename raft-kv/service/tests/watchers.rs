@@ -557,7 +557,7 @@ fn a_revision_with_many_events_for_many_watchers_is_read_one_after_the_other() {
 #[test]
 fn every_watcher_receives_every_change_once() {
     let names = ["a", "ab", "abc", "b", "c"];
-    for seed in 1..=6 {
+    for seed in xtask_testing::seeds(1..7) {
         let mut random = Rng::with_seed(seed);
         let revisions_kept = 5 + random.u64(0..60);
         let mut world = World::new(Settings {

@@ -7,6 +7,7 @@
     reason = "a test may fail by a panic"
 )]
 
+mod campaign;
 mod linearizability_harness;
 mod replica_harness;
 

@@ -83,21 +83,25 @@ fn agrees<M: Machine>(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_register() {
     agrees::<Register>(1);
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_compare_and_swap() {
     agrees::<Cas>(2);
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_counter() {
     agrees::<Counter>(3);
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_lock() {
     agrees::<Lock>(4);
 }
@@ -133,6 +137,7 @@ fn store_histories(ranges_percent: u64, mut each: impl FnMut(&kv::History, bool)
 
 /// With and without ranges.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn the_whole_store() {
     for ranges_percent in [0, 50] {
         let mut tally = Tally::default();

@@ -107,6 +107,7 @@ fn each_kind(mut run: impl FnMut(u64, Asks)) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn histories_of_the_real_store_are_linearizable() {
     each_kind(|seed, asks| {
         let (run, _) = run(&mut Random::new(seed), &plan(250), asks, Bug::None);
@@ -115,6 +116,7 @@ fn histories_of_the_real_store_are_linearizable() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn every_bug_is_found() {
     for bug in [
         Bug::StaleRead,

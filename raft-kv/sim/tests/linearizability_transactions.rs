@@ -180,14 +180,16 @@ fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (Run<Input,
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn histories_of_the_real_store_are_linearizable() {
-    for seed in 0..30 {
+    for seed in xtask_testing::seeds(0..30) {
         let (run, _) = run(seed, 5, 3, Bug::None);
         assert_eq!(run.check_order(&StoreModel), Ok(()), "seed {seed}");
     }
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn every_bug_is_found() {
     for bug in [Bug::HalfATransaction, Bug::IgnoresTokens] {
         let mut shows = 0;
@@ -208,6 +210,7 @@ fn every_bug_is_found() {
 
 /// With one client, the order is known. It explains the history, but not if an answer is replaced.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn the_order_of_execution_explains_the_history() {
     for seed in 0..30 {
         let (run, _) = run(seed, 1, 0, Bug::None);

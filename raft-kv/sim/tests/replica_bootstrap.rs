@@ -89,6 +89,7 @@ fn requests_before_the_bootstrap_are_refused_with_the_missing_nodes() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_crash_during_the_bootstrap_leaves_one_cluster() {
     for victim in 1..=3 {
         for at in 0..12 {

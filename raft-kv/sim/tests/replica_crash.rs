@@ -105,6 +105,7 @@ fn with_fault(node: u64, operation: u64, wrong: Wrong) -> (usize, bool) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn no_acknowledged_write_is_lost_whichever_disk_operation_fails() {
     let mut world = World::new(3);
     script(&mut world, |_| {});

@@ -111,6 +111,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn nodes_send_only_what_they_can_decode(steps in prop::collection::vec(step(), 1..30)) {
         run(&steps);
     }

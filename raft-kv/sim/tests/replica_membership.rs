@@ -91,6 +91,7 @@ fn a_new_node_is_added_and_promoted() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_new_node_can_be_killed_at_any_time() {
     for ticks in 0..2 * ELECTION_TICKS {
         let (mut world, _) = formed(3);

@@ -205,6 +205,7 @@ fn a_restarted_voter_confirms_only_what_it_has_seen() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn of_five_or_more_voters_only_one_more_may_be_silent() {
     let mut world = cluster(7, 1);
     for node in [5, 6, 7] {

@@ -369,6 +369,7 @@ fn assert_node_3_catches_up(world: &mut World) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_node_that_was_away_follows_a_leader_that_was_added_again() {
     for others in [&[][..], &[4, 5]] {
         assert_node_3_catches_up(&mut with_node_2_added_again(others));

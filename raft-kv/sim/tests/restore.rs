@@ -176,6 +176,7 @@ impl SingleNode {
 
 /// Known faults F-L20, F-O3.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_restored_node_bootstraps_after_a_power_loss_at_any_operation() {
     let disk = SimDisk::new();
     disk.record();

@@ -40,6 +40,7 @@ fn good(report: &Report) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn runs_without_faults_have_no_violations() {
     let mut hashes = BTreeSet::new();
     for nodes in [1, 3, 5] {
@@ -59,6 +60,7 @@ fn runs_without_faults_have_no_violations() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn reads_at_all_nodes_are_linearizable() {
     let at_leader = Setup {
         nodes: 3,
@@ -77,6 +79,7 @@ fn reads_at_all_nodes_are_linearizable() {
 
 /// Each purpose has its own random numbers.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn other_faults_stay_the_same_when_a_class_is_left_out() {
     // These two add long phases to the end of a run.
     let faults = Faults::ALL.without(Fault::Rot).without(Fault::Standby);
@@ -215,6 +218,7 @@ impl Workload for Adders {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_custom_state_machine() {
     for seed in [1, 2] {
         good(&run_workload(&short(seed), Adders(Bug::None)));
@@ -289,6 +293,7 @@ impl Workload for TypedAdders {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_typed_state() {
     for seed in [1, 2] {
         good(&run_workload(&short(seed), TypedAdders));
@@ -308,6 +313,7 @@ fn a_nondeterministic_state_machine_is_found() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_wrong_answer_is_found_and_the_run_is_shrunk() {
     let setup = short(1);
     let run = |setup: &Setup| run_workload(setup, Adders(Bug::OldAnswer));
@@ -324,6 +330,7 @@ fn a_wrong_answer_is_found_and_the_run_is_shrunk() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_database_survives_power_cuts_and_is_the_same_run_twice() {
     let setup = Setup {
         nodes: 3,

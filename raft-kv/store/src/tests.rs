@@ -99,6 +99,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn incremental_values_match_a_full_computation(
         steps in prop::collection::vec((0..35_u8, 0..4_u8, 0..900_usize), 1..80),
     ) {
@@ -285,6 +286,7 @@ fn a_transaction_that_fails_touches_no_key() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_command_deletes_a_limited_number_of_keys() {
     let mut store = filled(DELETED_MAX + 1);
     let refused = CommandReply::Refused(Refusal::TooManyDeleted);
@@ -383,6 +385,7 @@ fn a_put_with_many_conditions_is_long() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_lease_has_a_limited_number_of_keys() {
     let mut store = Store::new(Settings::default());
     let lease = 1;

@@ -185,6 +185,7 @@ proptest! {
     /// Every available revision returns the same keys as before, and the changes lead from each to
     /// the next. A snapshot restores all of them.
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn old_revisions_do_not_change(deeds in prop::collection::vec(deed(), 1..60)) {
         let mut client = Client::new(Settings { history_revisions_max: 20, ..Settings::default() });
         let mut leases = Vec::new();

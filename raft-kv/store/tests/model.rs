@@ -181,6 +181,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn the_store_behaves_like_the_model(
         steps in prop::collection::vec(step(), 1..150),
         operations in prop::collection::vec(operation(), 20),
@@ -217,6 +218,7 @@ proptest! {
     /// No command is executed twice, whatever the limits on replies are, and all replies to it
     /// agree. F-C1.
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn a_retried_command_is_applied_once(
         steps in prop::collection::vec(step(), 1..150),
         key in prop::sample::select(vec!["a", "b"]),

@@ -98,6 +98,7 @@ proptest! {
 
     /// A restored store behaves like the original. A clone does not change. F-S6, F-S9.
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn a_restored_store_equals_the_original(
         steps in prop::collection::vec(step(), 1..120),
         cut in any::<prop::sample::Index>(),

@@ -91,6 +91,7 @@ fn measure(bytes: &[u8], applied: Index) -> io::Result<()> {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn malicious_snapshots_do_no_harm() {
     let (sample, applied) = sample();
     let mut runner = proptest::test_runner::TestRunner::new(ProptestConfig {

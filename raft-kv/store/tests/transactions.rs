@@ -439,6 +439,7 @@ fn searches_of_the_history_are_limited() {
 
 /// New keys hardly count in the size of the history. A search must not compare a gigabyte of them.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_search_of_the_history_ends_after_16_mib_of_keys() {
     let mut client = Client::new(Settings::default());
     let start = client.store().revision();

@@ -612,6 +612,7 @@ async fn the_error_names_a_key_that_blocks_a_lock_forever() {
 /// reads it once, and starts and ends two watches. If a client gives up, only the next one reads
 /// the queue again.
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_thousand_contenders_send_a_bounded_number_of_requests_each() {
     ignore_stalls();
     const CONTENDERS: usize = 1000;

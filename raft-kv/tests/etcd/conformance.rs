@@ -42,6 +42,7 @@ const BYTES: [&str; 5] = ["key", "keys", "value", "range_end", "name"];
 const LEASES: [&str; 2] = ["ID", "lease"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn answers_are_those_of_etcd() {
     let nodes = Nodes::start(1).await;
     let client = nodes.client();

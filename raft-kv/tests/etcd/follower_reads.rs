@@ -10,6 +10,7 @@ use super::client::{Etcd, b64, number};
 use crate::nodes::{Nodes, patient, soon};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn every_node_answers_reads_with_the_last_write() {
     let (nodes, writer) = Nodes::working(3).await;
     let options = patient().read_from(ReadFrom::AllNodes);

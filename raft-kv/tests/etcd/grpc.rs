@@ -209,6 +209,7 @@ async fn requests_streams_and_errors_work_over_grpc() {
 /// The API server of Kubernetes fills its caches with such reads. Together, they exceed the memory
 /// for answers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn lists_of_any_size_show_one_revision() {
     const KEYS: usize = 50;
     let nodes = crate::nodes::Nodes::start(2).await;
@@ -339,6 +340,7 @@ async fn a_small_range_is_streamed_as_in_etcd() {
 /// Otherwise, a client that loses its connection would resume after a part of the revision. Go's
 /// client drops messages of other watches between fragments.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_revision_that_exceeds_a_message_comes_in_fragments() {
     const KEYS: usize = 12;
     let (nodes, etcd) = alone().await;
@@ -400,6 +402,7 @@ async fn a_list_that_a_compaction_interrupts_is_refused() {
 /// The unread answers take all memory for answers. Further lists must not wait for it in the place
 /// of writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn unread_lists_block_no_write() {
     let (nodes, etcd) = alone().await;
     let client = nodes.client();
@@ -427,6 +430,7 @@ async fn unread_lists_block_no_write() {
 
 /// The messages of many watches share chunks, and their revisions share messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn equal_watches_are_one_for_the_node_and_each_gets_all_events() {
     const WATCHES: usize = 50;
     const PUTS: usize = 40;

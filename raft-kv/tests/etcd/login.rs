@@ -513,6 +513,7 @@ async fn a_move_logs_in_over_tls() {
 
 /// The nodes still accept connections without TLS. etcd's clients could act for the node there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn without_tls_nothing_works_while_access_is_closed() {
     let nodes = Nodes::start(migrating).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));

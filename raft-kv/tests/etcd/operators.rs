@@ -214,6 +214,7 @@ fn signs_of_no_space(etcd: &Etcd) -> [bool; 4] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_put_that_would_cross_the_limit_makes_all_nodes_full() {
     let mut nodes = Nodes::new(2);
     let limited = |mut config: ServerConfig| {
@@ -333,6 +334,7 @@ async fn a_snapshot_of_etcdctl_can_be_restored() {
 
 /// Nodes play the part of etcd.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn data_moves_from_etcd_and_back() {
     let (old, etcd) = alone().await;
     let file = old.home.path().join("moved").display().to_string();
@@ -412,6 +414,7 @@ async fn data_moves_through_a_pipe() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_move_fails_while_somebody_writes() {
     let (nodes, client) = Nodes::working(1).await;
     let file = nodes.home.path().join("moved");

@@ -54,6 +54,7 @@ fn assert_sends_clients_away(etcd: &Etcd) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
     let (mut nodes, client) = Nodes::working(3).await;
     let id = 1 + nodes.leader(&client).await % 3;

@@ -77,6 +77,7 @@ async fn a_watch_can_start_at_the_compacted_revision() {
 
 /// Every node is busy with a deletion, so one revision has a limited number of keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_plain_deletion_has_no_limit_and_a_transaction_is_atomic() {
     let (nodes, etcd) = alone().await;
     let client = nodes.client();
@@ -213,6 +214,7 @@ async fn nested_transactions_are_checked_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn progress_does_not_overtake_events() {
     let (_nodes, etcd) = alone().await;
     block_in_place(|| {
@@ -241,6 +243,7 @@ async fn progress_does_not_overtake_events() {
 
 /// Kubernetes waits for this before it answers a consistent list from its cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn progress_is_as_new_as_its_request() {
     let nodes = Nodes::start(3).await;
     let client = nodes.client();
@@ -276,6 +279,7 @@ async fn progress_is_as_new_as_its_request() {
 
 /// The store limits the size of its replies, and etcd does not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn large_answers_are_complete() {
     let (_nodes, etcd) = alone().await;
     block_in_place(|| {
@@ -482,6 +486,7 @@ async fn a_lock_outlives_a_second_request_for_it() {
 
 /// Scripts stop the old leader when this request is answered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leadership_transfer_is_complete_when_it_is_answered() {
     let (nodes, client) = Nodes::steady(3).await;
     for _ in 0..5 {

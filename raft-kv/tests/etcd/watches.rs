@@ -122,6 +122,7 @@ fn events_up_to(stream: &mut Stream, watch_ids: &[u64], last: u64) -> BTreeMap<u
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn watches_that_come_to_share_a_feed_get_each_event_once() {
     let (nodes, etcd) = reporting().await;
     let mut stream = block_in_place(|| {

@@ -29,6 +29,7 @@ async fn is_replaced(cluster: &Cluster, old: u64, wait: &str) {
 
 /// F-P16.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_steps_down_if_a_write_to_its_log_hangs() {
     let cluster = Cluster::working(3, NEVER).await;
     let old = hang_leader(&cluster, "sync", ".seg").await;
@@ -37,6 +38,7 @@ async fn a_leader_steps_down_if_a_write_to_its_log_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_steps_down_if_it_cannot_load_a_value_for_a_command() {
     let cluster = Cluster::evicted(3).await;
     let old = hang_leader(&cluster, "read", "data-").await;
@@ -49,6 +51,7 @@ async fn a_leader_steps_down_if_it_cannot_load_a_value_for_a_command() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_steps_down_if_it_cannot_read_a_value_for_a_client() {
     let cluster = Cluster::evicted(3).await;
     let old = hang_leader(&cluster, "read", "data-").await;
@@ -58,6 +61,7 @@ async fn a_leader_steps_down_if_it_cannot_read_a_value_for_a_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_steps_down_if_it_cannot_read_an_old_revision() {
     let cluster = Cluster::working(3, NEVER).await;
     let revision = cluster.client.put("other", "old").await.unwrap().revision;
@@ -71,6 +75,7 @@ async fn a_leader_steps_down_if_it_cannot_read_an_old_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_steps_down_if_it_cannot_read_its_log_for_a_follower() {
     let mut cluster = Cluster::working(3, NEVER).await;
     let follower = cluster.kill_follower().await;
@@ -82,6 +87,7 @@ async fn a_leader_steps_down_if_it_cannot_read_its_log_for_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_steps_down_if_it_cannot_read_a_snapshot_for_a_follower() {
     let (mut cluster, follower) = with_follower_far_behind().await;
     let old = hang_leader(&cluster, "read", "data-").await;
@@ -93,6 +99,7 @@ async fn a_leader_steps_down_if_it_cannot_read_a_snapshot_for_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_follower_fetches_the_items_of_a_snapshot_from_another_follower() {
     let (mut cluster, follower) = with_follower_far_behind().await;
     let leader = cluster.leader().await;
@@ -115,6 +122,7 @@ async fn with_follower_far_behind() -> (Cluster, u64) {
 
 /// F-O17.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_read_that_hangs_on_all_voters_causes_no_election() {
     for count in [1, 3] {
         let cluster = Cluster::evicted(count).await;
@@ -135,6 +143,7 @@ async fn a_read_that_hangs_on_all_voters_causes_no_election() {
 
 /// F-O17. Followers read nothing for a get, so the first leader cannot know better.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_get_that_hangs_on_each_leader_does_not_depose_the_second_one() {
     let cluster = Cluster::evicted(3).await;
     let get = || {
@@ -155,6 +164,7 @@ async fn a_get_that_hangs_on_each_leader_does_not_depose_the_second_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_steps_down_if_many_changes_wait_for_a_history_file() {
     let cluster = Cluster::working(3, NEVER).await;
     let old = hang_leader(&cluster, "write", "history-").await;
@@ -164,6 +174,7 @@ async fn a_leader_steps_down_if_many_changes_wait_for_a_history_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_checkpoint_that_hangs_is_reported_and_deposes_only_a_leader_with_a_backlog() {
     let cluster = Cluster::working(3, 20).await;
     let leader = hang_leader(&cluster, "write", "data-").await;
@@ -178,6 +189,7 @@ async fn a_checkpoint_that_hangs_is_reported_and_deposes_only_a_leader_with_a_ba
 
 /// F-L8.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_node_stops_if_the_sync_of_any_file_fails() {
     for name in ["data-", "history-", ".snap", "members"] {
         let mut cluster = Cluster::new(1, 20);
@@ -196,6 +208,7 @@ async fn a_node_stops_if_the_sync_of_any_file_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_file_that_cannot_be_written_is_reported_until_it_can() {
     for (name, words, task) in [
         ("data-", "cannot take a snapshot", "snapshot"),
@@ -219,6 +232,7 @@ async fn a_list_of_members_that_cannot_be_written_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_history_file_that_was_deleted_is_reported() {
     let cluster = Cluster::working(1, NEVER).await;
     cluster.write(2, MIB).await;
@@ -227,6 +241,7 @@ async fn a_history_file_that_was_deleted_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_follower_without_space_for_a_snapshot_says_so() {
     let (mut cluster, follower) = with_follower_far_behind().await;
     cluster.inject(follower, "write", "data-", NO_SPACE);

@@ -303,9 +303,8 @@ impl<'a, F: Files> Sweep<'a, F> {
         let mut message = format!("workload {name}: {where_}\n{error}");
         // Other tests repeat their earlier history themselves.
         if self.base.operations() == 0 {
-            message += &format!(
-                "\nreplay: {REPLAY}={case} cargo test --test raft-log crash::replay"
-            );
+            message +=
+                &format!("\nreplay: {REPLAY}={case} cargo test --test raft-log crash::replay");
         }
         message
     }

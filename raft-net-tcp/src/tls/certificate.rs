@@ -245,6 +245,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn a_damaged_certificate_is_refused_or_read() {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(vec![

@@ -63,13 +63,19 @@ pub fn output(arguments: &[&str]) -> Result<String> {
         .with_context(|| format!("`{shown}` printed something that is not UTF-8"))
 }
 
-/// The description of the workspace by `cargo metadata`, without its dependencies.
+/// The packages of the workspace, as `cargo metadata` describes them.
 ///
 /// # Errors
 /// Cargo fails, for example because `Cargo.lock` is outdated.
-pub fn metadata() -> Result<Value> {
+pub fn packages() -> Result<Vec<Value>> {
     let text = output(&["metadata", "--format-version", "1", "--no-deps", "--locked"])?;
-    serde_json::from_str(&text).context("cargo metadata printed something that is not JSON")
+    let metadata: Value =
+        serde_json::from_str(&text).context("cargo metadata printed something that is not JSON")?;
+
+    let packages = metadata.get("packages").and_then(Value::as_array);
+    packages
+        .cloned()
+        .context("cargo metadata lists no packages")
 }
 
 /// The packages with the programs of a cluster. One command for both compiles `raft-kv` only once:
@@ -193,7 +199,7 @@ impl Binaries {
         for program in [&binaries.server, &binaries.client] {
             ensure!(
                 program.is_file(),
-                "{} is missing; build it with `cargo build -p raft-kv -p raft-cli --features man`",
+                "{} is missing; build it with `cargo build -p raft-kv -p raft-cli`",
                 program.display()
             );
         }

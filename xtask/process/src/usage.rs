@@ -9,12 +9,22 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// The user and system time that a process has used.
 pub fn processor_time(id: u32) -> io::Result<Duration> {
+    sum_of_times(id, 2)
+}
+
+/// Like [`processor_time`], and adds the time of all descendants that were waited for.
+pub fn processor_time_with_children(id: u32) -> io::Result<Duration> {
+    sum_of_times(id, 4)
+}
+
+/// Adds up the first `count` of these times: user, system, children's user, children's system.
+fn sum_of_times(id: u32, count: usize) -> io::Result<Duration> {
     let stat = read(id, "stat")?;
 
-    // The name of the process may contain any characters. After it, the times are the 12th and 13th
+    // The name of the process may contain any characters. After it, the times begin at the 12th
     // field.
     let fields = stat.rsplit(')').next().unwrap_or_default();
-    let times = fields.split_whitespace().skip(11).take(2);
+    let times = fields.split_whitespace().skip(11).take(count);
     times
         .map(|ticks| Ok(TICK * ticks.parse().map_err(io::Error::other)?))
         .sum()

@@ -6,13 +6,12 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 
 use super::list::{self, Bug};
-use crate::cargo;
 use crate::sim::Programs;
+use crate::{cargo, git};
 
 /// The environment variable that activates bugs.
 pub(crate) const SWITCH: &str = "RAFT_BUGS";
@@ -159,18 +158,7 @@ fn source_files(root: &Path) -> Result<BTreeSet<String>> {
         "--exclude-standard",
     ];
 
-    let output = Command::new("git")
-        .args(listed)
-        .current_dir(root)
-        .output()
-        .context("cannot run git, which lists the files to copy")?;
-    ensure!(
-        output.status.success(),
-        "`git ls-files` failed; the copy of the source needs a git checkout: {}",
-        String::from_utf8_lossy(&output.stderr).trim_end()
-    );
-
-    let names = String::from_utf8(output.stdout).context("a file name is not UTF-8")?;
+    let names = git::output(&listed)?;
     // A file that was deleted but not committed is still in git's list.
     let files = names.split_terminator('\0').map(str::to_owned);
     Ok(files.filter(|file| root.join(file).is_file()).collect())

@@ -7,17 +7,14 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
-use super::{has_no_warnings, needs};
+use super::has_no_warnings;
 use crate::cargo;
+use crate::checks::needs;
 
 /// Checks each package without features, and with each of its features.
 pub(super) fn features() -> Result<()> {
-    let metadata = cargo::metadata()?;
-    let packages = metadata.get("packages").and_then(Value::as_array);
-
-    for package in packages.context("cargo metadata lists no packages")? {
+    for package in &cargo::packages()? {
         let name = package["name"].as_str().context("a package has no name")?;
         // `cargo xtask` builds these, always in the same way.
         if name.starts_with("xtask") {
@@ -41,8 +38,8 @@ pub(super) fn oldest_rust() -> Result<()> {
 
     let current = printed(Command::new("rustc").arg("--version")).context("cannot run rustc")?;
     if current.split(' ').any(|word| is_release_of(word, oldest)) {
-        println!("   all other parts use Rust {oldest}");
-        return Ok(());
+        // The part `doc` needs most of this too.
+        return super::cargo_passes(&["check", "--locked", "--all-features"], &[]);
     }
 
     let toolchains = printed(Command::new("rustup").args(["toolchain", "list"]));

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 31] = [
+const LAYERS: [(&str, &[&str]); 32] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -70,6 +70,7 @@ const LAYERS: [(&str, &[&str]); 31] = [
             "raft-node-database",
         ],
     ),
+    ("xtask-testing", &[]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
     ("xtask", &["xtask-cluster"]),
@@ -77,11 +78,7 @@ const LAYERS: [(&str, &[&str]); 31] = [
 ];
 
 pub(super) fn check() -> Result<()> {
-    let metadata = cargo::metadata()?;
-    let packages = metadata
-        .get("packages")
-        .and_then(Value::as_array)
-        .context("cargo metadata lists no packages")?;
+    let packages = cargo::packages()?;
     let names: BTreeSet<&str> = packages
         .iter()
         .filter_map(|package| package["name"].as_str())
@@ -103,6 +100,7 @@ pub(super) fn check() -> Result<()> {
     no_stranger_of_our_name(&names)?;
     benches_are_locked()?;
     programs_compile_once()?;
+    tests_have_all_features()?;
     libraries_are_light()
 }
 
@@ -118,7 +116,7 @@ fn below(name: &str) -> BTreeSet<&'static str> {
 /// Whether the tests of a package may use a package that is not below it.
 fn tests_may_use(name: &str, on: &str) -> bool {
     match on {
-        "raft-log-sim" | "xtask-process" => true,
+        "raft-log-sim" | "xtask-process" | "xtask-testing" => true,
         // Clients need a server, and the programs are tried with other state machines too.
         "raft-kv" | "raft-sqlite" => name == "raft-cli",
         "raft-core" | "raft-kv-store" | "raft-node-machine" => name == "raft-kv-client",
@@ -197,21 +195,37 @@ fn benches_are_locked() -> Result<()> {
 /// Otherwise `cargo xtask cluster` would compile the programs twice, because `xtask/start` builds
 /// them together with xtask.
 fn programs_compile_once() -> Result<()> {
-    let tree = |packages: &[&str]| {
-        let all = ["tree", "--locked", "--edges", "normal,build"];
-        let lines = ["--prefix", "none", "--format", "{p} {f}"];
-        let tree = cargo::output(&[&all, &lines, &cargo::PROGRAMS[..], packages].concat())?;
-        let line = |line: &str| line.trim_end_matches(" (*)").to_owned();
-        anyhow::Ok(tree.lines().map(line).collect::<BTreeSet<String>>())
-    };
-    let alone = tree(&[])?;
-    let together = tree(&["--package", "xtask"])?;
+    let programs = [&["--edges", "normal,build"], &cargo::PROGRAMS[..]].concat();
+    let alone = features(&programs)?;
+    let together = features(&[&programs[..], &["--package", "xtask"]].concat())?;
+
     let others: Vec<_> = alone.difference(&together).collect();
     ensure!(
         others.is_empty(),
         "with xtask, these dependencies of the programs have other features: {others:?}"
     );
     Ok(())
+}
+
+/// Checks that a plain `cargo test` has all features. Otherwise, some tests would never run.
+fn tests_have_all_features() -> Result<()> {
+    let plain = features(&[])?;
+    let all = features(&["--all-features"])?;
+
+    let lacking: Vec<_> = all.difference(&plain).collect();
+    ensure!(
+        lacking.is_empty(),
+        "`cargo test` lacks features of these; enable them in a dev-dependency: {lacking:?}"
+    );
+    Ok(())
+}
+
+/// Each package that `cargo tree` lists with these options, with its features.
+fn features(options: &[&str]) -> Result<BTreeSet<String>> {
+    let list = ["tree", "--locked", "--prefix=none", "--format={p} {f}"];
+    let tree = cargo::output(&[&list, options].concat())?;
+    let line = |line: &str| line.trim_end_matches(" (*)").to_owned();
+    Ok(tree.lines().map(line).collect())
 }
 
 /// Checks that a node, and `raft-kv` without its default features, do not need the dependencies of

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 
 use super::cargo_passes;
 use crate::cargo;
@@ -12,15 +11,26 @@ use crate::cargo;
 /// A package contains only the files in its own folder, so each has a copy of these.
 const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
 
+/// Creates the packages, and compiles nothing.
 pub(super) fn check() -> Result<()> {
-    let metadata = cargo::metadata()?;
-    let packages = metadata.get("packages").and_then(Value::as_array);
-    let packages = packages.context("cargo metadata lists no packages")?;
+    package(&["--quiet", "--no-verify", "--target-dir=target/crates"])
+}
+
+/// Compiles each crate from its package, which shows whether a file is missing there.
+pub(crate) fn verify() -> Result<()> {
+    // Cargo makes a registry in this folder, and assumes that a version in a registry never
+    // changes. With the same folder again, it would compile against the crates of the run before.
+    let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
+    let target_dir = format!("--target-dir={}", folder.path().display());
+    package(&["--all-features", &target_dir])
+}
+
+fn package(options: &[&str]) -> Result<()> {
+    let packages = cargo::packages()?;
 
     // All in one call. Otherwise, cargo would look for our crates in the registry, where some of
-    // their names belong to others. The other checks compile them.
-    let mut arguments = vec!["package", "--quiet", "--no-verify", "--allow-dirty"];
-    arguments.extend(["--target-dir", "target/crates"]);
+    // their names belong to others.
+    let mut arguments = [&["package", "--allow-dirty"], options].concat();
     for package in packages.iter().filter(|it| it["publish"].is_null()) {
         let name = package["name"].as_str().context("a package has no name")?;
         let manifest = package["manifest_path"].as_str().unwrap_or_default();

@@ -43,11 +43,11 @@ pub(super) fn forgotten(root: &Path, packages: &[&str]) -> Result<Vec<String>> {
 /// Whether a file is a program of its own, or a module of `tests/all.rs`.
 fn belongs(name: &str, manifest: &str, all: &str) -> bool {
     let program = format!("name = \"{name}\"");
+    let path = format!("path = \"tests/{name}.rs\"");
     let module = format!("mod {name};");
-    manifest
-        .split("[[")
-        .any(|table| table.starts_with("test]]") && table.lines().any(|line| line == program))
-        || all.lines().any(|line| line == module)
+    manifest.split("[[").any(|table| {
+        table.starts_with("test]]") && table.lines().any(|line| line == program || line == path)
+    }) || all.lines().any(|line| line == module)
 }
 
 #[cfg(test)]
@@ -64,7 +64,7 @@ mod tests {
         };
         write(
             "a/Cargo.toml",
-            "name = \"c\"\nautotests = false\n[[test]]\nname = \"all\"\n[[test]]\nname = \"b\"\n[[bin]]\nname = \"d\"\n",
+            "name = \"c\"\nautotests = false\n[[test]]\nname = \"a\"\npath = \"tests/all.rs\"\n[[test]]\nname = \"b\"\n[[bin]]\nname = \"d\"\n",
         );
         write("a/tests/all.rs", "mod c;\n// mod e;\n");
         for name in ["b", "c", "d", "e"] {

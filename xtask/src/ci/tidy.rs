@@ -31,7 +31,7 @@ const LEFT_BEHIND: [&str; 6] = [
     concat!("XX", "X:"),
     concat!("to", "do!("),
     concat!("unimple", "mented!("),
-    // Only with a reason, which says what the test needs.
+    // Only with a reason, which says when the test runs.
     concat!("#[ig", "nore]"),
 ];
 
@@ -122,15 +122,12 @@ pub(super) fn check() -> Result<()> {
 
 /// The folders of the packages of the workspace, relative to its root.
 fn package_folders(root: &Path) -> Result<Vec<String>> {
-    let metadata = cargo::metadata()?;
-    let packages = metadata.get("packages").and_then(Value::as_array);
-
     let folder = |package: &Value| {
         let manifest = Path::new(package["manifest_path"].as_str()?);
         let folder = manifest.parent()?.strip_prefix(root).ok()?;
         Some(folder.display().to_string())
     };
-    let folders = packages.and_then(|packages| packages.iter().map(folder).collect());
+    let folders: Option<_> = cargo::packages()?.iter().map(folder).collect();
     folders.context("cargo metadata does not list the folders of the packages")
 }
 

@@ -123,7 +123,6 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// Builds the server, and runs Kubernetes' storage tests against it.
-#[expect(dead_code, reason = "`cargo xtask long` will call it")]
 pub(crate) fn storage_tests() -> Result<()> {
     go::ensure_installed()?;
     storage::run(&Binaries::build_shipped(true)?.server)

@@ -141,12 +141,8 @@ fn architecture() -> Result<&'static str> {
 }
 
 fn version() -> Result<String> {
-    let metadata = cargo::metadata()?;
-    let packages = metadata.get("packages").and_then(|all| all.as_array());
-    let server = packages
-        .into_iter()
-        .flatten()
-        .find(|it| it["name"] == "raft-kv");
+    let packages = cargo::packages()?;
+    let server = packages.iter().find(|it| it["name"] == "raft-kv");
     let version = server.and_then(|server| server["version"].as_str());
     Ok(version.context("the workspace has no raft-kv")?.to_owned())
 }

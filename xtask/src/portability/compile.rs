@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::{cargo_for, passes};
-use crate::ci::needs;
+use crate::checks::needs;
 
 /// The C libraries of our dependencies, by the `links` in their manifests. A check links nothing.
 /// So it leaves them out, and needs no C compiler for the target.
@@ -18,7 +18,7 @@ const WITHOUT_SQLITE: [(&str, &str); 2] = [
 
 /// Lints all libraries and programs, with all features.
 pub(super) fn workspace(target: &str) -> Result<()> {
-    if !needs::has_target(&format!("the check for {target}"), target)? {
+    if !needs::has_target(&format!("the check for {target}"), target) {
         return Ok(());
     }
 
@@ -37,7 +37,7 @@ pub(super) fn workspace(target: &str) -> Result<()> {
 
 /// Builds raft-core for a target without an operating system.
 pub(super) fn core(target: &str) -> Result<()> {
-    if !needs::has_target(&format!("the build for {target}"), target)? {
+    if !needs::has_target(&format!("the build for {target}"), target) {
         return Ok(());
     }
 

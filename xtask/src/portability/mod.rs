@@ -11,12 +11,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
-use clap::builder::PossibleValuesParser;
 
 use crate::cargo;
-use crate::ci::{self, Part, needs};
+use crate::checks::{self, Mode, Part, Selection, Task, needs, passes};
 
 /// Compile for other systems, and run tests under Wine and qemu
 ///
@@ -30,12 +29,8 @@ Examples:
   cargo xtask portability --only macos --only windows
   cargo xtask portability --only wine-demo")]
 pub struct Arguments {
-    /// Run only this part; can be repeated
-    #[arg(long, value_name = "PART", value_parser = PossibleValuesParser::new(PARTS.map(|part| part.name)))]
-    only: Vec<String>,
-    /// List the parts
-    #[arg(long)]
-    list: bool,
+    #[command(flatten)]
+    selection: Selection,
 }
 
 const PARTS: [Part; 9] = [
@@ -91,40 +86,36 @@ const AARCH64: &str = "aarch64-unknown-linux-gnu";
 /// Runs the selected parts.
 ///
 /// # Errors
-/// If a part fails. The message has the command that runs it alone.
+/// If a part fails. The message has the command that repeats the failed parts.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    if arguments.list {
-        for part in &PARTS {
-            println!("{:<11}  {}", part.name, part.what);
-        }
-        return Ok(());
-    }
-
-    let begun = Instant::now();
-    let mut outcomes = Vec::new();
-    let mut failures = Vec::new();
-    for part in PARTS.iter().filter(|part| arguments.selects(part)) {
-        if let Err(error) = ci::run_part("portability", part, &mut outcomes) {
-            failures.push(error.to_string());
-        }
-    }
-
-    ci::print_summary(&outcomes, begun.elapsed());
-    if !failures.is_empty() {
-        bail!("{}", failures.join("\n"));
+    match arguments.selection.task(&PARTS)? {
+        Task::List => checks::list(&PARTS),
+        Task::Start(parts) => run_parts(&parts)?,
+        Task::Report(part, file) => checks::report(part.name, file, part.run)?,
     }
     Ok(())
 }
 
-impl Arguments {
-    fn selects(&self, part: &Part) -> bool {
-        self.only.is_empty() || self.only.iter().any(|name| name == part.name)
-    }
+fn run_parts(parts: &[&Part]) -> Result<()> {
+    let begun = Instant::now();
+    let start = |part: &&Part| part.start(&["portability"], Mode::Foreground);
+    let outcomes: Vec<_> = parts.iter().map(start).collect();
+
+    checks::print_table(&outcomes, begun.elapsed());
+    checks::conclude("portability", &outcomes)
+}
+
+/// Runs all parts in this process, for `cargo xtask long`.
+pub(crate) fn all() -> Result<()> {
+    checks::all_pass(PARTS.map(|Part { name, what, run }| {
+        println!("   {name}: {what}");
+        run().with_context(|| format!("`cargo xtask portability --only {name}`"))
+    }))
 }
 
 /// Whether the machine has a target of Rust, and a list of programs. Notes all that it lacks.
 fn is_installed(check: &str, target: &str, programs: &str) -> Result<bool> {
-    let has_target = needs::has_target(check, target)?;
+    let has_target = needs::has_target(check, target);
     let has_programs = needs::are_met(check, programs)?;
     Ok(has_target && has_programs)
 }
@@ -140,15 +131,4 @@ fn cargo_for(target: &str, verb: &str) -> Command {
     // Incremental builds for so many targets would take many gigabytes.
     command.env("CARGO_INCREMENTAL", "0");
     command
-}
-
-/// Runs a command, and shows its output.
-fn passes(command: &mut Command) -> Result<()> {
-    let program = command.get_program().display().to_string();
-    let status = command
-        .status()
-        .with_context(|| format!("cannot run {program}"))?;
-
-    ensure!(status.success(), "{program} ended with {status}; see above");
-    Ok(())
 }

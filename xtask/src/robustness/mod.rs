@@ -39,10 +39,9 @@ pub struct Arguments {
 }
 
 /// Makes the runs of the long checks.
-#[expect(dead_code, reason = "`cargo xtask long` will call it")]
-pub(crate) fn long(seed: u64) -> Result<()> {
+pub(crate) fn long(seed: u64, runs: u64) -> Result<()> {
     run(&Arguments {
-        runs: 100,
+        runs: runs.try_into()?,
         seed: Some(seed),
         seconds: DEFAULT_SECONDS,
         faults: None,

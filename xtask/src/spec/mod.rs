@@ -38,11 +38,11 @@ pub struct Arguments {
 /// # Errors
 /// TLC cannot run, a model has another result than expected, or a trace does.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    let tlc = Tlc::find()?;
     if let Some(seeds) = arguments.seeds {
-        return traces::check(&tlc, arguments.first, seeds);
+        return check_traces(arguments.first, seeds);
     }
 
+    let tlc = Tlc::find()?;
     let mut models = models::read()?;
     let names = &arguments.models;
     for name in names {
@@ -61,9 +61,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     models.try_for_each(|(name, model)| model.check(&tlc, name, !names.is_empty()))
 }
 
+/// Checks the traces of a number of seeds.
+pub(crate) fn check_traces(first: u64, seeds: u64) -> Result<()> {
+    traces::check(&Tlc::find()?, first, seeds)
+}
+
 /// Runs the checks that take seconds.
 pub(crate) fn ci() -> Result<()> {
-    if !crate::ci::needs::are_met("the TLA+ specification", "java")? {
+    if !crate::checks::needs::are_met("the TLA+ specification", "java")? {
         return Ok(());
     }
 

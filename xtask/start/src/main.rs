@@ -50,7 +50,8 @@ fn main() -> io::Result<()> {
     build.args(["-p", program, "--bin", program]);
 
     let mut command = Command::new(folder.join(program));
-    if env::var_os(INCREMENTAL).is_none() && !is_developed_in(&folder) {
+    let is_first_demo = program == "xtask-cluster" && !is_developed_in(&folder);
+    if is_first_demo && env::var_os(INCREMENTAL).is_none() {
         build.env(INCREMENTAL, "0");
         command.env(INCREMENTAL, "0");
     }
@@ -61,9 +62,9 @@ fn main() -> io::Result<()> {
     system::hand_over(command.args(arguments))
 }
 
-/// Whether somebody has called cargo directly for one of our crates, or an editor has. Then cargo
-/// has stored data that makes the next build after a change faster. Until then, the programs are
-/// built without it. That makes the first start faster, and the start after a change slower.
+/// Whether anything but the demo has compiled one of our crates, such as `cargo test` or an editor.
+/// Then cargo has stored data that makes the next build after a change faster. Until then, the demo
+/// is built without it. That makes the first start faster, and the start after a change slower.
 fn is_developed_in(folder: &Path) -> bool {
     let stored = fs::read_dir(folder.join("incremental"))
         .into_iter()

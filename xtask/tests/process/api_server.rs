@@ -2,13 +2,12 @@
 
 use std::process::Command;
 
-use crate::harness::{alone, binaries};
+use crate::harness::binaries;
 
 #[test]
-#[ignore = "needs kube-apiserver"]
+#[ignore = "runs alone; needs kube-apiserver"]
 fn kubernetes_loses_nothing_when_nodes_are_killed() {
     let programs = binaries().server.with_file_name("");
-    let _alone = alone();
     let load = "kubernetes --machines 30 --pods 100 --churn 20 --seconds 6 --kill-every 3";
     let mut xtask = Command::new(env!("CARGO_BIN_EXE_xtask"));
     xtask.args(load.split(' ')).arg("--programs").arg(programs);

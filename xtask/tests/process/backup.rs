@@ -241,7 +241,7 @@ fn an_old_node_is_refused(cluster: &mut TestCluster, aside: &Path) {
     let client = cluster.client().with_endpoints(two).with_timeout(PATIENCE);
     client.run(&["put", "two", "1"]).unwrap().success().unwrap();
     let old = cluster.client_of(3).with_timeout(Duration::from_secs(2));
-    assert_ne!(old.run(&["get", "two"]).unwrap().status, Some(0));
+    assert_eq!(old.run(&["get", "two"]).unwrap().status, Some(6));
     cluster.kill(3);
     fs::remove_dir_all(&own).unwrap();
     fs::rename(&new, &own).unwrap();

@@ -161,6 +161,7 @@ fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
 
 /// The leader's disk is slow. It transfers leadership, and its successor names it. F-O7.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_leader_with_a_slow_disk_is_replaced_and_named() {
     let mut cluster = started(3);
     let slow = cluster.follower();
@@ -193,6 +194,7 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
 /// There is no election, memory stays limited, and the slow node catches up in the end. Its metrics
 /// show the slow disk. F-O7.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_slow_disk_of_a_follower_slows_no_other_node() {
     let mut cluster = three();
     let slow = cluster.follower();

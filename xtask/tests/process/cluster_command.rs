@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use xtask::local::free_ports;
 use xtask_process::{Process, Signal};
 
-use crate::harness::{PATIENCE, alone, binaries, eventually};
+use crate::harness::{PATIENCE, binaries, eventually};
 
 /// A running `cargo xtask cluster`. Dropping it kills it.
 pub(crate) struct ClusterCommand {
@@ -56,6 +56,9 @@ fn lines(source: impl Read + Send + 'static) -> Receiver<String> {
 
 impl ClusterCommand {
     pub(crate) fn spawn(mut command: Command) -> ClusterCommand {
+        // The demo replaces the programs in the target folder, so those of the tests are saved first.
+        binaries();
+
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -185,7 +188,6 @@ fn wait_until_gone(nodes: &[u32]) {
 
 #[test]
 fn the_cluster_runs_commands_until_ctrl_c() {
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let port = base_port();
     let mut cluster = ClusterCommand::start(&folder, port, &[]);
@@ -259,7 +261,6 @@ fn the_cluster_runs_commands_until_ctrl_c() {
 
 #[test]
 fn nodes_end_if_the_command_is_killed() {
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = ClusterCommand::start(&folder, base_port(), &[]);
     cluster.line_that_begins("ready:");
@@ -277,7 +278,6 @@ fn nodes_end_if_the_command_is_killed() {
 /// node, which must not be reported as ready.
 #[test]
 fn scripts_and_the_next_run() {
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let script = folder.path().join("scenario");
     let port = base_port();
@@ -346,7 +346,6 @@ fn start_without_build(folder: &TempDir, more: &[&str]) -> (ClusterCommand, Stri
 
 #[test]
 fn the_etcd_api_is_not_compiled_by_default() {
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (_cluster, arguments) = start_without_build(&folder, &[]);
 
@@ -357,7 +356,6 @@ fn the_etcd_api_is_not_compiled_by_default() {
 #[test]
 #[ignore = "needs etcdctl"]
 fn the_suggested_command_of_etcdctl_works() {
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, arguments) = start_without_build(&folder, &["--etcd"]);
     assert!(arguments.contains("--features=raft-kv/etcd"), "{arguments}");

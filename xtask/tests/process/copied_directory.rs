@@ -84,7 +84,7 @@ fn an_older_copy_of_a_directory_is_refused() {
     cluster.kill(other);
     let hasty = cluster.client().with_timeout(T * 4);
     let answer = hasty.run(&["put", "forgotten", "3"]).unwrap();
-    assert_ne!(answer.status, Some(0), "{answer:?}");
+    assert!(matches!(answer.status, Some(6 | 7)), "{answer:?}");
     cluster.start(other).unwrap();
     assert_eq!(cluster.get("since"), "2");
 }

@@ -161,7 +161,7 @@ fn a_cluster_that_cannot_heal_says_so_and_keeps_its_files() {
             .client_of(id)
             .with_timeout(T)
             .run(&["get", "--stale", "key/0"]);
-        assert_ne!(stale.unwrap().status, Some(0));
+        assert_eq!(stale.unwrap().status, Some(6));
     }
     cluster.stop_all(PATIENCE, || false).unwrap();
     assert!(old.iter().all(|file| file.exists()));

@@ -10,7 +10,7 @@ use xtask::local::Client;
 
 use crate::browser::{Browser, http};
 use crate::cluster_command::{ClusterCommand, base_port};
-use crate::harness::{PATIENCE, alone, binaries, eventually};
+use crate::harness::{PATIENCE, binaries, eventually};
 
 /// An expression for the lines under "What happened".
 const STORY: &str = "[...document.querySelectorAll('#story span')].map(line => line.textContent)";
@@ -32,7 +32,6 @@ fn start(folder: &tempfile::TempDir, more: &[&str]) -> (ClusterCommand, String) 
 #[ignore = "needs chromedriver"]
 fn the_page_shows_nodes_and_kills_one() {
     let browser = Browser::start();
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, address) = start(&folder, &[]);
     browser.open(&address);
@@ -61,7 +60,6 @@ fn the_page_shows_nodes_and_kills_one() {
 
 #[test]
 fn a_command_needs_the_token_and_the_origin() {
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, address) = start(&folder, &[]);
     let rest = address.strip_prefix("http://127.0.0.1:").unwrap();
@@ -106,7 +104,6 @@ fn a_command_needs_the_token_and_the_origin() {
 #[ignore = "needs chromedriver"]
 fn an_exercise_shows_a_write_that_waits_for_a_majority() {
     let browser = Browser::start();
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, address) = start(&folder, &[]);
     browser.open(&address);
@@ -167,7 +164,6 @@ fn keys_at(index: u64) -> String {
 fn the_page_shows_the_writes_of_other_clients() {
     const HOSTILE: &str = "<img src=x onerror=alert(1)>";
     let browser = Browser::start();
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, address) = start(&folder, &[]);
     browser.open(&address);
@@ -236,7 +232,6 @@ fn save_picture(browser: &Browser, theme: &str) {
 #[ignore = "needs chromedriver"]
 fn an_exercise_shows_how_an_uncommitted_entry_is_lost() {
     let browser = Browser::start();
-    let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let (_cluster, address) = start(&folder, &["--nodes", "5", "--slow"]);
     let wait_for_story = |text: &str| {

@@ -61,7 +61,7 @@ fn start(cluster: &TestCluster, kind: &str) -> Process {
 }
 
 #[test]
-#[ignore = "needs curl, etcdctl"]
+#[ignore = "runs alone; needs curl, etcdctl"]
 fn locks_exclude_programs_of_all_kinds() {
     let cluster = started(3);
     fs::write(cluster.path("section"), SECTION).unwrap();
@@ -203,6 +203,7 @@ fn put(endpoint: &str, body: &str) {
 
 /// Requests of etcd's clients must neither delay heartbeats nor take all memory.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_flood_of_requests_causes_no_election() {
     // The clients of the flood take most of the processor time from the nodes.
     let mut cluster = started_with(3, 4 * T, &[]);

@@ -1,13 +1,10 @@
 //! Nodes are killed under load. Every acknowledged write survives, none is applied twice, and
-//! writes continue. `RAFT_KILLS=n` kills more often.
+//! writes continue.
 
+use fastrand::Rng;
 use xtask::writers::Writers;
 
 use crate::harness::{PATIENCE, TestCluster, started};
-
-fn kills(default: u32) -> u32 {
-    std::env::var("RAFT_KILLS").map_or(default, |kills| kills.parse().unwrap())
-}
 
 /// Waits until a restarted node has applied all entries that are committed now.
 fn wait_caught_up(cluster: &TestCluster, id: u8) {
@@ -22,9 +19,9 @@ fn wait_caught_up(cluster: &TestCluster, id: u8) {
 fn writes_survive_killed_leaders() {
     let mut cluster = started(3);
     let writers = Writers::start(&cluster.client(), "leader-", 4).unwrap();
-    for _ in 0..kills(3) {
+    for seed in xtask_testing::seeds(0..3) {
         writers
-            .wait_acknowledged(fastrand::u64(20..=200), PATIENCE)
+            .wait_acknowledged(Rng::with_seed(seed).u64(20..=200), PATIENCE)
             .unwrap();
         let leader = cluster.leader();
         cluster.kill(leader);
@@ -41,9 +38,9 @@ fn writes_survive_killed_leaders() {
 fn writes_survive_a_kill_of_all_nodes() {
     let mut cluster = started(3);
     let writers = Writers::start(&cluster.client(), "all-", 4).unwrap();
-    for _ in 0..kills(2) {
+    for seed in xtask_testing::seeds(0..2) {
         writers
-            .wait_acknowledged(fastrand::u64(20..=200), PATIENCE)
+            .wait_acknowledged(Rng::with_seed(seed).u64(20..=200), PATIENCE)
             .unwrap();
         (1..=3).for_each(|id| cluster.kill(id));
         cluster.start_all().unwrap();

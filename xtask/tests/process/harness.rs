@@ -2,14 +2,13 @@
 //! ends, also if it fails.
 
 use std::ops::{Deref, DerefMut};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use tempfile::TempDir;
 use xtask::cargo::Binaries;
-use xtask::ci::PROGRAMS_FOLDER;
 use xtask::local::{Echo, LocalCluster, Settings, free_ports, wait_for};
 
 /// The election timeout of the servers in these tests.
@@ -21,27 +20,17 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) struct TestCluster {
     cluster: LocalCluster,
     folder: TempDir,
-    /// Only one test has a cluster at a time. Otherwise they would slow each other down.
-    _alone: MutexGuard<'static, ()>,
 }
 
-/// Waits until no other test has processes.
-pub(crate) fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+/// Waits until no other test uses the ports that the documents name, such as 7101.
+pub(crate) fn default_ports() -> MutexGuard<'static, ()> {
+    static PORTS: Mutex<()> = Mutex::new(());
+    PORTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The programs of `cargo xtask ci`, or else the programs as they are shipped. They are in a folder
-/// of the tests, because `cargo xtask cluster` puts others where cargo has put these.
+/// The programs of `cargo test`. The first call builds them.
 pub(crate) fn binaries() -> Binaries {
-    static BINARIES: LazyLock<Binaries> = LazyLock::new(|| {
-        if let Some(folder) = std::env::var_os(PROGRAMS_FOLDER) {
-            return Binaries::in_folder(Path::new(&folder)).unwrap();
-        }
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("shipped");
-        let built = Binaries::build_shipped(false).unwrap();
-        built.kept_in(&folder).unwrap()
-    });
+    static BINARIES: LazyLock<Binaries> = LazyLock::new(|| xtask::test::binaries().unwrap());
     BINARIES.clone()
 }
 
@@ -81,7 +70,6 @@ pub(crate) fn prepared_with(
     election_timeout: Duration,
     flags: &[(&str, &str)],
 ) -> TestCluster {
-    let alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let mut serve_arguments = election_arguments(election_timeout);
     for (flag, value) in flags {
@@ -100,7 +88,6 @@ pub(crate) fn prepared_with(
     TestCluster {
         cluster: cluster.unwrap(),
         folder,
-        _alone: alone,
     }
 }
 

@@ -33,7 +33,7 @@ fn wait_for_output(cluster: &TestCluster, name: &str, text: &str) {
 
 /// Their node is killed, and returns when it needs a snapshot. It fetches the older history.
 #[test]
-#[ignore = "needs etcdctl"]
+#[ignore = "runs alone; needs etcdctl"]
 fn quiet_watches_queued_locks_and_mirrors_go_on_after_a_snapshot() {
     let flags = [("--snapshot-bytes", "1MiB"), ("--segment-bytes", "1MiB")];
     let mut cluster = started_with(3, T, &flags);

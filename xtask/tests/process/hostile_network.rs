@@ -105,8 +105,7 @@ fn invalid_inputs(valid: &[u8], random: &mut Rng) -> Vec<(String, Vec<u8>)> {
 #[test]
 fn invalid_input_is_refused() {
     let mut cluster = started(3);
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
+    let seed = xtask_testing::seed();
     let sent = invalid_inputs(&valid_beginning(&cluster), &mut Rng::with_seed(seed));
     let ids = cluster.ids();
     let before: Vec<_> = ids
@@ -140,6 +139,7 @@ fn invalid_input_is_refused() {
 
 /// Known fault F-N5.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn idle_connections_do_not_block_the_cluster() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(

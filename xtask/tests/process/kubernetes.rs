@@ -6,7 +6,7 @@ use std::process::Command;
 
 use xtask::cargo::workspace_root;
 
-use crate::harness::{alone, binaries};
+use crate::harness::binaries;
 
 /// Runs three nodes with the arguments in `$arguments`, then gives all of them new addresses, of
 /// IPv6 if this machine has it. At last, one loses its volume. Every process ends with the script.
@@ -79,7 +79,6 @@ check_probes
 #[test]
 #[ignore = "needs curl, network namespaces"]
 fn the_nodes_of_the_example_form_a_cluster_and_survive_new_addresses() {
-    let _alone = alone();
     let example = fs::read_to_string(workspace_root().join("docs/kubernetes.yml")).unwrap();
     let lines = || example.lines().map(str::trim);
     let arguments: Vec<&str> = lines()

@@ -1,7 +1,6 @@
 //! Tests with clusters of real processes, and faults.
 //!
-//! `cargo xtask ci` passes the programs to them. Otherwise, the first test builds them as they are
-//! shipped.
+//! `cargo xtask test -p xtask` runs them side by side, and then those about time one by one.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,6 +12,7 @@ mod api_server;
 mod backup;
 mod bounds;
 mod browser;
+mod checks;
 mod cluster_command;
 mod copied_directory;
 mod damage;

@@ -5,6 +5,7 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 use std::time::Duration;
 
+use fastrand::Rng;
 use xtask::local::NodeState;
 use xtask::writers::Writers;
 
@@ -24,10 +25,10 @@ fn voters(cluster: &TestCluster) -> anyhow::Result<Vec<u8>> {
 
 /// Repeats a change of the membership until it is complete. During the first attempt, a node other
 /// than `id` is killed and restarted.
-fn change_while_one_is_killed(cluster: &mut TestCluster, change: &[&str], id: u8) {
+fn change_while_one_is_killed(cluster: &mut TestCluster, change: &[&str], id: u8, rng: &mut Rng) {
     let mut others = cluster.ids();
     others.retain(|other| *other != id);
-    let victim = fastrand::choice(others).unwrap();
+    let victim = rng.choice(others).unwrap();
     let mut first_try = cluster
         .client()
         .with_timeout(Duration::from_secs(2))
@@ -38,7 +39,7 @@ fn change_while_one_is_killed(cluster: &mut TestCluster, change: &[&str], id: u8
         .stderr(Stdio::null());
     let mut first_try = first_try.spawn().unwrap();
     // The kill should interrupt the change at any point.
-    thread::sleep(Duration::from_millis(fastrand::u64(0..=150)));
+    thread::sleep(Duration::from_millis(rng.u64(0..=150)));
     cluster.kill(victim);
     cluster.start(victim).unwrap();
     first_try.wait().unwrap();
@@ -63,6 +64,7 @@ fn a_cluster_grows_and_shrinks_without_losing_writes() {
     let alone = client.run(&["check"]).unwrap().success().unwrap();
     assert!(alone.contains("node 1 is the only member"), "{alone}");
 
+    let rng = &mut Rng::with_seed(xtask_testing::seed());
     let writers = Writers::start(&cluster.client(), "grow-", 4).unwrap();
     for _ in 0..4 {
         writers.wait_acknowledged(20, PATIENCE).unwrap();
@@ -74,13 +76,13 @@ fn a_cluster_grows_and_shrinks_without_losing_writes() {
             &cluster.endpoint(id),
             "--voter",
         ];
-        change_while_one_is_killed(&mut cluster, &add, id);
+        change_while_one_is_killed(&mut cluster, &add, id, rng);
     }
     for _ in 0..2 {
         writers.wait_acknowledged(20, PATIENCE).unwrap();
         let leader = cluster.leader();
         let remove = ["member", "remove", &leader.to_string()];
-        change_while_one_is_killed(&mut cluster, &remove, leader);
+        change_while_one_is_killed(&mut cluster, &remove, leader, rng);
         cluster.remove(leader).unwrap();
     }
     writers.wait_acknowledged(20, PATIENCE).unwrap();

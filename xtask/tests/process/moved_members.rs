@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use xtask::local::{Client, Echo, Journal, Node, free_ports};
 use xtask_process::Process;
 
-use crate::harness::{PATIENCE, T, alone, binaries, election_arguments, eventually};
+use crate::harness::{PATIENCE, T, binaries, election_arguments, eventually};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -102,8 +102,8 @@ fn addresses() -> Vec<String> {
 
 /// Known fault F-C15.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn clients_follow_members_that_all_move() {
-    let _alone = alone();
     let mut nodes = Nodes::start();
     let before = nodes.client();
 

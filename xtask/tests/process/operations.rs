@@ -11,7 +11,7 @@ use std::time::Duration;
 use xtask::cargo::workspace_root;
 use xtask::local::wait_for;
 
-use crate::harness::{PATIENCE, alone, binaries};
+use crate::harness::{PATIENCE, binaries, default_ports};
 
 /// Joins all blocks.
 fn script(runbook: &str) -> String {
@@ -24,7 +24,7 @@ fn script(runbook: &str) -> String {
 #[test]
 #[ignore = "needs curl"]
 fn the_commands_in_the_operations_guide_work() {
-    let _alone = alone();
+    let _ports = default_ports();
     let runbook = ["docs/operations.md", "docs/users.md"]
         .map(|document| fs::read_to_string(workspace_root().join(document)).unwrap());
     let script = script(&runbook.concat());

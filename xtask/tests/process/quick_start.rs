@@ -9,7 +9,7 @@ use std::process::Command;
 use xtask::cargo::workspace_root;
 
 use crate::cluster_command::ClusterCommand;
-use crate::harness::alone;
+use crate::harness::default_ports;
 
 /// The commands of each `sh` block, without comments.
 fn blocks(readme: &str) -> Vec<Vec<String>> {
@@ -31,7 +31,7 @@ fn shell(command: &str) -> Command {
 
 #[test]
 fn the_quick_start_of_the_readme_works() {
-    let _alone = alone();
+    let _ports = default_ports();
     let readme = fs::read_to_string(workspace_root().join("README.md")).unwrap();
     let blocks = blocks(&readme);
     let [first, second, ..] = &blocks[..] else {

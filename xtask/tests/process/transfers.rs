@@ -53,9 +53,9 @@ fn wait_passed(cluster: &TestCluster, to: u8, more_bytes: u64) {
 /// The connection breaks at random points, and the transfer continues there. Then the leader is
 /// killed, and the next one continues or restarts it. The transfer completes. F-S7.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn an_interrupted_transfer_continues() {
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
+    let seed = xtask_testing::seed();
     let mut random = Rng::with_seed(seed);
     let (mut cluster, away) = one_far_behind();
     let before = cluster.network().passed_to(away);
@@ -93,6 +93,7 @@ fn an_interrupted_transfer_continues() {
 /// Over a slow connection, a snapshot takes many election timeouts. Heartbeats still arrive,
 /// so there is no election, and clients can write. F-N9.
 #[test]
+#[ignore = "runs alone; use cargo xtask test"]
 fn a_slow_transfer_delays_no_heartbeat() {
     let (mut cluster, away) = one_far_behind();
     let term = cluster.term();

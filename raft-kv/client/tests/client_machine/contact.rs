@@ -200,6 +200,7 @@ fn addresses_of_another_cluster_are_ignored() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn an_idle_client_connects_rarely() {
     let mut nodes = Nodes::new();
     let mut script = Script::new(&["a:1"]);

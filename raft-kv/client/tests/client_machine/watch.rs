@@ -563,7 +563,7 @@ fn run_with_random_faults(seed: u64) {
 /// Known faults F-C8, F-C9.
 #[test]
 fn a_watch_receives_everything_once_despite_random_faults() {
-    for seed in 0..150 {
+    for seed in xtask_testing::seeds(0..150) {
         run_with_random_faults(seed);
     }
 }

@@ -275,12 +275,13 @@ fn check_route(disks: &[SimDisk], committed: &[u64]) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn one_copy_of_each_committed_entry_is_enough() {
-    let cases = std::env::var("RAFT_CASES").map_or(100, |cases| cases.parse().unwrap());
+    let seeds = xtask_testing::seeds(0..100);
+    let cases = seeds.len();
     let mut checked = 0;
 
-    for seed in 0..cases {
-        println!("seed {seed}");
+    for seed in seeds {
         let mut rng = Rng::with_seed(seed);
         let (disks, committed) = history(&mut rng);
         if committed.is_empty() {
@@ -312,6 +313,7 @@ fn one_copy_of_each_committed_entry_is_enough() {
 
 /// Each node lacks every third entry. This takes minutes if a lookup visits all runs.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn logs_with_many_gaps_complete_each_other() {
     let committed: Vec<u64> = (0..60_000).map(|at| 1 + at / 25_000).collect();
     let records = (1..).zip(&committed).map(|(index, &term)| Record {

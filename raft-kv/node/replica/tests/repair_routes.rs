@@ -74,6 +74,7 @@ fn may_be_committed(nodes: &[&Inventory], log: &[u64]) -> bool {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
     // An entry that a node never had looks like one that it cannot read.
     let states = BRANCHES

@@ -10,6 +10,7 @@ use super::faulty::Apply;
 use crate::nodes::soon;
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_with_a_full_disk_transfers_leadership_and_catches_up_later() {
     let mut cluster = Cluster::new(3).without_compaction().started().await;
     let full = cluster.leader().await;

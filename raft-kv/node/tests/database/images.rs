@@ -15,6 +15,7 @@ use crate::free_ports::port;
 use crate::nodes::{PATIENCE, found};
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn compaction_needs_no_image_and_no_further_files() {
     // With two nodes, each entry is in both logs before it is committed. So neither falls behind.
     let mut cluster = Cluster::new(2).started().await;
@@ -32,6 +33,7 @@ async fn compaction_needs_no_image_and_no_further_files() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_follower_beyond_the_log_gets_an_image_that_is_dropped_afterwards() {
     let mut cluster = Cluster::new(3).started().await;
     cluster.stop(2).await;
@@ -52,6 +54,7 @@ async fn a_follower_beyond_the_log_gets_an_image_that_is_dropped_afterwards() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_new_member_fetches_everything_and_an_older_copy_only_what_differs() {
     let mut cluster = Cluster::new(2).started().await;
     cluster.compact(0).await;
@@ -89,6 +92,7 @@ fn take_bytes_sent(cluster: &Cluster) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_database_that_is_deleted_outdated_or_unreadable_at_the_start_is_replaced() {
     let mut cluster = Cluster::new(3).started().await;
     let outdated = cluster.faults[2].synced.lock().unwrap().clone();
@@ -138,6 +142,7 @@ async fn assert_replaced(cluster: &mut Cluster, node: usize, copies_before: u64)
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn damage_that_a_command_finds_is_repaired() {
     let mut cluster = Cluster::new(3).started().await;
     let (leader, follower) = cluster.leader_and_follower().await;
@@ -152,6 +157,7 @@ async fn damage_that_a_command_finds_is_repaired() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn damage_that_a_read_finds_is_repaired() {
     let mut cluster = Cluster::new(3).started().await;
     let (leader, follower) = cluster.leader_and_follower().await;
@@ -167,6 +173,7 @@ async fn damage_that_a_read_finds_is_repaired() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn damage_that_a_check_of_the_files_finds_is_reported_and_repaired() {
     let mut cluster = Cluster::new(3).started().await;
     let (leader, follower) = cluster.leader_and_follower().await;
@@ -190,6 +197,7 @@ async fn damage_that_a_check_of_the_files_finds_is_reported_and_repaired() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn an_image_that_fails_its_scan_is_not_installed() {
     let mut cluster = Cluster::new(3).started().await;
     cluster.stop(2).await;

@@ -7,6 +7,7 @@ use super::example;
 use crate::nodes::{SHORT_TIMEOUT, soon};
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_backup_becomes_another_cluster() {
     let mut old = Cluster::new(3).started().await;
     old.compact(0).await;
@@ -33,6 +34,7 @@ async fn a_backup_becomes_another_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_new_version_comes_into_force_after_the_last_upgrade() {
     let mut cluster = Cluster::new(2).started().await;
     cluster.stop(0).await;

@@ -12,6 +12,7 @@ use super::example;
 use crate::nodes::{found, soon};
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_restart_continues_and_applies_nothing_twice() {
     let mut cluster = Cluster::new(3).started().await;
     cluster.compact(1).await;
@@ -25,6 +26,7 @@ async fn a_restart_continues_and_applies_nothing_twice() {
 
 /// A single node has nobody to fetch from, so it shows that the log and the database are enough.
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn after_a_power_cut_the_log_has_what_the_database_has_lost() {
     let mut cluster = Cluster::new(1).started().await;
     for _ in 0..3 {
@@ -39,6 +41,7 @@ async fn after_a_power_cut_the_log_has_what_the_database_has_lost() {
 
 /// The commands in progress are sent again, and the other nodes may be beyond the log meanwhile.
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
     let mut cluster = Cluster::new(3).started().await;
     let is_over = Arc::new(AtomicBool::new(false));
@@ -83,6 +86,7 @@ async fn increment_until(node: Handle, is_over: Arc<AtomicBool>) -> Vec<u64> {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_database_that_is_ahead_of_its_log_waits_for_the_log() {
     let mut cluster = Cluster::new(3).without_compaction().started().await;
     cluster.stop(2).await;

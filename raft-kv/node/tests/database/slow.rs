@@ -63,6 +63,7 @@ async fn assert_serves(cluster: &Cluster, node: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_blocked_follower_delays_no_command() {
     let mut cluster = Cluster::new(3).started().await;
     let (leader, follower) = cluster.leader_and_follower().await;
@@ -98,6 +99,7 @@ async fn a_slow_read_delays_no_command_and_no_other_read() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_leader_is_replaced_while_a_command_blocks_all_nodes() {
     let mut cluster = Cluster::new(3).started().await;
     let (leader, follower) = cluster.leader_and_follower().await;

@@ -108,6 +108,7 @@ fn destroy_value(disk: &SimDisk, number: usize) {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn one_flipped_bit_in_any_file_of_the_only_node_costs_nothing() {
     for data in [WHOLE, CHECKPOINTS] {
         let is_absent = vec![Condition::absent(key(3))];

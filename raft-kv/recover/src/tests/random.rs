@@ -1,5 +1,4 @@
-//! Any damage in any files, with starts in between. `RAFT_CASES` sets the number of cases, and
-//! `RAFT_SEED` the first one.
+//! Any damage in any files, with starts in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -431,18 +430,12 @@ fn kind_of(outcome: &Outcome) -> &'static str {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn any_damage_costs_only_what_has_no_copy_and_a_start_costs_nothing() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
-    let first: u64 = number("RAFT_SEED").unwrap_or(0);
-    run(first..first + number("RAFT_CASES").unwrap_or(60));
-}
-
-fn run(seeds: Range<u64>) {
     let mut prepared = None;
     let mut kinds = BTreeMap::<_, u32>::new();
 
-    for seed in seeds {
-        println!("RAFT_SEED={seed}");
+    for seed in xtask_testing::seeds(0..60) {
         prepared.take_if(|_| seed % CASES_PER_CLUSTER == 0);
         let (copies, cluster) = prepared.get_or_insert_with(|| {
             let cluster = random_cluster(seed / CASES_PER_CLUSTER);

@@ -54,6 +54,7 @@ fn data(page: &str) -> Value {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_whole_trace_has_every_step_and_changes_nothing() {
     let plain = run_kv(&REPORT.setup, false);
     assert_eq!((plain.hash, plain.steps), (REPORT.hash, REPORT.steps));
@@ -62,6 +63,7 @@ fn a_whole_trace_has_every_step_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn what_is_packed_is_every_line_of_the_trace() {
     let data = data(&page(&REPORT));
 
@@ -100,6 +102,7 @@ fn what_is_packed_is_every_line_of_the_trace() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_violation_and_the_command_that_replays_it_stand_in_the_page() {
     let mut report = REPORT.clone();
     report.violation = Some(Violation {
@@ -116,6 +119,7 @@ fn a_violation_and_the_command_that_replays_it_stand_in_the_page() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn the_page_needs_nothing_from_anywhere() {
     let page = page(&REPORT);
 

@@ -97,6 +97,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
+        #[ignore = "slow; use cargo xtask test"]
         fn it_is_a_set(steps in prop::collection::vec((0..300_usize, 0..4_u8), 0..900), dense in 0..300_usize) {
             let mut set: BTreeSet<usize> = (0..dense).collect();
             let mut ours = bits(&set);

@@ -75,6 +75,7 @@ fn message_fields(kind: &str) -> Vec<&'static str> {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn every_line_has_every_field_of_its_event() {
     let mut seen = BTreeSet::new();
     for line in &*LINES {
@@ -110,6 +111,7 @@ fn every_line_has_every_field_of_its_event() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn every_message_has_every_field_of_its_kind() {
     let mut seen = BTreeSet::new();
     for line in LINES.iter().filter(|line| !line["message"].is_null()) {
@@ -162,6 +164,7 @@ fn every_message_has_every_field_of_its_kind() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn every_state_is_whole_and_steps_rise_by_one() {
     let expected = [
         "applied",
@@ -189,6 +192,7 @@ fn every_state_is_whole_and_steps_rise_by_one() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn what_is_received_names_the_step_in_which_it_was_sent() {
     let mut arrived = 0;
     for line in LINES.iter().filter(|line| event(line) == "received") {
@@ -204,6 +208,7 @@ fn what_is_received_names_the_step_in_which_it_was_sent() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn a_write_can_be_followed_from_the_client_to_every_node_that_applies_it() {
     // The answered writes, by operation and by id.
     let mut ids = BTreeMap::new();

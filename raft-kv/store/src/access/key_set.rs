@@ -164,6 +164,7 @@ mod tests {
         /// etcd CVE-2026-73499: a watch "from this key on" passed with a right to one key. The
         /// model asks for each key whether a grant has it.
         #[test]
+        #[ignore = "slow; use cargo xtask test"]
         fn a_range_is_allowed_exactly_if_every_key_in_it_is(
             // Those of a user and of the user's roles.
             grants in prop::collection::vec(prop::collection::vec(range(), 0..3), 0..4),

@@ -58,6 +58,7 @@ fn same<'a>(
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn it_behaves_like_a_btree_map() {
     let mut plain = BTreeMap::new();
     let mut map = CowMap::default();
@@ -114,6 +115,7 @@ fn it_behaves_like_a_btree_map() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn keys_of_all_lengths_and_beginnings_are_found() {
     let mut random = Rng::with_seed(7);
     let mut draw = || -> Bytes {
@@ -180,6 +182,7 @@ fn keys_may_come_in_descending_order() {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn chunks_stay_well_filled() {
     // Keys in ascending order fill the chunks.
     let mut map = CowMap::default();

@@ -359,6 +359,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn no_change_of_the_leader_ends_a_lease_early(
         steps in prop::collection::vec((0..10_u8, 0..100_u32), 1..100),
     ) {

@@ -208,6 +208,7 @@ proptest! {
     /// What is kept up to date step by step is what a new calculation gives, and a snapshot brings
     /// all of it back.
     #[test]
+    #[ignore = "slow; use cargo xtask test"]
     fn a_snapshot_contains_the_sessions(
         steps in prop::collection::vec((0..12_u8, 1..12_u64, 1..8_u64, 0..900_usize), 1..80),
         damaged_from in 0..16_usize,

@@ -155,9 +155,9 @@ fn healthy(count: usize) -> Vec<Server> {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn one_intact_copy_of_each_block_is_enough_on_any_network() {
-    for seed in 0..100 {
-        println!("seed {seed}");
+    for seed in xtask_testing::seeds(0..100) {
         let mut rng = Rng::with_seed(seed);
         let size = |_| [rng.usize(0..20), rng.usize(0..500), 9000][rng.usize(0..21) / 10];
         let sizes: Vec<usize> = (0..200).map(size).collect();
@@ -296,6 +296,7 @@ fn a_silent_source_is_asked_until_it_responds() {
 
 /// Large blocks follow tiny ones here, so the number of blocks says nothing about their size.
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn the_window_limits_the_blocks_that_wait() {
     for lacks_first in [false, true] {
         let mut servers = healthy(1);

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use raft_kv_sim::{Mark, Marks, Report};
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 
 use crate::arguments::{Arguments, simulate};
 use crate::show;
 
 /// The number of seeds after which the progress is saved.
-const CHUNK: u64 = 500;
+const CHUNK: u64 = 200;
 /// The number of failures that are described. Further ones are only counted.
 const FAILURES_SHOWN: usize = 10;
 
@@ -23,6 +23,8 @@ const FAILURES_SHOWN: usize = 10;
 #[derive(Default)]
 pub(crate) struct Totals {
     pub(crate) seeds: u64,
+    /// How many seeds ran before the campaign was resumed.
+    earlier_seeds: u64,
     pub(crate) failed: Vec<u64>,
     pub(crate) inconclusive: Vec<u64>,
     pub(crate) vacuous: Vec<u64>,
@@ -151,7 +153,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
     let mut first = arguments.first;
     let end = first.saturating_add(count);
     if let Some(file) = &arguments.resume {
-        (first, totals.failed) = resumed(file, first)?;
+        first = resume(file, first, &mut totals)?;
     }
 
     let failed_before = totals.failed.len();
@@ -192,7 +194,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
         }
 
         if let Some(file) = &arguments.resume {
-            write_down(file, first, &chunk)?;
+            write_down(file, first, chunk)?;
         }
         first += count;
     }
@@ -206,7 +208,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<bool, String> {
         println!("marks that were never hit: {missing:?}");
     }
 
-    let inconclusive = totals.inconclusive.len() as u64 * 1000 > totals.seeds.max(1000);
+    let all_seeds = totals.earlier_seeds + totals.seeds;
+    let inconclusive = totals.inconclusive.len() as u64 * 1000 > all_seeds.max(1000);
     if inconclusive {
         println!("more than one seed in a thousand could not be judged");
     }
@@ -278,62 +281,68 @@ fn summary(totals: &Totals, begun: Instant) {
     }
 }
 
-/// Returns the first seed that is not in the file, and the seeds in it that failed.
-fn resumed(file: &Path, first: u64) -> Result<(u64, Vec<u64>), String> {
+/// A line in the file of `--resume`. It has all that decides whether a campaign fails.
+#[derive(Deserialize, Serialize)]
+struct SavedChunk {
+    first: u64,
+    end: u64,
+    commit: String,
+    failed: Vec<u64>,
+    inconclusive: Vec<u64>,
+    vacuous: Vec<u64>,
+    acknowledged: u64,
+    concurrent: u64,
+}
+
+/// Adds the saved results of the seeds from `first` on, and returns the first seed without one.
+fn resume(file: &Path, first: u64, totals: &mut Totals) -> Result<u64, String> {
     let failed = |error| format!("{}: {error}", file.display());
     let lines = match File::open(file) {
         Ok(open) => BufReader::new(open).lines(),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Ok((first, Vec::new()));
-        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(first),
         Err(error) => return Err(failed(error)),
     };
 
     let mut next = first;
-    let mut failed_before = Vec::new();
     for line in lines {
-        let line = line.map_err(failed)?;
-        let chunk: serde_json::Value = serde_json::from_str(&line)
+        let chunk: SavedChunk = serde_json::from_str(&line.map_err(failed)?)
             .map_err(|error| format!("{}: {error}; give another file", file.display()))?;
-        if let Some(end) = chunk.get("end").and_then(serde_json::Value::as_u64) {
-            // The file can contain several runs, in any order.
-            next = next.max(end);
+        // The file can contain campaigns with other seeds.
+        if chunk.first != next {
+            continue;
         }
 
-        let failed = chunk.get("failed").and_then(serde_json::Value::as_array);
-        failed_before.extend(
-            failed
-                .into_iter()
-                .flatten()
-                .filter_map(serde_json::Value::as_u64),
-        );
+        next = next.max(chunk.end);
+        totals.failed.extend(chunk.failed);
+        totals.inconclusive.extend(chunk.inconclusive);
+        totals.vacuous.extend(chunk.vacuous);
+        totals.acknowledged += chunk.acknowledged;
+        totals.concurrent += chunk.concurrent;
     }
 
+    totals.earlier_seeds = next - first;
     if next > first {
-        println!(
-            "going on from seed {next}; {} failed before",
-            failed_before.len()
-        );
+        let failures = totals.failed.len();
+        println!("going on from seed {next}; {failures} failed before");
     }
-    Ok((next, failed_before))
+    Ok(next)
 }
 
-fn write_down(file: &Path, first: u64, chunk: &Totals) -> Result<(), String> {
-    let failed = |error| format!("{}: {error}", file.display());
-    let mut out = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(file)
-        .map_err(failed)?;
+fn write_down(file: &Path, first: u64, chunk: Totals) -> Result<(), String> {
+    let saved = SavedChunk {
+        first,
+        end: first + chunk.seeds,
+        commit: std::env::var("RAFT_COMMIT").unwrap_or_else(|_| "unknown".into()),
+        failed: chunk.failed,
+        inconclusive: chunk.inconclusive,
+        vacuous: chunk.vacuous,
+        acknowledged: chunk.acknowledged,
+        concurrent: chunk.concurrent,
+    };
+    let line = serde_json::to_string(&saved).expect("numbers and text are valid JSON") + "\n";
 
-    let line = json!({
-        "first": first,
-        "end": first + chunk.seeds,
-        "commit": std::env::var("RAFT_COMMIT").unwrap_or_else(|_| "unknown".into()),
-        "failed": chunk.failed,
-        "inconclusive": chunk.inconclusive,
-        "acknowledged": chunk.acknowledged,
-        "virtual_seconds": chunk.virtual_time.as_secs(),
-    });
-    writeln!(out, "{line}").map_err(failed)
+    // One write, so that Ctrl-C leaves no half of a line.
+    let out = OpenOptions::new().create(true).append(true).open(file);
+    out.and_then(|mut out| out.write_all(line.as_bytes()))
+        .map_err(|error| format!("{}: {error}", file.display()))
 }

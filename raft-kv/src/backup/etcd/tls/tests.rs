@@ -51,6 +51,7 @@ async fn handshake(
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_server_needs_a_trusted_certificate_with_its_name_and_the_key() {
     let p521 = file("test-p521.pem");
     let p256 = self_signed();

@@ -49,6 +49,7 @@ fn decode(alike: &Value, bytes: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "slow; use cargo xtask test"]
 fn malicious_bytes_cause_no_panic_and_little_memory() {
     for (at, (alike, bytes, good)) in crafted().into_iter().enumerate() {
         assert_eq!(

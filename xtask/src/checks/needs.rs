@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
 
 struct Need {
     name: &'static str,
@@ -18,11 +19,16 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 16] = [
+const NEEDS: [Need; 20] = [
     Need {
         name: "aarch64-gcc",
         probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
         advice: "run `apt-get install gcc-aarch64-linux-gnu libc6-dev-arm64-cross`",
+    },
+    Need {
+        name: "cargo-deny",
+        probe: "cargo deny --version",
+        advice: "run `cargo install --locked cargo-deny`",
     },
     Need {
         name: "chromedriver",
@@ -35,6 +41,11 @@ const NEEDS: [Need; 16] = [
         advice: "install the package curl",
     },
     Need {
+        name: "devices",
+        probe: r#"file=$(mktemp -u) && trap 'rm -f "$file"' EXIT && mknod "$file" c 1 3 && cat "$file""#,
+        advice: "run as root, with a TMPDIR that allows devices",
+    },
+    Need {
         name: "dpkg",
         probe: "command -v dpkg-deb && command -v man",
         advice: "use Debian or Ubuntu, and install the package man-db",
@@ -43,6 +54,11 @@ const NEEDS: [Need; 16] = [
         name: "etcdctl",
         probe: "command -v etcdctl",
         advice: "install the package etcd-client",
+    },
+    Need {
+        name: "go",
+        probe: "command -v go",
+        advice: "install Go from https://go.dev/dl",
     },
     Need {
         name: "java",
@@ -95,6 +111,11 @@ const NEEDS: [Need; 16] = [
         advice: "install the package strace",
     },
     Need {
+        name: "valgrind",
+        probe: "command -v valgrind",
+        advice: "install the package valgrind",
+    },
+    Need {
         name: "wine",
         probe: "command -v wine && command -v wineserver",
         advice: "run `apt-get install wine wine64`",
@@ -104,61 +125,65 @@ const NEEDS: [Need; 16] = [
 /// Many containers forbid these, even in CI.
 const NETWORK_NAMESPACES: &str = "network namespaces";
 
-/// Starts the line with which a part in the background reports a [`NotRun`].
-const MARK: &str = "   not run: ";
-
 /// A test or a check that did not run.
-#[derive(Debug, PartialEq)]
-pub(super) struct NotRun {
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct NotRun {
     what: String,
     advice: String,
+    /// Whether CI may pass without it.
+    is_excused: bool,
 }
 
 /// Whether the machine has all that a check needs. If not, notes that the check does not run.
 /// `needs` is a list such as "curl, etcdctl".
 ///
 /// # Errors
-/// A need is unknown. Or it is missing although the variable `CI` is set.
+/// A need is unknown.
 pub(crate) fn are_met(check: &str, needs: &str) -> Result<bool> {
-    let mut missing = Vec::new();
+    let mut are_met = true;
     for name in needs.split(", ") {
         let need = NEEDS.iter().find(|need| need.name == name);
         let need = need.with_context(|| {
-            format!("{check} needs `{name}`, which xtask/src/ci/needs.rs does not list")
+            format!("{check} needs `{name}`, which xtask/src/checks/needs.rs does not list")
         })?;
-        if succeeds(need.probe) {
-            continue;
-        }
 
-        if std::env::var_os("CI").is_some() && name != NETWORK_NAMESPACES {
-            bail!("{check} needs {name}: {}", need.advice);
+        if !succeeds(need.probe) {
+            are_met = false;
+            note(NotRun {
+                what: check.to_owned(),
+                advice: need.advice.to_owned(),
+                is_excused: name == NETWORK_NAMESPACES,
+            });
         }
-        missing.push(need.advice);
     }
+    Ok(are_met)
+}
 
-    if !missing.is_empty() {
-        note_not_run(check, &missing.join("; "));
+/// Runs a check if its needs [are met](are_met).
+pub(crate) fn run_with(check: &str, needs: &str, run: impl FnOnce() -> Result<()>) -> Result<()> {
+    if are_met(check, needs)? {
+        run()?;
     }
-    Ok(missing.is_empty())
+    Ok(())
 }
 
 /// Whether Rust's libraries for a target are installed. If not, notes that the check does not run.
-///
-/// # Errors
-/// They are missing although the variable `CI` is set.
-pub(crate) fn has_target(check: &str, target: &str) -> Result<bool> {
-    if succeeds(&format!(
-        r#"test -d "$(rustc --print target-libdir --target {target})""#
-    )) {
-        return Ok(true);
+pub(crate) fn has_target(check: &str, target: &str) -> bool {
+    let probe = format!(r#"test -d "$(rustc --print target-libdir --target {target})""#);
+    let is_installed = succeeds(&probe);
+    if !is_installed {
+        note_not_run(check, &format!("run `rustup target add {target}`"));
     }
+    is_installed
+}
 
-    let advice = format!("run `rustup target add {target}`");
-    if std::env::var_os("CI").is_some() {
-        bail!("{check} needs another target: {advice}");
-    }
-    note_not_run(check, &advice);
-    Ok(false)
+/// Nobody reads the summary of a CI run that passes. So there, a check that did not run fails.
+pub(super) fn are_tolerated(not_run: &[NotRun]) -> Result<()> {
+    ensure!(
+        std::env::var_os("CI").is_none() || not_run.iter().all(|check| check.is_excused),
+        "a check could not run, and the variable CI is set"
+    );
+    Ok(())
 }
 
 fn succeeds(script: &str) -> bool {
@@ -168,16 +193,21 @@ fn succeeds(script: &str) -> bool {
 }
 
 /// Notes for the summary that a check does not run, and what would let it run.
-pub(super) fn note_not_run(what: &str, advice: &str) {
-    println!("{MARK}{what}; {advice}");
-    noted().push(NotRun {
+pub(crate) fn note_not_run(what: &str, advice: &str) {
+    note(NotRun {
         what: what.to_owned(),
         advice: advice.to_owned(),
+        is_excused: false,
     });
 }
 
+fn note(check: NotRun) {
+    println!("   not run: {}; {}", check.what, check.advice);
+    noted().push(check);
+}
+
 /// What this process has noted since the last call.
-pub(super) fn take_noted() -> Vec<NotRun> {
+pub(crate) fn take_noted() -> Vec<NotRun> {
     std::mem::take(&mut noted())
 }
 
@@ -186,20 +216,8 @@ fn noted() -> MutexGuard<'static, Vec<NotRun>> {
     NOTED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What another process has noted, according to its output.
-pub(super) fn noted_in(output: &str) -> Vec<NotRun> {
-    let parse = |line: &str| {
-        let (what, advice) = line.strip_prefix(MARK)?.split_once("; ")?;
-        Some(NotRun {
-            what: what.to_owned(),
-            advice: advice.to_owned(),
-        })
-    };
-    output.lines().filter_map(parse).collect()
-}
-
 /// Lists the checks that did not run, under what each needs. Empty if all ran.
-pub(super) fn summary<'a>(not_run: impl Iterator<Item = &'a NotRun>) -> String {
+pub(crate) fn summary<'a>(not_run: impl Iterator<Item = &'a NotRun>) -> String {
     let mut by_advice: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for check in not_run {
         by_advice
@@ -210,7 +228,7 @@ pub(super) fn summary<'a>(not_run: impl Iterator<Item = &'a NotRun>) -> String {
 
     let paragraph = |(advice, checks): (&str, Vec<&str>)| {
         let checks = checks.join("\n  ");
-        format!("\nThese did NOT run. To run them, {advice}:\n  {checks}\n")
+        format!("\nThese could NOT run. To run them, {advice}:\n  {checks}\n")
     };
     by_advice.into_iter().map(paragraph).collect()
 }
@@ -220,15 +238,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_summary_names_what_did_not_run_in_another_process() {
-        let output =
-            format!("{MARK}a::x; get A\ntest b ... ok\n{MARK}c; get C; get D\n{MARK}a::y; get A\n");
+    fn the_summary_lists_checks_under_what_they_need() {
+        let checks = [("a::x", "get A"), ("c", "get C"), ("a::y", "get A")];
+        let checks = checks.map(|(what, advice)| NotRun {
+            what: what.into(),
+            advice: advice.into(),
+            is_excused: false,
+        });
+
         assert_eq!(
-            summary(noted_in(&output).iter()),
-            "\nThese did NOT run. To run them, get A:\n  a::x\n  a::y\n\
-             \nThese did NOT run. To run them, get C; get D:\n  c\n"
+            summary(checks.iter()),
+            "\nThese could NOT run. To run them, get A:\n  a::x\n  a::y\n\
+             \nThese could NOT run. To run them, get C:\n  c\n"
         );
-        assert_eq!(summary(noted_in("test b ... ok\n").iter()), "");
     }
 
     #[test]

@@ -1,0 +1,31 @@
+//! A campaign that is resumed has the same result as one without an interruption.
+
+use std::process::Command;
+
+use serde_json::json;
+
+/// Resumes a campaign whose ten seeds have all run. Two of them are in the list with this name.
+fn status_with_seeds_in(list: Option<&str>) -> Option<i32> {
+    let mut saved = json!({
+        "first": 1, "end": 11, "commit": "a", "acknowledged": 9, "concurrent": 9,
+        "failed": [], "inconclusive": [], "vacuous": [],
+    });
+    if let Some(list) = list {
+        saved[list] = json!([3, 4]);
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, saved.to_string()).unwrap();
+
+    let mut simulator = Command::new(env!("CARGO_BIN_EXE_raft-kv-sim"));
+    simulator.args(["--seeds=10", "--resume"]).arg(file.path());
+    simulator.output().unwrap().status.code()
+}
+
+#[test]
+fn a_resumed_campaign_forgets_no_reason_to_fail() {
+    assert_eq!(status_with_seeds_in(None), Some(0));
+
+    for list in ["failed", "inconclusive", "vacuous"] {
+        assert_eq!(status_with_seeds_in(Some(list)), Some(1), "{list}");
+    }
+}

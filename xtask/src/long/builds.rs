@@ -1,0 +1,38 @@
+//! The parts that check dependencies and benchmarks, and run none of our code.
+
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::cargo;
+use crate::checks::{all_pass, needs, passes};
+use crate::ci::{cargo_passes, package_compiles};
+
+/// Runs a check of cargo-deny, with the rules in `deny.toml`.
+pub(super) fn cargo_deny(check: &str) -> Result<()> {
+    needs::run_with(&format!("cargo deny check {check}"), "cargo-deny", || {
+        cargo_passes(&["deny", "--locked", "check", check], &[])
+    })
+}
+
+pub(super) fn benchmarks() -> Result<()> {
+    all_pass([
+        package_compiles("raft-log/bench/Cargo.toml", &[]),
+        package_compiles("raft-core/bench/Cargo.toml", &[]),
+        // Without its node of hiqlite, which takes minutes and uses none of our crates.
+        package_compiles("raft-kv/node/sqlite/bench/Cargo.toml", &[]),
+        package_compiles("raft-kv/bench/Cargo.toml", &[]),
+        tool_passes("cc", "-fsyntax-only -Wall -Werror raft-kv/bench/floor.c"),
+        needs::run_with("the build of etcd-load", "go", || {
+            tool_passes("go", "vet -C raft-kv/bench/etcd-load")
+        }),
+    ])
+}
+
+/// Runs a program other than cargo in the repository.
+fn tool_passes(program: &str, arguments: &str) -> Result<()> {
+    println!("   {program} {arguments}");
+    let mut command = Command::new(program);
+    command.current_dir(cargo::workspace_root());
+    passes(command.args(arguments.split(' ')))
+}

@@ -1,0 +1,191 @@
+//! `cargo xtask long`: the checks that take too long for each change, or that can fail without one.
+//!
+//! The parts run one after the other. Each result is saved at once (`record.rs`), so the same
+//! command continues an interrupted run.
+
+mod builds;
+mod record;
+mod seeds;
+
+use anyhow::{Result, ensure};
+use clap::Args;
+
+use self::record::Record;
+use self::seeds::Seeds;
+use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
+use crate::{cargo, ci, git, kubernetes, portability, robustness};
+
+/// Run the checks that CI leaves out, which takes hours
+///
+/// Skip the parts that have passed on this commit, so that the same command continues after Ctrl-C.
+/// Succeed only if all selected parts have run and passed.
+#[derive(Args)]
+#[command(after_help = "\
+Examples:
+  cargo xtask long --status
+  cargo xtask long --skip portability,kubernetes
+  cargo xtask long --only sim --seeds 20000")]
+pub struct Arguments {
+    #[command(flatten)]
+    selection: Selection,
+    /// Print the latest result of each part, and run nothing
+    #[arg(long)]
+    status: bool,
+    /// Also run the parts that have passed on this commit
+    #[arg(long)]
+    again: bool,
+    /// Number of seeds for the part `sim`; the other random parts grow in proportion
+    #[arg(long, value_name = "N", default_value = "2000", value_parser = clap::value_parser!(u64).range(100..=10_000_000))]
+    seeds: u64,
+    /// First seed [default: a random one, which a part keeps until it passes]
+    #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(..1 << 62))]
+    first: Option<u64>,
+}
+
+type LongPart = Part<fn(Seeds) -> Result<()>>;
+
+const PARTS: [LongPart; 13] = [
+    Part {
+        name: "advisories",
+        what: "no dependency has a security advisory, or was yanked",
+        run: |_| builds::cargo_deny("advisories"),
+    },
+    Part {
+        name: "licences",
+        what: "all dependencies have permissive licences",
+        run: |_| builds::cargo_deny("licenses"),
+    },
+    Part {
+        name: "benchmarks",
+        what: "the benchmarks compile",
+        run: |_| builds::benchmarks(),
+    },
+    Part {
+        name: "packages",
+        what: "each crate compiles from its package",
+        run: |_| ci::packages::verify(),
+    },
+    Part {
+        name: "properties",
+        what: "property tests and other random tests, with many fresh seeds",
+        run: seeds::properties,
+    },
+    Part {
+        name: "sim",
+        what: "simulated clusters, with fresh seeds",
+        run: |seeds| seeds::simulate("store", seeds, &[]),
+    },
+    Part {
+        name: "sim-database",
+        what: "simulated clusters with a database",
+        run: |seeds| seeds::simulate("database", seeds.divided_by(4), &["--database"]),
+    },
+    Part {
+        name: "sim-reads",
+        what: "simulated clusters with reads at all nodes",
+        run: |seeds| seeds::simulate("reads", seeds.divided_by(8), &["--reads-at-all-nodes"]),
+    },
+    Part {
+        name: "sim-standby",
+        what: "simulated replacements by standbys, under network faults",
+        run: |seeds| seeds::simulate("standby", seeds.divided_by(8), &seeds::STANDBY),
+    },
+    Part {
+        name: "traces",
+        what: "simulated clusters follow the TLA+ specification",
+        run: |seeds| seeds::traces(seeds.divided_by(50)),
+    },
+    Part {
+        name: "kubernetes",
+        what: "Kubernetes' storage tests",
+        run: |_| needs::run_with("Kubernetes' storage tests", "go", kubernetes::storage_tests),
+    },
+    Part {
+        name: "robustness",
+        what: "etcd's robustness validation",
+        run: |seeds| {
+            let Seeds { first, count } = seeds.divided_by(20);
+            needs::run_with("etcd's validation", "go", || robustness::long(first, count))
+        },
+    },
+    Part {
+        name: "portability",
+        what: "all of `cargo xtask portability`",
+        run: |_| portability::all(),
+    },
+];
+
+/// Runs the selected parts that have not passed on this commit.
+///
+/// # Errors
+/// If one of them fails, or cannot run.
+pub fn run(arguments: &Arguments) -> Result<()> {
+    match arguments.selection.task(&PARTS)? {
+        Task::List => checks::list(&PARTS),
+        Task::Start(_) if arguments.status => print_table(&Record::read(&folder())?)?,
+        Task::Start(parts) => run_parts(&parts, arguments)?,
+        Task::Report(part, file) => {
+            let seeds = Seeds {
+                first: arguments.first.expect("`run_part` passes it"),
+                count: arguments.seeds,
+            };
+            checks::report(part.name, file, || (part.run)(seeds))?;
+        }
+    }
+    Ok(())
+}
+
+fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
+    let _lock = record::lock(&folder())?;
+    let mut record = Record::read(&folder())?;
+
+    let mut outcomes = Vec::new();
+    for part in parts {
+        outcomes.push(run_part(part, &mut record, arguments)?);
+    }
+
+    print_table(&record)?;
+    checks::conclude(&format!("long --seeds {}", arguments.seeds), &outcomes)?;
+    ensure!(
+        outcomes.iter().all(Outcome::is_ok),
+        "some checks could not run; install what they need, or leave their parts out with --skip"
+    );
+    Ok(())
+}
+
+fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Result<Outcome> {
+    let commit = git::commit()?;
+    let may_skip = !arguments.again && arguments.first.is_none();
+    if may_skip && let Some(outcome) = record.passed(part.name, &commit, arguments.seeds) {
+        println!(
+            "── {}: has passed on {commit}; --again repeats it",
+            part.name
+        );
+        return Ok(outcome.clone());
+    }
+
+    let first = arguments.first.or(record.unfinished_seed(part.name));
+    let seeds = Seeds {
+        first: first.unwrap_or_else(seeds::fresh),
+        count: arguments.seeds,
+    };
+    record.begin(part.name, &commit, seeds)?;
+
+    let first = format!("--first={}", seeds.first);
+    let count = format!("--seeds={}", seeds.count);
+    let outcome = part.start(&["long", &first, &count], Mode::Foreground);
+
+    record.end(&outcome, &git::commit()?)?;
+    Ok(outcome)
+}
+
+fn print_table(record: &Record) -> Result<()> {
+    println!("\n{}", record.table(&PARTS.map(|part| part.name)));
+    println!("The source is now at {}.", git::commit()?);
+    Ok(())
+}
+
+/// The folder for results and progress.
+fn folder() -> std::path::PathBuf {
+    cargo::workspace_root().join("target/long")
+}

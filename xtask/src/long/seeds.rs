@@ -1,0 +1,90 @@
+//! The parts that try other seeds than CI does.
+
+use std::process::Command;
+
+use anyhow::Result;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::checks::{needs, passes};
+use crate::sim::Programs;
+use crate::test::{self, Options, Test, TestProgram};
+use crate::{cargo, git, spec};
+
+/// The options of the simulator for many replacements by standbys.
+pub(super) const STANDBY: [&str; 2] = [
+    "--exactly",
+    "standby,partition,loss,reorder,replay,reset,black-hole",
+];
+
+/// The libraries from which tests get their seeds.
+const SEED_SOURCES: [&str; 2] = ["proptest", "xtask-testing"];
+
+/// Consecutive seeds.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(super) struct Seeds {
+    pub(super) first: u64,
+    pub(super) count: u64,
+}
+
+impl Seeds {
+    pub(super) fn divided_by(self, divisor: u64) -> Seeds {
+        Seeds {
+            first: self.first,
+            count: self.count.div_ceil(divisor),
+        }
+    }
+}
+
+/// Draws a first seed. CI uses lower ones, and for the simulator, higher ones are only variants.
+pub(super) fn fresh() -> u64 {
+    fastrand::u64(1_000_000..900_000_000)
+}
+
+/// Runs a campaign of the simulator, which saves its progress under this name.
+pub(super) fn simulate(name: &str, seeds: Seeds, options: &[&str]) -> Result<()> {
+    let commit = git::commit()?;
+    let progress = super::folder().join(format!("{name}-{commit}-{}.jsonl", seeds.first));
+
+    let mut simulator = Command::new(Programs::build()?.simulator);
+    simulator.env("RAFT_COMMIT", commit).args(options);
+    simulator.arg(format!("--first={}", seeds.first));
+    simulator.arg(format!("--seeds={}", seeds.count));
+    passes(simulator.arg("--resume").arg(&progress))?;
+
+    // Otherwise, a run with the same seeds would have nothing left to do.
+    Ok(std::fs::remove_file(progress)?)
+}
+
+pub(super) fn traces(seeds: Seeds) -> Result<()> {
+    needs::run_with("the TLA+ specification", "java", || {
+        spec::check_traces(seeds.first, seeds.count)
+    })
+}
+
+/// Runs all tests of the crates that have random ones. So a new test needs no entry in a list.
+pub(super) fn properties(seeds: Seeds) -> Result<()> {
+    let mut packages = cargo::packages()?;
+    packages.retain(has_random_tests);
+    let mut programs = TestProgram::all()?;
+    programs.retain(|program| packages.iter().any(|it| it["name"] == *program.package));
+
+    let options = Options {
+        environment: vec![
+            ("PROPTEST_RNG_SEED", seeds.first.to_string()),
+            ("PROPTEST_CASES", seeds.count.to_string()),
+            ("RAFT_FIRST_SEED", seeds.first.to_string()),
+            ("RAFT_SEED_FACTOR", seeds.divided_by(100).count.to_string()),
+            ("RAFT_EVERY_BIT", "1".to_owned()),
+        ],
+        timeout: None,
+    };
+    let needs_only_rust = |test: &Test| test.mark.needs.is_none();
+    test::run_selected(&programs, needs_only_rust, &options)
+}
+
+fn has_random_tests(package: &Value) -> bool {
+    let dependencies = package["dependencies"].as_array().into_iter().flatten();
+    let mut names = dependencies.filter_map(|dependency| dependency["name"].as_str());
+    names.any(|name| SEED_SOURCES.contains(&name))
+}

@@ -1,0 +1,63 @@
+//! `cargo xtask ci` reports truthfully. Scripts take the place of the programs that it calls.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use crate::cluster_command::xtask;
+
+struct Report {
+    has_passed: bool,
+    printed: String,
+}
+
+impl Report {
+    /// The result of a part in the table.
+    fn result(&self, part: &str) -> &str {
+        let (_, table) = self.printed.split_once("processor\n").expect(&self.printed);
+        let row = table.lines().find(|row| row.starts_with(part)).unwrap();
+        row.split_whitespace().nth(1).unwrap()
+    }
+}
+
+/// Runs some parts on a machine that has only a Rust of the far future.
+fn ci(parts: &str, cargo_script: &str, variables: &[(&str, &str)]) -> Report {
+    let folder = tempfile::tempdir().unwrap();
+    for (name, script) in [("cargo", cargo_script), ("rustc", "echo rustc 9.0.0")] {
+        let path = folder.path().join(name);
+        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
+    let mut command = xtask();
+    command.env_clear().env("PATH", folder.path());
+    command.envs(variables.iter().copied());
+    let output = command.args(["ci", "--only", parts]).output().unwrap();
+
+    Report {
+        has_passed: output.status.success(),
+        printed: String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+    }
+}
+
+#[test]
+fn a_failure_or_a_crash_stops_no_other_part() {
+    let cargo = "case $1 in test) exit 1;; fmt) kill -9 $PPID;; esac";
+
+    let report = ci("doc,fmt,test", cargo, &[]);
+
+    assert!(!report.has_passed);
+    let results = ["test", "fmt", "doc"].map(|part| report.result(part));
+    assert_eq!(results, ["FAILED", "FAILED", "ok"]);
+    assert!(report.printed.ends_with("cargo xtask ci --only test,fmt\n"));
+}
+
+#[test]
+fn a_check_that_cannot_run_is_never_ok() {
+    let by_hand = ci("oldest-rust", "true", &[]);
+    assert_eq!(by_hand.result("oldest-rust"), "incomplete");
+    assert!(by_hand.printed.contains("rustup toolchain install"));
+
+    let unattended = ci("oldest-rust", "true", &[("CI", "true")]);
+    assert_eq!(unattended.result("oldest-rust"), "FAILED");
+    assert!(!unattended.has_passed);
+}
