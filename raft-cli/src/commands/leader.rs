@@ -96,10 +96,16 @@ fn print(context: &mut Context, overview: &Overview) -> Outcome {
 
 /// Waits until there is a leader. Returns the status of all members.
 pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failure> {
+    let mut earlier = None;
     loop {
         let overview = overview(context, context.status_timeout()).await;
         if overview.leader().is_some() {
             return Ok(overview);
+        }
+
+        // An attempt that the deadline has interrupted says less about the members.
+        if Instant::now() >= context.deadline {
+            return Err(no_leader(&earlier.unwrap_or(overview)));
         }
 
         let is_late = Instant::now() + RETRY_INTERVAL >= context.deadline;
@@ -107,6 +113,8 @@ pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failu
         if is_late || context.client().reason_to_stop().is_some() {
             return Err(no_leader(&overview));
         }
+
+        earlier = Some(overview);
         sleep(RETRY_INTERVAL).await;
     }
 }
