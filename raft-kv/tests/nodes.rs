@@ -5,8 +5,9 @@ use std::panic::Location;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raft_kv::api::Admin;
 use raft_kv::backup::{RestoreOptions, restore};
-use raft_kv::client::{Client, Options};
+use raft_kv::client::{AdminError, Client, Options};
 use raft_kv::{Exit, NodeConfig, Server, ServerConfig};
 use raft_node::NodeControl;
 use tempfile::TempDir;
@@ -57,6 +58,19 @@ pub(crate) fn patient() -> Options {
 /// A patient client that knows one address.
 pub(crate) fn client_of(address: &str) -> Client {
     Client::connect([address], patient()).unwrap()
+}
+
+/// Why the leader refuses an operator's request.
+pub(crate) async fn refusal(client: &Client, admin: Admin) -> String {
+    let hasty = client.timeout(SHORT_TIMEOUT);
+    found(
+        async || match hasty.admin(admin.clone()).await.unwrap_err() {
+            AdminError::Refused(why) => Some(why.to_string()),
+            // The client asks until its deadline, so a stall can interrupt the last attempt.
+            AdminError::NotApplied(_) | AdminError::Unknown(_) => None,
+        },
+    )
+    .await
 }
 
 /// Whether the problems in a status are none, apart from a slow disk. One stall can cause that.

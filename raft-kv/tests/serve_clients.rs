@@ -15,7 +15,7 @@ use raft_kv_store::{Settings, with_sessions};
 use raft_net_tcp::{Dial, Link, Local, Role};
 use raft_node_runtime::Handle;
 
-use crate::nodes::{Nodes, client_of, configs, patient_network, soon, until};
+use crate::nodes::{Nodes, PATIENCE, client_of, configs, patient_network, soon, until};
 
 /// Connects as a client with a limit on the size of received frames.
 async fn connect(address: &str, frame_bytes_max: u32) -> Link {
@@ -177,7 +177,9 @@ async fn a_node_that_stops_ends_its_watches() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_waits_until_the_state_contains_it() {
     let home = tempfile::tempdir().unwrap();
-    let config = configs(home.path(), 1).remove(0);
+    let mut config = configs(home.path(), 1).remove(0);
+    // A renewal fails after two election timeouts.
+    config.election_timeout = PATIENCE;
     let settings = Settings {
         long_ttl_ms: 10,
         ..Settings::default()

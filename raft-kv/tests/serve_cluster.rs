@@ -13,7 +13,7 @@ use raft_node_replica::bootstrap::BootstrapError;
 
 use crate::free_ports::{addresses, port};
 use crate::nodes::{
-    Nodes, SHORT_TIMEOUT, client_of, is_well, patient, patient_network, soon, stop, until,
+    Nodes, client_of, is_well, patient, patient_network, refusal, soon, stop, until,
 };
 
 /// Asks the node at an address for its status until `what` is true for its error.
@@ -317,8 +317,7 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
     let other = Server::start(other).await.unwrap();
     let address = other.local_addr().to_string();
     let add = |force| add(id, &address, false, force);
-    let quick = client.timeout(SHORT_TIMEOUT);
-    let refused = quick.admin(add(false)).await.unwrap_err().to_string();
+    let refused = refusal(&client, add(false)).await;
     assert!(refused.contains("still answers"), "{refused}");
     // The status has a row for both, and says which one to stop.
     let impostor = async |address: &str| {
@@ -394,14 +393,10 @@ async fn correct(client: &Client, address: &str, moved: u64, to: &str) {
 async fn a_member_with_a_wrong_address_stays_connected() {
     let (mut nodes, client) = Nodes::working(2).await;
     let wrong = addresses(1)[&1].clone();
-    let hasty = client.timeout(SHORT_TIMEOUT);
-    let refused = hasty.admin(update(2, &wrong)).await.unwrap_err();
-    assert!(refused.to_string().contains("--force"), "{refused}");
-    let other = hasty
-        .admin(update(2, &nodes.cluster[&1]))
-        .await
-        .unwrap_err();
-    assert!(other.to_string().contains("address of node 1"), "{other}");
+    let refused = refusal(&client, update(2, &wrong)).await;
+    assert!(refused.contains("--force"), "{refused}");
+    let other = refusal(&client, update(2, &nodes.cluster[&1])).await;
+    assert!(other.contains("address of node 1"), "{other}");
 
     let forced = Admin::UpdateMember {
         id: 2,

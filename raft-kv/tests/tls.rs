@@ -19,7 +19,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
 use crate::nodes::{
-    SHORT_TIMEOUT, config, is_well, patient, patient_network, soon, steady, stop, until,
+    SHORT_TIMEOUT, config, is_well, patient, patient_network, refusal, soon, steady, stop, until,
 };
 use crate::{binary, free_ports};
 use certificates::{Authority, replace};
@@ -247,9 +247,7 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
     };
     // The leader refuses operators until it has caught up after its start.
     soon(admin.admin(Admin::HashState)).await.unwrap();
-    let quick = admin.timeout(SHORT_TIMEOUT);
-    let refused = quick.admin(add(4, &other)).await.unwrap_err();
-    let why = refused.to_string();
+    let why = refusal(&admin, add(4, &other)).await;
     assert!(
         why.contains("5.node.raft-kv.internal") && why.contains("4.node.raft-kv.internal"),
         "{why}"

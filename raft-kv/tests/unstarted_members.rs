@@ -120,7 +120,7 @@ async fn a_member_is_bound_to_one_data_directory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_member_is_not_bound_to_a_removed_node_that_still_runs() {
-    let (mut nodes, client) = Nodes::working(3).await;
+    let (mut nodes, client) = Nodes::steady(3).await;
     let id = 1 + nodes.leader(&client).await % 3;
     let old = member_when(&client, id, |_| true).await;
     let removed = nodes.running.remove(&id).unwrap();

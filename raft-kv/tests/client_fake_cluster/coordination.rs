@@ -614,7 +614,6 @@ async fn the_error_names_a_key_that_blocks_a_lock_forever() {
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_thousand_contenders_send_a_bounded_number_of_requests_each() {
-    ignore_stalls();
     const CONTENDERS: usize = 1000;
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);

@@ -568,6 +568,7 @@ async fn only_the_user_who_used_up_its_share_gets_no_space() {
         config
     })
     .await;
+    soon(nodes.running[&1].ready()).await.unwrap();
     let curl = Curl::new(&nodes, 1);
     let [eve, web] = ["eve", "web"].map(|user| curl.certified(&nodes.ca.user(user)));
     block_in_place(|| {

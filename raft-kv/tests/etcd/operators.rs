@@ -64,7 +64,7 @@ async fn members_are_added_promoted_moved_and_removed() {
 /// Scripts expect that it has ended, and delete its data next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adding_the_address_of_a_removed_node_does_not_bring_it_back() {
-    let (nodes, client) = Nodes::working(2).await;
+    let (nodes, client) = Nodes::steady(2).await;
     let leader = nodes.leader(&client).await;
     let removed = 3 - leader;
     let etcd = Etcd {

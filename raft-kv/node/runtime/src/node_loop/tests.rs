@@ -79,6 +79,8 @@ fn backup() -> (Request, oneshot::Receiver<Copied>) {
 
 async fn start(dir: &Path) -> Running<AnyService> {
     let config = NodeConfig {
+        // After a few timeouts without a leader, it would answer reads before it has a state.
+        election_timeout: Duration::from_secs(60),
         segment_bytes: 1 << 20,
         listen: "127.0.0.1:0".into(),
         ..NodeConfig::new(1, dir, BTreeMap::from([(1, "127.0.0.1:1".to_owned())]))
