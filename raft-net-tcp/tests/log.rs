@@ -55,6 +55,9 @@ async fn a_proxy_without_a_node_is_logged_once() {
         .with_writer(log.clone())
         .with_ansi(false)
         .finish();
+    // With only one subscriber, tracing turns a message off for all threads if the thread of
+    // another test reaches it first.
+    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     // The runtime has one thread, so the subscriber also gets the messages of the peer's tasks.
     let _guard = tracing::subscriber::set_default(subscriber);
 
