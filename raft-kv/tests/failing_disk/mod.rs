@@ -235,7 +235,8 @@ async fn a_list_of_members_that_cannot_be_written_is_reported() {
 #[ignore = "slow; use cargo xtask test"]
 async fn a_history_file_that_was_deleted_is_reported() {
     let cluster = Cluster::working(1, NEVER).await;
-    cluster.write(2, MIB).await;
+    // More than the history keeps in memory. Otherwise, the report would end within a second.
+    cluster.write(20, MIB).await;
     until(async || cluster.delete(1, "history-") > 0).await;
     cluster.shows(1, "it was deleted", &failing("check")).await;
 }
