@@ -441,6 +441,7 @@ fn a_silent_cluster_ends_the_command_in_time() {
 
 /// A command that reads from the terminal is moved to the foreground.
 #[test]
+#[ignore = "needs script"]
 #[cfg(target_os = "linux")]
 fn a_command_can_read_from_the_terminal() {
     let world = World::new(1);

@@ -432,6 +432,7 @@ fn a_large_revert_does_not_start_without_the_right_to_finish() {
 
 /// Follows the advice of `history`, as a new user would.
 #[test]
+#[ignore = "needs script"]
 #[cfg(target_os = "linux")]
 fn at_a_terminal_history_names_the_revert_and_revert_asks() {
     let world = World::new(1);

@@ -63,6 +63,7 @@ impl Terminal {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn deleting_a_prefix_needs_a_yes() {
     let world = world();
     // The question must appear although the output does not.
@@ -80,6 +81,7 @@ fn deleting_a_prefix_needs_a_yes() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn ctrl_c_answers_no_and_the_shell_continues() {
     let world = world();
     let mut terminal = Terminal::start(&world, "shell");
@@ -93,6 +95,7 @@ fn ctrl_c_answers_no_and_the_shell_continues() {
 }
 
 #[test]
+#[ignore = "needs script"]
 fn tab_completes_a_key_up_to_each_slash() {
     let world = world();
     let mut terminal = Terminal::start(&world, "shell");

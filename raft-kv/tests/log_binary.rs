@@ -226,7 +226,7 @@ async fn inspecting_a_log_needs_no_write_permission_and_changes_nothing() {
     let chmod = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
     // Copy the program to a place that this user can access.
     let program = killed.home.path().join("raft-kv");
-    fs::copy(env!("CARGO_BIN_EXE_raft-kv"), &program).unwrap();
+    crate::binary::copy_to(&program);
     for file in fs::read_dir(&dir).unwrap() {
         chmod(&file.unwrap().path(), 0o444).unwrap();
     }

@@ -202,11 +202,7 @@ fn an_error_about_the_files_of_another_user_has_a_hint() {
     let home = tempfile::tempdir().unwrap();
     let program = home.path().join("raft-kv");
     let dir = home.path().join("data");
-    // A file that is open for writing cannot be run. If this process wrote it, the children of
-    // other tests could inherit it.
-    let mut copy = Command::new("cp");
-    copy.arg(env!("CARGO_BIN_EXE_raft-kv")).arg(&program);
-    assert!(copy.status().unwrap().success());
+    crate::binary::copy_to(&program);
     fs::create_dir(&dir).unwrap();
     let chmod = |path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     chmod(home.path(), 0o755);

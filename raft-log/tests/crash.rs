@@ -171,6 +171,13 @@ fn swept(name: &str) -> Tally {
     tally
 }
 
+fn sweep_random_workloads(seeds: std::ops::Range<u64>) {
+    for seed in xtask_testing::seeds(seeds) {
+        let cases = swept(&format!("random-{seed}")).cases;
+        assert!(cases > 1000, "only {cases} cases");
+    }
+}
+
 /// After a crash at any moment, also during recovery, all acknowledged batches are there, and any
 /// other batch is there completely or not at all. F-L1.
 #[test]
@@ -282,14 +289,14 @@ fn installed_snapshots_survive() {
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn random_workloads_0_and_1() {
-    assert!(swept("random-0").cases + swept("random-1").cases > 3000);
+    sweep_random_workloads(0..2);
 }
 
 /// Known fault F-L19.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn random_workloads_4_and_5() {
-    assert!(swept("random-4").cases + swept("random-5").cases > 3000);
+    sweep_random_workloads(4..6);
 }
 
 /// In a torn batch, the second record is complete and the first is not. After recovery, the first

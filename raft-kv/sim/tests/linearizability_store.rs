@@ -95,7 +95,7 @@ fn plan(operations: usize) -> Plan {
 }
 
 fn each_kind(mut run: impl FnMut(u64, Asks)) {
-    for seed in 0..2 {
+    for seed in xtask_testing::seeds(0..2) {
         for keys in [1, 3, 40] {
             for ranges_percent in [0, 20] {
                 for unique_values in [true, false] {

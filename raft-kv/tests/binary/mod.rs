@@ -149,3 +149,11 @@ pub(crate) fn refused_with(arguments: &[String], status: i32, says: &[&str]) {
         says,
     );
 }
+
+/// Copies the program, in another process. Otherwise, a child of another test could inherit the
+/// open file for a moment, and Linux refuses to run a file that is open for writing.
+pub(crate) fn copy_to(path: &std::path::Path) {
+    let mut copy = Command::new("cp");
+    copy.arg(env!("CARGO_BIN_EXE_raft-kv")).arg(path);
+    assert!(copy.status().unwrap().success());
+}

@@ -7,15 +7,17 @@ pub(crate) mod needs;
 mod summary;
 
 use std::fs::{self, File};
+use std::os::unix::process::{CommandExt, parent_id};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use xtask_process::usage;
+use xtask_process::{Signal, signal_group, usage};
 
 use self::needs::NotRun;
 pub(crate) use self::summary::{HEADINGS, conclude, print_table};
@@ -141,7 +143,7 @@ impl<Run> Part<Run> {
         };
         process.args(command).args(["--only", self.name]);
         process.arg("--report-to").arg(&report);
-        let ended = passes(process.stdin(Stdio::null()));
+        let ended = passes(process.stdin(Stdio::null()).process_group(0));
 
         if mode == Mode::Background {
             let output = fs::read(&log)?;
@@ -164,6 +166,8 @@ fn in_background(program: &Path, log: File) -> Result<Command> {
 
 /// Runs a part in this process, and writes its outcome to a file.
 pub(crate) fn report(name: &str, file: &Path, run: impl FnOnce() -> Result<()>) -> Result<()> {
+    end_with_parent();
+
     let begun = Instant::now();
     let result = run();
     let not_run = needs::take_noted();
@@ -183,6 +187,17 @@ pub(crate) fn report(name: &str, file: &Path, run: impl FnOnce() -> Result<()>) 
     };
     fs::write(file, serde_json::to_vec(&outcome)?)
         .with_context(|| format!("cannot write {}", file.display()))
+}
+
+/// Ends the process group of this part when the command has ended, be it by Ctrl-C or `kill -9`.
+fn end_with_parent() {
+    let parent = parent_id();
+    thread::spawn(move || {
+        while parent_id() == parent {
+            thread::sleep(Duration::from_millis(100));
+        }
+        signal_group(std::process::id(), Signal::TERM)
+    });
 }
 
 /// Prints what each part checks.

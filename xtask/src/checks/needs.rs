@@ -19,7 +19,7 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 20] = [
+const NEEDS: [Need; 21] = [
     Need {
         name: "aarch64-gcc",
         probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
@@ -104,6 +104,11 @@ const NEEDS: [Need; 20] = [
         name: "qemu",
         probe: "command -v qemu-aarch64",
         advice: "run `apt-get install qemu-user`",
+    },
+    Need {
+        name: "script",
+        probe: "command -v script",
+        advice: "install `script`, from util-linux",
     },
     Need {
         name: "strace",

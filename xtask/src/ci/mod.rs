@@ -40,7 +40,12 @@ const PARTS: [Part; 24] = [
     Part {
         name: "test",
         what: "`cargo test`: the quick tests, and those in the documentation",
-        run: || cargo_passes(&["test", "--no-fail-fast"], &[]),
+        run: || {
+            cargo_passes(
+                &["test", "--no-fail-fast", "--config=.ci/timeout.toml"],
+                &[],
+            )
+        },
     },
     Part {
         name: "fmt",
@@ -277,7 +282,7 @@ fn has_no_warnings(arguments: &[&str]) -> Result<()> {
     // The second time, cargo compiles nothing, and prints only the warnings again.
     let output = cargo::command(&[arguments, &["--quiet"]].concat()).output()?;
     let warnings = String::from_utf8_lossy(&output.stderr);
-    ensure!(warnings.is_empty(), "there are warnings; see above");
+    ensure!(warnings.is_empty(), "there are warnings:\n{warnings}");
     Ok(())
 }
 

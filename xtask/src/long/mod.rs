@@ -42,11 +42,14 @@ pub struct Arguments {
     first: Option<u64>,
 }
 
+/// This part is never skipped, because its result changes without a commit.
+const ADVISORIES: &str = "advisories";
+
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
 const PARTS: [LongPart; 13] = [
     Part {
-        name: "advisories",
+        name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
         run: |_| builds::cargo_deny("advisories"),
     },
@@ -155,7 +158,7 @@ fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
 
 fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Result<Outcome> {
     let commit = git::commit()?;
-    let may_skip = !arguments.again && arguments.first.is_none();
+    let may_skip = !arguments.again && arguments.first.is_none() && part.name != ADVISORIES;
     if may_skip && let Some(outcome) = record.passed(part.name, &commit, arguments.seeds) {
         println!(
             "── {}: has passed on {commit}; --again repeats it",
@@ -164,10 +167,10 @@ fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Resu
         return Ok(outcome.clone());
     }
 
-    let first = arguments.first.or(record.unfinished_seed(part.name));
-    let seeds = Seeds {
-        first: first.unwrap_or_else(seeds::fresh),
-        count: arguments.seeds,
+    let count = arguments.seeds;
+    let seeds = match arguments.first {
+        Some(first) => Seeds { first, count },
+        None => record.next_seeds(part.name, Seeds::fresh(count)),
     };
     record.begin(part.name, &commit, seeds)?;
 

@@ -25,12 +25,6 @@ struct Attempt {
     outcome: Option<Outcome>,
 }
 
-impl Attempt {
-    fn passed(&self) -> Option<&Outcome> {
-        self.outcome.as_ref().filter(|outcome| outcome.is_ok())
-    }
-}
-
 /// Creates the folder of the record. Keeps other runs out of it until the result is dropped.
 pub(super) fn lock(folder: &Path) -> Result<File> {
     let file = fs::create_dir_all(folder).and_then(|()| File::create(folder.join("lock")));
@@ -60,17 +54,22 @@ impl Record {
         if attempt.commit != commit || attempt.seeds.count < seeds {
             return None;
         }
-        attempt.passed()
+        attempt.outcome.as_ref().filter(|outcome| outcome.is_ok())
     }
 
-    /// The first seed of an attempt that has not passed. The next attempt uses it too, so that
-    /// luck cannot make a failure disappear.
-    pub(super) fn unfinished_seed(&self, part: &str) -> Option<u64> {
-        let attempt = self.attempts.get(part)?;
-        match attempt.passed() {
-            Some(_) => None,
-            None => Some(attempt.seeds.first),
-        }
+    /// The seeds for the next attempt at a part. An interrupted attempt continues, and a failed one
+    /// is repeated completely, so that luck cannot make a failure disappear.
+    pub(super) fn next_seeds(&self, part: &str, fresh: Seeds) -> Seeds {
+        let Some(Attempt { seeds, outcome, .. }) = self.attempts.get(part) else {
+            return fresh;
+        };
+
+        let count = match outcome {
+            None => fresh.count,
+            Some(outcome) if outcome.error.is_some() => fresh.count.max(seeds.count),
+            Some(_) => return fresh,
+        };
+        Seeds { count, ..*seeds }
     }
 
     pub(super) fn begin(&mut self, part: &str, commit: &str, seeds: Seeds) -> Result<()> {
@@ -135,6 +134,10 @@ mod tests {
         first: 7,
         count: 100,
     };
+    const FRESH: Seeds = Seeds {
+        first: 900,
+        count: 10,
+    };
 
     /// Begins the part `sim` on the commit `a`, lets `end` end it, and reads the file again.
     fn after(end: impl FnOnce(&mut Record, Outcome) -> Result<()>) -> Record {
@@ -156,7 +159,7 @@ mod tests {
         assert!(record.passed("sim", "a", 100).is_some());
         assert!(record.passed("sim", "a", 101).is_none());
         assert!(record.passed("sim", "b", 100).is_none());
-        assert_eq!(record.unfinished_seed("sim"), None);
+        assert_eq!(record.next_seeds("sim", FRESH).first, FRESH.first);
     }
 
     #[test]
@@ -167,9 +170,10 @@ mod tests {
             record.end(&outcome, "a")
         });
 
+        assert_eq!(failed.next_seeds("sim", FRESH).count, SEEDS.count);
         for (record, shown) in [(interrupted, "not finished"), (failed, "FAILED")] {
             assert!(record.passed("sim", "a", 100).is_none());
-            assert_eq!(record.unfinished_seed("sim"), Some(7));
+            assert_eq!(record.next_seeds("sim", FRESH).first, SEEDS.first);
             assert!(record.table(&["sim"]).contains(shown));
         }
     }

@@ -28,17 +28,18 @@ pub(super) struct Seeds {
 }
 
 impl Seeds {
+    /// Draws the first seed. CI uses lower ones, and for the simulator, higher ones are variants.
+    pub(super) fn fresh(count: u64) -> Seeds {
+        let first = fastrand::u64(1_000_000..900_000_000);
+        Seeds { first, count }
+    }
+
     pub(super) fn divided_by(self, divisor: u64) -> Seeds {
         Seeds {
             first: self.first,
             count: self.count.div_ceil(divisor),
         }
     }
-}
-
-/// Draws a first seed. CI uses lower ones, and for the simulator, higher ones are only variants.
-pub(super) fn fresh() -> u64 {
-    fastrand::u64(1_000_000..900_000_000)
 }
 
 /// Runs a campaign of the simulator, which saves its progress under this name.
@@ -69,15 +70,17 @@ pub(super) fn properties(seeds: Seeds) -> Result<()> {
     let mut programs = TestProgram::all()?;
     programs.retain(|program| packages.iter().any(|it| it["name"] == *program.package));
 
+    let factor = seeds.divided_by(200).count;
     let options = Options {
         environment: vec![
             ("PROPTEST_RNG_SEED", seeds.first.to_string()),
             ("PROPTEST_CASES", seeds.count.to_string()),
+            ("PROPTEST_MAX_GLOBAL_REJECTS", seeds.count.to_string()),
             ("RAFT_FIRST_SEED", seeds.first.to_string()),
-            ("RAFT_SEED_FACTOR", seeds.divided_by(100).count.to_string()),
+            ("RAFT_SEED_FACTOR", factor.to_string()),
             ("RAFT_EVERY_BIT", "1".to_owned()),
         ],
-        timeout: None,
+        timeout: Some(test::TIMEOUT * factor.try_into()?),
     };
     let needs_only_rust = |test: &Test| test.mark.needs.is_none();
     test::run_selected(&programs, needs_only_rust, &options)

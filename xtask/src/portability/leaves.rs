@@ -32,6 +32,9 @@ const SLOW: [&str; 15] = [
     "the_peak_does_not_grow",
 ];
 
+/// Tests that need other programs, or the right to mount.
+const NEED_TOOLS: [&str; 2] = ["full_disk::", "strace::"];
+
 /// Tests that reuse the name of an open file. Windows allows that, but Wine 8 does not.
 const NEED_REAL_WINDOWS: [&str; 1] = ["the_operating_system_frees_the_name_of_an_open_file"];
 
@@ -71,9 +74,9 @@ fn tests_for(target: &str, skipped: &[&str]) -> Command {
     let mut tests = cargo_for(target, "test");
     // The profile for tests optimizes raft-log, which pays only for the slow tests.
     tests.args(LEAVES).args(["--tests", "--profile=dev"]);
-    tests.args(["--no-fail-fast", "--"]);
+    tests.args(["--no-fail-fast", "--", "--include-ignored"]);
 
-    for name in SLOW.iter().chain(skipped) {
+    for name in SLOW.iter().chain(&NEED_TOOLS).chain(skipped) {
         tests.args(["--skip", name]);
     }
     tests

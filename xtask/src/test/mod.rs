@@ -16,6 +16,9 @@ pub(crate) use self::program::{Options, Test, TestProgram};
 use crate::cargo::{self, Binaries};
 use crate::checks::{all_pass, needs};
 
+/// When a test program counts as hanging: after several times what the slowest one takes.
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(15);
+
 /// Run the tests of one crate or of all, including the slow ones
 ///
 /// Use the build of `cargo test`, and run the tests about time one by one.
@@ -64,8 +67,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 /// Runs some tests for `cargo xtask ci`.
 pub(crate) fn ci(programs: &[TestProgram], is_wanted: impl Fn(&Test) -> bool) -> Result<()> {
     let options = Options {
-        // Several times what the slowest program takes on a slow machine.
-        timeout: Some(Duration::from_mins(15)),
+        timeout: Some(TIMEOUT),
         ..Options::default()
     };
     run_selected(programs, is_wanted, &options)

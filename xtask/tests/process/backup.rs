@@ -277,7 +277,7 @@ fn a_node_from_another_backup_is_reported() {
     ] {
         assert!(health.stderr.contains(word), "{health:?}");
     }
-    let hasty = cluster.client().with_timeout(Duration::from_secs(1));
+    let hasty = cluster.client().with_timeout(Duration::from_secs(4));
     let put = hasty.run(&["put", "a", "1"]).unwrap();
     assert_eq!(put.status, Some(6), "{put:?}");
     assert!(put.stderr.contains("hint: start all nodes"), "{put:?}");

@@ -1,9 +1,7 @@
 //! `cargo xtask ci` reports truthfully. Scripts take the place of the programs that it calls.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-
 use crate::cluster_command::xtask;
+use crate::harness::write_script;
 
 struct Report {
     has_passed: bool,
@@ -23,9 +21,7 @@ impl Report {
 fn ci(parts: &str, cargo_script: &str, variables: &[(&str, &str)]) -> Report {
     let folder = tempfile::tempdir().unwrap();
     for (name, script) in [("cargo", cargo_script), ("rustc", "echo rustc 9.0.0")] {
-        let path = folder.path().join(name);
-        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        write_script(&folder.path().join(name), script);
     }
 
     let mut command = xtask();
@@ -60,4 +56,15 @@ fn a_check_that_cannot_run_is_never_ok() {
     let unattended = ci("oldest-rust", "true", &[("CI", "true")]);
     assert_eq!(unattended.result("oldest-rust"), "FAILED");
     assert!(!unattended.has_passed);
+}
+
+#[test]
+fn a_part_ends_with_all_that_it_started_if_the_command_is_killed() {
+    // The fourth field names the parent of the part. `ci` waits until the output is closed.
+    let cargo = "set -- $(/bin/cat /proc/$PPID/stat); kill -9 $4; /bin/sleep 60; echo survived";
+
+    let report = ci("fmt", cargo, &[]);
+
+    assert!(!report.has_passed);
+    assert!(!report.printed.contains("survived"));
 }

@@ -3,7 +3,6 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver};
@@ -14,7 +13,7 @@ use tempfile::TempDir;
 use xtask::local::free_ports;
 use xtask_process::{Process, Signal};
 
-use crate::harness::{PATIENCE, binaries, eventually};
+use crate::harness::{PATIENCE, binaries, eventually, write_script};
 
 /// A running `cargo xtask cluster`. Dropping it kills it.
 pub(crate) struct ClusterCommand {
@@ -329,11 +328,8 @@ fn start_without_build(folder: &TempDir, more: &[&str]) -> (ClusterCommand, Stri
     let client = built("raft-cli", &binaries().client);
 
     let cargo = folder.path().join("cargo");
-    let script = format!(
-        "#!/bin/sh\necho \"$@\" > \"$0.arguments\"\ncat <<'END'\n{server}\n{client}\nEND\n"
-    );
-    fs::write(&cargo, script).unwrap();
-    fs::set_permissions(&cargo, fs::Permissions::from_mode(0o755)).unwrap();
+    let script = format!("echo \"$@\" > \"$0.arguments\"\ncat <<'END'\n{server}\n{client}\nEND\n");
+    write_script(&cargo, &script);
 
     let mut command = ClusterCommand::command(folder, base_port(), more);
     command.env("CARGO", &cargo);

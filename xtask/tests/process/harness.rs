@@ -2,7 +2,8 @@
 //! ends, also if it fails.
 
 use std::ops::{Deref, DerefMut};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -32,6 +33,17 @@ pub(crate) fn default_ports() -> MutexGuard<'static, ()> {
 pub(crate) fn binaries() -> Binaries {
     static BINARIES: LazyLock<Binaries> = LazyLock::new(|| xtask::test::binaries().unwrap());
     BINARIES.clone()
+}
+
+/// Writes a shell script, in another process. Otherwise, a child of another test could inherit the
+/// open file for a moment, and Linux refuses to run a file that is open for writing.
+pub(crate) fn write_script(path: &Path, script: &str) {
+    let mut shell = Command::new("sh");
+    shell.args([
+        "-c",
+        r#"printf '#!/bin/sh\n%s\n' "$1" > "$0" && chmod +x "$0""#,
+    ]);
+    assert!(shell.arg(path).arg(script).status().unwrap().success());
 }
 
 /// The options of `raft-kv serve` for an election timeout. The heartbeat interval is a tenth of it.

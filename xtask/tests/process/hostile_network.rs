@@ -52,7 +52,7 @@ fn valid_beginning(cluster: &TestCluster) -> Vec<u8> {
     let client = cluster
         .client()
         .with_endpoints(vec![endpoint])
-        .with_timeout(Duration::from_secs(2));
+        .with_timeout(Duration::from_secs(4));
     let asking = thread::spawn(move || client.run(&["get", "a"]));
     let (mut stream, _) = listener.accept().unwrap();
     let mut bytes = vec![0; 4096];

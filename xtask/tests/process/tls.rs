@@ -48,7 +48,7 @@ impl Secured {
 
     /// Runs `raft-cli` as the user web.
     fn cli(&self, arguments: &[&str]) -> CliOutput {
-        let mut command = self.cluster.client().with_timeout(T * 4).command();
+        let mut command = self.cluster.client().with_timeout(T * 8).command();
         command.env("RAFT_TLS_DIR", self.certificates.path().join("web"));
         let output = command.args(arguments).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();

@@ -62,7 +62,7 @@ fn same<'a>(
 fn it_behaves_like_a_btree_map() {
     let mut plain = BTreeMap::new();
     let mut map = CowMap::default();
-    let mut random = Rng::with_seed(1);
+    let mut random = Rng::with_seed(xtask_testing::seed());
     for round in 0..20 {
         let picture = (map.clone(), plain.clone());
         for value in 0..1000 {
@@ -117,7 +117,7 @@ fn it_behaves_like_a_btree_map() {
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn keys_of_all_lengths_and_beginnings_are_found() {
-    let mut random = Rng::with_seed(7);
+    let mut random = Rng::with_seed(xtask_testing::seed());
     let mut draw = || -> Bytes {
         // Use few different bytes, so that keys have long common prefixes, are prefixes of each
         // other, and end with zeros.

@@ -1,6 +1,6 @@
 //! Free ports for nodes.
 
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::ops::Range;
 
 use anyhow::{Result, bail};
@@ -33,7 +33,9 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>> {
         };
         std::mem::forget(reservation);
 
-        let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+        // A trial with a listener could block the port: a process that another thread starts has a
+        // copy of each socket for a moment.
+        let is_free = |port: &u16| TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).is_err();
         let free = (first..first + BLOCK_PORTS).filter(is_free);
         found.extend(free.take(count - found.len()));
         if found.len() == count {
