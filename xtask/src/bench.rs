@@ -1,8 +1,9 @@
 //! `cargo xtask bench`: builds a benchmark with optimization, and runs it.
 //!
-//! A benchmark prints tables and does not judge them. One that compares with other libraries is a
-//! package outside of the workspace, so that these are not in the workspace's lock file.
+//! A benchmark prints tables, and only `counts` judges them. One that compares with other libraries
+//! is a package outside of the workspace, so that these are not in the workspace's lock file.
 
+mod counts;
 mod export;
 
 use anyhow::{Context, Result, ensure};
@@ -33,6 +34,8 @@ enum Benchmark {
     Sqlite,
     /// Time and memory of `raft-cli export` and `import`
     Export,
+    /// Instructions, allocations and system calls of an operation; fails if they have risen
+    Counts,
 }
 
 /// Runs a benchmark.
@@ -52,6 +55,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Benchmark::Log => "raft-log",
         Benchmark::Core => "raft-core",
         Benchmark::Sqlite => "raft-kv/node/sqlite",
+        Benchmark::Counts if arguments.options.is_empty() => return counts(),
+        Benchmark::Counts => return counts::run(&arguments.options),
         Benchmark::Export => return export::run(&arguments.options),
     };
 
@@ -64,4 +69,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "the benchmark ended with {status}; see above"
     );
     Ok(())
+}
+
+/// Compares the counts of all loads with their figures.
+///
+/// # Errors
+/// If a count has risen, a tool is missing, or the figures are from other tools.
+pub(crate) fn counts() -> Result<()> {
+    counts::run(&[])
 }

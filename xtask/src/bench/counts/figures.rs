@@ -1,0 +1,179 @@
+//! The file with the expected counts, and the comparison with it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use anyhow::{Context, Result, bail, ensure};
+
+/// How far a count may rise.
+pub(super) const LIMIT_PERCENT: f64 = 3.0;
+pub(super) const RENEW: &str = "renew the file with `cargo xtask bench counts --write`";
+
+const NAMES: [&str; 3] = ["instructions", "allocations", "system calls"];
+const HEADER: &str = "\
+# What one operation costs on three nodes together. See docs/performance.md.
+# Written by `cargo xtask bench counts --write`.";
+
+/// The counts of one operation, in the order of [`NAMES`].
+pub(super) type Counts = [f64; 3];
+
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Figures {
+    /// What the counts depend on besides our code, as lines of the form `name: version`.
+    pub tools: Vec<String>,
+    pub loads: BTreeMap<String, Counts>,
+}
+
+impl Figures {
+    pub(super) fn parse(text: &str) -> Result<Figures> {
+        let mut figures = Figures::default();
+        for line in text.lines() {
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+
+            if line.contains(':') {
+                figures.tools.push(line.to_owned());
+            } else {
+                let (load, counts) = parse_row(line).with_context(|| format!("in `{line}`"))?;
+                figures.loads.insert(load.to_owned(), counts);
+            }
+        }
+        Ok(figures)
+    }
+
+    /// Fails unless counts from these tools can be compared with the figures.
+    pub(super) fn check_tools(&self, tools: &[String]) -> Result<()> {
+        ensure!(
+            self.tools == tools,
+            "the figures cannot be compared, because they are from other tools\n  \
+             in the file: {}\n  installed:   {}\n{RENEW}, before you change any code",
+            self.tools.join(", "),
+            tools.join(", ")
+        );
+        Ok(())
+    }
+
+    /// Describes each count of a load that has risen too far.
+    pub(super) fn rises(&self, load: &str, counts: Counts) -> Vec<String> {
+        let Some(expected) = self.loads.get(load) else {
+            return vec![format!("{load}: the file lacks this load")];
+        };
+
+        let mut rises = Vec::new();
+        for ((name, &old), new) in NAMES.iter().zip(expected).zip(counts) {
+            let rise = change_percent(old, new);
+            if rise > LIMIT_PERCENT {
+                rises.push(format!(
+                    "{load}: {name} rose by {rise:.1} %, from {old:.2} to {new:.2}"
+                ));
+            }
+        }
+        rises
+    }
+
+    /// How the counts of a load differ from the figures, for the end of its row.
+    pub(super) fn changes(&self, load: &str, counts: Counts) -> String {
+        let pairs = self.loads.get(load).into_iter().flatten().zip(counts);
+        let changes = pairs.map(|(&old, new)| format!("{:+7.1} %", change_percent(old, new)));
+        changes.collect()
+    }
+}
+
+impl fmt::Display for Figures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{HEADER}\n\n{}\n\n{}", self.tools.join("\n"), heading())?;
+        for (load, counts) in &self.loads {
+            writeln!(f, "{}", row(load, *counts))?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn heading() -> String {
+    let names = NAMES.map(|name| format!("{name:>14}"));
+    format!("{:22}{}", "# load", names.concat())
+}
+
+pub(super) fn row(load: &str, [instructions, allocations, system_calls]: Counts) -> String {
+    format!("{load:22}{instructions:14.0}{allocations:14.2}{system_calls:14.3}")
+}
+
+fn parse_row(line: &str) -> Result<(&str, Counts)> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let [load, first, second, third] = words[..] else {
+        bail!("expected a load and three counts");
+    };
+    Ok((load, [first.parse()?, second.parse()?, third.parse()?]))
+}
+
+fn change_percent(old: f64, new: f64) -> f64 {
+    100.0 * (new - old) / old
+}
+
+/// The median of each count.
+pub(super) fn medians([mut medians, second, third]: [Counts; 3]) -> Counts {
+    for ((median, second), third) in medians.iter_mut().zip(second).zip(third) {
+        let mut sorted = [*median, second, third];
+        sorted.sort_by(f64::total_cmp);
+        *median = sorted[1];
+    }
+    medians
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn figures() -> Figures {
+        Figures {
+            tools: vec!["compiler: rustc 1.95.0".to_owned()],
+            loads: [("put".to_owned(), [1000.0, 50.25, 0.625])].into(),
+        }
+    }
+
+    #[test]
+    fn the_file_is_read_as_it_was_written() {
+        assert_eq!(Figures::parse(&figures().to_string()).unwrap(), figures());
+    }
+
+    #[test]
+    fn a_damaged_row_is_named() {
+        for row in ["put 1 2", "put 1 2 many"] {
+            let error = Figures::parse(row).unwrap_err();
+            assert_eq!(error.to_string(), format!("in `{row}`"));
+        }
+    }
+
+    #[test]
+    fn only_a_rise_beyond_the_limit_fails() {
+        assert!(figures().rises("put", [1030.0, 10.0, 0.625]).is_empty());
+        assert_eq!(
+            figures().rises("put", [1031.0, 10.0, 1.25]),
+            [
+                "put: instructions rose by 3.1 %, from 1000.00 to 1031.00",
+                "put: system calls rose by 100.0 %, from 0.62 to 1.25"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_load_without_figures_fails() {
+        let rises = figures().rises("get", [1.0; 3]);
+        assert_eq!(rises, ["get: the file lacks this load"]);
+    }
+
+    #[test]
+    fn another_compiler_needs_new_figures() {
+        let check = |version| figures().check_tools(&[format!("compiler: rustc {version}")]);
+
+        check("1.95.0").unwrap();
+        assert!(check("1.96.0").unwrap_err().to_string().contains(RENEW));
+    }
+
+    #[test]
+    fn each_count_has_its_own_median() {
+        let turns = [[2.0, 90.0, 7.0], [1.0, 5.0, 99.0], [30.0, 4.0, 8.0]];
+        assert_eq!(medians(turns), [2.0, 5.0, 8.0]);
+    }
+}

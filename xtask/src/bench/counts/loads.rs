@@ -1,0 +1,197 @@
+//! The loads, and how each is measured.
+//!
+//! Each load gets a new cluster, so that its counts do not depend on the other selected loads.
+
+use std::path::Path;
+
+use anyhow::{Result, bail, ensure};
+
+use super::clients::Operation::{self, Get, LargePut, Put, Range};
+use super::clients::etcd::EtcdClient;
+use super::clients::native::NativeClient;
+use super::clients::{Client, KEYS, StateClient};
+use super::figures::{Counts, medians};
+use super::nodes::{Nodes, Setup};
+use super::profile::Profile;
+use super::programs::Program;
+use Api::{Etcd, Native, State};
+
+pub(super) const LOADS: [Load; 18] = [
+    Load::new("etcd-get", Etcd, Get),
+    Load::new("etcd-get-32", Etcd, Get).in_batches(),
+    Load::new("etcd-get-follower", Etcd, Get).at_follower(),
+    Load::new("etcd-put", Etcd, Put),
+    Load::new("etcd-put-32", Etcd, Put).in_batches(),
+    Load::new("etcd-put-follower", Etcd, Put).at_follower(),
+    Load::new("etcd-put-large", Etcd, LargePut),
+    Load::new("etcd-range", Etcd, Range),
+    Load::new("native-get", Native, Get),
+    Load::new("native-get-32", Native, Get).in_batches(),
+    Load::new("native-get-follower", Native, Get).at_follower(),
+    Load::new("native-put", Native, Put),
+    Load::new("native-put-32", Native, Put).in_batches(),
+    Load::new("native-range", Native, Range),
+    Load::new("state-apply", State, Put),
+    Load::new("state-apply-32", State, Put).in_batches(),
+    Load::new("state-apply-follower", State, Put).at_follower(),
+    Load::new("state-read", State, Get),
+];
+
+/// The history files in a turn of large puts. These puts also fill about one segment of the log.
+const HISTORY_FILES: usize = 4;
+
+pub(super) struct Load {
+    pub name: &'static str,
+    api: Api,
+    operation: Operation,
+    batch_size: u64,
+    is_at_follower: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Api {
+    Etcd,
+    Native,
+    State,
+}
+
+impl Load {
+    const fn new(name: &'static str, api: Api, operation: Operation) -> Load {
+        Load {
+            name,
+            api,
+            operation,
+            batch_size: 1,
+            is_at_follower: false,
+        }
+    }
+
+    const fn in_batches(mut self) -> Load {
+        self.batch_size = 32;
+        self
+    }
+
+    const fn at_follower(mut self) -> Load {
+        self.is_at_follower = true;
+        self
+    }
+
+    pub(super) fn program(&self) -> Program {
+        match self.api {
+            Etcd | Native => Program::Store,
+            State => Program::State,
+        }
+    }
+
+    /// Returns the medians of three turns, after one that warms up.
+    pub(super) fn measure(&self, setup: &Setup<'_>, dir: &Path) -> Result<Counts> {
+        let mut nodes = Nodes::start(setup, dir)?;
+        elect(&mut nodes)?;
+        if self.program() == Program::Store {
+            fill(&nodes)?;
+        }
+        // The followers learn the commit index.
+        nodes.pass_time()?;
+
+        let mut run = Run {
+            load: self,
+            client: self.connect(&nodes)?,
+            nodes,
+            sent: 0,
+        };
+        run.turn()?;
+        let turns = [run.turn()?, run.turn()?, run.turn()?];
+
+        run.nodes.finish()?;
+        Ok(medians(turns))
+    }
+
+    fn connect(&self, nodes: &Nodes) -> Result<Box<dyn Client>> {
+        let [leader, follower, _] = &nodes.all;
+        let node = if self.is_at_follower {
+            follower
+        } else {
+            leader
+        };
+
+        Ok(match self.api {
+            Etcd => Box::new(EtcdClient::connect(nodes, &node.client_address)?),
+            Native => Box::new(NativeClient::connect(nodes, &node.client_address)?),
+            State => Box::new(StateClient::connect(&node.client_address)?),
+        })
+    }
+}
+
+/// Lets time pass until there is a leader, and makes it the first of the nodes.
+fn elect(nodes: &mut Nodes) -> Result<()> {
+    for _ in 0..100 {
+        nodes.pass_time()?;
+        if NativeClient::connect(nodes, &nodes.all[0].address)?.is_at_leader(nodes)? {
+            return Ok(());
+        }
+        nodes.all.rotate_left(1);
+    }
+    bail!("the nodes have elected no leader")
+}
+
+fn fill(nodes: &Nodes) -> Result<()> {
+    let mut client = NativeClient::connect(nodes, &nodes.all[0].address)?;
+    for first in (0..KEYS).step_by(100) {
+        client.batch(nodes, Put, first..first + 100)?;
+    }
+    Ok(())
+}
+
+/// A load on its cluster.
+struct Run<'a> {
+    load: &'a Load,
+    nodes: Nodes,
+    client: Box<dyn Client>,
+    /// The number of requests so far.
+    sent: u64,
+}
+
+impl Run<'_> {
+    fn turn(&mut self) -> Result<Counts> {
+        let sent_before = self.sent;
+        match self.load.operation {
+            LargePut => self.fill_history_files()?,
+            Get | Put if self.load.batch_size == 1 => self.send_batches(64)?,
+            Get | Put | Range => self.send_batches(10)?,
+        }
+
+        let operations = (self.sent - sent_before) as f64;
+        let profiles = self.nodes.profiles()?;
+        let sum = |count: fn(&Profile) -> u64| profiles.iter().map(count).sum::<u64>();
+        let totals = [
+            sum(|profile| profile.instructions),
+            sum(|profile| profile.allocations),
+            sum(|profile| profile.system_calls),
+        ];
+
+        ensure!(!totals.contains(&0), "callgrind reports a count of zero");
+        Ok(totals.map(|total| total as f64 / operations))
+    }
+
+    /// One put in about 60 pays for a history file. So a turn covers whole files.
+    fn fill_history_files(&mut self) -> Result<()> {
+        let files_before = self.nodes.history_files()?;
+        for _ in 0..2000 {
+            self.send_batches(1)?;
+            if self.nodes.history_files()? >= files_before + HISTORY_FILES {
+                return Ok(());
+            }
+        }
+        bail!("the nodes have written too few history files")
+    }
+
+    fn send_batches(&mut self, count: u32) -> Result<()> {
+        for _ in 0..count {
+            let numbers = self.sent..self.sent + self.load.batch_size;
+            self.sent = numbers.end;
+            self.client
+                .batch(&self.nodes, self.load.operation, numbers)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,124 @@
+//! `cargo xtask bench counts`: fails if an operation has become more expensive.
+//!
+//! Times vary too much for that. So it counts the instructions, allocations and system calls of
+//! three real nodes under callgrind, and compares them with the figures in a file.
+
+mod clients;
+mod figures;
+mod loads;
+mod nodes;
+mod profile;
+mod programs;
+
+use std::fs::{self, File};
+
+use anyhow::{Context, Result, ensure};
+use clap::Parser;
+
+use crate::cargo;
+use figures::{Counts, Figures, LIMIT_PERCENT, RENEW};
+use loads::{LOADS, Load};
+use nodes::Setup;
+use programs::Program;
+
+const FILE: &str = "raft-kv/bench/counts.txt";
+const DIR: &str = "target/bench/counts";
+
+/// Count what an operation costs on three nodes, and compare that with raft-kv/bench/counts.txt
+#[derive(Parser)]
+#[command(bin_name = "cargo xtask bench counts", no_binary_name = true)]
+struct Options {
+    /// Measure only these loads [default: all]
+    #[arg(long, value_name = "LOAD,…", value_delimiter = ',')]
+    #[arg(value_parser = LOADS.map(|load| load.name))]
+    loads: Vec<String>,
+    /// Write the counts to the file
+    #[arg(long)]
+    write: bool,
+}
+
+impl Options {
+    fn selects(&self, load: &Load) -> bool {
+        self.loads.is_empty() || self.loads.iter().any(|name| name == load.name)
+    }
+}
+
+/// Runs the benchmark with these options, and prints its table.
+pub(super) fn run(options: &[String]) -> Result<()> {
+    let options = Options::parse_from(options);
+    let mut figures = expected_figures(&options)?;
+    let measured = measure(&options, &figures)?;
+
+    if options.write {
+        figures.loads.extend(measured);
+        fs::write(cargo::workspace_root().join(FILE), figures.to_string())?;
+        println!("wrote {FILE}; say in the commit why the figures have changed");
+        return Ok(());
+    }
+
+    let mut rises = Vec::new();
+    for (load, counts) in measured {
+        rises.extend(figures.rises(&load, counts));
+    }
+    ensure!(
+        rises.is_empty(),
+        "operations cost more than {FILE} allows:\n  {}\n\
+         the profiles are in {DIR}; if the cost is intended, {RENEW}",
+        rises.join("\n  ")
+    );
+    println!("ok: no count has risen by more than {LIMIT_PERCENT} %");
+    Ok(())
+}
+
+/// Reads the file, unless all of it will be replaced.
+fn expected_figures(options: &Options) -> Result<Figures> {
+    let tools = programs::tools()?;
+    if options.write && options.loads.is_empty() {
+        return Ok(Figures {
+            tools,
+            ..Figures::default()
+        });
+    }
+
+    let unreadable = || format!("cannot read {FILE}; {RENEW}");
+    let text = fs::read_to_string(cargo::workspace_root().join(FILE)).with_context(unreadable)?;
+    let figures = Figures::parse(&text).with_context(unreadable)?;
+    figures.check_tools(&tools)?;
+    Ok(figures)
+}
+
+/// Measures the selected loads, and prints a row for each.
+fn measure(options: &Options, expected: &Figures) -> Result<Vec<(String, Counts)>> {
+    let dir = cargo::workspace_root().join(DIR);
+    fs::create_dir_all(&dir)?;
+    let lock = File::create(dir.join("lock"))?;
+    lock.try_lock()
+        .context("this benchmark is already running; wait until it has ended")?;
+    let lockstep = programs::build_lockstep(&dir)?;
+
+    let mut measured = Vec::new();
+    for program in [Program::Store, Program::State] {
+        let is_wanted = |load: &&Load| load.program() == program && options.selects(load);
+        let loads: Vec<&Load> = LOADS.iter().filter(is_wanted).collect();
+        if loads.is_empty() {
+            continue;
+        }
+
+        let setup = Setup {
+            program,
+            executable: &program.build(&dir)?,
+            lockstep: &lockstep,
+        };
+        println!("{}", figures::heading());
+        for load in loads {
+            let name = load.name;
+            let counts = load.measure(&setup, &dir.join(name));
+            let counts = counts.with_context(|| format!("{name} failed (logs in {DIR}/{name})"))?;
+
+            let changes = expected.changes(name, counts);
+            println!("{}{changes}", figures::row(name, counts));
+            measured.push((name.to_owned(), counts));
+        }
+    }
+    Ok(measured)
+}
