@@ -13,7 +13,7 @@ use clap::Args;
 use self::record::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
-use crate::{cargo, ci, git, kubernetes, portability, robustness};
+use crate::{bench, cargo, ci, git, kubernetes, portability, robustness};
 
 /// Run the checks that CI leaves out, which takes hours
 ///
@@ -47,7 +47,7 @@ const ADVISORIES: &str = "advisories";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 13] = [
+const PARTS: [LongPart; 14] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -67,6 +67,11 @@ const PARTS: [LongPart; 13] = [
         name: "packages",
         what: "each crate compiles from its package",
         run: |_| ci::packages::verify(),
+    },
+    Part {
+        name: "counts",
+        what: "instructions, allocations and system calls have not risen",
+        run: |_| needs::run_with("the counts", "valgrind", bench::counts),
     },
     Part {
         name: "properties",
