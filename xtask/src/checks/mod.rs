@@ -7,6 +7,7 @@ pub(crate) mod needs;
 mod summary;
 
 use std::fs::{self, File};
+use std::io::{self, IsTerminal};
 use std::os::unix::process::{CommandExt, parent_id};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -143,7 +144,7 @@ impl<Run> Part<Run> {
         };
         process.args(command).args(["--only", self.name]);
         process.arg("--report-to").arg(&report);
-        let ended = passes(process.stdin(Stdio::null()).process_group(0));
+        let ended = run_to_its_end(&mut process);
 
         if mode == Mode::Background {
             let output = fs::read(&log)?;
@@ -155,6 +156,21 @@ impl<Run> Part<Run> {
         ended?;
         Ok(serde_json::from_slice(&fs::read(&report)?)?)
     }
+}
+
+/// Runs the process of a part. At a terminal, it stays in our process group, so that Ctrl-C and
+/// Ctrl-Z reach it. Elsewhere it gets a group of its own, which ends with the part or the command.
+fn run_to_its_end(command: &mut Command) -> Result<()> {
+    if !io::stdin().is_terminal() {
+        command.process_group(0);
+    }
+    let mut process = command.stdin(Stdio::null()).spawn()?;
+    let status = process.wait()?;
+
+    // Usually, nothing is left. But a test that hangs cannot stop its servers.
+    let _ = signal_group(process.id(), Signal::KILL);
+    ensure!(status.success(), "its process ended with {status}");
+    Ok(())
 }
 
 fn in_background(program: &Path, log: File) -> Result<Command> {
@@ -189,7 +205,7 @@ pub(crate) fn report(name: &str, file: &Path, run: impl FnOnce() -> Result<()>) 
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// Ends the process group of this part when the command has ended, be it by Ctrl-C or `kill -9`.
+/// Ends the process group of this part when the command has ended, even by `kill -9`.
 fn end_with_parent() {
     let parent = parent_id();
     thread::spawn(move || {

@@ -37,7 +37,7 @@ pub struct Arguments {
     /// Number of seeds for the part `sim`; the other random parts grow in proportion
     #[arg(long, value_name = "N", default_value = "2000", value_parser = clap::value_parser!(u64).range(100..=10_000_000))]
     seeds: u64,
-    /// First seed [default: a random one, which a part keeps until it passes]
+    /// First seed [default: that of a failed or interrupted attempt, or else a random one]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(..1 << 62))]
     first: Option<u64>,
 }
@@ -130,7 +130,7 @@ const PARTS: [LongPart; 14] = [
 pub fn run(arguments: &Arguments) -> Result<()> {
     match arguments.selection.task(&PARTS)? {
         Task::List => checks::list(&PARTS),
-        Task::Start(_) if arguments.status => print_table(&Record::read(&folder())?)?,
+        Task::Start(parts) if arguments.status => print_table(&parts, &Record::read(&folder())?)?,
         Task::Start(parts) => run_parts(&parts, arguments)?,
         Task::Report(part, file) => {
             let seeds = Seeds {
@@ -152,8 +152,8 @@ fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
         outcomes.push(run_part(part, &mut record, arguments)?);
     }
 
-    print_table(&record)?;
-    checks::conclude(&format!("long --seeds {}", arguments.seeds), &outcomes)?;
+    print_table(parts, &record)?;
+    checks::conclude("long", &outcomes)?;
     ensure!(
         outcomes.iter().all(Outcome::is_ok),
         "some checks could not run; install what they need, or leave their parts out with --skip"
@@ -181,14 +181,19 @@ fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Resu
 
     let first = format!("--first={}", seeds.first);
     let count = format!("--seeds={}", seeds.count);
-    let outcome = part.start(&["long", &first, &count], Mode::Foreground);
+    let mut outcome = part.start(&["long", &first, &count], Mode::Foreground);
+    if let Some(error) = &mut outcome.error {
+        let name = part.name;
+        *error += &format!("\nOn another machine: cargo xtask long --only {name} {first} {count}");
+    }
 
     record.end(&outcome, &git::commit()?)?;
     Ok(outcome)
 }
 
-fn print_table(record: &Record) -> Result<()> {
-    println!("\n{}", record.table(&PARTS.map(|part| part.name)));
+fn print_table(parts: &[&LongPart], record: &Record) -> Result<()> {
+    let names: Vec<&str> = parts.iter().map(|part| part.name).collect();
+    println!("\n{}", record.table(&names));
     println!("The source is now at {}.", git::commit()?);
     Ok(())
 }

@@ -23,6 +23,8 @@ struct Attempt {
     seeds: Seeds,
     /// None while the part runs, and after an interruption.
     outcome: Option<Outcome>,
+    /// Seeds that have failed in this attempt or in an earlier one, and have not passed since.
+    failed: Option<Seeds>,
 }
 
 /// Creates the folder of the record. Keeps other runs out of it until the result is dropped.
@@ -51,7 +53,7 @@ impl Record {
     /// The outcome of a part, if it has passed on this commit with at least this number of seeds.
     pub(super) fn passed(&self, part: &str, commit: &str, seeds: u64) -> Option<&Outcome> {
         let attempt = self.attempts.get(part)?;
-        if attempt.commit != commit || attempt.seeds.count < seeds {
+        if attempt.commit != commit || attempt.seeds.count < seeds || attempt.failed.is_some() {
             return None;
         }
         attempt.outcome.as_ref().filter(|outcome| outcome.is_ok())
@@ -60,16 +62,19 @@ impl Record {
     /// The seeds for the next attempt at a part. An interrupted attempt continues, and a failed one
     /// is repeated completely, so that luck cannot make a failure disappear.
     pub(super) fn next_seeds(&self, part: &str, fresh: Seeds) -> Seeds {
-        let Some(Attempt { seeds, outcome, .. }) = self.attempts.get(part) else {
+        let Some(attempt) = self.attempts.get(part) else {
             return fresh;
         };
 
-        let count = match outcome {
-            None => fresh.count,
-            Some(outcome) if outcome.error.is_some() => fresh.count.max(seeds.count),
-            Some(_) => return fresh,
-        };
-        Seeds { count, ..*seeds }
+        if let Some(failed) = attempt.failed {
+            let count = failed.count.max(fresh.count);
+            Seeds { count, ..failed }
+        } else if attempt.outcome.is_none() {
+            let first = attempt.seeds.first;
+            Seeds { first, ..fresh }
+        } else {
+            fresh
+        }
     }
 
     pub(super) fn begin(&mut self, part: &str, commit: &str, seeds: Seeds) -> Result<()> {
@@ -77,6 +82,7 @@ impl Record {
             commit: commit.to_owned(),
             seeds,
             outcome: None,
+            failed: self.attempts.get(part).and_then(|earlier| earlier.failed),
         };
         self.attempts.insert(part.to_owned(), attempt);
         self.save()
@@ -91,6 +97,18 @@ impl Record {
         if attempt.commit != commit {
             attempt.commit.push_str(", changed meanwhile");
         }
+
+        let seeds = attempt.seeds;
+        let is_repeated =
+            |failed: Seeds| failed.first == seeds.first && failed.count <= seeds.count;
+        if attempt.failed.is_none_or(is_repeated) {
+            if outcome.error.is_some() {
+                attempt.failed = Some(seeds);
+            } else if outcome.is_ok() {
+                attempt.failed = None;
+            }
+        }
+
         self.save()
     }
 
@@ -175,6 +193,22 @@ mod tests {
             assert!(record.passed("sim", "a", 100).is_none());
             assert_eq!(record.next_seeds("sim", FRESH).first, SEEDS.first);
             assert!(record.table(&["sim"]).contains(shown));
+        }
+    }
+
+    #[test]
+    fn only_a_pass_with_the_same_seeds_ends_a_failure() {
+        for (seeds, has_ended) in [(FRESH, false), (SEEDS, true)] {
+            let record = after(|record, pass| {
+                let mut failure = pass.clone();
+                failure.error = Some("a violation".into());
+                record.end(&failure, "a")?;
+
+                record.begin("sim", "b", seeds)?;
+                record.end(&pass, "b")
+            });
+
+            assert_eq!(record.passed("sim", "b", 1).is_some(), has_ended);
         }
     }
 

@@ -2,11 +2,11 @@
 
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::checks::{needs, passes};
+use crate::checks::needs;
 use crate::sim::Programs;
 use crate::test::{self, Options, Test, TestProgram};
 use crate::{cargo, git, spec};
@@ -51,10 +51,17 @@ pub(super) fn simulate(name: &str, seeds: Seeds, options: &[&str]) -> Result<()>
     simulator.env("RAFT_COMMIT", commit).args(options);
     simulator.arg(format!("--first={}", seeds.first));
     simulator.arg(format!("--seeds={}", seeds.count));
-    passes(simulator.arg("--resume").arg(&progress))?;
+    let status = simulator.arg("--resume").arg(&progress).status()?;
 
-    // Otherwise, a run with the same seeds would have nothing left to do.
-    Ok(std::fs::remove_file(progress)?)
+    // Only a campaign that a signal has ended is continued. A failed one runs again.
+    if status.code().is_some() && progress.exists() {
+        std::fs::remove_file(progress)?;
+    }
+    ensure!(
+        status.success(),
+        "the simulator ended with {status}; see above"
+    );
+    Ok(())
 }
 
 pub(super) fn traces(seeds: Seeds) -> Result<()> {

@@ -21,7 +21,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_mins(15);
 
 /// Run the tests of one crate or of all, including the slow ones
 ///
-/// Use the build of `cargo test`, and run the tests about time one by one.
+/// Use the build of `cargo test`, and run the tests about time one by one. Leave the examples in
+/// the documentation to `cargo test --doc`.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -45,12 +46,17 @@ pub struct Arguments {
 /// # Errors
 /// A test fails or cannot run, or none is selected.
 pub fn run(arguments: &Arguments) -> Result<()> {
+    let filters = &arguments.filters;
+    ensure!(
+        !filters.iter().any(|filter| filter.starts_with('-')),
+        "this command passes no options to the tests; to see their output, set RUST_TEST_NOCAPTURE=1"
+    );
+
     let programs = match &arguments.package {
         Some(package) => TestProgram::of_package(package)?,
         None => TestProgram::all()?,
     };
 
-    let filters = &arguments.filters;
     let is_wanted = |test: &Test| {
         let is_named = filters.is_empty() || filters.iter().any(|it| test.name.contains(it));
         is_named && (!arguments.quick || test.mark.tier == Tier::Quick)
