@@ -14,6 +14,10 @@ use std::path::{Path, PathBuf};
 
 use raft_log::Files;
 
+/// This empty file is among the staged ones while they are synced. If it is found later, a sync may
+/// have failed, and the cache may show what the disk lacks.
+pub(super) const SYNC_MARK: &str = "raft-sync-in-progress";
+
 /// The name of the directory with the files of the engine, in the data directory.
 pub const DATABASE_DIR: &str = "database";
 
@@ -50,7 +54,10 @@ impl<F: Files> Folder<F> {
     }
 
     pub(super) fn remove_files(&self, dir: &Path) -> io::Result<()> {
-        for name in self.list(dir)? {
+        let mut names = self.list(dir)?;
+        // The mark must outlast the files that it is about.
+        names.sort_by_key(|name| name == SYNC_MARK);
+        for name in names {
             self.files.remove(&dir.join(name))?;
         }
         Ok(())

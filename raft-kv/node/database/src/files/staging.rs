@@ -10,7 +10,7 @@ use std::path::Path;
 use raft_log::{FileHandle, Files};
 use raft_node_replica::fetch::Block;
 
-use super::folder::Folder;
+use super::folder::{Folder, SYNC_MARK};
 use crate::backup::CHUNK_BYTES;
 use crate::image::read_exact_at;
 use crate::manifest::{BLOCKS_MAX, FileEntry, Hash, Manifest, Place, hash, invalid};
@@ -56,6 +56,9 @@ impl Survey {
         }
         old_blocks.sort_unstable_by_key(|block| (block.hash, block.file, block.number));
 
+        if folder.list(&folder.staged)?.contains(&SYNC_MARK.to_owned()) {
+            folder.remove_files(&folder.staged)?;
+        }
         let mut staged = BTreeMap::new();
         for name in folder.list(&folder.staged)? {
             let hashes = hash_file(&folder.staged.join(&name))?;
@@ -211,11 +214,13 @@ impl<F: Files> Staging<F> {
         }
         self.flush()?;
 
+        let mark = self.folder.staged.join(SYNC_MARK);
+        self.folder.files.create(&mark)?;
         for entry in &self.manifest.files {
             let path = self.folder.staged.join(&entry.name);
             self.folder.files.open(&path)?.sync_all()?;
         }
-        Ok(())
+        self.folder.files.remove(&mark)
     }
 
     fn open_old(&self, file: u32) -> io::Result<F::Handle> {
@@ -389,6 +394,16 @@ mod tests {
 
         assert_eq!(receiver.receive(), [1, 3]);
         assert_eq!(receiver.receive(), [0; 0]);
+    }
+
+    /// The node was killed before it could remove them.
+    #[test]
+    fn blocks_whose_sync_may_have_failed_are_fetched_again() {
+        let receiver = Receiver::new("", &[("a", "AB")]);
+        receiver.receive();
+        fs::write(receiver.folder.staged.join(SYNC_MARK), "").unwrap();
+
+        assert_eq!(receiver.receive(), [0, 1]);
     }
 
     #[test]
