@@ -9,7 +9,8 @@
 //! The node's own work counts as neither. A user must not be able to move leadership by sending
 //! many requests.
 //!
-//! One thread measures for all nodes of the process. It ends with the last of them.
+//! One thread measures for all nodes of the process. It ends with the last of them. While the
+//! process has nothing to do, the thread measures only one period in twenty.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicI32, AtomicU8, AtomicU16, Ordering::Relaxed};
@@ -29,6 +30,9 @@ const LATE: Duration = Duration::from_micros(500);
 /// The result is updated after each period, and covers at least the last [`WINDOW`].
 const PERIOD: Duration = Duration::from_millis(100);
 const WINDOW: Duration = Duration::from_secs(1);
+
+/// The pause after a period in which the process was [idle](Period::is_idle).
+const REST: Duration = Duration::from_millis(1900);
 
 /// Above this share of stops, too few samples are left to tell whether one process runs more than
 /// another.
@@ -109,6 +113,14 @@ impl Period {
             self.stopped += took;
         }
     }
+
+    /// Whether the process had nothing to do, and was not kept from running. `queued` is how long
+    /// the node loops have waited for a processor.
+    fn is_idle(&self, queued: Duration) -> bool {
+        // Even a healthy machine has a late timer now and then.
+        let is_stopped = self.stopped > self.length / 4;
+        !is_stopped && self.process_ran + queued < self.length / 50
+    }
 }
 
 fn sleep_time(random: u64) -> Duration {
@@ -127,6 +139,10 @@ fn measure_all() {
         let cores = system::cores();
         for node in nodes().iter_mut() {
             node.add(period, &loops, cores);
+        }
+
+        if period.is_idle(loops.values().map(|times| times.queued).sum()) {
+            thread::sleep(REST);
         }
     }
 }
@@ -342,6 +358,25 @@ mod tests {
         let results = with_stops(29_000_000, 30_000_000);
         let affected = results.iter().filter(|wait| wait.time_percent > 0).count();
         assert!((1..=11).contains(&affected), "{affected} periods");
+    }
+
+    #[test]
+    fn a_process_that_works_or_is_kept_from_working_is_not_idle() {
+        let ms = Duration::from_millis;
+        let is_idle = |ran, queued, stopped| {
+            let period = Period {
+                length: PERIOD,
+                stopped: ms(stopped),
+                process_ran: ms(ran),
+                ..Period::default()
+            };
+            period.is_idle(ms(queued))
+        };
+
+        assert!(is_idle(1, 0, 10));
+        assert!(!is_idle(10, 0, 0));
+        assert!(!is_idle(1, 10, 0));
+        assert!(!is_idle(1, 0, 50));
     }
 
     #[test]
