@@ -4,6 +4,7 @@
 //! lookup reads only one more place in memory after the search. Only large values have an
 //! allocation of their own, so that a put can keep them without a copy, and a node can evict them.
 
+use std::borrow::Borrow;
 use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -554,6 +555,42 @@ impl Item {
         let value = key.split_off(value_at);
         key.advance(key_at);
         self.with(key, value)
+    }
+
+    /// Returns the key-values for a reply. Their keys and small values are copied into one
+    /// allocation, which is cheaper than sharing the memory of each item.
+    pub(super) fn to_key_values(
+        items: &[impl Borrow<Self>],
+        keys_only: bool,
+        fetch: Fetch<'_>,
+    ) -> Vec<KeyValue> {
+        let items = items.iter().map(Borrow::borrow);
+        let length = items.clone().map(|item| item.copied(keys_only).0.len());
+        let mut copies = Vec::with_capacity(length.sum());
+        for item in items.clone() {
+            copies.extend_from_slice(item.copied(keys_only).0);
+        }
+
+        let mut copies = Bytes::from(copies);
+        let key_value = |item: &Self| {
+            let (copied, key_length) = item.copied(keys_only);
+            let key = copies.split_to(key_length);
+            let value = match &item.0 {
+                Parts::Two(parts) if !keys_only => item.large_bytes(&parts.1, fetch),
+                _ => copies.split_to(copied.len() - key_length),
+            };
+            item.with(key, value)
+        };
+        items.map(key_value).collect()
+    }
+
+    /// The key, followed by the value if that is small and wanted. Also the length of the key.
+    fn copied(&self, keys_only: bool) -> (&[u8], usize) {
+        let (key_at, value_at) = self.parts_at();
+        let fields = self.fields();
+        let end = if keys_only { value_at } else { fields.len() };
+        let copied = fields.get(key_at..end).unwrap_or_default();
+        (copied, value_at - key_at)
     }
 
     /// Whether both share one allocation.

@@ -183,7 +183,11 @@ pub fn answer(
         Ok(0) | Err(_) => KEY_VALUES_MAX,
         Ok(limit) => limit.min(KEY_VALUES_MAX),
     };
+    let may_have_bounds = query.looks_at_all();
     let within = range.filter(|item| {
+        if !may_have_bounds {
+            return true;
+        }
         let numbers = item.borrow().metadata();
         query.is_within_bounds(numbers.create_revision, numbers.mod_revision)
     });
@@ -261,22 +265,34 @@ fn gather(
     bytes_max: usize,
     fetch: Fetch<'_>,
 ) -> (Vec<KeyValue>, bool) {
-    let mut kvs = Vec::new();
+    let mut items = items.peekable();
+    let first = items.next();
+    if items.peek().is_none() {
+        // For a single key, sharing the memory of its item is cheaper than a copy.
+        let kv = first.map(|item| {
+            if keys_only {
+                item.borrow().without_value()
+            } else {
+                item.borrow().to_key_value(fetch)
+            }
+        });
+        return (Vec::from_iter(kv), false);
+    }
+
+    let mut taken = Vec::new();
     let mut bytes = 0;
-    for item in items {
-        let item = item.borrow();
-        let value_bytes = if keys_only { 0 } else { item.value_len() };
-        bytes += item.key().len() + value_bytes + KEY_VALUE_OVERHEAD_BYTES;
+    let mut more = false;
+    for item in first.into_iter().chain(items) {
+        let borrowed = item.borrow();
+        let value_bytes = if keys_only { 0 } else { borrowed.value_len() };
+        bytes += borrowed.key().len() + value_bytes + KEY_VALUE_OVERHEAD_BYTES;
 
         // The first one is returned in any case. Otherwise a client could never read past it.
-        if kvs.len() == limit || (bytes > bytes_max && !kvs.is_empty()) {
-            return (kvs, true);
+        more = taken.len() == limit || (bytes > bytes_max && !taken.is_empty());
+        if more {
+            break;
         }
-        kvs.push(if keys_only {
-            item.without_value()
-        } else {
-            item.to_key_value(fetch)
-        });
+        taken.push(item);
     }
-    (kvs, false)
+    (Item::to_key_values(&taken, keys_only, fetch), more)
 }
