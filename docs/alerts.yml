@@ -148,6 +148,14 @@ groups:
           summary: "a user has used over 80 % of its share of the data on {{ $labels.instance }}"
           description: "At 100 %, the leader refuses new keys and longer values of this user. `raft-cli user list` shows the data of each user, and `raft-cli user limit` sets another limit."
 
+      - alert: RaftKvMemoryShareUsed
+        expr: increase(raft_kv_budget_shortages_total{job="etcd-raft-kv"}[10m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A client of {{ $labels.instance }} keeps using up its share of {{ $labels.budget }}"
+          description: "Its requests wait or are refused. The log of the node names its user."
+
       - alert: RaftKvNoBackup
         # One backup from any node is enough. A restarted node reports 0, so older samples count too.
         # A cluster that is younger than two days has no samples with that offset, so it needs none yet.

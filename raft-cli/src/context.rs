@@ -23,12 +23,12 @@ use crate::values::duration;
 
 /// The nodes of `cargo xtask cluster`.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
-/// How long a member may take to answer a question about its status. So with the default
-/// `--timeout`, `status` takes less than a second, even if members are down.
-const STATUS_TIMEOUT: Duration = Duration::from_millis(900);
+/// How long a member may take to answer a question about its status. With TLS that needs four round
+/// trips, and the default settings of a node allow 300 ms for each.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long an attempt to connect may take. This is less than [`STATUS_TIMEOUT`], so that `status`
 /// can say why a member does not answer.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(750);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1250);
 /// How long to wait before asking the cluster again.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a finished command may take to close its session.

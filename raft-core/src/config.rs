@@ -21,7 +21,7 @@ pub struct Config {
     /// The most bytes of entries in one append or apply job. A single larger entry is still
     /// allowed. The default is 1 MiB.
     pub batch_bytes_max: usize,
-    /// The most unanswered appends to a follower. The default is 64.
+    /// The most unanswered appends to a follower. The default is 512.
     pub inflight_appends_max: usize,
     /// The most bytes of entries in unanswered appends to a follower. The default is 8 MiB.
     pub inflight_bytes_max: usize,
@@ -151,7 +151,7 @@ impl Config {
             heartbeat_ticks: 10,
             seed,
             batch_bytes_max: 1 << 20,
-            inflight_appends_max: 64,
+            inflight_appends_max: 512,
             inflight_bytes_max: 8 << 20,
             apply_bytes_max: 8 << 20,
             uncommitted_bytes_max: 64 << 20,

@@ -32,7 +32,7 @@ impl Raft {
     fn may_flush_leadership(&self, leadership: &Leadership) -> bool {
         let last = self.log.last().index;
         !leadership.reads.is_idle()
-            || leadership.reads.wants_round()
+            || !leadership.reads.waiting.is_empty()
             || leadership.transfer.is_some()
             || !leadership.catching_up.is_empty()
             || !leadership.peers.values().all(|peer| peer.has_all(last))

@@ -2,14 +2,13 @@
 //!
 //! The node asks the leader for an index. The read is answered when this node's state machine has
 //! applied everything up to there. A read that the leader does not confirm in time fails, and so do
-//! all unconfirmed reads when the leader changes.
+//! all unconfirmed reads when the leader changes. Requests overlap like the leader's rounds.
 //!
 //! The leader needs no round of heartbeats if it is a majority together with the node that asks.
 //! The request proves what an answer to a heartbeat would: its sender was in the leader's term after
 //! the reads had arrived. `spec/Reads.tla` has this rule.
 
 use alloc::collections::VecDeque;
-use alloc::vec;
 use alloc::vec::Vec;
 
 use crate::effect::{Effect, ReadId};
@@ -25,8 +24,8 @@ use crate::types::{Index, MemberId, Term};
 pub(crate) struct ForwardedReads {
     /// Reads that arrived after the last request to the leader.
     pub(crate) waiting: Vec<u64>,
-    /// The request that waits for the leader's answer.
-    pub(crate) asked: Option<Asked>,
+    /// The reads that wait for the leader's answer, the oldest first.
+    pub(crate) asked: VecDeque<Asked>,
     /// Reads that wait until their index is applied.
     pub(crate) confirmed: VecDeque<Confirmed>,
 }
@@ -34,10 +33,10 @@ pub(crate) struct ForwardedReads {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Asked {
     pub(crate) reads: Vec<u64>,
-    /// The request numbers of all attempts. All were sent after these reads arrived, so an answer
-    /// to any of them confirms the reads.
-    pub(crate) attempts: Vec<u64>,
-    /// When the last attempt was sent.
+    /// The number of the first request after these reads had arrived. An answer to it, or to any
+    /// later one, confirms them.
+    pub(crate) number: u64,
+    /// When that request was sent or repeated.
     pub(crate) asked_at: u64,
     /// When the reads fail.
     pub(crate) until: u64,
@@ -60,7 +59,7 @@ impl ForwardedReads {
 
     /// The number of open reads.
     pub(crate) fn count(&self) -> usize {
-        let asked = self.asked.as_ref().map_or(0, |asked| asked.reads.len());
+        let asked: usize = self.asked.iter().map(|asked| asked.reads.len()).sum();
         let confirmed: usize = self.confirmed.iter().map(|batch| batch.reads.len()).sum();
         self.waiting.len() + asked + confirmed
     }
@@ -70,13 +69,15 @@ impl ForwardedReads {
     }
 
     fn take_unconfirmed(&mut self) -> Vec<u64> {
-        let asked = self.asked.take().map_or_else(Vec::new, |asked| asked.reads);
-        asked.into_iter().chain(self.waiting.drain(..)).collect()
+        let asked = self.asked.drain(..).flat_map(|asked| asked.reads);
+        asked.chain(self.waiting.drain(..)).collect()
     }
 
     fn take_late(&mut self, now: u64) -> Vec<u64> {
-        let asked = self.asked.take_if(|asked| asked.until <= now);
-        let mut late = asked.map_or_else(Vec::new, |asked| asked.reads);
+        let mut late = Vec::new();
+        while let Some(asked) = self.asked.pop_front_if(|asked| asked.until <= now) {
+            late.extend(asked.reads);
+        }
 
         // The state machine of this node may hang, or lag far behind.
         while let Some(batch) = self.confirmed.pop_front_if(|batch| batch.until <= now) {
@@ -110,13 +111,16 @@ impl Raft {
 
         // Reads that arrive during a request must wait for the next one: its index may be older
         // than they are.
-        if self.forwarded.asked.is_none() && !self.forwarded.waiting.is_empty() {
+        let until = self.read_deadline();
+        let newest = self.forwarded.asked.back();
+        let may_ask = newest.is_none_or(|newest| newest.until < until);
+        if may_ask && !self.forwarded.waiting.is_empty() {
             let number = self.next_number();
-            self.forwarded.asked = Some(Asked {
+            self.forwarded.asked.push_back(Asked {
                 reads: core::mem::take(&mut self.forwarded.waiting),
-                attempts: vec![number],
+                number,
                 asked_at: self.now,
-                until: self.now + u64::from(self.config.election_timeout_ticks),
+                until,
             });
             self.ask_for_read_index(leader, number);
         }
@@ -135,16 +139,14 @@ impl Raft {
 
         let now = self.now;
         let number = self.last_number + 1;
-        // The leader may have to finish one heartbeat round before it can start one for this
-        // request.
+        // The leader may need a round of heartbeats before it can answer.
         let retry_ticks = 2 * u64::from(self.config.heartbeat_ticks);
-        if let Some(asked) = &mut self.forwarded.asked
+        if let Some(asked) = self.forwarded.asked.back_mut()
             && now - asked.asked_at >= retry_ticks
             && let Some(leader) = self.leader
         {
-            asked.asked_at = now;
             // The first response still counts, because it may only be slow.
-            asked.attempts.push(number);
+            asked.asked_at = now;
             self.last_number = number;
             self.ask_for_read_index(leader, number);
         }
@@ -174,24 +176,23 @@ impl Raft {
         }
 
         // A response to an earlier request has an index from before these reads.
-        let answered = |asked: &mut Asked| asked.attempts.contains(&id.number);
-        let Some(asked) = self.forwarded.asked.take_if(answered) else {
-            return;
-        };
+        let is_answered = |asked: &mut Asked| asked.number <= id.number;
+        while let Some(asked) = self.forwarded.asked.pop_front_if(is_answered) {
+            // The leader refuses. The client should not wait until the request times out.
+            let Some(index) = index else {
+                self.fail_reads(asked.reads);
+                continue;
+            };
 
-        // The leader refuses. The client should not wait until the request times out.
-        let Some(index) = index else {
-            return self.fail_reads(asked.reads);
-        };
-
-        // Otherwise the reads would wait for the next append or heartbeat. Entries after `verified`
-        // may differ from the leader's.
-        self.commit_to(index.min(self.verified));
-        self.forwarded.confirmed.push_back(Confirmed {
-            index,
-            reads: asked.reads,
-            until: asked.until,
-        });
+            // Otherwise the reads would wait for the next append or heartbeat. Entries after
+            // `verified` may differ from the leader's.
+            self.commit_to(index.min(self.verified));
+            self.forwarded.confirmed.push_back(Confirmed {
+                index,
+                reads: asked.reads,
+                until: asked.until,
+            });
+        }
     }
 
     /// Handles another member's request for an index to read at.
@@ -203,7 +204,7 @@ impl Raft {
             return self.send(from, Message::ReadResponse { id, index }, None);
         }
 
-        let until = self.now + u64::from(self.config.election_timeout_ticks);
+        let until = self.read_deadline();
 
         match &mut self.role {
             Role::Leader(leadership)

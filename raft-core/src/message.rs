@@ -183,6 +183,19 @@ pub enum Message {
     },
 }
 
+impl Message {
+    /// Whether it belongs on a connection for bulk data, so that heartbeats and votes do not wait
+    /// behind it. This holds for empty appends too, because an append that overtakes another one is
+    /// refused.
+    #[must_use]
+    pub fn is_bulk(&self) -> bool {
+        matches!(
+            self,
+            Self::AppendRequest { .. } | Self::SnapshotRequest { .. }
+        )
+    }
+}
+
 /// The result of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]

@@ -232,8 +232,7 @@ impl Progress {
 
         // The peer has rejected the commands of this append. They must be sent again when it has
         // space.
-        let rejected = self.in_flight.iter().any(|append| append.number == number);
-        if full && rejected {
+        if full && self.in_flight.iter().any(|append| append.number == number) {
             self.resend_unmatched();
         }
     }
@@ -328,7 +327,10 @@ impl Progress {
     pub(crate) fn is_under_way(&self, number: u64) -> bool {
         match self.mode {
             Mode::Probe(sent) => sent.is_some_and(|probe| probe.number == number),
-            Mode::Replicate => self.in_flight.iter().any(|append| append.number == number),
+            // Later ones are in flight too, or are empty and ask about those.
+            Mode::Replicate => {
+                (self.in_flight.front()).is_some_and(|oldest| oldest.number <= number)
+            }
             Mode::Snapshot { .. } => false,
         }
     }
@@ -351,28 +353,27 @@ impl Progress {
     }
 
     /// The peer has answered heartbeat `number`, and reports a log that matches up to
-    /// `match_index`. While no entries are sent, only this shows that an append was lost, or that
-    /// the peer has restarted.
+    /// `match_index`. While no entries are sent, only this shows that an append may be lost, or that
+    /// the peer has restarted. Returns whether to ask what has become of the appends in flight.
     pub(crate) fn note_heartbeat_answered(
         &mut self,
         number: u64,
         match_index: Index,
         now: u64,
         config: &Config,
-    ) {
+    ) -> bool {
         // A message that was sent before an answered heartbeat may be lost. But it may also be
         // slow, or its response may wait for the peer's disk. So some time has to pass as well.
-        let lost = |sent: u64, sent_at: u64, wait_ticks: u32| {
+        let is_overdue = |sent: u64, sent_at: u64, wait_ticks: u32| {
             number > sent && now.saturating_sub(sent_at) >= u64::from(wait_ticks)
         };
 
         match self.mode {
-            // The probe or its response was lost. Send another one. If the peer's disk hangs,
-            // probes with entries only load the network, so the pauses become longer.
+            // Send another probe. The peer's disk may hang, so the pauses become longer.
             Mode::Probe(Some(probe)) => {
                 let pause = config.heartbeat_ticks << self.probes_lost;
                 let wait_ticks = pause.min(config.election_timeout_ticks);
-                if lost(probe.number, probe.sent_at, wait_ticks) {
+                if is_overdue(probe.number, probe.sent_at, wait_ticks) {
                     self.mode = Mode::Probe(None);
                     self.probes_lost = (self.probes_lost + 1).min(PROBE_DOUBLINGS_MAX);
                 }
@@ -381,21 +382,24 @@ impl Progress {
             Mode::Probe(None) | Mode::Snapshot { .. } => {}
             Mode::Replicate => {
                 let wait_ticks = config.election_timeout_ticks / 2;
-                let oldest = self.in_flight.front();
-                let lost =
-                    oldest.is_some_and(|oldest| lost(oldest.number, oldest.sent_at, wait_ticks));
+                if let Some(oldest) = self.in_flight.front_mut()
+                    && is_overdue(oldest.number, oldest.sent_at, wait_ticks)
+                {
+                    // The question may be lost too, and is repeated after the same time.
+                    oldest.sent_at = now;
+                    return true;
+                }
 
                 // A restarted peer no longer knows how far its log matches. A probe tells it.
                 let restarted = self.in_flight.is_empty()
                     && match_index < self.match_index
                     && number > self.shown_at;
-
-                if lost || restarted {
-                    // Everything after the match index is uncertain. Ask where the logs match now.
+                if restarted {
                     self.become_probing(self.match_index.next());
                 }
             }
         }
+        false
     }
 }
 

@@ -133,10 +133,14 @@ impl Raft {
     /// How many ticks a driver may sleep if no input arrives: from 1 to
     /// [`Config::heartbeat_ticks`].
     ///
-    /// The next heartbeat or election is then on time. Each tick also checks all other deadlines,
-    /// such as those of reads. They are late by less than a heartbeat interval.
+    /// The next heartbeat, round for reads or election is then on time. Each tick also checks all
+    /// other deadlines. They are late by less than a heartbeat interval.
     #[must_use]
     pub fn ticks_until_deadline(&self) -> u32 {
+        if self.has_reads_for_next_tick() {
+            return 1;
+        }
+
         // A leader has no election timeout, and other nodes send no heartbeats.
         let at = match &self.role {
             Role::Leader(leadership) => leadership.heartbeat_at,
@@ -264,7 +268,7 @@ impl Raft {
             let leader = raft.leader_node();
             let number = raft.last_number + 1;
             let max = raft.config.reads_max;
-            let until = raft.now + u64::from(raft.config.election_timeout_ticks);
+            let until = raft.read_deadline();
 
             match &mut raft.role {
                 Role::Leader(leadership) if leadership.reads.count() < max => {

@@ -2,7 +2,8 @@
 //!
 //! A read is answered when two conditions hold. A majority has answered a heartbeat that was sent
 //! after the read arrived, and the state machine has applied everything that was committed then.
-//! Reads that arrive during a round share the next one.
+//! Reads that arrive during a round share the next one. That starts when the round ends, or else with
+//! the next tick. So on a fast network rounds are large, and on a slow one they overlap.
 //!
 //! Every read ends. It fails if no round confirms it in time, for example because the leader cannot
 //! commit its no-op. It also fails if the state machine makes no progress.
@@ -40,7 +41,8 @@ impl ReadOrigin {
 pub(crate) struct Reads {
     /// Reads that wait for the next round, each with the time when it fails.
     pub(crate) waiting: Vec<(u64, ReadOrigin)>,
-    pub(crate) round: Option<Round>,
+    /// The rounds in progress, the oldest first. At most one has started in each tick.
+    pub(crate) rounds: VecDeque<Round>,
     /// Reads that wait until their index is applied, in ascending order.
     pub(crate) confirmed: VecDeque<(Index, Vec<u64>)>,
     count: usize,
@@ -85,7 +87,7 @@ impl Reads {
     /// Whether nothing has to be confirmed or answered. Reads may still wait for their round to
     /// start.
     pub(crate) fn is_idle(&self) -> bool {
-        self.round.is_none() && self.confirmed.is_empty()
+        self.rounds.is_empty() && self.confirmed.is_empty()
     }
 
     /// Adds a read, which fails if no round has started for it by `until`.
@@ -94,15 +96,16 @@ impl Reads {
         self.count += 1;
     }
 
-    /// Whether a new round should start. Only one runs at a time, so that rounds do not pile up.
-    pub(crate) fn wants_round(&self) -> bool {
-        self.round.is_none() && !self.waiting.is_empty()
+    /// Whether a new round should start, whose reads would fail at `until`. That is later than for
+    /// the newest round if a tick has passed.
+    pub(crate) fn wants_round(&self, until: u64) -> bool {
+        !self.waiting.is_empty() && self.rounds.back().is_none_or(|newest| newest.until < until)
     }
 
     /// Starts round `number` for all waiting reads. They fail if it is not confirmed by `until`.
     pub(crate) fn begin(&mut self, number: u64, commit: Index, until: u64) {
-        assert!(self.round.is_none(), "a read round is in progress");
-        self.round = Some(Round {
+        assert!(self.wants_round(until), "no read round is due");
+        self.rounds.push_back(Round {
             number,
             index: commit,
             reads: core::mem::take(&mut self.waiting),
@@ -110,10 +113,10 @@ impl Reads {
         });
     }
 
-    /// Ends the current round if a majority has answered round `number`. Returns its index and the
-    /// remote reads, which are complete now.
+    /// Ends the oldest round if a majority has answered round `number`, which may be a later one.
+    /// Returns its index and the remote reads, which are complete now.
     pub(crate) fn confirm(&mut self, number: u64) -> Option<(Index, Vec<(MemberId, RequestId)>)> {
-        let round = self.round.take_if(|round| round.number <= number)?;
+        let round = self.rounds.pop_front_if(|round| round.number <= number)?;
 
         let mut local = Vec::new();
         let mut remote = Vec::new();
@@ -148,9 +151,10 @@ impl Reads {
     pub(crate) fn take_late(&mut self, now: u64, applied: Index, timeout_ticks: u64) -> Vec<u64> {
         // Reads wait in the order of their arrival, so the late ones come first.
         let late = self.waiting.partition_point(|(until, _)| *until <= now);
-        let round = self.round.take_if(|round| round.until <= now);
-        let round = round.into_iter().flat_map(|round| round.reads);
-        let unconfirmed: Vec<ReadOrigin> = round
+        let late_rounds = self.rounds.partition_point(|round| round.until <= now);
+        let rounds = self.rounds.drain(..late_rounds);
+        let unconfirmed: Vec<ReadOrigin> = rounds
+            .flat_map(|round| round.reads)
             .chain(self.waiting.drain(..late))
             .map(|(_, origin)| origin)
             .collect();
@@ -178,8 +182,8 @@ impl Reads {
     /// All local reads. Members with remote reads notice the change of leader by themselves.
     pub(crate) fn into_unanswered(self) -> Vec<u64> {
         let confirmed = self.confirmed.into_iter().flat_map(|(_, reads)| reads);
-        let round = self.round.into_iter().flat_map(|round| round.reads);
-        let unconfirmed = round.chain(self.waiting);
+        let in_rounds = self.rounds.into_iter().flat_map(|round| round.reads);
+        let unconfirmed = in_rounds.chain(self.waiting);
         let unconfirmed = unconfirmed.filter_map(|(_, origin)| origin.local());
         confirmed.chain(unconfirmed).collect()
     }
@@ -192,7 +196,20 @@ impl Raft {
             return false;
         };
 
-        leadership.reads.wants_round() && self.knows_commit(leadership)
+        leadership.reads.wants_round(self.read_deadline()) && self.knows_commit(leadership)
+    }
+
+    /// When a read fails that begins to wait for something now.
+    pub(crate) fn read_deadline(&self) -> u64 {
+        self.now + u64::from(self.config.election_timeout_ticks)
+    }
+
+    /// Whether reads wait for a round or a request that the next tick may start.
+    pub(crate) fn has_reads_for_next_tick(&self) -> bool {
+        match &self.role {
+            Role::Leader(leadership) => !leadership.reads.waiting.is_empty(),
+            _ => !self.forwarded.waiting.is_empty(),
+        }
     }
 
     /// A new leader has all committed entries, but does not know which ones are committed. It knows
@@ -215,7 +232,7 @@ impl Raft {
         self.fail_reads(late);
     }
 
-    /// Ends the round if a majority has answered it, and answers the reads whose index is applied.
+    /// Ends the rounds that a majority has answered, and answers the reads whose index is applied.
     pub(crate) fn answer_reads(&mut self) {
         let me = self.me().node;
         let Role::Leader(leadership) = &self.role else {
@@ -241,7 +258,10 @@ impl Raft {
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
-        let remote = leadership.reads.confirm(confirmed);
+        let mut remote = Vec::new();
+        while let Some((index, requests)) = leadership.reads.confirm(confirmed) {
+            remote.extend(requests.into_iter().map(|(peer, id)| (peer, id, index)));
+        }
 
         // Leadership alone is not enough. The state must also contain everything that was committed
         // when the read arrived.
@@ -252,11 +272,9 @@ impl Raft {
         }
 
         // The other members wait for their own state machines to reach the index.
-        if let Some((index, requests)) = remote {
-            for (peer, id) in requests {
-                let index = Some(index);
-                self.send(peer, Message::ReadResponse { id, index }, None);
-            }
+        for (peer, id, index) in remote {
+            let index = Some(index);
+            self.send(peer, Message::ReadResponse { id, index }, None);
         }
     }
 }

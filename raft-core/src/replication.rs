@@ -69,7 +69,7 @@ impl Raft {
         // The read index must not be older than the reads that it confirms.
         let commit = self.commit;
         let starts_reads = self.wants_read_round();
-        let reads_until = self.now + u64::from(self.config.election_timeout_ticks);
+        let reads_until = self.read_deadline();
         let Some(leadership) = self.leadership() else {
             return;
         };
@@ -131,12 +131,36 @@ impl Raft {
         if matches!(peer.mode, Mode::Snapshot { .. }) {
             peer.note_agreement(match_index, base);
         }
-        peer.note_heartbeat_answered(id.number, match_index, now, &self.config);
+        let is_overdue = peer.note_heartbeat_answered(id.number, match_index, now, &self.config);
+        let sent = peer.next_index.previous();
 
+        if is_overdue {
+            self.ask_about_appends(from, sent);
+        }
         // The append response that acknowledged these entries may have been lost.
         if advanced {
             self.advance_commit();
         }
+    }
+
+    /// Asks a peer whether it has received the entries up to `sent`, with an empty append. That
+    /// follows the others on their way, so the peer refuses it only if one is lost. Sending the
+    /// entries again would make a slow link slower.
+    fn ask_about_appends(&mut self, peer: MemberId, sent: Index) {
+        let Some(term) = self.log.term_at(sent) else {
+            // They are compacted, so the peer needs a snapshot in any case.
+            self.with_peer(peer.node, |peer| peer.become_probing(sent));
+            return;
+        };
+
+        let number = self.next_number();
+        let message = Message::AppendRequest {
+            id: self.request_id(number),
+            prev: LogId { index: sent, term },
+            entries: Entries::NONE,
+            commit: self.commit_to_send(),
+        };
+        self.send(peer, message, None);
     }
 
     pub(crate) fn on_append_response(
@@ -162,6 +186,10 @@ impl Raft {
                 // An old response counts too: entries that match once in a term match until its
                 // end.
                 peer.note_agreement(index, base);
+                // A heartbeat may have overtaken the entries. Then its commit index came too early.
+                if index > peer.match_index && peer.round > id.number {
+                    peer.sent_commit = peer.sent_commit.min(peer.match_index);
+                }
                 let advanced = peer.note_matched(index, last, newest);
                 peer.note_full(matches!(result, AppendResult::Full(_)), id.number);
                 // Another copy of a committed entry decides nothing.
@@ -274,6 +302,12 @@ impl Raft {
             if probing {
                 self.send_append(node, prev, Entries::NONE, 0);
             }
+            return false;
+        }
+
+        // The entries of the first probe may still be on their way.
+        if probing && peer.probes_lost > 0 {
+            self.send_append(node, prev, Entries::NONE, 0);
             return false;
         }
 

@@ -547,6 +547,7 @@ impl FakeState {
             match_index: if leads { applied } else { 0 },
             // For a silent member, longer than the election timeout below.
             silent_ms: leads.then_some(if self.is_cut_off(id) { 12_345 } else { 1 }),
+            has_full_disk: false,
         };
 
         let mut status = NodeStatus {

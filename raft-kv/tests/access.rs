@@ -396,12 +396,12 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
     let by_token = encode_hello("worker", Some(&token));
     let thief = Raw::connect(&leader.address, &certificates, by_token);
     let mut thief = thief.await.unwrap();
-    // The connection reaches its limit on memory, so that the last request waits for the others.
+    // The connection reaches its limit on requests, so that the last request waits for the others.
     let all = || KeyRange::Prefix("/".into());
-    for number in 1..=200 {
+    for number in 1..=1024 {
         thief.send(number, &read(all(), 1 << 60)).await;
     }
-    thief.send(999, &read(all(), 0)).await;
+    thief.send(9999, &read(all(), 0)).await;
 
     // Operators' commands wait for each other. This one tries to reach a silent address.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -431,7 +431,7 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
     .await;
     while let Some((number, answer)) = thief.answer().await {
         // The node may refuse the last request before it closes the connection.
-        assert!(number < 999 || answer.is_err(), "{answer:?}");
+        assert!(number < 9999 || answer.is_err(), "{answer:?}");
     }
     let refused = loop {
         match worker.answer().await.expect("an answer to each request") {

@@ -43,6 +43,7 @@ tests:
       - {eval_time: 100m, alertname: RaftKvStateFullSoon}
       - {eval_time: 100m, alertname: RaftKvStateFull}
       - {eval_time: 100m, alertname: RaftKvShareUsedSoon}
+      - {eval_time: 100m, alertname: RaftKvMemoryShareUsed}
       - {eval_time: 100m, alertname: RaftKvNoBackup}
 
   - name: a cluster that is younger than two days needs no backup yet
@@ -58,6 +59,7 @@ tests:
       - {series: 'up{job="etcd-raft-kv", instance="a"}', values: '0x3000'}
       - {series: 'raft_kv_has_leader{job="etcd-raft-kv", instance="a"}', values: '0x3000'}
       - {series: 'raft_kv_leader_changes_total{job="etcd-raft-kv", instance="a"}', values: '0+1x3000'}
+      - {series: 'raft_kv_budget_shortages_total{job="etcd-raft-kv", instance="a", budget="replies"}', values: '0+1x3000'}
       - {series: 'raft_kv_log_sync_seconds_bucket{job="etcd-raft-kv", instance="a", le="0.512"}', values: '0x3000'}
       - {series: 'raft_kv_log_sync_seconds_bucket{job="etcd-raft-kv", instance="a", le="1.024"}', values: '0+100x3000'}
       - {series: 'raft_kv_log_sync_seconds_bucket{job="etcd-raft-kv", instance="a", le="+Inf"}', values: '0+100x3000'}
@@ -104,4 +106,5 @@ tests:
           - {labels: '{alertname="RaftKvStateFullSoon"}', value: 1}
           - {labels: '{alertname="RaftKvStateFull"}', value: 1}
           - {labels: '{alertname="RaftKvShareUsedSoon"}', value: 1}
+          - {labels: '{alertname="RaftKvMemoryShareUsed"}', value: 1}
           - {labels: '{alertname="RaftKvNoBackup"}', value: 1}

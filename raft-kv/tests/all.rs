@@ -14,6 +14,7 @@ mod binary;
 #[path = "../../raft-net-tcp/tests/common/free_ports.rs"]
 mod free_ports;
 mod nodes;
+mod processes;
 #[path = "../../raft-net-tcp/tests/common/timeouts.rs"]
 mod timeouts;
 
@@ -26,6 +27,7 @@ mod client_coordination;
 mod client_examples;
 #[cfg(feature = "test-util")]
 mod client_fake_cluster;
+mod crowds;
 mod diverged;
 #[cfg(feature = "etcd")]
 mod etcd;

@@ -56,7 +56,7 @@ impl Client {
             hello,
             remote,
             ..
-        } = dial.attempt(address).await?;
+        } = dial.attempt(address, dial.config.connect_timeout).await?;
 
         // Rejects frames when it is full: a caller waits for each answer, so no request may vanish.
         let queue = Arc::new(SendQueue::new(

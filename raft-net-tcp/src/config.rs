@@ -13,8 +13,8 @@ pub struct RoleConfig {
     /// A connection is closed if nothing is received for this time. The other side learns it in the
     /// handshake, and sends pings often enough.
     ///
-    /// If it is too short, a paused process loses its connections. If it is too long, connections
-    /// to failed machines stay open.
+    /// If it is too short, a paused process loses its connections, and so does a full link, where
+    /// TCP repeats lost packets. If it is too long, connections to failed machines stay open.
     pub silence_timeout: Duration,
     /// A ping is sent after this time without other frames, or earlier if the other side's
     /// `silence_timeout` requires it.
@@ -44,7 +44,8 @@ pub struct Backoff {
     /// The pause after the first failure. It doubles with each further one. The actual pause is
     /// random, between half and all of this time.
     pub min: Duration,
-    /// The longest pause. Use at most two heartbeats if a restarted node must be found quickly.
+    /// The longest pause, and the interval of new attempts beside one that gets no answer. Use at
+    /// most two heartbeats if a restarted node must be found quickly.
     pub max: Duration,
 }
 
@@ -62,23 +63,21 @@ pub struct Backoff {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkConfig {
-    /// For [`Role::Peer`]. Default: frames of 8 MiB, silence of 500 ms, 64 connections.
+    /// For [`Role::Peer`]. Default: frames of 8 MiB, silence of 2 s, 64 connections.
     pub peer: RoleConfig,
-    /// For [`Role::PeerBulk`]. Default: frames of 8 MiB, silence of 2 s, 64 connections.
+    /// For [`Role::PeerBulk`]. Default: the same.
     pub bulk: RoleConfig,
     /// For [`Role::Client`]. Default: frames of 2 MiB, silence of 10 s, 10,000 connections.
     pub client: RoleConfig,
     /// The time limit for the handshake, on both sides. A slow program that opens hundreds of
     /// connections at once needs seconds. Default: 10 s.
     pub handshake_timeout: Duration,
-    /// The time limit for one attempt to connect: name resolution, TCP and handshake. Default: 500
-    /// ms.
-    ///
-    /// If a node restarts during an attempt, only the next attempt finds it. So two heartbeats are
-    /// a good value.
+    /// The time limit for the first attempt to connect: name resolution, TCP and handshake. That
+    /// takes two round trips, and three with TLS. A [`crate::Peer`] doubles the limit after each
+    /// timeout, up to `handshake_timeout`. Default: 1 s.
     pub connect_timeout: Duration,
     /// The maximum number of accepted connections in the handshake. A further one closes the one
-    /// that is silent for longest. Default: 256.
+    /// that is silent for longest. Default: 1,024.
     pub pending_handshakes_max: usize,
     /// The maximum number of accepted connections of all kinds, with those that speak HTTP. Further
     /// ones are closed at once. A process that also needs files should set a limit below that of
@@ -100,23 +99,13 @@ impl Default for NetworkConfig {
     fn default() -> NetworkConfig {
         let peer = RoleConfig {
             frame_bytes_max: 8 * MIB as u32,
-            silence_timeout: Duration::from_millis(500),
-            ping_interval: Duration::from_millis(150),
-            stall_timeout: Duration::from_secs(5),
+            silence_timeout: Duration::from_secs(2),
+            ping_interval: Duration::from_millis(500),
+            stall_timeout: Duration::from_secs(10),
             connections_max: 64,
             send_queue_frames: 4096,
             send_queue_bytes: 32 * MIB,
             receive_queue_bytes: 16 * MIB,
-        };
-
-        // Pings wait behind large frames, so more silence is normal here. A few frames fill the
-        // queue.
-        let bulk = RoleConfig {
-            silence_timeout: Duration::from_secs(2),
-            ping_interval: Duration::from_millis(500),
-            stall_timeout: Duration::from_secs(10),
-            send_queue_frames: 64,
-            ..peer.clone()
         };
 
         // There can be thousands of clients, so they ping less often.
@@ -132,12 +121,12 @@ impl Default for NetworkConfig {
         };
 
         NetworkConfig {
+            bulk: peer.clone(),
             peer,
-            bulk,
             client,
             handshake_timeout: Duration::from_secs(10),
-            connect_timeout: Duration::from_millis(500),
-            pending_handshakes_max: 256,
+            connect_timeout: Duration::from_secs(1),
+            pending_handshakes_max: 1024,
             sockets_max: 65_536,
             backoff: Backoff {
                 min: Duration::from_millis(10),
@@ -291,11 +280,11 @@ mod tests {
         NetworkConfig::default().validate().unwrap();
 
         let mut config = NetworkConfig::default();
-        config.peer.ping_interval = Duration::from_millis(400);
+        config.peer.ping_interval = Duration::from_millis(1500);
         let error = config.validate().unwrap_err();
         assert_eq!(
             error.to_string(),
-            "peer: ping_interval 400ms must be at most half of silence_timeout 500ms"
+            "peer: ping_interval 1.5s must be at most half of silence_timeout 2s"
         );
 
         let config = NetworkConfig {

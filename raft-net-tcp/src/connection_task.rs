@@ -139,7 +139,7 @@ impl ConnectionTask {
     /// [`ConnectionTask::linger`] afterwards.
     pub(crate) async fn run(&mut self, queue: &SendQueue, delivery: &Delivery) -> CloseReason {
         // Many clients must not slow the replication down.
-        if self.connection.role() == Some(Role::Peer) {
+        if matches!(self.connection.role(), Some(Role::Peer | Role::PeerBulk)) {
             self.stream.socket().take_long_turns();
         }
         poll_fn(|cx| self.poll_run(cx, queue, delivery)).await

@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -9,7 +10,7 @@ use std::{fmt, io};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
 use crate::config::NetworkConfig;
@@ -25,6 +26,9 @@ use crate::tunnel::Tunnel;
 /// How long an address of a name has before the next one is tried as well. Three addresses all get
 /// their turn within the default connect timeout.
 const HEAD_START: Duration = Duration::from_millis(100);
+
+/// The least time between two attempts to open a socket that run side by side.
+const OPEN_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// How to connect: configuration, role, identity, and who may answer.
 #[derive(Clone)]
@@ -92,21 +96,25 @@ impl Dial {
     /// See [`ConnectError`].
     pub async fn connect(&self, address: &str) -> Result<Link, ConnectError> {
         self.config.validate()?;
-        let opened = self.attempt(address).await?;
+        let opened = self.attempt(address, self.config.connect_timeout).await?;
         Ok(link::spawn(opened, self.config.role(self.role), pending()))
     }
 
-    /// Resolves the name, connects and completes the handshake, all within the connect timeout.
-    pub(crate) async fn attempt(&self, address: &str) -> Result<Opened, ConnectError> {
+    /// Resolves the name, connects and completes the handshake, all within `limit`.
+    pub(crate) async fn attempt(
+        &self,
+        address: &str,
+        limit: Duration,
+    ) -> Result<Opened, ConnectError> {
         let Some(runtime) = &self.handshakes else {
-            return self.attempt_here(address).await;
+            return self.attempt_here(address, limit).await;
         };
 
         let dial = self.clone();
         let to = address.to_owned();
         // The task ends when this future is dropped.
         let mut attempts = JoinSet::new();
-        attempts.spawn_on(async move { dial.attempt_here(&to).await }, runtime);
+        attempts.spawn_on(async move { dial.attempt_here(&to, limit).await }, runtime);
 
         let broken = |kind| ConnectError::Tcp {
             address: address.to_owned(),
@@ -122,13 +130,11 @@ impl Dial {
         Ok(opened)
     }
 
-    async fn attempt_here(&self, address: &str) -> Result<Opened, ConnectError> {
-        let after = self.config.connect_timeout;
-
+    async fn attempt_here(&self, address: &str, after: Duration) -> Result<Opened, ConnectError> {
         // A machine that does not answer and a process that does not have different causes.
         let mut answered = false;
         let made = timeout(after, async {
-            let socket = self.transport.open(address).await?;
+            let socket = self.open(address).await?;
             answered = true;
             self.handshake(address, socket).await
         })
@@ -145,6 +151,39 @@ impl Dial {
                 address: address(),
                 after,
             }),
+        }
+    }
+
+    /// Opens a socket. The first attempt has all the time, in case the machine is far away. But TCP
+    /// repeats a lost request only after seconds, and a name may lead to another machine by then. So
+    /// further attempts run beside it.
+    async fn open(&self, address: &str) -> Result<Socket, ConnectError> {
+        let mut first = pin!(self.transport.open(address));
+        if !self.transport.uses_tcp() {
+            return first.await;
+        }
+
+        let interval = self.config.backoff.max.max(OPEN_INTERVAL_MIN);
+        let mut next_at = Instant::now() + interval;
+        let mut others = JoinSet::new();
+        loop {
+            tokio::select! {
+                biased;
+                opened = &mut first => return opened,
+                Some(ended) = others.join_next() => {
+                    // A refusal counts too, because the caller then tries again sooner.
+                    if let Ok(Ok(opened)) = ended {
+                        return opened;
+                    }
+                }
+                () = sleep_until(next_at) => {
+                    next_at = Instant::now() + interval;
+                    let transport = self.transport.clone();
+                    let address = address.to_owned();
+                    let limit = self.config.connect_timeout;
+                    others.spawn(async move { timeout(limit, transport.open(&address)).await });
+                }
+            }
         }
     }
 

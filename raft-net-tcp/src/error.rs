@@ -219,6 +219,14 @@ pub enum ConnectError {
     Config(#[from] NetworkConfigError),
 }
 
+impl ConnectError {
+    /// Whether the attempt has reached its time limit. One with more time may succeed.
+    #[must_use]
+    pub fn is_timeout(&self) -> bool {
+        matches!(self, Self::Timeout { .. } | Self::Silent { .. })
+    }
+}
+
 /// Why a listener could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

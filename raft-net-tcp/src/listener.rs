@@ -38,8 +38,8 @@ use crate::turns::Turns;
 const BACKLOG: usize = 128;
 
 /// If too many handshakes are pending, one is aborted whose other side has been silent for longer.
-/// An honest one answers within a round trip.
-const SILENCE_MAX: Duration = Duration::from_millis(100);
+/// An honest one answers within a round trip, also from the other end of the world.
+const SILENCE_MAX: Duration = Duration::from_millis(500);
 
 /// The pause after an error, usually because the process has too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

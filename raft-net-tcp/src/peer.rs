@@ -1,13 +1,14 @@
 //! Keeps a connection to one node open, and reconnects.
 //!
-//! Each peer has its own task and queue, so one that does not answer delays no other. No
-//! error ends the attempts to connect.
+//! Each connection has its own task and queue, so a peer that does not answer delays no other, and
+//! bulk data delays no heartbeat. No error ends the attempts to connect.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -16,12 +17,16 @@ use crate::connection_task::{ConnectionTask, Delivery};
 use crate::dial::Dial;
 use crate::error::{CloseReason, ConnectError, SendError};
 use crate::frame::Body;
-use crate::handshake::Hello;
+use crate::handshake::{Hello, Role};
 use crate::link::Opened;
 use crate::peer_log::{PeerLog, STABLE_AFTER};
 use crate::refusal::Refusal;
 use crate::send_queue::{Overflow, SendQueue};
 use crate::transport::Security;
+
+/// The connection for bulk data may fail this often in a row before the main one has noticed that
+/// the node is gone. That one then reports it.
+const BULK_FAILURES_MAX: u64 = 3;
 
 /// Sends frames to one node, and reconnects when the connection breaks. Answers come over a
 /// connection that the other node opens.
@@ -29,11 +34,16 @@ use crate::transport::Security;
 /// Frames are lost when the connection breaks or the queue overflows. After a failed attempt to
 /// connect, all waiting frames are dropped, because they would be outdated. Dropping the `Peer`
 /// closes the connection.
+///
+/// [Bulk data](Peer::try_send_bulk) has a second connection, so that other frames pass it.
 #[derive(Debug)]
 pub struct Peer {
     queue: Arc<SendQueue>,
+    bulk_queue: Arc<SendQueue>,
+    wants_bulk: watch::Sender<bool>,
     addresses: watch::Sender<Addresses>,
     status: watch::Receiver<PeerStatus>,
+    bulk_status: watch::Receiver<PeerStatus>,
 }
 
 /// Where to dial a peer.
@@ -96,7 +106,8 @@ impl Peer {
     /// Starts to connect to `address`, in the form `host:port`. `seed` makes the random pauses
     /// between attempts reproducible.
     ///
-    /// For small frames, use [`Overflow::DropOldest`]. For bulk data, use [`Overflow::Reject`].
+    /// `overflow` is for [`try_send`](Peer::try_send). Raft needs its newest messages most, so use
+    /// [`Overflow::DropOldest`] for them.
     ///
     /// # Errors
     /// The configuration is invalid.
@@ -112,29 +123,35 @@ impl Peer {
         // The task could only repeat this error forever.
         dial.config.validate()?;
 
-        // The queue outlives each connection, so frames can be sent before the first one exists.
-        let queue = Arc::new(SendQueue::new(dial.config.role(dial.role), overflow));
         let (addresses, dialled) = watch::channel(Addresses {
             first: address.into(),
             others: Vec::new(),
         });
-        let (statuses, status) = watch::channel(PeerStatus::default());
+        let mut bulk_dial = dial.clone();
+        bulk_dial.role = Role::PeerBulk;
+        let main = Task::new(dial, overflow, dialled.clone(), seed);
+        // The receiver needs the first bulk frames first, so a full queue keeps those.
+        let mut bulk = Task::new(bulk_dial, Overflow::Reject, dialled, seed);
 
-        let task = Task {
-            pause: Pause::new(dial.config.backoff.clone(), seed),
-            dial,
-            queue: queue.clone(),
-            addresses: dialled,
-            statuses,
-            log: PeerLog::default(),
-        };
-        tokio::spawn(task.run());
-
-        Ok(Peer {
-            queue,
+        let (wants_bulk, mut is_wanted) = watch::channel(false);
+        let peer = Peer {
+            queue: main.queue.clone(),
+            bulk_queue: bulk.queue.clone(),
+            wants_bulk,
             addresses,
-            status,
-        })
+            status: main.statuses.subscribe(),
+            bulk_status: bulk.statuses.subscribe(),
+        };
+
+        bulk.main = Some(peer.status());
+        tokio::spawn(main.run());
+        tokio::spawn(async move {
+            // An error means that the `Peer` was dropped.
+            if is_wanted.wait_for(|is_wanted| *is_wanted).await.is_ok() {
+                bulk.run().await;
+            }
+        });
+        Ok(peer)
     }
 
     /// Queues a frame without waiting, also while there is no connection.
@@ -148,6 +165,38 @@ impl Peer {
         body: impl Into<Body>,
     ) -> Result<(), SendError> {
         self.queue.push(kind, request_id, body.into())
+    }
+
+    /// Like [`try_send`](Peer::try_send), on a second connection with the role
+    /// [`Role::PeerBulk`]. The first call opens it. Bulk frames keep their order, but other frames
+    /// overtake them.
+    ///
+    /// Use it for log entries and snapshots. Otherwise, heartbeats wait behind them on a full link,
+    /// and the leader is taken for dead. While the second connection cannot be opened, the frames
+    /// use the first one.
+    ///
+    /// # Errors
+    /// See [`SendError`]. A full queue refuses the frame.
+    pub fn try_send_bulk(
+        &self,
+        kind: u8,
+        request_id: u64,
+        body: impl Into<Body>,
+    ) -> Result<(), SendError> {
+        self.open_bulk();
+        // Otherwise, a leader would keep its followers with heartbeats, but commit nothing.
+        if self.bulk_status.borrow().failures > BULK_FAILURES_MAX {
+            return self.try_send(kind, request_id, body);
+        }
+        self.bulk_queue.push(kind, request_id, body.into())
+    }
+
+    /// Keeps the connection for bulk data open from now on, so that the first such frame need not
+    /// wait for it.
+    pub fn open_bulk(&self) {
+        if !*self.wants_bulk.borrow() {
+            self.wants_bulk.send_replace(true);
+        }
     }
 
     /// Changes the regular address and the other ones.
@@ -172,6 +221,11 @@ impl Peer {
         self.status.clone()
     }
 
+    /// The same for the connection for bulk data.
+    pub fn bulk_status(&self) -> watch::Receiver<PeerStatus> {
+        self.bulk_status.clone()
+    }
+
     /// The newest version of the caller's protocol that both sides support. `None` without a
     /// connection.
     ///
@@ -184,43 +238,89 @@ impl Peer {
 
     /// The total size of all sent frames, with headers.
     pub fn sent_bytes(&self) -> u64 {
-        self.queue.drained_bytes()
+        self.queue.drained_bytes() + self.bulk_queue.drained_bytes()
     }
 
     /// The number of frames that were accepted but not sent.
     pub fn dropped_frames(&self) -> u64 {
-        self.queue.dropped()
+        self.queue.dropped() + self.bulk_queue.dropped()
     }
 }
 
 impl Drop for Peer {
     fn drop(&mut self) {
         self.queue.close();
+        self.bulk_queue.close();
     }
 }
 
+type Connected = (ConnectionTask, PeerInfo);
+
+/// Keeps one connection open.
 struct Task {
     dial: Dial,
     queue: Arc<SendQueue>,
     addresses: watch::Receiver<Addresses>,
     statuses: watch::Sender<PeerStatus>,
     pause: Pause,
+    /// The time limit of the next attempt.
+    connect_timeout: Duration,
+    /// A task for each of the other addresses, so that a dead address delays no other.
+    searches: JoinSet<Connected>,
+    searched: Vec<String>,
+    /// The address of the last connection. The next attempt goes only there, because two connections
+    /// that reach the node together close each other.
+    proven: Option<String>,
     log: PeerLog,
+    /// For bulk data: the status of the main connection, which finds the node and reports outages.
+    main: Option<watch::Receiver<PeerStatus>>,
 }
 
 impl Task {
+    fn new(
+        dial: Dial,
+        overflow: Overflow,
+        addresses: watch::Receiver<Addresses>,
+        seed: u64,
+    ) -> Task {
+        let proven = Some(addresses.borrow().first.clone());
+        Task {
+            // It outlives each connection, so frames can be sent before the first one exists.
+            queue: Arc::new(SendQueue::new(dial.config.role(dial.role), overflow)),
+            addresses,
+            statuses: watch::Sender::default(),
+            pause: Pause::new(dial.config.backoff.clone(), seed),
+            connect_timeout: dial.config.connect_timeout,
+            searches: JoinSet::new(),
+            searched: Vec::new(),
+            proven,
+            log: PeerLog::default(),
+            main: None,
+            dial,
+        }
+    }
+
     async fn run(mut self) {
-        loop {
-            // Marks them as seen, so that only later changes interrupt the attempt.
-            let addresses = self.addresses.borrow_and_update().clone();
+        while let Some(addresses) = self.next_addresses().await {
+            let address = match self.proven.take() {
+                Some(proven) if addresses.others.contains(&proven) => proven,
+                None if self.searched != addresses.others => {
+                    self.search_at(addresses.others);
+                    addresses.first.clone()
+                }
+                _ => addresses.first.clone(),
+            };
+
             let attempt = tokio::select! {
-                attempt = attempt(&self.dial, &addresses) => attempt,
+                attempt = attempt(&self.dial, &address, &mut self.connect_timeout) => attempt,
+                Some(Ok(found)) = self.searches.join_next() => Ok(found),
                 changed = self.addresses.changed() => match changed {
                     Ok(()) => {
                         // Earlier failures say nothing about a new address.
                         if self.addresses.borrow().first != addresses.first {
                             self.log.moved();
                         }
+                        self.connect_timeout = self.dial.config.connect_timeout;
                         continue;
                     }
                     // The `Peer` was dropped.
@@ -230,9 +330,16 @@ impl Task {
 
             let error = match attempt {
                 Ok((task, info)) => {
+                    self.search_at(Vec::new());
                     let since = Instant::now();
                     let remote = info.remote;
+                    let found_at = info.address.clone();
                     let reason = self.connected(task, info).await;
+                    // This side closes a connection to replace it by one to the regular address.
+                    self.proven = Some(match reason {
+                        CloseReason::Local => self.addresses.borrow().first.clone(),
+                        _ => found_at,
+                    });
                     // After a short connection, the pauses continue to grow. Otherwise a node that
                     // accepts and then refuses would be tried without end.
                     if since.elapsed() >= self.dial.config.backoff.max {
@@ -243,9 +350,41 @@ impl Task {
                 Err(error) => error.into(),
             };
 
-            self.failed(&addresses.first, error);
+            self.failed(&address, error);
             if self.wait().await.is_err() {
                 return;
+            }
+        }
+    }
+
+    /// Replaces the searches by those at these addresses.
+    fn search_at(&mut self, addresses: Vec<String>) {
+        let search = |address: &String| search(self.dial.clone(), address.clone());
+        self.searches = addresses.iter().map(search).collect();
+        self.searched = addresses;
+    }
+
+    /// Where to connect next. Bulk data goes where the main connection has found the node. None if
+    /// the `Peer` was dropped.
+    async fn next_addresses(&mut self) -> Option<Addresses> {
+        let Some(main) = &mut self.main else {
+            // Marks them as seen, so that only later changes interrupt the attempt.
+            return Some(self.addresses.borrow_and_update().clone());
+        };
+
+        loop {
+            if let Some(found) = &main.borrow_and_update().connected {
+                self.addresses.mark_unchanged();
+                return Some(Addresses {
+                    first: found.address.clone(),
+                    others: Vec::new(),
+                });
+            }
+
+            main.changed().await.ok()?;
+            if main.borrow().connected.is_none() {
+                // Another attempt has failed, so these frames are outdated too.
+                self.queue.clear();
             }
         }
     }
@@ -258,7 +397,10 @@ impl Task {
         let role = self.dial.role;
         let who = info.hello.identity;
 
-        if self.log.connected(Instant::now()) {
+        let is_news = self.log.connected(Instant::now());
+        if self.main.is_some() {
+            debug!(%remote, %role, %who, version, "peer connected");
+        } else if is_news {
             info!(%remote, %role, %who, version, "peer connected");
         } else {
             debug!(%remote, %role, %who, version, "peer connected, but the previous connections were unstable");
@@ -296,7 +438,7 @@ impl Task {
                     // end.
                     () = &mut stable, if !is_stable => {
                         is_stable = true;
-                        if self.log.stable() {
+                        if self.log.stable() && self.main.is_none() {
                             info!(%remote, %role, %who, version, "peer connected");
                         }
                     }
@@ -330,6 +472,8 @@ impl Task {
             debug!(address, %role, expected, %error, "peer disconnected on purpose");
             // A deliberate disconnect is not an outage.
             self.log.moved();
+        } else if self.main.is_some() && self.statuses.borrow().failures < BULK_FAILURES_MAX {
+            debug!(address, %role, expected, %error, "peer not connected");
         } else {
             let refusal = refusal(&error);
             let never_connected = self.statuses.borrow().connections == 0;
@@ -370,28 +514,47 @@ impl Task {
     }
 }
 
-/// Tries the regular address, then the others. The error is that of the regular address.
-async fn attempt(
-    dial: &Dial,
-    addresses: &Addresses,
-) -> Result<(ConnectionTask, PeerInfo), ConnectError> {
-    let mut made = connect(dial, &addresses.first).await;
-    for other in &addresses.others {
-        if made.is_ok() {
-            break;
+/// Tries another address than the regular one until the node answers there. The regular one has a
+/// head start.
+async fn search(dial: Dial, address: String) -> Connected {
+    let mut limit = dial.config.connect_timeout;
+    loop {
+        sleep(dial.config.backoff.max).await;
+        if let Ok(connected) = attempt(&dial, &address, &mut limit).await {
+            return connected;
         }
-        made = connect(dial, other).await.or(made);
     }
-    made
 }
 
-async fn connect(dial: &Dial, address: &str) -> Result<(ConnectionTask, PeerInfo), ConnectError> {
+/// Connects within `limit`. That doubles if it was too short, because a distant node cannot be told
+/// from a dead one.
+async fn attempt(
+    dial: &Dial,
+    address: &str,
+    limit: &mut Duration,
+) -> Result<Connected, ConnectError> {
+    let begun = Instant::now();
+    let result = connect(dial, address, *limit).await;
+
+    let wanted = match &result {
+        Ok(_) => 2 * begun.elapsed(),
+        Err(error) if error.is_timeout() => 2 * *limit,
+        Err(_) => *limit,
+    };
+    let config = &dial.config;
+    *limit = wanted
+        .min(config.handshake_timeout)
+        .max(config.connect_timeout);
+    result
+}
+
+async fn connect(dial: &Dial, address: &str, limit: Duration) -> Result<Connected, ConnectError> {
     let Opened {
         mut task,
         hello,
         remote,
         security,
-    } = dial.attempt(address).await?;
+    } = dial.attempt(address, limit).await?;
 
     let info = PeerInfo {
         address: address.to_owned(),
@@ -425,7 +588,8 @@ async fn replaceable(
             // The node may answer at its regular address again, for example after a restart.
             () = sleep(STABLE_AFTER), if first != address => {
                 // Only a test. The caller then connects in the usual way.
-                if let Ok((mut task, _)) = connect(dial, &first).await {
+                let limit = dial.config.handshake_timeout;
+                if let Ok((mut task, _)) = connect(dial, &first, limit).await {
                     task.connection().close();
                     tokio::spawn(task.linger());
                     return Ok(());

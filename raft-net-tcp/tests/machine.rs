@@ -29,18 +29,21 @@ pub(crate) fn local(node: u64) -> Local {
     }
 }
 
+/// The settings of these tests. The golden bytes contain some of them.
+fn config() -> NetworkConfig {
+    let mut config = NetworkConfig::default();
+    config.peer.silence_timeout = ms(500);
+    config.peer.ping_interval = ms(150);
+    config.peer.stall_timeout = ms(5000);
+    config
+}
+
 pub(crate) fn dialer() -> Connection {
-    Connection::dial(
-        Arc::new(NetworkConfig::default()),
-        Role::Peer,
-        &local(1),
-        Some(2),
-        START,
-    )
+    Connection::dial(Arc::new(config()), Role::Peer, &local(1), Some(2), START)
 }
 
 pub(crate) fn acceptor() -> Connection {
-    Connection::accept(Arc::new(NetworkConfig::default()), START)
+    Connection::accept(Arc::new(config()), START)
 }
 
 pub(crate) fn out(connection: &mut Connection, now: Duration) -> Vec<u8> {
@@ -83,9 +86,7 @@ fn handshake(
 
 /// Two open connections. All events are already taken.
 pub(crate) fn pair() -> (Connection, Connection) {
-    let (mut dialer, mut acceptor) = handshake(NetworkConfig::default(), &local(2), |hello| {
-        AdmitAll.admit(hello)
-    });
+    let (mut dialer, mut acceptor) = handshake(config(), &local(2), |hello| AdmitAll.admit(hello));
     for side in [&mut dialer, &mut acceptor] {
         assert!(matches!(side.next_event(), Some(Event::Hello(_))));
         assert_eq!(side.version(), Some(3));
@@ -175,7 +176,7 @@ fn no_common_version_is_known_to_both_sides() {
         versions: ours,
         ..local(2)
     };
-    let (mut dialer, mut acceptor) = handshake(NetworkConfig::default(), &newer, |_| Ok(()));
+    let (mut dialer, mut acceptor) = handshake(config(), &newer, |_| Ok(()));
     assert_eq!(
         closed(&mut acceptor),
         CloseReason::Refused(Refusal::Version { ours })
@@ -196,7 +197,7 @@ fn the_wrong_node_is_refused_by_either_side() {
         actual: 3,
     };
     let policy = |_: &Hello| panic!("the policy is asked after the built-in checks");
-    let (mut one, mut three) = handshake(NetworkConfig::default(), &local(3), policy);
+    let (mut one, mut three) = handshake(config(), &local(3), policy);
     assert_eq!(closed(&mut three), CloseReason::Refused(wrong.clone()));
     assert_eq!(closed(&mut one), CloseReason::Remote(wrong.clone()));
 
@@ -217,7 +218,7 @@ fn the_wrong_node_is_refused_by_either_side() {
 
 #[test]
 fn the_policy_decides_and_its_reason_is_sent() {
-    let (mut dialer, _) = handshake(NetworkConfig::default(), &local(2), |hello| {
+    let (mut dialer, _) = handshake(config(), &local(2), |hello| {
         let seen = hello.identity.boot + 1;
         Err(Refusal::StaleBoot { seen })
     });
@@ -313,7 +314,7 @@ fn silence_closes_and_pings_prevent_it() {
 #[test]
 fn pings_follow_the_other_sides_timeout_up_to_a_limit() {
     for (silence_timeout, ping_interval, next_ping) in [(90, 40, 30), (2, 1, 15)] {
-        let mut impatient = NetworkConfig::default();
+        let mut impatient = config();
         impatient.peer.silence_timeout = ms(silence_timeout);
         impatient.peer.ping_interval = ms(ping_interval);
         let (dialer, _) = handshake(impatient, &local(2), |_| Ok(()));
@@ -428,7 +429,7 @@ fn a_close_reason_arrives_last() {
 /// Each side knows the other's frame limit and never sends a larger frame. F-N10.
 #[test]
 fn the_lower_limit_of_both_sides_holds() {
-    let mut small = NetworkConfig::default();
+    let mut small = config();
     small.peer.frame_bytes_max = 100;
     let (mut dialer, _) = handshake(small, &local(2), |_| Ok(()));
     assert_eq!(dialer.send_bytes_max(), Some(100));
@@ -450,7 +451,7 @@ fn the_lower_limit_of_both_sides_holds() {
 fn a_frame_above_the_limit_is_refused_at_its_header() {
     let (mut sender, _) = pair();
     sender.send(1, 1, &vec![0; 3000].into()).unwrap();
-    let mut small = NetworkConfig::default();
+    let mut small = config();
     small.peer.frame_bytes_max = 100;
     let (_, mut receiver) = handshake(small, &local(2), |_| Ok(()));
     receiver.receive(&out(&mut sender, START)[..24], START);

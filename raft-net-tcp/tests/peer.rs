@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::common::{
-    address, dial, dial_node, free_ports, ignore_stalls, listen, listen_on, local, patient_network,
-    soon, spawn_peer, status,
+    address, dial_node, free_ports, ignore_stalls, listen, listen_on, local, patient_network, soon,
+    spawn_peer, status,
 };
 use raft_net_tcp::{
-    AdmitAll, CloseReason, ConnectError, Dial, Link, NetworkConfig, Overflow, Peer, PeerError,
-    PeerStatus, Refusal, Role, SendError,
+    AdmitAll, CloseReason, ConnectError, Dial, Link, NetworkConfig, Peer, PeerError, PeerStatus,
+    Refusal, Role, SendError,
 };
 
 fn spawn(address: impl ToString, node: u64) -> Peer {
@@ -149,6 +149,26 @@ async fn a_peer_is_tried_at_other_addresses() {
     .await;
 }
 
+/// The attempts at both addresses reach the node together, and the later one replaces the other.
+#[tokio::test]
+async fn a_peer_with_two_other_addresses_gets_a_connection_that_lasts() {
+    let mut listener = listen(1, patient_network()).await;
+    let dead = free_address();
+    let peer = spawn(dead, 1);
+    peer.set_addresses(dead.to_string(), vec![address(&listener).to_string(); 2]);
+
+    let lasts = async {
+        loop {
+            let mut link = listener.accept().await;
+            tokio::select! {
+                _ = link.receiver.recv() => {}
+                () = tokio::time::sleep(Duration::from_millis(500)) => return,
+            }
+        }
+    };
+    soon(lasts).await;
+}
+
 /// One peer accepts connections but never answers, and another accepts none. Frames for a third
 /// peer are not delayed.
 #[tokio::test]
@@ -212,6 +232,33 @@ async fn a_silent_peer_is_dialled_again() {
     assert!(matches!(seen.last_error, Some(PeerError::Closed { reason, .. }) if reason == silent));
 }
 
+/// The time limit grows until it is enough for a node that is far away.
+#[tokio::test]
+async fn a_handshake_may_take_longer_than_the_connect_timeout() {
+    ignore_stalls();
+    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = NetworkConfig {
+        connect_timeout: Duration::from_millis(100),
+        ..patient_network()
+    };
+    let dial = Dial::new(config, Role::Peer, local(9));
+    let peer = spawn_peer(server.local_addr().unwrap(), dial);
+
+    let serving = tokio::spawn(async move {
+        let mut attempts = tokio::task::JoinSet::new();
+        loop {
+            let (mut stream, _) = server.accept().await.unwrap();
+            attempts.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(300)).await;
+                answer_once(&mut stream).await;
+                stream
+            });
+        }
+    });
+    status(&peer, connected).await;
+    serving.abort();
+}
+
 /// Completes the handshake and sends nothing more.
 async fn answer_once(stream: &mut tokio::net::TcpStream) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -233,38 +280,27 @@ async fn answer_once(stream: &mut tokio::net::TcpStream) {
 #[tokio::test]
 async fn bulk_does_not_delay_heartbeats() {
     let mut listener = listen(1, patient_network()).await;
-    let urgent = spawn(address(&listener), 1);
+    let peer = spawn(address(&listener), 1);
     let mut urgent_link = soon(listener.accept()).await;
-    let bulk = Peer::spawn(
-        address(&listener),
-        dial(Role::PeerBulk),
-        Overflow::Reject,
-        2,
-    )
-    .unwrap();
+    status(&peer, connected).await;
+    peer.open_bulk();
     let mut bulk_link = soon(listener.accept()).await;
     assert_eq!(bulk_link.hello.role, Role::PeerBulk);
-    status(&urgent, connected).await;
-    status(&bulk, connected).await;
+    soon(peer.bulk_status().wait_for(connected)).await.unwrap();
 
-    let sending = tokio::spawn(async move {
-        for id in 0..100 {
-            while bulk.try_send(1, id, vec![0; 1 << 20]) == Err(SendError::Full) {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        }
-        bulk
-    });
+    let send_bulk = |id| peer.try_send_bulk(1, id, vec![0; 1 << 20]);
+    let sent = (0..).find(|id| send_bulk(*id) == Err(SendError::Full));
+
     // Nobody reads the bulk connection yet. The other one still works.
     for id in 0..50 {
-        urgent.try_send(1, id, "heartbeat").unwrap();
+        peer.try_send(1, id, "heartbeat").unwrap();
         frame_with(&mut urgent_link, id).await;
     }
-    for id in 0..100 {
+    for id in 0..sent.unwrap() {
         let frame = soon(bulk_link.receiver.recv()).await.unwrap();
         assert_eq!((frame.request_id, frame.body.len()), (id, 1 << 20));
     }
-    drop(sending.await.unwrap());
+    drop(peer);
     assert_eq!(
         soon(bulk_link.receiver.recv()).await,
         Err(CloseReason::Remote(Refusal::Finished))

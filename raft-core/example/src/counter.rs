@@ -198,8 +198,12 @@ impl Node {
     /// Returns whether the envelope was queued. The core repeats what is lost.
     fn send(&self, envelope: &Envelope, total: Option<u64>) -> Result<bool> {
         let body = to_stdvec(&(envelope, total))?;
-        let peer = self.peers.get(&envelope.to.node);
-        Ok(peer.is_some_and(|peer| peer.try_send(ENVELOPE, 0, body).is_ok()))
+        let queued = match self.peers.get(&envelope.to.node) {
+            Some(peer) if envelope.message.is_bulk() => peer.try_send_bulk(ENVELOPE, 0, body),
+            Some(peer) => peer.try_send(ENVELOPE, 0, body),
+            None => return Ok(false),
+        };
+        Ok(queued.is_ok())
     }
 
     fn run(&mut self, effect: Effect) -> Result<()> {

@@ -385,9 +385,9 @@ impl Raft {
     /// Visits every number of a request that this node sent and may compare with a later message.
     /// The node is the peer that received the request, or none if all peers received it.
     fn each_number(&mut self, visit: &mut dyn FnMut(Option<NodeId>, &mut u64)) {
-        if let (Some(asked), Some(leader)) = (&mut self.forwarded.asked, self.leader) {
-            for number in &mut asked.attempts {
-                visit(Some(leader.node), number);
+        if let Some(leader) = self.leader {
+            for asked in &mut self.forwarded.asked {
+                visit(Some(leader.node), &mut asked.number);
             }
         }
 
@@ -409,7 +409,7 @@ fn each_number_of_leader(
         each_number_of_peer(peer, &mut |number| visit(Some(node), number));
     }
 
-    if let Some(round) = &mut leadership.reads.round {
+    for round in &mut leadership.reads.rounds {
         visit(None, &mut round.number);
     }
 
@@ -438,7 +438,7 @@ fn each_number_of_peer(peer: &mut Progress, visit: &mut dyn FnMut(&mut u64)) {
 
 /// Where the unconfirmed reads of a leader come from.
 pub(super) fn origins(reads: &mut Reads) -> impl Iterator<Item = &mut ReadOrigin> {
-    let round = reads.round.iter_mut().flat_map(|round| &mut round.reads);
+    let round = reads.rounds.iter_mut().flat_map(|round| &mut round.reads);
     round.chain(&mut reads.waiting).map(|(_, origin)| origin)
 }
 
@@ -459,10 +459,10 @@ fn restart_reads(reads: &mut Reads, until: u64) {
         applied: Index::ZERO,
         at: NOW,
     };
-    if let Some(round) = &mut reads.round {
+    for round in &mut reads.rounds {
         round.until = until;
     }
-    let round = reads.round.iter_mut().flat_map(|round| &mut round.reads);
+    let round = reads.rounds.iter_mut().flat_map(|round| &mut round.reads);
     for (read_until, _) in round.chain(&mut reads.waiting) {
         *read_until = until;
     }
@@ -471,7 +471,7 @@ fn restart_reads(reads: &mut Reads, until: u64) {
 /// The same for the reads of a follower. Also forgets their ids.
 fn restart_forwarded_reads(reads: &mut ForwardedReads, until: u64) {
     reads.waiting.fill(0);
-    if let Some(asked) = &mut reads.asked {
+    for asked in &mut reads.asked {
         asked.reads.fill(0);
         asked.asked_at = NOW;
         asked.until = until;

@@ -92,6 +92,16 @@ impl Client {
     }
 }
 
+/// Starts a backup at the first endpoint. Without a majority, it has the state of that node, which
+/// may be old.
+///
+/// # Errors
+/// [`BackupFailure::NotBegun`], also if there is no majority and access is closed.
+pub async fn backup_first(client: &Client) -> Result<BackupStream, BackupFailure> {
+    let address = client.endpoints().first().cloned().unwrap_or_default();
+    client.inner.backup_at(address).await.map(BackupStream)
+}
+
 /// A backup that is being fetched from a node: the bytes of a backup file. They are not verified;
 /// `raft-cli snapshot verify` does that.
 ///

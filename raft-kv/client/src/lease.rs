@@ -288,9 +288,9 @@ async fn renew_until_dropped(
             // The next renewal may be days away, and the lease ends with its cluster.
             let _ = timeout(pause, client.stopped()).await;
             requested_at = boottime();
-            // A reply after the end of the lease would be useless.
-            let patience = third.min(clock.remaining());
-            client.timeout(patience).keep_alive(id).await
+            // A slow reply still counts, until the end of the lease. The client repeats the request
+            // by itself if the leader changes.
+            client.timeout(clock.remaining()).keep_alive(id).await
         };
 
         let kept = tokio::select! {

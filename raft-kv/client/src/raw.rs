@@ -8,6 +8,7 @@ use raft_kv_api::{Header, Kv, NodeStatus};
 use raft_net_tcp::Transport;
 use raft_node_client::LocalNode;
 
+pub use crate::cluster::backup_first;
 pub use crate::lease::{all_leases, lease_request};
 pub use crate::lock::key_changed;
 pub use crate::read::{NO_KEYS, Readable, read, read_first};

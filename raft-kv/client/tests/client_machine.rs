@@ -331,14 +331,18 @@ fn requests_in_flight_are_limited_in_number_and_bytes() {
         config.in_flight_bytes_max = in_flight_bytes_max;
         let mut script = Script::with(config, &["a:1"]);
         for _ in 0..5 {
-            script.get(5000);
+            script.put(5000);
         }
         let a = script.up("a:1");
         script.say(a, "leader", 1, None);
-        script.sent.len()
+        script.register(a, 77);
+        let writes = script.sent.len();
+
+        script.get(5000);
+        (writes, script.sent.len() - writes)
     };
-    assert_eq!(sent_at_once(1), 1, "one request is larger than the limit");
-    assert_eq!(sent_at_once(1 << 20), 3);
+    assert_eq!(sent_at_once(1), (1, 1), "a read passes a large write");
+    assert_eq!(sent_at_once(1 << 20), (3, 0));
 }
 
 #[test]

@@ -166,6 +166,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Buffered<S> {
             ready!(buffer.poll_send(cx))?;
             return Pin::new(&mut buffer.stream).poll_write_vectored(cx, slices);
         }
+
+        // More parts of this answer will follow. Growing step by step would copy them again.
+        if length > IDLE_BYTES_MAX {
+            let missing = BUFFER_BYTES_MAX + length - buffer.bytes.len();
+            buffer.bytes.reserve_exact(missing);
+        }
         Poll::Ready(buffer.bytes.write_vectored(slices))
     }
 

@@ -89,6 +89,8 @@ statuses! {
     NO_SUCH_LEASE = NotFound "etcdserver: requested lease not found";
     NO_SPACE = ResourceExhausted "etcdserver: mvcc: database space exceeded";
     TOO_MANY_REQUESTS = ResourceExhausted "etcdserver: too many requests";
+    STREAM_OVERLOADED = Unavailable "etcdserver: too many streams, or too many requests in this one";
+    NO_MAJORITY_FOR_BACKUP = FailedPrecondition "etcdserver: no majority confirms who may save a snapshot, or that this node has caught up; if the majority is lost for good, stop this node and run `raft-kv recover` on its data directory";
     TOO_MANY_WATCHES = ResourceExhausted "etcdserver: too many watches of ranges that are not short prefixes";
     TOO_MANY_LEASES = ResourceExhausted "etcdserver: too many leases";
     RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would have more than 1 MiB of previous values; read the keys first, and leave out prev_kv";
@@ -120,6 +122,7 @@ statuses! {
     TIMED_OUT = Unavailable "etcdserver: request timed out";
     STOPPING = Unavailable "etcdserver: server stopped";
     CATCHING_UP = Unavailable "etcdserver: this node has not caught up yet; try again soon";
+    LOGIN_UNCONFIRMED = Unavailable "etcdserver: no leader has confirmed the login; try again soon";
     REMOVED = Unavailable "etcdserver: this node was removed from the cluster; use another endpoint";
     NO_CONNECTION = Unavailable "there is no connection available";
     COMPACTED_MEANWHILE = Unavailable "etcdserver: the history was compacted during the read; try again";
@@ -152,14 +155,16 @@ pub(crate) const UNEXPECTED: Status = TIMED_OUT;
 
 /// The error of a request that was not applied.
 fn not_applied(failure: Failure) -> Status {
-    let has_full_disk = |report: &raft_kv_client::EndpointReport| {
-        report.state == EndpointState::Error(RequestError::DiskFull)
+    let has_answered = |error| {
+        let state = EndpointState::Error(error);
+        failure.endpoints.iter().any(|report| report.state == state)
     };
     match failure.cause {
         Cause::Refused(error) => error.into(),
         Cause::Busy => TOO_MANY_REQUESTS,
-        // The other causes, such as the deadline, follow from a full disk.
-        _ if failure.endpoints.iter().any(has_full_disk) => NO_SPACE,
+        // The other causes, such as the deadline, follow from these answers.
+        _ if has_answered(RequestError::DiskFull) => NO_SPACE,
+        _ if has_answered(RequestError::Busy) => TOO_MANY_REQUESTS,
         _ => NO_LEADER,
     }
 }

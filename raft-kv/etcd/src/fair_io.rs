@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 use std::thread::{self, ThreadId};
@@ -20,8 +20,8 @@ use crate::login::certified_user;
 
 /// The most bytes of a turn. They can be a hundred requests, and all other clients wait for them.
 ///
-/// HTTP/2 closes a connection on which more than 500 small messages wait. A client may renew
-/// thousands of leases at once, so other tasks must take the messages in between.
+/// HTTP/2 closes a connection on which thousands of small messages wait. A client may renew as many
+/// leases at once, so other tasks must take the messages in between.
 const READ_BYTES_MAX: usize = 4 << 10;
 /// The same for a client that has not proven who it is. Requests can be as short as 13 bytes.
 const UNPROVEN_BYTES_MAX: usize = 1 << 10;
@@ -170,6 +170,7 @@ pub struct FairIo<S> {
     has_read: bool,
     /// Ready when it is this connection's turn in its group.
     turn: Option<oneshot::Receiver<()>>,
+    written: Arc<AtomicU64>,
 }
 
 impl<S> FairIo<S> {
@@ -181,7 +182,20 @@ impl<S> FairIo<S> {
             group,
             has_read: false,
             turn: None,
+            written: Arc::default(),
         }
+    }
+
+    /// The number of bytes that the stream has taken.
+    pub fn written(&self) -> Arc<AtomicU64> {
+        self.written.clone()
+    }
+
+    fn count(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.written.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+        written
     }
 
     /// Ready when this connection may read once.
@@ -243,7 +257,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FairIo<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.count(written)
     }
 
     fn poll_write_vectored(
@@ -251,7 +266,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FairIo<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.count(written)
     }
 
     fn is_write_vectored(&self) -> bool {

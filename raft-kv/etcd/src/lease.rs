@@ -1,22 +1,22 @@
 //! Leases. Only requests keep them alive.
 
-use std::collections::VecDeque;
-use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use futures_util::future::poll_immediate;
 use raft_kv_api::{
     CommandReply, Grant, Header, KvError, LeaseId, LeaseReply, LeaseRequest, Operation,
     RequestError, Revoke, TTL_MS_MAX,
 };
 use raft_kv_client::ReadError;
 use raft_kv_client::raw::{all_leases, lease_request, write};
-use tokio::task::{JoinError, JoinSet};
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 
 use crate::error::{NO_SUCH_LEASE, READ_TOO_LARGE, Status, TTL_TOO_LARGE, UNEXPECTED};
 use crate::keys::at_least_0;
 use crate::outbox::Outbox;
+use crate::pipeline::Pipeline;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
@@ -27,12 +27,10 @@ use crate::{Call, Replies, Requests, lock};
 
 /// The shortest time to live in etcd, in seconds.
 const TTL_MIN: i64 = 2;
-/// The leases of a stream that are renewed at the same time.
-const RENEWALS_OF_STREAM: usize = 64;
+/// A round starts at once when it has this number of renewals.
+const ROUND_RENEWALS: usize = 64;
 /// The time between two rounds of renewals, and the longest that a renewal waits for its round.
 const ROUND_INTERVAL: Duration = Duration::from_millis(15);
-/// The leases of a stream that wait to be renewed.
-const WAITING_MAX: usize = 4_000;
 /// The memory of a key in an answer, in addition to its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -93,80 +91,32 @@ pub(crate) async fn revoke(
 /// other.
 pub(crate) async fn keep_alive(
     call: Call,
-    mut requests: Requests,
+    requests: Requests,
     replies: Replies,
 ) -> Result<(), Status> {
     let mut outbox = Outbox::new(replies, &requests);
-    // A renewal is collected until its round starts. Then it waits for capacity, and then it runs.
-    let mut collected = Vec::new();
-    let mut waiting = VecDeque::new();
-    let mut renewals = JoinSet::new();
-    let mut round = pin!(sleep(Duration::ZERO));
-    let mut is_ended = false;
+    let start = |request: LeaseKeepAliveRequest| renew(&call, request.id);
+    let mut renewals = Pipeline::new(&call, requests, start);
 
-    loop {
-        while renewals.len() < RENEWALS_OF_STREAM
-            && let Some(lease) = waiting.pop_front()
-        {
-            renewals.spawn(renew(call.clone(), lease));
-        }
-
-        tokio::select! {
-            () = &mut round, if !collected.is_empty() => waiting.extend(collected.drain(..)),
-            Some(first) = renewals.join_next() => {
-                let answering = answer_renewals(first, &mut renewals, &mut outbox);
-                requests.receive_during(answering).await?;
+    let end = loop {
+        // The answers that are ready are sent together.
+        let next = match poll_immediate(renewals.next()).await {
+            Some(next) => next,
+            None => {
+                renewals.receive_during(outbox.flush()).await;
+                renewals.next().await
             }
-            // A client that sends faster than its leases are renewed is not read until there is
-            // capacity.
-            request = requests.next::<LeaseKeepAliveRequest>(),
-                if !is_ended && waiting.len() + collected.len() < WAITING_MAX =>
-            {
-                let Some(request) = request? else {
-                    is_ended = true;
-                    continue;
-                };
-                collected.push(request.id);
+        };
 
-                // More renewals of this stream would not fit into the round.
-                let mut is_due = collected.len() >= RENEWALS_OF_STREAM;
-                if collected.len() == 1 {
-                    match call.front_end.renewal_rounds.join(Instant::now()) {
-                        Some(start) => round.as_mut().reset(start),
-                        None => is_due = true,
-                    }
-                }
-                if is_due {
-                    waiting.extend(collected.drain(..));
-                }
-            }
-            // The client has sent all of its requests, and has all answers.
-            else => return Ok(()),
+        match next {
+            Ok(Some(renewed)) => renewals.receive_during(outbox.push(&renewed)).await,
+            Ok(None) => break Ok(()),
+            Err(error) => break Err(error),
         }
-    }
-}
+    };
 
-/// The answer to a renewal, or the error that ends its stream.
-type Renewed = Result<LeaseKeepAliveResponse, Status>;
-
-/// Sends the answer to a renewal, together with all others that are ready.
-async fn answer_renewals(
-    first: Result<Renewed, JoinError>,
-    others: &mut JoinSet<Renewed>,
-    outbox: &mut Outbox,
-) -> Result<(), Status> {
-    let mut result = Ok(());
-    let mut next = Some(first);
-    while let Some(renewed) = next {
-        match renewed.unwrap_or(Err(UNEXPECTED)) {
-            Ok(renewed) => outbox.push(&renewed).await,
-            Err(error) => result = Err(error),
-        }
-        next = others.try_join_next();
-    }
-
-    outbox.flush().await;
-    result
+    renewals.receive_during(outbox.flush()).await;
+    end
 }
 
 /// Decides when the renewals of all streams of a node go to the leader. Those that go together
@@ -175,34 +125,56 @@ async fn answer_renewals(
 /// A renewal is only delayed. So its round still begins after its request.
 #[derive(Default)]
 pub(crate) struct RenewalRounds {
-    /// The start of the newest round, which may be in the future.
-    newest: Mutex<Option<Instant>>,
+    newest: Mutex<Round>,
+    is_full: Notify,
+}
+
+#[derive(Default)]
+struct Round {
+    /// When it starts, which may be in the future.
+    start: Option<Instant>,
+    renewals: usize,
 }
 
 impl RenewalRounds {
+    /// Waits until the round of a renewal starts.
+    async fn wait(&self) {
+        let is_full = self.is_full.notified();
+        if let Some(start) = self.join(Instant::now()) {
+            let _ = timeout_at(start, is_full).await;
+        }
+    }
+
     /// Returns when the round of a renewal that arrives now starts. None if it starts at once.
     fn join(&self, now: Instant) -> Option<Instant> {
         let mut newest = lock(&self.newest);
-        let start = match *newest {
-            Some(planned) if planned > now => planned,
-            Some(started) => now.max(started + ROUND_INTERVAL),
-            None => now,
-        };
+        if newest.start.is_none_or(|start| start <= now) {
+            let earliest = newest.start.map_or(now, |started| started + ROUND_INTERVAL);
+            *newest = Round {
+                start: Some(earliest.max(now)),
+                renewals: 0,
+            };
+        }
 
-        *newest = Some(start);
-        (start > now).then_some(start)
+        newest.renewals += 1;
+        if newest.renewals == ROUND_RENEWALS {
+            newest.start = Some(now);
+            self.is_full.notify_waiters();
+        }
+        newest.start.filter(|start| *start > now)
     }
 }
 
 /// Renews a lease. A time to live of 0 says that it is gone, so this needs an answer of the store.
-async fn renew(call: Call, id: i64) -> Renewed {
+async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let lease = id.cast_unsigned();
-    // The semaphore is never closed.
-    let _permit = call.front_end.renewals.acquire().await;
+    call.front_end.renewal_rounds.wait().await;
 
     let (header, ttl) = match lease_request(&call.client, LeaseRequest::KeepAlive { lease }).await {
         Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms / 1000),
-        Err(ReadError::Refused(RequestError::App(KvError::NoSuchLease))) => (call.now().await?, 0),
+        Err(ReadError::Refused(RequestError::App(KvError::NoSuchLease))) => {
+            (Box::pin(call.now()).await?, 0)
+        }
         Ok(_) => return Err(UNEXPECTED),
         Err(error) => return Err(error.into()),
     };
@@ -221,7 +193,7 @@ pub(crate) async fn time_to_live(
     let lease = request.id.cast_unsigned();
     let mut keys = Vec::new();
     let mut bytes = 0;
-    let mut permit = None;
+    let mut turn = None;
 
     loop {
         let after = keys.last().cloned().unwrap_or_default();
@@ -263,8 +235,13 @@ pub(crate) async fn time_to_live(
         }
 
         // The answer may need a lot of memory.
-        if permit.is_none() {
-            permit = Some(call.large_read().await);
+        if turn.is_none() {
+            turn = call.try_large_read();
+        }
+        if turn.is_none() {
+            keys = Vec::new();
+            bytes = 0;
+            turn = call.large_read().await;
         }
     }
 }
@@ -300,5 +277,16 @@ mod tests {
         assert_eq!(rounds.join(second - moment), Some(second));
         assert_eq!(rounds.join(second + moment), Some(third));
         assert_eq!(rounds.join(third + ROUND_INTERVAL), None);
+    }
+
+    #[test]
+    fn a_full_round_starts_at_once() {
+        let rounds = RenewalRounds::default();
+        let now = Instant::now();
+        rounds.join(now);
+
+        let waiting = std::iter::from_fn(|| rounds.join(now));
+
+        assert_eq!(waiting.count(), ROUND_RENEWALS - 1);
     }
 }

@@ -2,13 +2,13 @@
 //! `etcd`.
 //!
 //! The front end of a node translates requests for the client library, with a client for each user.
-//! It adds no rules about consistency. Besides those clients, it only keeps open streams and the
-//! highest term that it has sent. So every node can answer every request.
+//! It adds no rules about consistency. Besides those clients, it only keeps open streams, and the
+//! highest term and revision that it has sent. So every node can answer every request.
 //!
-//! A request takes this path: `body` takes its messages from the HTTP request, `methods` decodes
-//! them and calls the function for its method, and `body` encodes the answer. JSON requests are
+//! A request takes this path: `requests` takes its messages from the HTTP request, `methods`
+//! calls the function for its method, and `body` encodes the answer. JSON requests are
 //! first encoded as gRPC messages, so there is one path for both. `batches` runs all requests of a
-//! connection on one task.
+//! connection on one task, and `memory` limits what they may hold.
 //!
 //! Each request allocates and copies its future. So the common ones must have small futures, and
 //! their rare branches are in boxes.
@@ -25,15 +25,19 @@ mod lease;
 mod login;
 mod maintenance;
 mod members;
+mod memory;
 mod methods;
 mod outbox;
 mod password;
+mod pipeline;
 pub mod proto;
-mod queue;
 mod range;
+mod range_encoding;
 mod recipes;
+mod requests;
 mod stream;
 mod transaction;
+mod unary;
 mod users;
 mod watch;
 mod watch_events;
@@ -48,28 +52,34 @@ use std::time::Duration;
 
 use futures_util::future::Either;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
 use raft_kv_api::{Header, KeyRange, Query, Readability, Revision};
-use raft_kv_client::Client;
 use raft_kv_client::raw::{NO_KEYS, lasting, read};
+use raft_kv_client::{Client, ReadError};
 use raft_net_tcp::Security;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
+use raft_node_budget::{Account, Permit, STRANGERS};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use body::{Format, Messages, Requests, ResponseCapacity};
-use error::{CATCHING_UP, REMOVED, STOPPING, Status, TOO_MANY_REQUESTS, USER_EMPTY};
-use login::{Agent, Clients, ListParts};
+use body::{Format, Messages};
+use error::{
+    CATCHING_UP, REMOVED, STOPPING, STREAM_OVERLOADED, Status, TOO_MANY_REQUESTS, USER_EMPTY,
+};
+use login::{Agent, Clients};
+use memory::{Accounts, Memory, REQUEST_BYTES, STREAM_BYTES};
 use proto::etcdserverpb::ResponseHeader;
-use queue::{Queue, one, queued};
+use range::Source;
+use requests::Requests;
 use stream::{Replies, spawn_stream, stream};
 
 pub use batches::{Arrivals, Batches, Buffered};
 pub use body::{Body, HEAD_BYTES, frame};
 pub use fair_io::{FairIo, GroupSlot, Groups};
 pub use login::{Identity, Login, PasswordSalt};
+pub use memory::EtcdBudgets;
 
 /// Compiles the example of the README.
 #[cfg(doctest)]
@@ -78,17 +88,9 @@ struct Readme;
 
 /// The release of etcd whose requests this API answers.
 const VERSION: &str = "3.7.0";
-/// Memory for requests, and as much for answers that clients have not read yet, in bytes.
-const CAPACITY_BYTES: usize = 256 << 20;
-/// The requests that each connection may always have open. Streams count too.
-const CONNECTION_SLOTS: usize = 16;
-/// The further open requests of all connections. Beyond that, requests are refused.
-const SHARED_SLOTS: usize = 4_096;
-/// The requests of each [`Queue`] that are carried out at the same time. Each answer may need 1 MiB
-/// or more.
-const RUNNING_MAX: usize = 256;
-/// The most leases that are renewed at the same time.
-const RENEWALS_MAX: usize = 1_024;
+/// The most bytes of a connection's large requests that are carried out at the same time. So the
+/// writes of others do not wait for all of them.
+const LARGE_REQUESTS_BYTES: usize = 4 << 20;
 /// The most reads that collect an answer from several replies of the store at the same time.
 const LARGE_READS_MAX: usize = 4;
 /// This method gives a client its token, so it needs none.
@@ -101,8 +103,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const ARRIVAL_MAX: Duration = Duration::from_secs(1);
 /// A stream whose client asks for a leader ends after this time without one.
 const WITHOUT_LEADER_MAX: Duration = Duration::from_secs(3);
-/// How often such a stream looks for a leader.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The pause before a stream repeats a read that the cluster could not answer.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The messages that a method will answer.
 type Answer = Pin<Box<dyn Future<Output = Result<Messages, Status>> + Send>>;
@@ -116,10 +118,15 @@ async fn discard(request: &mut Incoming) {
 }
 
 /// Answers a request without looking at its messages.
-async fn at_once(answer: Response<Body>, is_sent: bool, mut request: Incoming) -> Response<Body> {
+async fn at_once(answer: Response<Body>, head: Parts, mut request: Incoming) -> Response<Body> {
     // Other clients send the messages only if they are asked to.
-    if is_sent {
+    if !head.headers.contains_key(header::EXPECT) {
         discard(&mut request).await;
+    }
+
+    // A stranger could leave this answer unread, and fill the window of its connection meanwhile.
+    if head.version == Version::HTTP_2 && !answer.body().is_end_stream() {
+        return answer;
     }
     answer.map(|body| body.after(request))
 }
@@ -136,25 +143,20 @@ pub struct FrontEnd {
     defragment: Defragment,
     /// The highest term that was sent. Patroni leaves a node whose term goes down.
     term: AtomicU64,
-    request_capacity: Arc<Semaphore>,
-    response_capacity: Arc<Semaphore>,
-    slots: Arc<Semaphore>,
-    /// The permits of each [`Queue`].
-    permits: Semaphore,
-    local_permits: Semaphore,
-    list_permits: Semaphore,
+    /// The highest revision that was sent. A new watch gets no event up to it.
+    revision: AtomicU64,
     large_reads: Semaphore,
-    renewals: Semaphore,
     renewal_rounds: lease::RenewalRounds,
     sharing_watches: Arc<Semaphore>,
-    passwords: password::Turns,
+    passwords: password::Passwords,
+    /// This node knows all changes of users from before this time. Held while it learns more.
+    users_learned_at: tokio::sync::Mutex<Option<Instant>>,
     groups: Arc<Groups>,
     /// How often a watch without events reports its progress, if its client wants that.
     progress_interval: Duration,
     started: Instant,
     readability: tokio::sync::watch::Receiver<Readability>,
-    /// Whether this node knew a leader, and when.
-    leader_known: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    knows_leader: tokio::sync::watch::Receiver<bool>,
 }
 
 /// Ends when the node stops.
@@ -167,7 +169,11 @@ pub struct ClientConnection {
     /// The address of the client, if it is known.
     pub remote: Option<IpAddr>,
     closing: Closing,
-    slots: Arc<Semaphore>,
+    accounts: Accounts,
+    /// One permit for each of [`LARGE_REQUESTS_BYTES`].
+    large_requests: Semaphore,
+    /// One permit for each of [`pipeline::RUNNING_MAX`].
+    stream_messages: Arc<Semaphore>,
     /// The user of the certificate.
     user: OnceLock<Option<String>>,
     /// Whether the client has proven who it is, in the last request that needed a proof.
@@ -175,8 +181,6 @@ pub struct ClientConnection {
     group: GroupSlot,
     /// The number of requests while it had not.
     unproven: tokio::sync::watch::Sender<usize>,
-    /// Notified when the client has not read an answer for too long.
-    unread: Arc<Notify>,
 }
 
 impl ClientConnection {
@@ -186,17 +190,19 @@ impl ClientConnection {
         closing: Closing,
         is_proven: Arc<AtomicBool>,
         group: GroupSlot,
+        budgets: &EtcdBudgets,
     ) -> Self {
         Self {
             security,
             remote: None,
             closing,
-            slots: Arc::new(Semaphore::new(CONNECTION_SLOTS)),
+            accounts: Accounts::new(budgets),
+            large_requests: Semaphore::new(LARGE_REQUESTS_BYTES),
+            stream_messages: Arc::new(Semaphore::new(pipeline::RUNNING_MAX)),
             user: OnceLock::new(),
             is_proven,
             group,
             unproven: tokio::sync::watch::Sender::new(0),
-            unread: Arc::default(),
         }
     }
 
@@ -214,14 +220,16 @@ impl ClientConnection {
         let _ = unproven.wait_for(|now| *now >= count).await;
     }
 
-    /// One of the slots that are only for this connection. None if all of them are taken.
-    pub fn own_slot(&self) -> Option<OwnedSemaphorePermit> {
-        self.slots.clone().try_acquire_owned().ok()
+    /// Takes the memory of an open request that anybody may send. None if there is none.
+    pub fn open_request(&self) -> Option<Permit> {
+        let account = self.accounts.requests.of_user(STRANGERS);
+        account.try_take(REQUEST_BYTES)
     }
 
-    /// Waits until the client has not read an answer for too long.
-    pub async fn stops_reading(&self) {
-        self.unread.notified().await;
+    /// Waits until the client has stopped reading a large message. `written` is from
+    /// [`FairIo::written`].
+    pub async fn stalls(&self, written: &AtomicU64) {
+        self.accounts.unread.stalls(written).await;
     }
 
     fn user(&self) -> Option<&str> {
@@ -235,31 +243,23 @@ struct Admitted<'a> {
     method: &'a str,
     format: Format,
     call: Call,
-    /// Its slot among the open requests.
-    slot: OwnedSemaphorePermit,
+    /// What the open request takes.
+    memory: Permit,
 }
 
 /// What a method needs to know about its request.
 #[derive(Clone)]
 struct Call {
     front_end: Arc<FrontEnd>,
-    sender: Identity,
+    connection: Arc<ClientConnection>,
+    agent: Arc<Agent>,
     /// Acts for the sender. Its requests end in time.
     client: Client,
-    /// Held while a large request of the sender is decoded.
-    decoding: Arc<Semaphore>,
-    /// The sender's share of [`Queue::Lists`].
-    lists: Arc<Semaphore>,
-    list_parts: Arc<ListParts>,
     ends: Instant,
     /// When the caller stops waiting, if it has said so.
     deadline: Option<Instant>,
     /// Whether the caller prefers an error to waiting for a leader.
     needs_leader: bool,
-    response_capacity: ResponseCapacity,
-    uses_tls: bool,
-    remote: Option<IpAddr>,
-    closing: Closing,
 }
 
 impl FrontEnd {
@@ -271,28 +271,24 @@ impl FrontEnd {
         groups: Arc<Groups>,
         progress_interval: Duration,
         readability: tokio::sync::watch::Receiver<Readability>,
+        knows_leader: tokio::sync::watch::Receiver<bool>,
     ) -> Option<Self> {
         Some(Self {
             clients: Clients::new(login)?,
             node,
             defragment,
             term: AtomicU64::new(0),
-            request_capacity: Arc::new(Semaphore::new(CAPACITY_BYTES)),
-            response_capacity: Arc::new(Semaphore::new(CAPACITY_BYTES)),
-            slots: Arc::new(Semaphore::new(SHARED_SLOTS)),
-            permits: Semaphore::new(RUNNING_MAX),
-            local_permits: Semaphore::new(RUNNING_MAX),
-            list_permits: Semaphore::new(RUNNING_MAX),
+            revision: AtomicU64::new(0),
             large_reads: Semaphore::new(LARGE_READS_MAX),
-            renewals: Semaphore::new(RENEWALS_MAX),
             renewal_rounds: lease::RenewalRounds::default(),
             sharing_watches: Arc::new(Semaphore::new(watch_feeds::SHARING_WATCHES_MAX)),
-            passwords: password::Turns::new(),
+            passwords: password::Passwords::new(),
+            users_learned_at: tokio::sync::Mutex::new(None),
             groups,
             progress_interval,
             started: Instant::now(),
             readability,
-            leader_known: tokio::sync::Mutex::new(None),
+            knows_leader,
         })
     }
 
@@ -307,31 +303,29 @@ impl FrontEnd {
     pub fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
-        connection: &ClientConnection,
+        connection: &Arc<ClientConnection>,
     ) -> impl Future<Output = Response<Body>> + Send + use<> {
         let (head, body) = request.into_parts();
-        let capacity = self.request_capacity.clone();
         let Admitted {
             method,
             format,
             call,
-            slot,
+            memory,
         } = match self.check(&head, connection) {
             Ok(admitted) => admitted,
-            Err(answer) => {
-                let is_sent = !head.headers.contains_key(header::EXPECT);
-                return Either::Left(Box::pin(at_once(answer, is_sent, body)));
-            }
+            Err(answer) => return Either::Left(Box::pin(at_once(answer, head, body))),
         };
 
-        let mut requests = Requests::new(body, format.clone(), capacity, call.decoding.clone());
+        let account = memory.account().clone();
+        let mut requests = Requests::new(body, format.clone(), account, call.agent.clone());
+        requests.may_stay_open = methods::may_stay_open(method);
         // Anyone may send these requests, so they must not take much memory.
         if method == AUTHENTICATE || method == AUTH_STATUS {
             requests.only_small();
         }
 
         let answer = methods::dispatch(call, method, requests);
-        Either::Right(async move { format.response(answer.await.map(|answer| (answer, slot))) })
+        Either::Right(async move { format.response(answer.await.map(|answer| (answer, memory))) })
     }
 
     /// Checks the head of a request. The error is the answer to a request whose messages do not
@@ -343,7 +337,7 @@ impl FrontEnd {
     fn check<'a>(
         self: Arc<Self>,
         head: &'a Parts,
-        connection: &ClientConnection,
+        connection: &Arc<ClientConnection>,
     ) -> Result<Admitted<'a>, Response<Body>> {
         let path = head.uri.path();
         let headers = &head.headers;
@@ -381,49 +375,61 @@ impl FrontEnd {
         }
 
         match self.admit(method, headers, connection) {
-            Ok((call, slot)) => Ok(Admitted {
+            Ok((call, memory)) => Ok(Admitted {
                 method,
                 format,
                 call,
-                slot,
+                memory,
             }),
             Err(refused) => Err(format.response(Err(refused))),
         }
     }
 
-    /// Identifies the sender of a request, and gives the request a slot among the open ones.
+    /// Identifies the sender of a request, and takes the memory for the open request.
     fn admit(
         self: Arc<Self>,
         method: &str,
         headers: &HeaderMap,
+        connection: &Arc<ClientConnection>,
+    ) -> Result<(Call, Permit), Status> {
+        let Some(sender) = self.sender(method, headers, connection)? else {
+            let memory = connection.open_request().ok_or(TOO_MANY_REQUESTS)?;
+            return Ok((self.call(&Identity::Node, headers, connection)?, memory));
+        };
+
+        let call = self.call(&sender, headers, connection)?;
+        let accounts = &connection.accounts;
+        let memory = if methods::may_stay_open(method) {
+            let memory = call.account(&accounts.streams).try_take(STREAM_BYTES);
+            memory.ok_or(STREAM_OVERLOADED)?
+        } else {
+            let memory = call.account(&accounts.requests).try_take(REQUEST_BYTES);
+            memory.ok_or(TOO_MANY_REQUESTS)?
+        };
+        Ok((call, memory))
+    }
+
+    /// The sender of a request. None if it is a stranger, and anybody may send the request.
+    fn sender(
+        &self,
+        method: &str,
+        headers: &HeaderMap,
         connection: &ClientConnection,
-    ) -> Result<(Call, OwnedSemaphorePermit), Status> {
-        let slot = connection.slots.clone().try_acquire_owned();
-        // Anyone may send this, so it must not take the slots of others.
+    ) -> Result<Option<Identity>, Status> {
         if method == AUTHENTICATE {
-            let slot = slot.map_err(|_| TOO_MANY_REQUESTS)?;
-            return Ok((self.call(Identity::Node, headers, connection)?, slot));
+            return Ok(None);
         }
 
         let sender = self.identify(headers, connection);
         connection
             .is_proven
             .store(sender.is_ok(), Ordering::Relaxed);
-
-        // When a connection has used all of its slots, it can take one that all share.
-        let shared = |_| self.slots.clone().try_acquire_owned();
-        let (sender, slot) = match sender {
-            Ok(sender) => (sender, slot.or_else(shared)),
-            Err(refused) if refused == USER_EMPTY && method == AUTH_STATUS => {
-                (Identity::Node, slot)
-            }
-            Err(refused) if refused == CATCHING_UP => {
-                return Err(methods::send_away(method, refused));
-            }
-            Err(refused) => return Err(refused),
-        };
-        let slot = slot.map_err(|_| TOO_MANY_REQUESTS)?;
-        Ok((self.call(sender, headers, connection)?, slot))
+        match sender {
+            Ok(sender) => Ok(Some(sender)),
+            Err(refused) if refused == USER_EMPTY && method == AUTH_STATUS => Ok(None),
+            Err(refused) if refused == CATCHING_UP => Err(methods::send_away(method, refused)),
+            Err(refused) => Err(refused),
+        }
     }
 
     /// Decides who sends a request. A token moves the connection to the group of its user.
@@ -441,58 +447,34 @@ impl FrontEnd {
 
     fn call(
         self: Arc<Self>,
-        sender: Identity,
+        sender: &Identity,
         headers: &HeaderMap,
-        connection: &ClientConnection,
+        connection: &Arc<ClientConnection>,
     ) -> Result<Call, Status> {
         let timeout = headers.get("grpc-timeout").and_then(duration);
         let now = Instant::now();
         let ends = now + timeout.unwrap_or(TIMEOUT);
-        let Agent {
-            client,
-            decoding,
-            lists,
-            list_parts,
-        } = self.clients.of(&sender)?;
+        let agent = self.clients.of(sender)?;
 
         Ok(Call {
-            client: client.until(ends),
-            decoding,
-            lists,
-            list_parts,
-            sender,
+            client: agent.client.until(ends),
+            agent,
+            connection: connection.clone(),
             ends,
             // Unlike `ends`, this has no default. Without a deadline of the caller, a wait for a
             // lock or a read in parts has no time limit.
             deadline: timeout.map(|timeout| now + timeout),
             needs_leader: metadata(headers, "hasleader").is_some_and(|has| has == "true"),
-            response_capacity: ResponseCapacity {
-                left: self.response_capacity.clone(),
-                unread: connection.unread.clone(),
-            },
-            uses_tls: connection.security.tls,
-            remote: connection.remote,
-            closing: connection.closing.clone(),
             front_end: self,
         })
     }
 
-    /// Whether this node knows a leader. All streams share an answer, because there may be
-    /// thousands of them.
-    async fn knows_leader(&self) -> bool {
-        // Held during the request below, so that other streams wait for its result instead of
-        // asking too.
-        let mut known = self.leader_known.lock().await;
-        if let Some((since, is_known)) = *known
-            && since.elapsed() < LOOK_EVERY
-        {
-            return is_known;
+    /// Waits until this node knows a leader, or knows none. Never returns after the node has stopped.
+    async fn until_leader_is_known(&self, is_known: bool) {
+        let mut knows_leader = self.knows_leader.clone();
+        if knows_leader.wait_for(|now| *now == is_known).await.is_err() {
+            std::future::pending::<()>().await;
         }
-
-        let status = maintenance::own_status(&self.clients.node.client).await;
-        let is_known = status.is_ok_and(|(_, status)| status.leader.is_some());
-        *known = Some((Instant::now(), is_known));
-        is_known
     }
 }
 
@@ -502,6 +484,9 @@ impl Call {
         let [a, b, c, d, e, f, g, h, ..] = from.cluster;
         // A node may not know the newest term yet, but for a client, terms must not go back.
         let sent = self.front_end.term.fetch_max(from.term, Ordering::Relaxed);
+        self.front_end
+            .revision
+            .fetch_max(revision, Ordering::Relaxed);
         Some(ResponseHeader {
             cluster_id: u64::from_be_bytes([a, b, c, d, e, f, g, h]),
             member_id: self.front_end.node,
@@ -524,6 +509,52 @@ impl Call {
         Ok(read(&self.client, count, false).await?.0)
     }
 
+    /// The state of this node, with at least the highest revision that it has sent. It waits for no
+    /// other node, unless this one may not show its state.
+    async fn own_state(&self) -> Result<Header, Status> {
+        let read_here = async || {
+            // The time limit of the call is that of the whole stream, and may be over.
+            let ends = Instant::now() + TIMEOUT;
+            let call = Self {
+                ends,
+                ..self.clone()
+            };
+            Source::Stale.read(&call, Query::new(NO_KEYS)).await
+        };
+
+        let mut header = loop {
+            match read_here().await {
+                Err(ReadError::Unavailable(_)) => sleep(RETRY_PAUSE).await,
+                answered => break answered?.0,
+            }
+        };
+        let sent = self.front_end.revision.load(Ordering::Relaxed);
+        header.revision = header.revision.max(sent);
+        Ok(header)
+    }
+
+    /// The account of the connection, for the sender.
+    fn account(&self, of_connection: &Account) -> Account {
+        of_connection.of_user(self.agent.user.clone())
+    }
+
+    /// The memory for large responses.
+    fn replies(&self) -> Memory {
+        self.memory(&self.connection.accounts.replies)
+    }
+
+    /// The memory for the large messages of streams.
+    fn streams(&self) -> Memory {
+        self.memory(&self.connection.accounts.streams)
+    }
+
+    fn memory(&self, of_connection: &Account) -> Memory {
+        Memory {
+            account: self.account(of_connection),
+            unread: self.connection.accounts.unread.clone(),
+        }
+    }
+
     /// For a stream or for a long wait: each request of its client has a time limit of its own.
     fn lasting(&self) -> Self {
         Self {
@@ -540,19 +571,21 @@ impl Call {
         self
     }
 
-    /// Waits for a permit until the time of the request is over.
-    async fn permit<'a>(&self, of: &'a Semaphore) -> Result<Option<SemaphorePermit<'a>>, Status> {
-        // Usually there is one, and no timer is necessary.
-        if let Ok(permit) = of.try_acquire() {
-            return Ok(Some(permit));
-        }
-
-        let permit = Box::pin(timeout_at(self.ends, of.acquire())).await;
-        // The semaphore is never closed.
-        permit.map(Result::ok).map_err(|_| TOO_MANY_REQUESTS)
+    /// Waits until a large request may be carried out, or its time is over.
+    async fn large_request(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Status> {
+        let bytes = u32::try_from(bytes.min(LARGE_REQUESTS_BYTES)).unwrap_or(u32::MAX);
+        let permit = self.connection.large_requests.acquire_many(bytes);
+        let permit = timeout_at(self.ends, permit).await;
+        permit.ok().and_then(Result::ok).ok_or(TOO_MANY_REQUESTS)
     }
 
-    /// Waits for the turn of a read that may need a lot of memory. Never wait for a client in it.
+    /// The turn of a read that may need a lot of memory, if it need not wait for it.
+    fn try_large_read(&self) -> Option<SemaphorePermit<'_>> {
+        self.front_end.large_reads.try_acquire().ok()
+    }
+
+    /// Waits for the turn of a read that may need a lot of memory. Hold none while waiting for
+    /// it, and never wait for a client in it.
     async fn large_read(&self) -> Option<SemaphorePermit<'_>> {
         // The semaphore is never closed.
         self.front_end.large_reads.acquire().await.ok()
@@ -589,11 +622,11 @@ impl Call {
             return std::future::pending().await;
         }
 
-        let mut known = Instant::now();
-        while known.elapsed() < WITHOUT_LEADER_MAX {
-            sleep(LOOK_EVERY).await;
-            if self.front_end.knows_leader().await {
-                known = Instant::now();
+        loop {
+            self.front_end.until_leader_is_known(false).await;
+            let is_back = self.front_end.until_leader_is_known(true);
+            if timeout(WITHOUT_LEADER_MAX, is_back).await.is_err() {
+                return;
             }
         }
     }

@@ -1,12 +1,13 @@
 //! Who sends a request. Users and their tokens are those of the store.
 //!
-//! The front end has a client for each user. The nodes treat its requests like those of the user's
-//! own client, so they decide what the user may do.
+//! The front end has a client for each user, and another for that user's streams. The nodes treat
+//! its requests like those of the user's own client, so they decide what the user may do.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use hyper::Uri;
 use hyper::header::HeaderMap;
 use raft_kv_api::Header;
@@ -14,25 +15,22 @@ use raft_kv_api::access::{ADMIN, Caller, Token, encode_hello};
 use raft_kv_client::Client;
 use raft_net_tcp::Security;
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::error::{
-    AUTH_FAILED, AUTH_NOT_ENABLED, CATCHING_UP, INVALID_TOKEN, NO_LEADER, PERMISSION_DENIED,
-    Status, TIMED_OUT, USER_EMPTY,
+    AUTH_FAILED, AUTH_NOT_ENABLED, CATCHING_UP, INVALID_TOKEN, LOGIN_UNCONFIRMED, NO_LEADER,
+    PERMISSION_DENIED, Status, TIMED_OUT, USER_EMPTY,
 };
 use crate::maintenance::status_when;
 use crate::proto::etcdserverpb::{
     AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse,
     ResponseHeader,
 };
-use crate::{Call, ClientConnection, RUNNING_MAX, lock, metadata, password};
+use crate::{Call, ClientConnection, TIMEOUT, lock, metadata, password};
 
 /// The most clients that are kept for further requests. The one that was used least recently is
 /// dropped first.
 const CLIENTS_MAX: usize = 256;
-/// The permits of each kind in [`ListParts`]. For each part, the node reserves 2 MiB of the 32 MiB
-/// of the user's connection. If they took all of it, writes would wait behind them.
-const LIST_PARTS_MAX: usize = 7;
 /// How often a stream checks whether its token is still valid.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -144,51 +142,45 @@ pub(crate) fn certified_user(security: &Security) -> Option<String> {
 }
 
 /// What acts for a user.
-#[derive(Clone)]
 pub(crate) struct Agent {
+    pub(crate) identity: Identity,
+    /// The name of the user. Empty for the node.
+    pub(crate) user: Bytes,
     pub(crate) client: Client,
+    /// For watches and renewals. So neither do they wait behind other requests, nor others behind
+    /// them. It is made for the first stream.
+    for_streams: OnceLock<Option<Client>>,
     /// Held while a large request of the user is decoded. So each user has one thread for it.
     pub(crate) decoding: Arc<Semaphore>,
-    /// One permit for each list of the user that may be read at the same time.
-    pub(crate) lists: Arc<Semaphore>,
-    pub(crate) list_parts: Arc<ListParts>,
-}
-
-/// One permit for each part of a list that the node may read for a user at the same time.
-pub(crate) struct ListParts {
-    pub(crate) linearizable: Semaphore,
-    /// Stale lists work without a majority, so they must not wait behind linearizable ones.
-    pub(crate) stale: Semaphore,
 }
 
 impl Agent {
-    fn new(client: Client) -> Self {
-        Self {
-            client,
+    /// None if no client can be made.
+    fn connect(login: &Login, identity: &Identity) -> Option<Arc<Self>> {
+        Some(Arc::new(Self {
+            identity: identity.clone(),
+            user: identity.user().unwrap_or_default().to_owned().into(),
+            client: (login.connect)(identity)?,
+            for_streams: OnceLock::new(),
             decoding: Arc::new(Semaphore::new(1)),
-            lists: Arc::new(Semaphore::new(RUNNING_MAX / 4)),
-            list_parts: Arc::new(ListParts {
-                linearizable: Semaphore::new(LIST_PARTS_MAX),
-                stale: Semaphore::new(LIST_PARTS_MAX),
-            }),
-        }
+        }))
     }
 }
 
 /// The clients of the users who sent requests lately.
 pub(crate) struct Clients {
     /// Acts for the node.
-    pub(crate) node: Agent,
+    pub(crate) node: Arc<Agent>,
     login: Login,
     /// The last one was used last.
-    users: Mutex<VecDeque<(Identity, Agent)>>,
+    users: Mutex<VecDeque<Arc<Agent>>>,
 }
 
 impl Clients {
     /// None if no client can be made.
     pub(crate) fn new(login: Login) -> Option<Self> {
         Some(Self {
-            node: (login.connect)(&Identity::Node).map(Agent::new)?,
+            node: Agent::connect(&login, &Identity::Node)?,
             login,
             users: Mutex::default(),
         })
@@ -199,7 +191,7 @@ impl Clients {
     }
 
     /// The client that acts for a sender, who must be identified.
-    pub(crate) fn of(&self, sender: &Identity) -> Result<Agent, Status> {
+    pub(crate) fn of(&self, sender: &Identity) -> Result<Arc<Agent>, Status> {
         // While nodes change to TLS, some have none, and cannot know any user. Access is open then.
         if *sender == Identity::Node || (self.login.takes_plain)() {
             return Ok(self.node.clone());
@@ -207,19 +199,17 @@ impl Clients {
 
         let mut users = lock(&self.users);
         // A client that is used moves to the end, because the first one is dropped.
-        let known = users.iter().position(|(known, _)| known == sender);
+        let known = users.iter().position(|known| known.identity == *sender);
         let known = known.and_then(|at| users.remove(at));
         let agent = match known {
-            Some((_, agent)) => agent,
-            None => (self.login.connect)(sender)
-                .map(Agent::new)
-                .ok_or(NO_LEADER)?,
+            Some(agent) => agent,
+            None => Agent::connect(&self.login, sender).ok_or(NO_LEADER)?,
         };
 
         if users.len() >= CLIENTS_MAX {
             users.pop_front();
         }
-        users.push_back((sender.clone(), agent.clone()));
+        users.push_back(agent.clone());
         Ok(agent)
     }
 }
@@ -229,6 +219,35 @@ impl Call {
     pub(crate) fn as_admin(&self) -> Result<Client, Status> {
         let admin = self.front_end.clients.of(&Identity::User(ADMIN.into()))?;
         Ok(admin.client.until(self.ends))
+    }
+
+    /// The same call with the sender's client for streams.
+    pub(crate) fn for_stream(self) -> Result<Self, Status> {
+        let connect = || (self.front_end.clients.login.connect)(&self.agent.identity);
+        let client = self.agent.for_streams.get_or_init(connect).clone();
+        let client = client.ok_or(NO_LEADER)?;
+        Ok(Self { client, ..self })
+    }
+
+    /// Waits until this node knows all changes of users from before the call. Strangers can cause
+    /// this, so all calls that wait share one read.
+    pub(crate) async fn learn_users(&self) -> Result<(), Status> {
+        let called_at = Instant::now();
+        let turn = timeout_at(self.ends, self.front_end.users_learned_at.lock());
+        let mut learned_at = turn.await.map_err(|_| NO_LEADER)?;
+        if learned_at.is_some_and(|learned_at| learned_at > called_at) {
+            return Ok(());
+        }
+
+        // The sender may have no rights, and learns nothing of the result.
+        let admin = Self {
+            client: self.as_admin()?,
+            ..self.clone()
+        };
+        let asked_at = Instant::now();
+        admin.catch_up().await?;
+        *learned_at = Some(asked_at);
+        Ok(())
     }
 
     /// Like [`now`](Self::now), but also waits until this node has reached that state.
@@ -244,7 +263,7 @@ impl Call {
 
     /// Waits until the sender's token is not valid any more.
     pub(crate) async fn token_ended(&self) {
-        let Identity::Token(token) = &self.sender else {
+        let Identity::Token(token) = &self.agent.identity else {
             return std::future::pending().await;
         };
         while (self.front_end.clients.login.has_token)(token) {
@@ -256,6 +275,18 @@ impl Call {
 /// Checks a password, which may be a token, and returns the token. The call acts for the node.
 pub(crate) async fn authenticate(
     call: Call,
+    request: AuthenticateRequest,
+) -> Result<AuthenticateResponse, Status> {
+    let needs_leader = call.needs_leader;
+    match log_in(call, request).await {
+        // Go's client logs in for each new stream. After etcd's own error, it gives its watches up.
+        Err(error) if error == NO_LEADER && !needs_leader => Err(LOGIN_UNCONFIRMED),
+        answer => answer,
+    }
+}
+
+async fn log_in(
+    call: Call,
     AuthenticateRequest { name, password }: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Status> {
     let clients = &call.front_end.clients;
@@ -263,7 +294,7 @@ pub(crate) async fn authenticate(
     let may_lack_users = (login.may_lack_users)();
     let token = match Token::parse(&password) {
         // Without TLS, an eavesdropper could read the token in the response.
-        _ if !call.uses_tls => None,
+        _ if !call.connection.security.tls => None,
         Some(token) if token.user() == name && (login.has_token)(&token) => Some(token),
         Some(_) if may_lack_users => return Err(CATCHING_UP),
         Some(_) => None,
@@ -279,14 +310,11 @@ pub(crate) async fn authenticate(
         });
     };
 
-    // The leader knows a new password before this node does.
-    let is_known = status_when(&clients.node.client, |_| (login.has_token)(&token));
-    let is_known = timeout_at(call.ends, is_known).await;
-    is_known.map_err(|_| TIMED_OUT)??;
-
+    // The check of a password may have waited for longer than a request usually may.
+    let ends = call.deadline.unwrap_or(Instant::now() + TIMEOUT);
     let text = token.secret().to_owned();
     let call = Call {
-        client: clients.of(&Identity::Token(token))?.client.until(call.ends),
+        client: clients.of(&Identity::Token(token))?.client.until(ends),
         ..call.clone()
     };
     let header = call.now().await?;
@@ -301,16 +329,12 @@ pub(crate) async fn auth_status(
     _: AuthStatusRequest,
 ) -> Result<AuthStatusResponse, Status> {
     let login = call.front_end.clients.login();
-    let needs_login = call.uses_tls || !(login.takes_plain)();
-    let header = if needs_login && call.sender == Identity::Node {
+    let needs_login = call.connection.security.tls || !(login.takes_plain)();
+    let header = if needs_login && call.agent.identity == Identity::Node {
         // Scripts ask this before they log in. They learn nothing else, and while access is closed,
         // they cause no work for other nodes.
         if !(login.is_closed)() {
-            let admin = Call {
-                client: call.as_admin()?,
-                ..call.clone()
-            };
-            admin.catch_up().await?;
+            call.learn_users().await?;
         }
         Some(ResponseHeader::default())
     } else {
@@ -371,7 +395,8 @@ mod tests {
             };
             let closing = watch::channel(()).1;
             let group = GroupSlot::default();
-            ClientConnection::new(security, closing, Arc::default(), group)
+            let budgets = crate::EtcdBudgets::new(&raft_node_budget::Budgets::default());
+            ClientConnection::new(security, closing, Arc::default(), group, &budgets)
         };
         let identify_by = |name, tls, token: &str| {
             let token = HeaderValue::from_str(token).unwrap();

@@ -9,7 +9,7 @@ use raft_kv_api::{
     Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
     Query, Readability, RevisionError, SetAlarm,
 };
-use raft_kv_client::raw::{NO_KEYS, read_first, status_with_header, write};
+use raft_kv_client::raw::{NO_KEYS, backup_first, read_first, status_with_header, write};
 use raft_kv_client::{BackupStream, Client, EndpointState, ReadError};
 use raft_node_protocol::padding::etcd_padding;
 use tokio::sync::oneshot;
@@ -18,8 +18,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::body::Messages;
 use crate::error::{
-    BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, NO_DOWNGRADE, NO_LEADER, NOT_DEFRAGMENTED,
-    NOT_LEADER, REMOVED, STOPPING, Status, TRANSFER_TIMED_OUT, UNEXPECTED,
+    BAD_TRANSFEREE, CATCHING_UP, INVALID_DOWNGRADE, NO_DOWNGRADE, NO_LEADER,
+    NO_MAJORITY_FOR_BACKUP, NOT_DEFRAGMENTED, NOT_LEADER, REMOVED, STOPPING, Status,
+    TRANSFER_TIMED_OUT, UNEXPECTED,
 };
 use crate::keys::{at_least_0, key_value};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -137,7 +138,7 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     let (header, alarms) = match (action, kind) {
         (AlarmAction::Get, _) => {
             let header = call.now().await?;
-            let mut alarms = all_alarms(&call).await;
+            let mut alarms = all_alarms(&call).await?;
             // In a listing, the type `None` means all types.
             alarms.retain(|alarm| kind.is_none_or(|kind| kind == alarm.kind));
             (header, alarms)
@@ -176,14 +177,28 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     })
 }
 
-/// The alarms of admins, and one for each node without space.
-async fn all_alarms(call: &Call) -> BTreeSet<Alarm> {
-    let overview = call.client.overview().await;
-    let answered = overview.members.iter().flat_map(|member| &member.status);
-    let own = answered.filter_map(NodeStatus::space_alarm);
-    // Other nodes may not know the last changes of admins yet.
-    let raised = overview.leader().into_iter().flat_map(|it| &it.alarms);
-    raised.copied().chain(own).collect()
+/// The alarms of admins, and one for each node without space. Only this node and the leader are
+/// asked, because any other one may be silent.
+async fn all_alarms(call: &Call) -> Result<BTreeSet<Alarm>, Status> {
+    let (_, own) = own_status(&call.client).await?;
+    let leader = match &own.leader {
+        Some(leader) if leader.node != own.id => call.client.status(&leader.address).await.ok(),
+        _ => None,
+    };
+    // This node may not know the last changes of admins yet.
+    let best = leader.as_ref().unwrap_or(&own);
+
+    let full = best
+        .members
+        .iter()
+        .filter(|member| member.has_full_disk && best.hears(member));
+    let mut alarms = best.alarms_in_force();
+    alarms.extend(own.space_alarm());
+    alarms.extend(full.map(|member| Alarm {
+        member: member.id,
+        kind: AlarmKind::NoSpace,
+    }));
+    Ok(alarms)
 }
 
 /// Hashes the key-values that this node has at a revision. Scripts compare the hashes of all nodes.
@@ -239,11 +254,27 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Sta
     Ok(HashResponse { header, hash })
 }
 
-/// Sends a backup of the cluster, in a form that `etcdctl` accepts.
+/// Sends a backup, in a form that `etcdctl` accepts. This node makes it if it can, also without a
+/// majority.
 pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Messages, Status> {
-    let backup = call.lasting().client.backup().await?;
+    let client = call.lasting().client;
+    let backup = match backup_first(&client).await {
+        Ok(backup) => Ok(backup),
+        // This node may be far behind, or not know the rights of the sender yet.
+        Err(_) => client.backup().await.map_err(Status::from),
+    };
+    // After the usual error, etcd's client would try again without end.
+    let backup = backup.map_err(|error| {
+        if error == NO_LEADER {
+            NO_MAJORITY_FOR_BACKUP
+        } else {
+            error
+        }
+    })?;
+
+    let memory = call.streams();
     let send = |_, replies| send_backup(backup, replies);
-    Ok(Messages::Stream(spawn_stream(call, 1, send)))
+    Ok(Messages::Stream(spawn_stream(call, memory, 1, send)))
 }
 
 async fn send_backup(mut backup: BackupStream, replies: Replies) -> Result<(), Status> {

@@ -210,7 +210,11 @@ fn response(call: &Call, header: &Header, members: &[MemberStatus]) -> MemberLis
 }
 
 fn member(call: &Call, member: &MemberStatus) -> Member {
-    let scheme = if call.uses_tls { "https" } else { "http" };
+    let scheme = if call.connection.security.tls {
+        "https"
+    } else {
+        "http"
+    };
     let url = vec![format!("{scheme}://{}", member.address)];
     let mut listed = Member {
         id: member.id,

@@ -3,15 +3,27 @@
 use std::future::ready;
 
 use raft_kv_api::Readability;
-use tokio::time::sleep;
+use tokio::time::timeout_at;
 
-use crate::body::Requests;
 use crate::error::{self, NO_CONNECTION, NO_LEADER, REMOVED, Status};
-use crate::proto::etcdserverpb::{MemberListRequest, RangeRequest, TxnRequest};
+use crate::requests::Requests;
+use crate::unary::{once, read, read_if};
 use crate::{
-    Answer, Call, LOOK_EVERY, Queue, WITHOUT_LEADER_MAX, keys, lease, login, maintenance, members,
-    one, queued, range, recipes, stream, transaction, users, watch,
+    Answer, Call, WITHOUT_LEADER_MAX, keys, lease, login, maintenance, members, range, recipes,
+    stream, transaction, users, watch,
 };
+
+/// Whether a request may stay open for days. Such requests take no memory that short ones need.
+pub(crate) fn may_stay_open(method: &str) -> bool {
+    matches!(
+        method,
+        "etcdserverpb.Watch/Watch"
+            | "etcdserverpb.Lease/LeaseKeepAlive"
+            | "v3lockpb.Lock/Lock"
+            | "v3electionpb.Election/Campaign"
+            | "v3electionpb.Election/Observe"
+    )
+}
 
 /// The error for a request that this node has not begun, so that the client tries another one.
 pub(crate) fn send_away(method: &str, why: Status) -> Status {
@@ -28,20 +40,17 @@ pub(crate) fn dispatch(call: Call, method: &str, requests: Requests) -> Answer {
     if call.readability() == Readability::Removed {
         return Box::pin(ready(Err(send_away(method, REMOVED))));
     }
-    if !call.needs_leader {
+    if !call.needs_leader || *call.front_end.knows_leader.borrow() {
         return dispatch_service(call, method, requests);
     }
 
     let method = method.to_owned();
     Box::pin(async move {
-        while !call.front_end.knows_leader().await {
-            // After a restart, clients may connect before the leader does. A refusal would end
-            // their watches for good.
-            if call.front_end.started.elapsed() >= WITHOUT_LEADER_MAX {
-                return Err(NO_LEADER);
-            }
-            sleep(LOOK_EVERY).await;
-        }
+        // After a restart, clients may connect before the leader does. A refusal would end their
+        // watches for good.
+        let until = call.front_end.started + WITHOUT_LEADER_MAX;
+        let is_known = timeout_at(until, call.front_end.until_leader_is_known(true));
+        is_known.await.map_err(|_| NO_LEADER)?;
         dispatch_service(call, &method, requests).await
     })
 }
@@ -54,108 +63,81 @@ fn dispatch_service(call: Call, method: &str, requests: Requests) -> Answer {
         ("etcdserverpb.Cluster", name) => dispatch_members(call, name, requests),
         ("etcdserverpb.Maintenance", name) => dispatch_maintenance(call, name, requests),
         ("etcdserverpb.Auth", name) => dispatch_users(call, name, requests),
-        ("grpc.health.v1.Health", "Check") => {
-            queued(|_| Queue::Node, call, requests, maintenance::health)
-        }
+        ("grpc.health.v1.Health", "Check") => read(call, requests, maintenance::health),
         _ => dispatch_recipe(call, method, requests),
     }
 }
 
 fn dispatch_keys(call: Call, name: &str, mut requests: Requests) -> Answer {
-    let queue = |read: &RangeRequest| {
-        if !read.range_end.is_empty() && !read.count_only {
-            Queue::Lists
-        } else if read.serializable {
-            Queue::Node
-        } else {
-            Queue::Cluster
-        }
-    };
-
     match name {
-        "Range" => queued(queue, call, requests, range::range),
-        "RangeStream" => queued(queue, call, requests, range::range_stream),
-        "Put" => one(call, requests, keys::put),
-        "DeleteRange" => one(call, requests, keys::delete_range),
+        "Range" => read(call, requests, range::range),
+        "RangeStream" => read(call, requests, range::range_stream),
+        "Put" => once(call, requests, keys::put),
+        "DeleteRange" => once(call, requests, keys::delete_range),
         "Txn" => {
             requests.check = transaction::check_size;
-            let queue = |request: &TxnRequest| {
-                if transaction::is_serializable(request) {
-                    Queue::Node
-                } else {
-                    Queue::Cluster
-                }
-            };
-            queued(queue, call, requests, transaction::txn)
+            read_if(transaction::is_read_only, call, requests, transaction::txn)
         }
-        "Compact" => one(call, requests, keys::compact),
+        "Compact" => once(call, requests, keys::compact),
         _ => refuse(requests),
     }
 }
 
 fn dispatch_lease(call: Call, name: &str, requests: Requests) -> Answer {
     match name {
-        "LeaseGrant" => one(call, requests, lease::grant),
-        "LeaseRevoke" => one(call, requests, lease::revoke),
+        "LeaseGrant" => once(call, requests, lease::grant),
+        "LeaseRevoke" => once(call, requests, lease::revoke),
         "LeaseKeepAlive" => stream(call, requests, lease::keep_alive),
-        "LeaseTimeToLive" => one(call, requests, lease::time_to_live),
-        "LeaseLeases" => one(call, requests, lease::leases),
+        "LeaseTimeToLive" => read(call, requests, lease::time_to_live),
+        "LeaseLeases" => read(call, requests, lease::leases),
         _ => refuse(requests),
     }
 }
 
 fn dispatch_members(call: Call, name: &str, requests: Requests) -> Answer {
-    let queue = |list: &MemberListRequest| {
-        if list.linearizable {
-            Queue::Cluster
-        } else {
-            Queue::Node
-        }
-    };
-
     match name {
-        "MemberList" => queued(queue, call, requests, members::list),
-        "MemberAdd" => one(call, requests, members::add),
-        "MemberRemove" => one(call, requests, members::remove),
-        "MemberUpdate" => one(call, requests, members::update),
-        "MemberPromote" => one(call, requests, members::promote),
+        "MemberList" => read(call, requests, members::list),
+        "MemberAdd" => once(call, requests, members::add),
+        "MemberRemove" => once(call, requests, members::remove),
+        "MemberUpdate" => once(call, requests, members::update),
+        "MemberPromote" => once(call, requests, members::promote),
         _ => refuse(requests),
     }
 }
 
 fn dispatch_maintenance(call: Call, name: &str, requests: Requests) -> Answer {
     match name {
-        "Status" => queued(|_| Queue::Node, call, requests, maintenance::status),
-        "Hash" => queued(|_| Queue::Lists, call, requests, maintenance::hash),
-        "HashKV" => queued(|_| Queue::Lists, call, requests, maintenance::hash_keys),
-        "Alarm" => one(call, requests, maintenance::alarm),
-        "Snapshot" => one(call, requests, maintenance::snapshot),
-        "MoveLeader" => one(call, requests, maintenance::move_leader),
-        "Defragment" => queued(|_| Queue::Lists, call, requests, maintenance::defragment),
-        "Downgrade" => one(call, requests, maintenance::downgrade),
+        "Status" => read(call, requests, maintenance::status),
+        "Hash" => once(call, requests, maintenance::hash),
+        "HashKV" => once(call, requests, maintenance::hash_keys),
+        "Alarm" => once(call, requests, maintenance::alarm),
+        "Snapshot" => once(call, requests, maintenance::snapshot),
+        "MoveLeader" => once(call, requests, maintenance::move_leader),
+        "Defragment" => once(call, requests, maintenance::defragment),
+        "Downgrade" => once(call, requests, maintenance::downgrade),
         _ => refuse(requests),
     }
 }
 
 fn dispatch_users(call: Call, name: &str, requests: Requests) -> Answer {
     match name {
-        "Authenticate" => queued(|_| Queue::None, call, requests, login::authenticate),
-        "AuthStatus" => one(call, requests, login::auth_status),
-        "AuthEnable" => one(call, requests, users::enable),
-        "AuthDisable" => one(call, requests, users::disable),
-        "UserAdd" => one(call, requests, users::add_user),
-        "UserGet" => one(call, requests, users::get_user),
-        "UserList" => one(call, requests, users::list_users),
-        "UserDelete" => one(call, requests, users::delete_user),
-        "UserChangePassword" => one(call, requests, users::change_password),
-        "UserGrantRole" => one(call, requests, users::grant_role),
-        "UserRevokeRole" => one(call, requests, users::revoke_role),
-        "RoleAdd" => one(call, requests, users::add_role),
-        "RoleGet" => one(call, requests, users::get_role),
-        "RoleList" => one(call, requests, users::list_roles),
-        "RoleDelete" => one(call, requests, users::delete_role),
-        "RoleGrantPermission" => one(call, requests, users::grant_permission),
-        "RoleRevokePermission" => one(call, requests, users::revoke_permission),
+        "Authenticate" => once(call, requests, login::authenticate),
+        "AuthStatus" => once(call, requests, login::auth_status),
+        "AuthEnable" => once(call, requests, users::enable),
+        "AuthDisable" => once(call, requests, users::disable),
+        "UserAdd" => once(call, requests, users::add_user),
+        "UserGet" => read(call, requests, users::get_user),
+        "UserList" => read(call, requests, users::list_users),
+        "UserDelete" => once(call, requests, users::delete_user),
+        "UserChangePassword" => once(call, requests, users::change_password),
+        "UserGrantRole" => once(call, requests, users::grant_role),
+        "UserRevokeRole" => once(call, requests, users::revoke_role),
+        "RoleAdd" => once(call, requests, users::add_role),
+        "RoleGet" => read(call, requests, users::get_role),
+        "RoleList" => read(call, requests, users::list_roles),
+        "RoleDelete" => once(call, requests, users::delete_role),
+        "RoleGrantPermission" => once(call, requests, users::grant_permission),
+        "RoleRevokePermission" => once(call, requests, users::revoke_permission),
         _ => refuse(requests),
     }
 }
@@ -164,16 +146,12 @@ fn dispatch_users(call: Call, name: &str, requests: Requests) -> Answer {
 /// same code.
 fn dispatch_recipe(call: Call, method: &str, requests: Requests) -> Answer {
     let answer = match method {
-        "v3lockpb.Lock/Lock" => queued(|_| Queue::None, call, requests, recipes::lock),
-        "v3lockpb.Lock/Unlock" => queued(|_| Queue::None, call, requests, recipes::unlock),
-        "v3electionpb.Election/Campaign" => {
-            queued(|_| Queue::None, call, requests, recipes::campaign)
-        }
-        "v3electionpb.Election/Proclaim" => {
-            queued(|_| Queue::None, call, requests, recipes::proclaim)
-        }
-        "v3electionpb.Election/Leader" => queued(|_| Queue::None, call, requests, recipes::leader),
-        "v3electionpb.Election/Resign" => queued(|_| Queue::None, call, requests, recipes::resign),
+        "v3lockpb.Lock/Lock" => once(call, requests, recipes::lock),
+        "v3lockpb.Lock/Unlock" => once(call, requests, recipes::unlock),
+        "v3electionpb.Election/Campaign" => once(call, requests, recipes::campaign),
+        "v3electionpb.Election/Proclaim" => once(call, requests, recipes::proclaim),
+        "v3electionpb.Election/Leader" => read(call, requests, recipes::leader),
+        "v3electionpb.Election/Resign" => once(call, requests, recipes::resign),
         "v3electionpb.Election/Observe" => stream(call, requests, recipes::observe),
         _ => return refuse(requests),
     };

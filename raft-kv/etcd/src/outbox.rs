@@ -4,11 +4,13 @@
 //! A shared chunk is never larger than a message that needs no reservation. So a client that does
 //! not read holds no more memory than with single messages.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use prost::Message;
 
 use crate::Replies;
-use crate::body::{HEAD_BYTES, Requests, SMALL_BYTES};
+use crate::body::{HEAD_BYTES, SMALL_BYTES, put_frame};
+use crate::requests::Requests;
+use crate::watch_events::EventsResponse;
 
 /// Sends the messages of a stream in order. Call [`flush`](Self::flush) before waiting for more.
 pub(crate) struct Outbox {
@@ -37,11 +39,18 @@ impl Outbox {
             return self.replies.send(message).await;
         }
 
-        // The message is not compressed.
-        self.chunk.put_u8(0);
-        self.chunk.put_u32(length as u32);
-        // This fails only if the buffer cannot grow.
-        let _ = message.encode(&mut self.chunk);
+        put_frame(&mut self.chunk, message, length);
+    }
+
+    /// Like [`push`](Self::push). But with gRPC, large events are not copied in advance, so a client
+    /// that reads slowly takes no memory from others.
+    pub(crate) async fn push_events(&mut self, message: &EventsResponse) {
+        if !self.shares_chunks || message.is_small() {
+            return self.push(message).await;
+        }
+
+        self.flush().await;
+        Box::pin(self.replies.send_lazily(message.chunks())).await;
     }
 
     /// Sends the messages that were added.
@@ -57,22 +66,17 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use tokio::sync::{Semaphore, mpsc};
+    use tokio::sync::mpsc;
 
     use super::*;
-    use crate::body::{ResponseCapacity, frame};
+    use crate::body::frame;
 
     /// The chunks in which messages of about these lengths are sent, and the single messages.
     async fn send(lengths: &[usize], shares_chunks: bool) -> (Vec<Bytes>, Vec<Bytes>) {
         let (messages, mut sent) = mpsc::channel(lengths.len());
-        let capacity = ResponseCapacity {
-            left: Arc::new(Semaphore::new(1 << 20)),
-            unread: Arc::default(),
-        };
+        let memory = crate::memory::tests::memory();
         let mut outbox = Outbox {
-            replies: Replies { messages, capacity },
+            replies: Replies { messages, memory },
             shares_chunks,
             chunk: BytesMut::new(),
         };
@@ -86,7 +90,10 @@ mod tests {
         outbox.flush().await;
 
         let chunks = std::iter::from_fn(|| sent.try_recv().ok());
-        (chunks.map(Result::unwrap).collect(), single)
+        (
+            chunks.map(|chunk| chunk.unwrap().joined()).collect(),
+            single,
+        )
     }
 
     #[tokio::test]

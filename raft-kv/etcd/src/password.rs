@@ -3,12 +3,14 @@
 //! The access document has the salt, and the hash of the token. A thief has to compute Argon2id for
 //! each guess. A client that knows the password gets the token when it logs in.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::UNIX_EPOCH;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use hmac_sha256::HMAC;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use raft_kv_api::access::Token;
 use raft_kv_api::{AccessToken, base64};
@@ -17,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{timeout, timeout_at};
 
 use crate::error::{STOPPING, Status, TOO_MANY_REQUESTS, UNEXPECTED};
-use crate::{Call, ClientConnection, FrontEnd, TIMEOUT};
+use crate::{Call, ClientConnection, FrontEnd, TIMEOUT, lock};
 
 // The cost of Argon2id, as OWASP recommends. A change would invalidate all passwords.
 const MEMORY_KIB: u32 = 19 * 1024;
@@ -60,34 +62,57 @@ pub(crate) async fn check(
     user: String,
     password: String,
 ) -> Result<Option<Token>, Status> {
-    let turn = turn(call).await?;
-    // While access is closed, only admins may read the salt. The sender learns nothing of it.
-    let known = call.as_admin()?.access().await?;
+    // Before the turn, which must not wait for another node.
+    let _among_logins = call.front_end.passwords.accepted();
+    call.learn_users().await?;
 
-    let checked = spawn_blocking(move || {
-        let _turn = turn;
-        let access = known.access().ok()?;
-        let mut tokens = access
-            .users
-            .get(&user)
-            .into_iter()
-            .flat_map(|it| &it.tokens);
-        let known = tokens.find_map(|token| Some((token.hash, token.password_salt?)));
-
-        // Also without a password, so that the time does not tell which users exist.
-        let token = derive(&user, &password, known.map_or(0, |(_, salt)| salt))?;
-        (token.hash() == known?.0).then_some(token)
-    });
-
-    checked.await.map_err(|_| STOPPING)
+    let deriving = call
+        .front_end
+        .token_of(user, password, call.connection.remote);
+    let token = match call.deadline {
+        Some(deadline) => (timeout_at(deadline, deriving).await).map_err(|_| TOO_MANY_REQUESTS)?,
+        None => deriving.await,
+    };
+    Ok(token.filter(|token| (call.front_end.clients.login().has_token)(token)))
 }
 
 impl FrontEnd {
+    /// Derives the token of a password, with the salt that this node knows. It is valid only if the
+    /// password is right.
+    async fn token_of(
+        self: &Arc<Self>,
+        user: String,
+        password: String,
+        from: Option<IpAddr>,
+    ) -> Option<Token> {
+        let accepted = self.passwords.accepted();
+        // Even a known password waits for its turn. Otherwise, guesses could be tried at any speed.
+        let turn = self.passwords.wait(from).await?;
+
+        // Also without a password, so that the time does not tell which users exist.
+        let salt = (self.clients.login().password_salt)(&user).unwrap_or_default();
+        let attempt = (user.clone(), HMAC::mac(&password, salt.to_le_bytes()));
+        if let Some(token) = lock(&accepted).get(&attempt) {
+            return Some(token.clone());
+        }
+
+        let front_end = self.clone();
+        let derived = spawn_blocking(move || {
+            let _turn = turn;
+            let token = derive(&user, &password, salt)?;
+            if (front_end.clients.login().has_token)(&token) {
+                lock(&accepted).insert(attempt, token.clone());
+            }
+            Some(token)
+        });
+        derived.await.ok()?
+    }
+
     /// Replaces the password in a request for a page by the token that is derived from it. The page
     /// checks that token like any other. This needs no leader, because metrics matter most without
     /// one.
     pub async fn replace_password(
-        &self,
+        self: &Arc<Self>,
         headers: &mut HeaderMap,
         connection: &ClientConnection,
     ) -> Option<()> {
@@ -98,38 +123,43 @@ impl FrontEnd {
             return None;
         }
 
-        // Also without a password, so that the time does not tell which users exist.
-        let salt = (self.clients.login().password_salt)(user).unwrap_or_default();
-        let user = user.to_owned();
-        let password = password.to_owned();
-        let turn = timeout(TIMEOUT, self.passwords.wait(connection.remote));
-        let turn = turn.await.ok()??;
-        let derived = spawn_blocking(move || {
-            let _turn = turn;
-            derive(&user, &password, salt)
-        });
-
-        let token = derived.await.ok()??;
+        let deriving = self.token_of(user.to_owned(), password.to_owned(), connection.remote);
+        let token = timeout(TIMEOUT, deriving).await.ok()??;
         headers.insert(AUTHORIZATION, HeaderValue::from_str(token.secret()).ok()?);
         Some(())
     }
 }
 
+/// The tokens of right passwords, by the user and a hash of password and salt.
+type Accepted = Mutex<BTreeMap<(String, [u8; 32]), Token>>;
+
 /// Anyone may try to log in, so passwords take at most one thread, and addresses take turns.
-pub(crate) struct Turns {
+pub(crate) struct Passwords {
     /// Addresses with the same hash share a queue.
     queues: [Semaphore; 64],
     hasher: RandomState,
     thread: Arc<Semaphore>,
+    /// The logins in progress hold this. So a quick hash of a password does not stay in memory.
+    accepted: Mutex<Weak<Accepted>>,
 }
 
-impl Turns {
+impl Passwords {
     pub(crate) fn new() -> Self {
         Self {
             queues: std::array::from_fn(|_| Semaphore::new(1)),
             hasher: RandomState::new(),
             thread: Arc::new(Semaphore::new(1)),
+            accepted: Mutex::default(),
         }
+    }
+
+    /// The passwords that were right, for as long as any caller keeps the result. So all clients that
+    /// log in together with one password need one check.
+    fn accepted(&self) -> Arc<Accepted> {
+        let mut shared = lock(&self.accepted);
+        let accepted = shared.upgrade().unwrap_or_default();
+        *shared = Arc::downgrade(&accepted);
+        accepted
     }
 
     async fn wait(&self, from: Option<IpAddr>) -> Option<OwnedSemaphorePermit> {
@@ -146,7 +176,11 @@ impl Turns {
 
 /// The thread has to hold the permit, because a client can cancel its request, but not the thread.
 async fn turn(call: &Call) -> Result<OwnedSemaphorePermit, Status> {
-    let turn = timeout_at(call.ends, call.front_end.passwords.wait(call.remote)).await;
+    let turn = timeout_at(
+        call.ends,
+        call.front_end.passwords.wait(call.connection.remote),
+    )
+    .await;
     turn.ok().flatten().ok_or(TOO_MANY_REQUESTS)
 }
 
@@ -169,7 +203,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_delays_another_address_by_one_password() {
-        let turns = Arc::new(Turns::new());
+        let turns = Arc::new(Passwords::new());
         let address = |last| Some(IpAddr::from([10, 0, 0, last]));
         let hashed = Duration::from_millis(30);
         for _ in 0..100 {

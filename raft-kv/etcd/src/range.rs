@@ -18,22 +18,24 @@ use raft_kv_client::raw::{Readable, read, read_first};
 use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::time::Instant;
 
-use crate::body::{Messages, encode, first_part, without_head};
+use crate::body::{Chunks, HEAD_BYTES, Messages, first_part, frame, put_frame, without_head};
 use crate::error::{
     COMPACTED, COMPACTED_MEANWHILE, MESSAGE_TOO_LARGE, READ_TOO_LARGE, STREAM_FILTER, STREAM_ORDER,
     Status,
 };
 use crate::keys::{key_value, query, range_response};
+use crate::memory::Reservation;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
-use crate::{Call, Replies, spawn_stream};
+use crate::unary::{Response, hold};
+use crate::{Call, Replies, range_encoding, spawn_stream};
 
 /// The largest answer that has to be in memory as a whole, in bytes of keys and values.
 pub(crate) const READ_BYTES_MAX: usize = 64 << 20;
 /// Larger answers are sent in parts, in bytes.
 const WHOLE_BYTES_MAX: usize = 8 << 20;
 /// The largest part: a reply of the store has 1 MiB, or one key-value.
-const PART_BYTES_MAX: u32 = (VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX) as u32;
+const PART_BYTES_MAX: usize = VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX;
 /// The most keys in the first message of a `RangeStream` that is not read in parts, as in etcd.
 const FIRST_KEYS_MAX: usize = 10;
 /// A further message of it ends when it has this many bytes of keys and values.
@@ -99,21 +101,6 @@ impl Source {
             }
         }
         read(&call.client, query, true).await
-    }
-
-    /// Waits until the node may read a part of a list for the sender. A count needs no turn.
-    async fn list_part<'a>(self, call: &'a Call, query: &Query) -> Option<SemaphorePermit<'a>> {
-        if query.count_only {
-            return None;
-        }
-
-        let permits = if matches!(self, Self::Stale | Self::ThisNode) {
-            &call.list_parts.stale
-        } else {
-            &call.list_parts.linearizable
-        };
-        // The semaphore is never closed.
-        permits.acquire().await.ok()
     }
 }
 
@@ -200,8 +187,6 @@ impl Parts {
     }
 
     async fn read(&mut self, call: &Call, part: Query) -> Result<QueryReply, ReadError> {
-        let _turn = self.source.list_part(call, &part).await;
-
         // A revision is the same on every node, so the leader need not send further parts.
         if self.first.is_some() && self.is_local {
             let client = call.client.timeout(PART_MAX);
@@ -223,6 +208,25 @@ impl Parts {
             self.query.revision = header.revision;
         }
         Ok(found)
+    }
+
+    /// The first keys. If there are more, also waits for the turn of a large read. It keeps no keys
+    /// while it waits, and then returns none.
+    async fn begin<'a>(
+        &mut self,
+        call: &'a Call,
+    ) -> Result<(Vec<KeyValue>, Option<SemaphorePermit<'a>>), Status> {
+        let kvs = self.next(call).await?.unwrap_or_default();
+        if self.is_complete() {
+            return Ok((kvs, None));
+        }
+        if let Some(turn) = call.try_large_read() {
+            return Ok((kvs, Some(turn)));
+        }
+
+        drop(kvs);
+        self.rewind();
+        Ok((Vec::new(), call.large_read().await))
     }
 
     /// The revision of all parts, after the first one is read.
@@ -249,8 +253,53 @@ impl Parts {
     }
 }
 
+/// The response to a read of keys.
+pub(crate) enum Found {
+    Whole(RangeResponse),
+    /// All messages of a `RangeStream`.
+    Several(Vec<RangeStreamResponse>),
+    /// The keys are read while they are sent.
+    InParts(Messages),
+}
+
+impl Response for Found {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Whole(message) => message.bytes(),
+            Self::Several(messages) => messages.iter().map(Response::bytes).sum(),
+            Self::InParts(messages) => messages.bytes(),
+        }
+    }
+
+    fn encode(self, bytes: usize, memory: Option<Reservation>) -> Messages {
+        let messages = match self {
+            Self::Whole(message) => {
+                let message = range_encoding::frame(message, bytes);
+                return Messages::One(hold(memory, message));
+            }
+            Self::InParts(messages) => return messages,
+            Self::Several(messages) => messages,
+        };
+
+        // The messages share one buffer, which holds the memory until the last one is sent.
+        let mut all = Vec::with_capacity(bytes + messages.len() * HEAD_BYTES);
+        for message in &messages {
+            put_frame(&mut all, message, message.encoded_len());
+        }
+        let mut all = hold(memory, all.into());
+
+        let (sender, encoded) = mpsc::channel(messages.len());
+        for message in &messages {
+            let message = all.split_to(HEAD_BYTES + message.encoded_len());
+            // The channel has room for all of them.
+            let _ = sender.try_send(Ok(Chunks::One(message)));
+        }
+        Messages::Stream(encoded)
+    }
+}
+
 /// Answers `Range`.
-pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Messages, Status> {
+pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Found, Status> {
     let call = call.unhurried();
     let source = Source::of(&request);
     let query = query(request)?;
@@ -260,17 +309,17 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Messages,
 
     // One key always fits into one reply of the store.
     let answer = source.read(&call, query).await?;
-    whole(&call, &response(&call, answer))
+    Ok(whole(&call, answer))
 }
 
-async fn list(call: Call, query: Query, source: Source) -> Result<Messages, Status> {
+async fn list(call: Call, query: Query, source: Source) -> Result<Found, Status> {
     let answer = match query.sort_by {
         SortBy::Key => by_store(&call, &query, source).await?,
         _ => Some(read_all(&call, &query, source).await?),
     };
 
     match answer {
-        Some(answer) => whole(&call, &response(&call, answer)),
+        Some(answer) => Ok(whole(&call, answer)),
         None => {
             let is_now = query.revision == 0;
             let answer = in_key_order(call, Parts::new(query, source)).await;
@@ -279,13 +328,12 @@ async fn list(call: Call, query: Query, source: Source) -> Result<Messages, Stat
     }
 }
 
-async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> {
-    let mut kvs = parts.next(&call).await?.unwrap_or_default();
+async fn in_key_order(call: Call, mut parts: Parts) -> Result<Found, Status> {
+    let (mut kvs, turn) = parts.begin(&call).await?;
     if parts.is_complete() {
-        return whole(&call, &response(&call, parts.answer(kvs)));
+        return Ok(whole(&call, parts.answer(kvs)));
     }
 
-    let turn = call.large_read().await;
     let mut bytes = only_keys(kvs.clone()).encoded_len();
     while bytes <= WHOLE_BYTES_MAX
         && let Some(part) = parts.next(&call).await?
@@ -294,14 +342,10 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> 
         kvs.extend(part);
     }
 
-    // If the memory for answers is used up, parts can wait for it without holding any.
-    let answer = response(&call, parts.answer(kvs));
-    if bytes <= WHOLE_BYTES_MAX
-        && let Ok(message) = whole(&call, &answer)
-    {
-        return Ok(message);
+    if bytes <= WHOLE_BYTES_MAX {
+        return Ok(whole(&call, parts.answer(kvs)));
     }
-    drop((answer, turn));
+    drop((kvs, turn));
 
     // One turn for each part, so that shorter lists do not wait for the end of this one.
     loop {
@@ -317,14 +361,15 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Messages, Status> 
     let answer = response(&call, parts.answer(Vec::new()));
     // Protobuf merges the fields of messages that follow each other.
     let first = first_part(&answer, bytes).ok_or(MESSAGE_TOO_LARGE)?;
-    let rest = spawn_stream(call, 1, move |call, replies| async move {
+    let memory = call.replies();
+    let rest = spawn_stream(call, memory, 1, move |call, replies| async move {
         send_parts(&call, &mut parts, &replies, only_keys, without_head).await
     });
-    Ok(Messages::Parts { first, rest })
+    Ok(Found::InParts(Messages::Parts { first, rest }))
 }
 
 /// Answers `RangeStream`. Only the last message has the header and the count.
-pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Messages, Status> {
+pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Found, Status> {
     let call = call.unhurried();
     let source = Source::of(&request);
     let is_in_default_order = matches!(
@@ -349,28 +394,28 @@ pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Me
 
     // A field to sort by is allowed without an order, and then means ascending.
     if query.sort_by != SortBy::Key {
-        return in_messages(&call, read_all(&call, &query, source).await?);
+        return Ok(in_messages(&call, read_all(&call, &query, source).await?));
     }
 
     let mut parts = Parts::new(query, source);
     let kvs = parts.next(&call).await?.unwrap_or_default();
     if parts.is_complete() {
-        return in_messages(&call, parts.answer(kvs));
+        return Ok(in_messages(&call, parts.answer(kvs)));
     }
 
-    let messages = spawn_stream(call, 1, move |call, replies| async move {
+    let memory = call.replies();
+    let messages = spawn_stream(call, memory, 1, move |call, replies| async move {
         let part = |kvs| stream_message(only_keys(kvs));
         send_parts(&call, &mut parts, &replies, part, |encoded| encoded).await?;
         let last = response(&call, parts.answer(Vec::new()));
         replies.send(&stream_message(last)).await;
         Ok(())
     });
-    Ok(Messages::Stream(messages))
+    Ok(Found::InParts(Messages::Stream(messages)))
 }
 
-/// Splits an answer that is in memory into the messages of a `RangeStream`. All are encoded at
-/// once, so they count for the memory of answers until the client reads them.
-fn in_messages(call: &Call, (header, mut found): (Header, QueryReply)) -> Result<Messages, Status> {
+/// Splits an answer that is in memory into the messages of a `RangeStream`.
+fn in_messages(call: &Call, (header, mut found): (Header, QueryReply)) -> Found {
     let mut responses = Vec::new();
     let mut bytes = 0;
     for kv in std::mem::take(&mut found.kvs) {
@@ -383,14 +428,7 @@ fn in_messages(call: &Call, (header, mut found): (Header, QueryReply)) -> Result
         found.kvs.push(kv);
     }
     responses.push(response(call, (header, found)));
-
-    let (sender, messages) = mpsc::channel(responses.len());
-    for response in responses {
-        let encoded = encode(&stream_message(response), &call.response_capacity)?;
-        // The channel has room for all of them.
-        let _ = sender.try_send(Ok(encoded));
-    }
-    Ok(Messages::Stream(messages))
+    Found::Several(responses.into_iter().map(stream_message).collect())
 }
 
 fn stream_message(response: RangeResponse) -> RangeStreamResponse {
@@ -405,20 +443,20 @@ async fn send_parts<M: Message>(
     parts: &mut Parts,
     replies: &Replies,
     message: impl Fn(Vec<KeyValue>) -> M,
-    frame: fn(Bytes) -> Bytes,
+    chunk: fn(Bytes) -> Bytes,
 ) -> Result<(), Status> {
     parts.rewind();
     loop {
         // Before the turn, because only clients that read can free this memory.
-        let memory = replies.capacity.reserve(PART_BYTES_MAX).await?;
+        let memory = replies.memory.reserve(PART_BYTES_MAX).await;
         let turn = call.large_read().await;
         let Some(kvs) = parts.next(call).await? else {
             return Ok(());
         };
         drop(turn);
 
-        let encoded = replies.capacity.hold(&message(kvs), memory);
-        replies.send_encoded(frame(encoded)).await;
+        let encoded = memory.hold(frame(&message(kvs)));
+        replies.send_encoded(chunk(encoded)).await;
     }
 }
 
@@ -441,19 +479,15 @@ pub(crate) async fn read_all(
     };
 
     let mut parts = Parts::new(unsorted, source);
-    let mut kvs = Vec::new();
-    let mut bytes = 0;
-    let mut turn = None;
     let failed = |error| interrupted(error, query.revision == 0);
+    let (mut kvs, _turn) = parts.begin(call).await.map_err(failed)?;
+    let mut bytes = size(&kvs);
     while let Some(part) = parts.next(call).await.map_err(failed)? {
         bytes += size(&part);
         if bytes > READ_BYTES_MAX {
             return Err(READ_TOO_LARGE);
         }
         kvs.extend(part);
-        if turn.is_none() && !parts.is_complete() {
-            turn = Some(call.large_read().await);
-        }
     }
 
     let (header, mut found) = parts.answer(kvs);
@@ -474,7 +508,6 @@ async fn by_store(
         return Ok(None);
     }
 
-    let _turn = source.list_part(call, query).await;
     match source.read(call, query.clone()).await {
         Ok((header, found)) if !found.more || found.kvs.len() as u64 == query.limit => {
             Ok(Some((header, found)))
@@ -533,8 +566,8 @@ pub(crate) fn size(kvs: &[KeyValue]) -> usize {
     kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
 }
 
-fn whole(call: &Call, message: &impl Message) -> Result<Messages, Status> {
-    encode(message, &call.response_capacity).map(Messages::One)
+fn whole(call: &Call, answer: (Header, QueryReply)) -> Found {
+    Found::Whole(response(call, answer))
 }
 
 fn response(call: &Call, (header, found): (Header, QueryReply)) -> RangeResponse {

@@ -184,7 +184,7 @@ async fn acquire(
     let entered = tokio::spawn(enter(call.clone(), name.clone(), lease, value.clone()));
     let queued = entered.await.map_err(|_| UNEXPECTED)??;
 
-    let mut closing = call.closing.clone();
+    let mut closing = call.connection.closing.clone();
     let too_late = async {
         match call.deadline {
             Some(deadline) => sleep_until(deadline).await,
@@ -348,10 +348,15 @@ pub(crate) async fn observe(
             Ok(Some(leader)) => leader,
             // Without leaders, or without their history, wait for the next one.
             Ok(None) | Err(WatchError::Compacted { .. }) => continue,
+            // An outage does not end the stream.
+            Err(WatchError::Unavailable(_)) => {
+                sleep(PAUSE).await;
+                continue;
+            }
             Err(error) => return Err(Status::from(error).of_recipe()),
         };
 
-        let header = call.now().await?;
+        let header = call.own_state().await?;
         let response = LeaderResponse {
             header: call.header(&header, header.revision),
             kv: Some(key_value(leader)),

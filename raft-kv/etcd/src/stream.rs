@@ -1,11 +1,15 @@
 //! Runs the methods that answer with a stream of messages. Each has a task of its own.
 
+use std::convert::Infallible;
+
 use bytes::Bytes;
 use prost::Message;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
-use crate::body::{Encoded, Messages, Requests, ResponseCapacity, encode_later};
+use crate::body::{Chunks, Encoded, Messages, SMALL_BYTES, frame_of_length};
 use crate::error::{INVALID_TOKEN, NO_LEADER, REMOVED, STOPPING, Status};
+use crate::memory::Memory;
+use crate::requests::Requests;
 use crate::{Answer, Call};
 
 /// The messages of a stream that wait for the client.
@@ -14,20 +18,43 @@ const WAITING_MAX: usize = 16;
 /// Sends the messages of a stream.
 #[derive(Clone)]
 pub(crate) struct Replies {
-    pub(crate) messages: mpsc::Sender<Result<Bytes, Status>>,
-    pub(crate) capacity: ResponseCapacity,
+    pub(crate) messages: mpsc::Sender<Result<Chunks, Status>>,
+    pub(crate) memory: Memory,
 }
 
 impl Replies {
     /// Waits until there is space for the message.
     pub(crate) async fn send(&self, message: &impl Message) {
-        let message = encode_later(message, &self.capacity).await;
+        let length = message.encoded_len();
+        if length <= SMALL_BYTES {
+            return self.send_encoded(frame_of_length(message, length)).await;
+        }
+
+        let memory = Box::pin(self.memory.reserve(length)).await;
+        let message = memory.hold(frame_of_length(message, length));
         self.send_encoded(message).await;
     }
 
     pub(crate) async fn send_encoded(&self, message: Bytes) {
         // If the client has gone, the stream is about to end.
-        let _ = self.messages.send(Ok(message)).await;
+        let _ = self.messages.send(Ok(Chunks::One(message))).await;
+    }
+
+    /// Sends a large message as fast as the client reads. Returns when its last chunk is made, so
+    /// that a stream refers to the values of only one such message.
+    pub(crate) async fn send_lazily(
+        &self,
+        mut chunks: impl Iterator<Item = Bytes> + Send + 'static,
+    ) {
+        let (sending, sent) = oneshot::channel::<Infallible>();
+        let held = (sending, self.memory.count_unread());
+        let chunks = std::iter::from_fn(move || {
+            let _held = &held;
+            chunks.next()
+        });
+
+        let _ = self.messages.send(Ok(Chunks::Lazy(Box::new(chunks)))).await;
+        let _ = sent.await;
     }
 }
 
@@ -41,14 +68,18 @@ where
     F: Future<Output = Result<(), Status>> + Send + 'static,
 {
     let method = |call, replies| method(call, requests, replies);
-    let messages = spawn_stream(call, WAITING_MAX, method);
-    Box::pin(std::future::ready(Ok(Messages::Stream(messages))))
+    let messages = call.for_stream().map(|call| {
+        let memory = call.streams();
+        Messages::Stream(spawn_stream(call, memory, WAITING_MAX, method))
+    });
+    Box::pin(std::future::ready(messages))
 }
 
 /// Starts a stream, which ends with the method or when the client leaves. `waiting_max` messages
-/// can wait for the client.
+/// can wait for the client, and the large ones take `memory`.
 pub(crate) fn spawn_stream<F>(
     call: Call,
+    memory: Memory,
     waiting_max: usize,
     method: impl FnOnce(Call, Replies) -> F,
 ) -> Encoded
@@ -59,12 +90,13 @@ where
     let (replies, messages) = mpsc::channel(waiting_max);
     let sender = Replies {
         messages: replies.clone(),
-        capacity: call.response_capacity.clone(),
+        memory,
     };
-    let serving = method(call.clone(), sender);
+    // In a box, or the task would have room for two copies of it.
+    let serving = Box::pin(method(call.clone(), sender));
 
     tokio::spawn(async move {
-        let mut closing = call.closing.clone();
+        let mut closing = call.connection.closing.clone();
         let ended = tokio::select! {
             ended = serving => ended,
             // The client has left.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use raft_kv_api::{
     CommandReply, Condition, Delete, Field, Header, KeyRange, Operation, Query, QueryReply,
@@ -15,7 +16,7 @@ use raft_kv_client::{WriteError, WriteRefusal};
 use crate::Call;
 use crate::error::{
     APPLIED_WITHOUT_READS, DUPLICATE_KEY, KEY_NOT_FOUND, READ_TOO_LARGE, Status,
-    TOO_MANY_OPERATIONS, UNEXPECTED,
+    TOO_MANY_OPERATIONS, TOO_MANY_REQUESTS, UNEXPECTED,
 };
 use crate::keys::{delete_command, key_range, key_value, put_command, query, range_response};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -71,21 +72,34 @@ fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     Some((field, bytes))
 }
 
+/// Whether a transaction has no step that writes.
+pub(crate) fn is_read_only(request: &TxnRequest) -> bool {
+    requested_steps(request).all(|step| matches!(step, Some(Request::RequestRange(_))))
+}
+
 /// Whether any node may answer a transaction from its own state. It must have reads, and nothing
 /// but reads that allow this. One that only compares has not asked for it.
-pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
-    let mut transactions = vec![request];
-    let mut has_reads = false;
-    while let Some(transaction) = transactions.pop() {
-        for step in transaction.success.iter().chain(&transaction.failure) {
-            match &step.request {
-                Some(Request::RequestRange(read)) if read.serializable => has_reads = true,
-                Some(Request::RequestTxn(nested)) => transactions.push(nested),
-                _ => return false,
+fn is_serializable(request: &TxnRequest) -> bool {
+    let allows = |step: &_| matches!(step, Some(Request::RequestRange(read)) if read.serializable);
+    requested_steps(request).all(allows) && requested_steps(request).next().is_some()
+}
+
+/// The steps of both branches, and those of nested transactions.
+fn requested_steps(request: &TxnRequest) -> impl Iterator<Item = &Option<Request>> {
+    let mut steps = request.success.iter().chain(&request.failure);
+    let mut nested = Vec::new();
+    std::iter::from_fn(move || {
+        loop {
+            match steps.next().map(|step| &step.request) {
+                Some(Some(Request::RequestTxn(transaction))) => nested.push(transaction),
+                Some(step) => return Some(step),
+                None => {
+                    let transaction = nested.pop()?;
+                    steps = transaction.success.iter().chain(&transaction.failure);
+                }
             }
         }
-    }
-    has_reads
+    })
 }
 
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, Status> {
@@ -100,12 +114,15 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
     // Within a transaction, the store can only read the newest state.
     if let Some(revisions) = old_revisions(&transaction) {
         // A transaction with an impossible read must change nothing.
-        for revision in revisions {
+        let exists = |revision| {
             let nothing = Query {
                 revision,
                 ..Query::new(NO_KEYS)
             };
-            source.read(&call, nothing).await?;
+            source.read(&call, nothing)
+        };
+        for found in join_all(revisions.into_iter().map(exists)).await {
+            found?;
         }
         let reads_all = reads_come_first(&transaction, &mut Writes::default());
         return Box::pin(txn_then_read(&call, transaction, source, reads_all)).await;
@@ -169,6 +186,8 @@ async fn txn_then_read(
         READ_TOO_LARGE
     };
 
+    let replies = call.replies();
+    let mut memory = Vec::new();
     let mut bytes = 0;
     for (query, found) in reads.into_iter().filter(|(query, _)| comes_later(query)) {
         let is_now = query.revision == 0;
@@ -186,6 +205,13 @@ async fn txn_then_read(
         bytes += size(&found.kvs);
         if bytes > READ_BYTES_MAX {
             return Err(too_large);
+        }
+
+        // It waits for the next read with these keys.
+        match replies.try_reserve(size(&found.kvs)) {
+            Some(reserved) => memory.push(reserved),
+            None if has_changed => return Err(too_large),
+            None => return Err(TOO_MANY_REQUESTS),
         }
     }
     Ok(response(call.header(&header, reply.revision), reply))

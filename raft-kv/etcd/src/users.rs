@@ -51,7 +51,7 @@ async fn read_own(
     let known = call.as_admin()?.access().await?;
     let access = known.access().map_err(|_| UNEXPECTED)?;
 
-    let name = call.sender.user().ok_or(PERMISSION_DENIED)?;
+    let name = call.agent.identity.user().ok_or(PERMISSION_DENIED)?;
     let sender = access.users.get(name);
     if !sender.is_some_and(|sender| is_own(name, sender)) {
         return Err(PERMISSION_DENIED);
@@ -68,7 +68,7 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
         edit(&mut access)?;
 
         // Without TLS, anybody could claim to be an admin.
-        if !call.uses_tls {
+        if !call.connection.security.tls {
             return Err(NEEDS_TLS);
         }
 

@@ -5,36 +5,35 @@
 //! revision, no event comes before `created` or after `canceled`, and progress overtakes no event.
 //! While the client does not read, the task waits, and the client library pauses the feeds.
 //!
+//! While access is open, no request waits for another node. Otherwise, a new watch waits until a
+//! majority has confirmed the rights of its sender, however long an outage lasts.
+//!
 //! `watch_feeds` decides which watches share a feed, `watch_events` makes their messages, and
 //! `watch_progress` decides when a request for progress is answered.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
-use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{Header, KeyRange, Query, Revision};
-use raft_kv_client::WatchError;
-use raft_kv_client::raw::{NO_KEYS, read};
+use raft_kv_client::raw::{NO_KEYS, read, read_first};
+use raft_kv_client::{ReadError, WatchError};
 use tokio::sync::mpsc;
 use tokio::task::coop::consume_budget;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::error::{COMPACTED, PERMISSION_DENIED, Status};
 use crate::keys::key_range;
 use crate::outbox::Outbox;
+use crate::pipeline::Pipeline;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::range::Source;
 use crate::watch_events::{Batch, EncodedChange, EventsResponse, Interruption, Selection};
 use crate::watch_feeds::{FeedId, Feeds, Watcher};
 use crate::watch_progress::Progress;
-use crate::{Call, Replies, Requests, TIMEOUT};
+use crate::{Call, RETRY_PAUSE, Replies, Requests};
 
 /// The most feeds that get a turn between two requests.
 const TURNS_MAX: usize = 64;
-/// How long a stream waits for the revision of the leader, before it takes that of this node.
-const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 const NOT_ALLOWED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -42,8 +41,8 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 
 /// Serves a stream.
 pub(crate) async fn watch(call: Call, requests: Requests, replies: Replies) -> Result<(), Status> {
-    let (turn_sender, turns) = mpsc::unbounded_channel();
-    let stream = WatchStream {
+    let (turn_sender, mut turns) = mpsc::unbounded_channel();
+    let mut stream = WatchStream {
         feeds: Feeds::new(turn_sender),
         sender: Sender {
             call: call.clone(),
@@ -56,16 +55,32 @@ pub(crate) async fn watch(call: Call, requests: Requests, replies: Replies) -> R
     };
 
     // A request may wait for the leader, and events must not wait with it.
-    let (prepared_sender, prepared) = mpsc::channel(1);
-    tokio::select! {
-        served = stream.serve(prepared, turns) => served,
-        never = prepare_all(&call, requests, prepared_sender) => match never {},
+    let mut requests = Pipeline::new(&call, requests, |request| prepare(&call, request));
+    let mut has_requests = true;
+    let mut feeds = Vec::new();
+
+    // The watches continue after the client has sent its last request. A stream without watches ends
+    // then, so that it frees its memory.
+    while has_requests || !stream.feeds.is_empty() {
+        let request = tokio::select! {
+            request = requests.next(), if has_requests => {
+                let request = request?;
+                has_requests = request.is_some();
+                request.flatten()
+            }
+            _ = turns.recv_many(&mut feeds, TURNS_MAX) => None,
+        };
+        requests
+            .receive_during(stream.take_turn(request, &mut feeds))
+            .await;
     }
+    Ok(())
 }
 
-/// A request, with the state of the cluster at a time after it has arrived.
+/// A request, with a state that is at least as new as all that this node had shown at its arrival.
 struct Prepared {
-    now: Header,
+    /// None if the node may not show its state now.
+    now: Option<Header>,
     action: Action,
 }
 
@@ -79,54 +94,32 @@ enum Action {
     ReportProgress,
 }
 
-/// Passes on the requests of the client in order, up to the first error. Then closes the channel.
-async fn prepare_all(
-    call: &Call,
-    mut requests: Requests,
-    prepared: mpsc::Sender<Result<Prepared, Status>>,
-) -> Infallible {
-    let preparing = async {
-        while let Some(request) = requests.next::<WatchRequest>().await? {
-            let Some(request) = request.request_union else {
-                continue;
-            };
-
-            let request = requests.receive_during(prepare(call, request)).await?;
-            // The receiver lives as long as this future.
-            let _ = requests.receive_during(prepared.send(Ok(request))).await;
-        }
-        Ok(())
-    };
-    if let Err(error) = preparing.await {
-        let _ = prepared.send(Err(error)).await;
-    }
-
-    drop(prepared);
-    std::future::pending().await
-}
-
-async fn prepare(call: &Call, request: RequestUnion) -> Result<Prepared, Status> {
-    let (now, action) = match request {
-        RequestUnion::CreateRequest(request) => {
+/// None if the request asks for nothing.
+async fn prepare(call: &Call, request: WatchRequest) -> Result<Option<Prepared>, Status> {
+    let (now, action) = match request.request_union {
+        Some(RequestUnion::CreateRequest(request)) => {
             let keys = watched_keys(&request)?;
-            let (now, is_allowed) = match present(call, keys.clone()).await {
-                Err(error) if error == PERMISSION_DENIED => (call.now().await?, false),
-                now => (now?, true),
-            };
+            let (now, is_allowed) = check_rights(call, keys.clone()).await?;
             let create = Action::Create {
                 request,
                 keys,
                 is_allowed,
             };
-            (now, create)
+            (Some(now), create)
         }
-        RequestUnion::CancelRequest(request) => {
-            let now = present(call, NO_KEYS).await?;
-            (now, Action::Cancel(request.watch_id))
+        Some(RequestUnion::CancelRequest(request)) => {
+            let now = read_first(&call.client, Query::new(NO_KEYS), false).await;
+            (
+                now.ok().map(|(now, _)| now),
+                Action::Cancel(request.watch_id),
+            )
         }
-        RequestUnion::ProgressRequest(_) => (present(call, NO_KEYS).await?, Action::ReportProgress),
+        Some(RequestUnion::ProgressRequest(_)) => {
+            (Some(call.own_state().await?), Action::ReportProgress)
+        }
+        None => return Ok(None),
     };
-    Ok(Prepared { now, action })
+    Ok(Some(Prepared { now, action }))
 }
 
 /// The keys that a watch is about.
@@ -140,30 +133,34 @@ fn watched_keys(request: &WatchCreateRequest) -> Result<KeyRange, Status> {
     key_range(key, request.range_end.clone())
 }
 
-/// The present state, if the sender may read these keys. The read is linearizable, so that a new
-/// watch gets no event from before its request. If no leader confirms it soon, it is stale, as always
-/// in etcd.
-async fn present(call: &Call, keys: KeyRange) -> Result<Header, Status> {
-    // A stale state may have rights that are no longer in force.
-    if (call.front_end.clients.login().is_closed)() {
-        return call.count(keys).await;
+/// The present state, and whether the sender may read these keys.
+async fn check_rights(call: &Call, keys: KeyRange) -> Result<(Header, bool), Status> {
+    if !(call.front_end.clients.login().is_closed)() {
+        return Ok((call.own_state().await?, true));
     }
 
-    // There are no rights to check, and counting many keys takes time.
-    let nothing = Query::new(NO_KEYS);
-    if call.front_end.knows_leader().await {
-        let client = call.client.timeout(LEADER_WAIT_MAX);
-        if let Ok((header, _)) = read(&client, nothing.clone(), false).await {
-            return Ok(header);
+    // The state of this node may have rights that are no longer in force.
+    match count_patiently(call, keys).await {
+        Ok(now) => Ok((now, true)),
+        Err(error) if error == PERMISSION_DENIED => {
+            Ok((count_patiently(call, NO_KEYS).await?, false))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Like [`Call::count`], but outlasts an outage. Its error would end all watches of Go's client.
+async fn count_patiently(call: &Call, keys: KeyRange) -> Result<Header, Status> {
+    let count = Query {
+        count_only: true,
+        ..Query::new(keys)
+    };
+    loop {
+        match read(&call.client, count.clone(), false).await {
+            Err(ReadError::Unavailable(_)) => sleep(RETRY_PAUSE).await,
+            answered => return Ok(answered?.0),
         }
     }
-
-    // The time limit of the call is that of the whole stream, and may be over.
-    let call = Call {
-        ends: Instant::now() + TIMEOUT,
-        ..call.clone()
-    };
-    Ok(Source::Stale.read(&call, nothing).await?.0)
 }
 
 /// Sends the messages of a stream, and keeps track of what they have told the client.
@@ -193,7 +190,7 @@ impl Sender {
         self.progress.note(newest);
         for message in messages {
             message.watch_id = watch_id;
-            self.outbox.push(message).await;
+            self.outbox.push_events(message).await;
         }
     }
 
@@ -237,39 +234,27 @@ struct WatchStream {
 }
 
 impl WatchStream {
-    async fn serve(
-        mut self,
-        mut requests: mpsc::Receiver<Result<Prepared, Status>>,
-        mut turns: mpsc::UnboundedReceiver<FeedId>,
-    ) -> Result<(), Status> {
-        let mut has_requests = true;
-        let mut feeds = Vec::new();
-
-        // The watches continue after the client has sent its last request. A stream without watches
-        // ends then, so that it frees its slot.
-        while has_requests || !self.feeds.is_empty() {
-            tokio::select! {
-                request = requests.recv(), if has_requests => match request {
-                    Some(request) => self.serve_request(request?).await,
-                    None => has_requests = false,
-                },
-                _ = turns.recv_many(&mut feeds, TURNS_MAX) => {
-                    for feed in feeds.drain(..) {
-                        self.serve_feed(feed).await;
-                    }
-                }
-            }
-
-            if let Some(revision) = self.sender.progress.take_question() {
-                self.feeds.request_progress(revision);
-            }
-            self.sender.outbox.flush().await;
+    /// Serves a request and the feeds that have news, and sends all of their messages.
+    async fn take_turn(&mut self, request: Option<Prepared>, feeds: &mut Vec<FeedId>) {
+        if let Some(request) = request {
+            self.serve_request(request).await;
         }
-        Ok(())
+        for feed in feeds.drain(..) {
+            self.serve_feed(feed).await;
+        }
+
+        if let Some(revision) = self.sender.progress.take_question() {
+            self.feeds.request_progress(revision);
+        }
+        self.sender.outbox.flush().await;
     }
 
     async fn serve_request(&mut self, Prepared { now, action }: Prepared) {
+        // Requests are prepared at the same time, so a later one may have an older state.
+        let mut now = now.unwrap_or(self.sender.header);
+        now.revision = now.revision.max(self.sender.header.revision);
         self.sender.header = now;
+
         match action {
             Action::Create {
                 request,

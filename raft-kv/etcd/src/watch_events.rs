@@ -3,18 +3,19 @@
 //! Small revisions that wait share a message. A revision is divided only into fragments, which a
 //! client joins, and which contain no other revision.
 
+use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use bytes::{Buf, BufMut, Bytes};
-use prost::encoding::{DecodeContext, WireType, skip_field};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::encoding::{DecodeContext, WireType, encode_key, encode_varint, message, skip_field};
 use prost::{DecodeError, Message};
 use raft_kv_api::{Event, KeyRange, KeyValue, Revision};
 use raft_kv_client::raw::poll_watch;
 use raft_kv_client::{Client, Update, Watch, WatchError};
 
-use crate::body::SMALL_BYTES;
+use crate::body::{SMALL_BYTES, first_part};
 use crate::keys::key_value;
 use crate::proto::etcdserverpb::event::EventType;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
@@ -34,6 +35,15 @@ const SHARED_BYTES_MAX: usize = SMALL_BYTES - 128;
 const BATCH_BYTES: usize = 64 << 10;
 /// The most bytes that the tag and the length of an event take in a message.
 const EVENT_HEAD_BYTES: usize = 5;
+
+/// A large message is sent in chunks of about this size, apart from its large values.
+const CHUNK_BYTES: usize = 16 << 10;
+
+// The numbers of fields in `etcd.proto`.
+const EVENTS_FIELD: u32 = 11;
+const KV_FIELD: u32 = 2;
+const PREV_KV_FIELD: u32 = 3;
+const VALUE_FIELD: u32 = 5;
 
 /// Which events a watch gets, and in which form. Watches with the same selection can share a feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -163,12 +173,105 @@ pub(crate) struct EventsResponse {
     events: Vec<SharedEvent>,
 }
 
+impl EventsResponse {
+    /// Whether it needs no reservation.
+    pub(crate) fn is_small(&self) -> bool {
+        self.events.iter().map(Message::encoded_len).sum::<usize>() <= SHARED_BYTES_MAX
+    }
+
+    /// Encodes it for gRPC, one chunk after the other. Large values are not copied.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = Bytes> + use<> {
+        let without_events = Self {
+            events: Vec::new(),
+            ..*self
+        };
+        let events_bytes = message::encoded_len_repeated(EVENTS_FIELD, &self.events);
+        let first = first_part(&without_events, events_bytes);
+
+        let mut encoder = ChunkEncoder::default();
+        encoder.put(first.expect("a message of events is shorter than 4 GiB"));
+        let mut events = self.events.clone().into_iter();
+        std::iter::from_fn(move || {
+            while encoder.complete.is_empty()
+                && let Some(event) = events.next()
+            {
+                encoder.put_event(&event);
+            }
+            if events.len() == 0 {
+                encoder.end_chunk();
+            }
+            encoder.complete.pop_front()
+        })
+    }
+}
+
+/// Encodes events in chunks. Small data is copied, and large data is a chunk of its own.
+#[derive(Default)]
+struct ChunkEncoder {
+    complete: VecDeque<Bytes>,
+    open: BytesMut,
+}
+
+impl ChunkEncoder {
+    fn put_event(&mut self, event: &SharedEvent) {
+        self.begin_field(EVENTS_FIELD, event.encoded_len());
+        let mut event = match event {
+            SharedEvent::Encoded(event) => return self.put(event.clone()),
+            SharedEvent::Large(event) => PbEvent::clone(event),
+        };
+
+        // Fields may come in any order, so each value follows the other fields of its key-value.
+        let kvs = [
+            (KV_FIELD, event.kv.take()),
+            (PREV_KV_FIELD, event.prev_kv.take()),
+        ];
+        event.encode_raw(&mut self.open);
+        for (field, kv) in kvs {
+            let Some(mut kv) = kv else { continue };
+            self.begin_field(field, kv.encoded_len());
+            let value = std::mem::take(&mut kv.value);
+            kv.encode_raw(&mut self.open);
+
+            // Protobuf leaves out an empty value.
+            if !value.is_empty() {
+                self.begin_field(VALUE_FIELD, value.len());
+            }
+            self.put(value);
+        }
+    }
+
+    fn begin_field(&mut self, field: u32, length: usize) {
+        encode_key(field, WireType::LengthDelimited, &mut self.open);
+        encode_varint(length as u64, &mut self.open);
+    }
+
+    fn put(&mut self, data: Bytes) {
+        if data.len() > CHUNK_BYTES {
+            self.end_chunk();
+            self.complete.push_back(data);
+            return;
+        }
+
+        self.open.put_slice(&data);
+        if self.open.len() >= CHUNK_BYTES {
+            self.end_chunk();
+        }
+    }
+
+    fn end_chunk(&mut self) {
+        if !self.open.is_empty() {
+            let chunk = std::mem::take(&mut self.open);
+            self.complete.push_back(chunk.freeze());
+        }
+    }
+}
+
 /// An event for all watches of a feed.
 #[derive(Clone, Debug)]
 enum SharedEvent {
     Encoded(Bytes),
-    /// It refers to the values of the store. They are copied only into a message, which needs a
-    /// reservation. So streams that are not read hold no copies of large revisions.
+    /// It refers to the values of the store. So streams that are not read hold no copies of large
+    /// revisions.
     Large(Arc<PbEvent>),
 }
 
@@ -439,5 +542,39 @@ mod tests {
             (vec![4], false),
         ];
         assert_eq!(received(&changes, true), expected);
+    }
+
+    #[test]
+    fn the_chunks_of_a_message_decode_to_it_and_share_its_large_values() {
+        let value = Bytes::from(vec![7; 2 * CHUNK_BYTES]);
+        let kv = |length| PbKeyValue {
+            key: "key".into(),
+            value: value.slice(..length),
+            lease: 5,
+            ..PbKeyValue::default()
+        };
+        let lengths = [0, 1, value.len(), CHUNK_BYTES, CHUNK_BYTES, 3];
+        let events = lengths.map(|length| PbEvent {
+            r#type: i32::from(length == 0),
+            kv: Some(kv(length)),
+            prev_kv: (length != 1).then(|| kv(length / 2)),
+        });
+        let mut shared = Vec::from(events.clone().map(|it| SharedEvent::Large(Arc::new(it))));
+        shared[1] = SharedEvent::Encoded(events[1].encode_to_vec().into());
+        let message = EventsResponse {
+            header: Some(ResponseHeader::default()),
+            watch_id: 9,
+            fragment: true,
+            events: shared,
+        };
+
+        let chunks: Vec<Bytes> = message.chunks().collect();
+
+        assert!(chunks.iter().any(|chunk| chunk.as_ptr() == value.as_ptr()));
+        let (encoded, whole) = (chunks.concat(), crate::body::frame(&message));
+        assert_eq!((encoded.len(), &encoded[..5]), (whole.len(), &whole[..5]));
+        let decoded = crate::proto::etcdserverpb::WatchResponse::decode(&encoded[5..]).unwrap();
+        assert_eq!((decoded.watch_id, decoded.fragment), (9, true));
+        assert_eq!(decoded.events, events);
     }
 }

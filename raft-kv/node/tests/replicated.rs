@@ -12,9 +12,11 @@ use raft_node::{
 use raft_node_client::{Client, Options};
 use raft_node_protocol::Opaque;
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
+use xtask_cluster::local::Forwarder;
 
-use crate::free_ports::port;
+use crate::free_ports::{addresses, port};
 use crate::nodes::{PATIENCE, SHORT_TIMEOUT, configs, found, soon};
 
 /// The first version of a program, and the second one, which can also transfer.
@@ -176,6 +178,41 @@ async fn every_node_applies_commands_and_reads_them() {
             stop(node).await;
         }
     }
+}
+
+/// With one round trip for each of a few requests, this would take minutes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn distant_nodes_with_default_settings_serve_a_crowd() {
+    const TASKS: i64 = 10_000;
+    let home = tempfile::tempdir().unwrap();
+    let network = Forwarder::new();
+    network.delay(Duration::from_millis(150));
+
+    let cluster = addresses(3);
+    let config = |id: u64| {
+        let mut config = NodeConfig::new(id, home.path().join(id.to_string()), cluster.clone());
+        for (&to, address) in cluster.iter().filter(|(to, _)| **to != id) {
+            let link = network.open(id as u8, to as u8, address.parse().unwrap());
+            config.dial_override.insert(to, link.unwrap().to_string());
+        }
+        config
+    };
+    let nodes = start_all::<v1::Bank>(&[1, 2, 3].map(config)).await;
+
+    let mut crowd = JoinSet::new();
+    for (_, node) in (0..TASKS).zip(nodes.iter().cycle()) {
+        let node = node.clone();
+        crowd.spawn(async move {
+            let balance = node.apply(v1::deposit(1)).await.unwrap();
+            assert!(node.read(|bank| bank.0["ann"]).await.unwrap() >= balance);
+            balance
+        });
+    }
+
+    let mut balances = soon(crowd.join_all()).await;
+    balances.sort_unstable();
+    assert!(balances.into_iter().eq(1..=TASKS));
 }
 
 /// A program can keep a view of the state, and read it while the cluster does not work.

@@ -1,7 +1,7 @@
 //! Checks the rights and the content of requests, before they reach the node loop.
 
 use raft_kv_api::{
-    Command, Freshness, Kv, KvRequest, Operation, Request, RequestError, Revision, Watch,
+    Command, Freshness, Kv, KvRequest, Operation, Request, RequestError, Revision, Step, Watch,
     validate_command, validate_query, validate_range,
 };
 use raft_kv_store::access::Rules;
@@ -10,11 +10,7 @@ use raft_node_protocol::access::Caller;
 use raft_node_runtime::{Access, Admission, Admit, Admitted, Kind};
 
 use crate::KvService;
-use crate::reads::{REPLY_BYTES_MAX, StoreRead};
-
-/// Limit on the memory for the reply to a range read. Small key-values take up to twice the memory
-/// that is counted for them.
-const RANGE_REPLY_BYTES: usize = 2 * REPLY_BYTES_MAX;
+use crate::reads::StoreRead;
 
 // The positions in `KINDS`.
 const WATCH: Kind = Kind::Service(0);
@@ -134,11 +130,11 @@ impl Admit for KvService {
         })
     }
 
-    fn reply_bytes(read: &StoreRead) -> usize {
-        if read.has_large_reply() {
-            RANGE_REPLY_BYTES
-        } else {
-            0
+    fn read_bytes(read: &StoreRead) -> usize {
+        match read {
+            // Conditions and steps take much more memory than their encoding.
+            StoreRead::Transaction(transaction) => transaction.part_count() * size_of::<Step>(),
+            StoreRead::Query(_) | StoreRead::Lease(_) | StoreRead::Access => 0,
         }
     }
 

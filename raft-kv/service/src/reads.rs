@@ -4,8 +4,8 @@
 use raft_core::Term;
 use raft_kv_api::access::DeniedAction;
 use raft_kv_api::{
-    KeyRange, KvError, KvReply, LeaseReply, LeaseRequest, Query, QueryReply, Reply, RequestError,
-    StepReply, Transaction,
+    KvError, KvReply, LeaseReply, LeaseRequest, Query, QueryReply, Reply, RequestError, StepReply,
+    Transaction,
 };
 use raft_kv_files::history::{Archive, read_with_evicted};
 use raft_kv_store::access::need;
@@ -31,10 +31,6 @@ const VISITED_MAX: usize = 1000;
 /// The same, if the round has no time left. A few neighbouring keys count as up to this number.
 const VISITED_LATE_MAX: usize = 128;
 
-/// A transaction with more conditions and steps counts like a large reply. While it waits, they
-/// take much more memory than their encoding.
-const SMALL_PARTS_MAX: usize = 32;
-
 /// A request that reads from the store.
 #[derive(Clone, Debug)]
 pub enum StoreRead {
@@ -45,19 +41,6 @@ pub enum StoreRead {
 }
 
 impl StoreRead {
-    /// Whether the reply may take much memory.
-    pub fn has_large_reply(&self) -> bool {
-        match self {
-            Self::Query(query) => may_return_much(query),
-            Self::Transaction(transaction) => {
-                transaction.part_count() > SMALL_PARTS_MAX
-                    || transaction.queries().into_iter().any(may_return_much)
-            }
-            Self::Lease(LeaseRequest::KeepAlive { .. }) | Self::Access => false,
-            Self::Lease(_) => true,
-        }
-    }
-
     /// Whether the answer takes too long for the node loop. `has_time` tells whether the round has
     /// time left.
     pub(super) fn is_long(&self, store: &Store, has_time: impl FnOnce() -> bool) -> bool {
@@ -75,11 +58,6 @@ impl StoreRead {
 
         visited > VISITED_MAX || visited > VISITED_LATE_MAX && !has_time()
     }
-}
-
-fn may_return_much(query: &Query) -> bool {
-    let one = matches!(query.keys, KeyRange::Key(_)) && query.revision == 0;
-    !one && !query.count_only
 }
 
 /// Answers the read of a user from the current state of the store, or passes the error on. Waits
@@ -198,19 +176,23 @@ fn at_most(limit: u64, max: usize) -> usize {
     }
 }
 
-/// About how much memory the key-values in a reply take. Other reads have counted their largest
-/// reply already.
+/// About how much memory the content of a reply takes.
 pub(crate) fn content_bytes(reply: &KvReply) -> usize {
     match reply {
         KvReply::Query(found) => found_bytes(found),
         KvReply::Transaction(Ok(reply)) => read_bytes(&reply.steps),
+        KvReply::Lease(LeaseReply::List { leases, .. }) => size_of_val(leases.as_slice()),
+        KvReply::Lease(LeaseReply::Info(Some(lease))) => {
+            let sizes = lease.keys.iter().map(|key| size_of_val(key) + key.len());
+            sizes.sum()
+        }
         _ => 0,
     }
 }
 
-fn found_bytes(found: &QueryReply) -> usize {
+pub(crate) fn found_bytes(found: &QueryReply) -> usize {
     let sizes = found.kvs.iter().map(|kv| kv.key.len() + kv.value.len());
-    sizes.sum()
+    size_of_val(found.kvs.as_slice()) + sizes.sum::<usize>()
 }
 
 /// The size of the replies to the steps of a transaction that only reads.
@@ -226,7 +208,7 @@ fn read_bytes(steps: &[StepReply]) -> usize {
 #[cfg(test)]
 mod tests {
     use raft_core::Index;
-    use raft_kv_api::{Operation, Put, SortBy, Step};
+    use raft_kv_api::{KeyRange, Operation, Put, SortBy, Step};
     use raft_kv_store::{Settings, with_sessions};
 
     use super::*;

@@ -13,31 +13,22 @@ use raft_node_machine::EntryReply;
 use raft_node_runtime::testing::TestConnection;
 use raft_node_runtime::{Admit, Admitted, PreparedResponse, Service, for_applied};
 
-use crate::reads::REPLY_BYTES_MAX;
 use crate::watch_streams::WatchStreams;
 use crate::{KvService, WatchRequest};
 
+/// Otherwise, few reads could wait for one confirmation.
 #[test]
-fn only_range_reads_count_memory_for_their_reply() {
-    let reply_bytes = |query| {
-        let read = KvRequest::Read {
-            query,
-            freshness: Freshness::Stale,
-            min_applied: 0,
-        };
-        let admitted = KvService::admit(read).unwrap_or_else(|e| panic!("{e:?}"));
-        assert!(matches!(admitted, Admitted::Read { .. }));
-        admitted.reply_bytes()
+fn a_range_read_reserves_nothing_for_its_reply() {
+    let read = KvRequest::Read {
+        query: Query::new(KeyRange::Prefix(Bytes::new())),
+        freshness: Freshness::Linearizable,
+        min_applied: 0,
     };
-    let all = Query::new(KeyRange::Prefix(Bytes::new()));
-    assert!(reply_bytes(all.clone()) >= REPLY_BYTES_MAX);
-    assert!(reply_bytes(Query::new(KeyRange::Range("a".into(), None))) >= REPLY_BYTES_MAX);
-    assert_eq!(reply_bytes(Query::new(KeyRange::Key("a".into()))), 0);
-    let counted = Query {
-        count_only: true,
-        ..all
-    };
-    assert_eq!(reply_bytes(counted), 0);
+
+    let admitted = KvService::admit(read).unwrap_or_else(|error| panic!("{error:?}"));
+
+    assert!(matches!(admitted, Admitted::Read { .. }));
+    assert_eq!(admitted.extra_bytes(), 0);
 }
 
 /// Otherwise, small commands that return large values could fill the memory of the node.
@@ -72,9 +63,10 @@ fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
         .iter()
         .filter_map(|all| all.response.error())
         .collect();
-    assert_eq!((unread.len(), errors.len()), (200, 104));
-    // The command was applied, and the read can be repeated.
-    assert_eq!(errors[..2], [&RequestError::Unknown, &RequestError::Busy]);
+    // A client gets less than half of the 256 MiB for replies.
+    assert_eq!((unread.len(), errors.len()), (200, 200 - 127));
+    // The read can be repeated, and the command was applied.
+    assert_eq!(errors[..2], [&RequestError::Busy, &RequestError::Unknown]);
 
     drop(unread);
     client

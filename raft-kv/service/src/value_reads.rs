@@ -10,6 +10,7 @@ use tokio::task::spawn_blocking;
 
 use crate::KvService;
 use crate::fair_queue::FairQueue;
+use crate::reads::found_bytes;
 
 /// The most threads. A disk answers several reads at once in hardly more time than one.
 const THREADS_MAX: usize = 8;
@@ -39,7 +40,12 @@ impl ValueReads {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add(&self, read: ValueRead) {
+    pub(super) fn add(&self, mut read: ValueRead) {
+        if !read.pending.responder.reserve(found_bytes(&read.reply)) {
+            let busy = Err(RequestError::Busy);
+            return read.pending.responder.send(read.header, busy);
+        }
+
         let user = read.pending.caller.user.clone();
         let mut waiting = self.waiting();
         waiting.reads.push(&user, read);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use http_body_util::{BodyExt, Either, Full};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -20,8 +20,8 @@ use raft_core::Index;
 use raft_kv_api::Readability;
 use raft_kv_client::{Client, Options, raw};
 use raft_kv_etcd::{
-    Arrivals, Batches, Body, ClientConnection, FairIo, FrontEnd, GroupSlot, Groups, Identity,
-    Login, PasswordSalt,
+    Arrivals, Batches, Body, ClientConnection, EtcdBudgets, FairIo, FrontEnd, GroupSlot, Groups,
+    Identity, Login, PasswordSalt,
 };
 use raft_kv_service::KvService;
 use raft_net_tcp::Security;
@@ -29,11 +29,12 @@ use raft_node_http::{
     BoxFuture, Connection, HEAD_BYTES_MAX, Handler, HttpResponse, LAST_RESPONSE_MAX, Respond, Site,
     UNKNOWN_HOST, is_about_health, text,
 };
+use raft_node_runtime::ClusterView;
 use raft_node_runtime::monitoring::MonitorRequest;
 use raft_node_runtime::{HandshakePolicy, HttpPort, NodeSecurity};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tracing::debug;
+use tracing::{debug, info};
 
 /// How long a connection may be unused, and how long a client may take for the head of a request.
 /// Clients keep connections open between requests; Patroni for 10 s.
@@ -44,13 +45,17 @@ const STREAMS_MAX: u32 = 1_000;
 /// have to make many connections, which take them more time than a node. Health checkers connect
 /// again.
 const UNPROVEN_MAX: usize = 32;
-/// A client that is silent for this time is asked whether it is still there.
-const CHECK_AFTER: Duration = Duration::from_secs(20);
 /// A connection ends when its client has vanished, or takes no data, for this time. Otherwise, a
 /// watch without events would stay open.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// What a client may send before the node processes it, in bytes.
-const UNREAD_MAX: u32 = 256 << 10;
+/// What a client may send before it hears from the node, in bytes. The largest request needs only
+/// one round trip. The node reads all that arrives, so nothing stays in this window.
+const WINDOW_BYTES: u32 = 4 << 20;
+/// A stream makes its next message when fewer bytes of it wait for the socket.
+const UNSENT_BYTES_MAX: usize = 32 << 10;
+/// The most requests of a user that are on their way to the leader. The rest of the 4,096 that a
+/// node allows is for the requests that it answers alone.
+const IN_FLIGHT_MAX: usize = 3000;
 
 /// Makes a client for these endpoints, or none if that is not possible.
 type Connect = dyn Fn(Vec<String>, Options) -> Option<Client> + Send + Sync;
@@ -64,6 +69,8 @@ pub(crate) struct Etcd {
     connect: Arc<Connect>,
     password_salt: Arc<PasswordSalt>,
     readability: watch::Receiver<Readability>,
+    view: watch::Receiver<ClusterView>,
+    budgets: EtcdBudgets,
     /// Made for the first request, because it needs a runtime.
     front_end: OnceLock<Option<Arc<FrontEnd>>>,
     connections: Arc<Groups>,
@@ -94,6 +101,8 @@ impl Etcd {
             connect: Arc::new(connect),
             password_salt: Arc::new(password_salt),
             readability: port.clients.readability.clone(),
+            view: port.clients.view.clone(),
+            budgets: EtcdBudgets::new(&port.clients.budgets),
             front_end: OnceLock::new(),
             connections: Arc::new(Groups::new(port.client_connections_max)),
             progress_interval,
@@ -117,6 +126,7 @@ impl Etcd {
                 groups,
                 interval,
                 readability,
+                knows_leader(self.view.clone()),
             )
             .map(Arc::new)
         };
@@ -150,7 +160,7 @@ impl Etcd {
             is_closed: Box::new(move || closed.is_closed()),
             takes_plain: Box::new(move || plain.takes_plain()),
             connect: Box::new(move |identity| {
-                let mut options = Options::default();
+                let mut options = client_options();
                 match identity {
                     Identity::Node => {}
                     Identity::User(user) => options.machine.user = user.clone().into(),
@@ -163,6 +173,27 @@ impl Etcd {
             }),
         }
     }
+}
+
+/// The options of a client that speaks for all connections of a user.
+fn client_options() -> Options {
+    let mut options = Options::default();
+    // The budgets limit these, for each connection.
+    options.machine.requests_max = 1 << 20;
+    options.machine.in_flight_max = IN_FLIGHT_MAX;
+    options.machine.session_window = IN_FLIGHT_MAX as u64;
+    options
+}
+
+/// Whether the node knows a leader, until it stops.
+fn knows_leader(mut view: watch::Receiver<ClusterView>) -> watch::Receiver<bool> {
+    let (sender, knows_leader) = watch::channel(view.borrow_and_update().leader.is_some());
+    tokio::spawn(async move {
+        while view.changed().await.is_ok() {
+            sender.send_replace(view.borrow_and_update().leader.is_some());
+        }
+    });
+    knows_leader
 }
 
 impl Handler for Etcd {
@@ -189,7 +220,13 @@ impl Handler for Etcd {
         closing: watch::Receiver<()>,
         has_slot: bool,
     ) -> Respond {
-        let client = client_of(connection, closing, Arc::default(), GroupSlot::default());
+        let client = client_of(
+            &self,
+            connection,
+            closing,
+            Arc::default(),
+            GroupSlot::default(),
+        );
         Box::new(move |request| {
             let answer = answer(&self, &site, &client, request, has_slot);
             Box::pin(async { answer.await.map(BodyExt::boxed_unsync) })
@@ -227,13 +264,14 @@ async fn page(
     mut request: Request<Incoming>,
     has_slot: bool,
 ) -> HttpResponse {
-    // These requests take a slot too, because HTTP/2 lets one connection send many at once.
-    let Some(_slot) = client.own_slot() else {
+    // These requests take memory too, because HTTP/2 lets one connection send many at once.
+    let Some(_memory) = client.open_request() else {
         let why = "this connection has too many open requests";
         return text(StatusCode::SERVICE_UNAVAILABLE, why);
     };
 
-    let needs_user = !is_about_health(request.uri().path());
+    // A request with a body is refused. Its data must not wait until a password is checked.
+    let needs_user = !is_about_health(request.uri().path()) && request.body().is_end_stream();
     if let Some(front_end) = front_end.filter(|_| needs_user) {
         front_end
             .replace_password(request.headers_mut(), &client)
@@ -244,12 +282,14 @@ async fn page(
 
 /// What the requests of a connection have in common.
 fn client_of(
+    etcd: &Etcd,
     connection: &mut Connection,
     closing: watch::Receiver<()>,
     is_proven: Arc<AtomicBool>,
     group: GroupSlot,
 ) -> Arc<ClientConnection> {
-    let mut client = ClientConnection::new(connection.security.clone(), closing, is_proven, group);
+    let security = connection.security.clone();
+    let mut client = ClientConnection::new(security, closing, is_proven, group, &etcd.budgets);
 
     // Addresses take turns with their passwords.
     let remote = connection.stream.get_mut().socket().remote();
@@ -290,12 +330,15 @@ async fn serve(
     }
 
     let client = client_of(
+        &etcd,
         &mut connection,
         closing.clone(),
         is_proven.clone(),
         group.clone(),
     );
-    let mut batches = Batches::new(FairIo::new(connection.stream, is_proven, group));
+    let stream = FairIo::new(connection.stream, is_proven, group);
+    let written = stream.written();
+    let mut batches = Batches::new(stream);
     let answer = service_fn(|request| {
         client.begin_request();
         answer(&etcd, &site, &client, request, true).map(Ok::<_, Infallible>)
@@ -310,8 +353,8 @@ async fn serve(
         _ = closing.changed() => {}
         () = outdated(site.security(), &client.security) => {}
         () = client.sends_unproven(UNPROVEN_MAX) => {}
-        () = client.stops_reading() => {
-            return debug!("an etcd client was disconnected, because it did not read an answer");
+        () = client.stalls(&written) => {
+            return info!(remote = ?client.remote, "an etcd client was disconnected, because it has stopped reading");
         }
     }
 
@@ -342,8 +385,8 @@ fn builder(executor: Arrivals) -> auto::Builder<Arrivals> {
         .max_header_list_size(HEAD_BYTES_MAX as u32)
         // After a short pause of this process, many requests may have reached their time limit.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-        .initial_stream_window_size(UNREAD_MAX)
-        .initial_connection_window_size(UNREAD_MAX)
-        .keep_alive_interval(CHECK_AFTER);
+        .max_send_buf_size(UNSENT_BYTES_MAX)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES);
     builder
 }

@@ -11,7 +11,7 @@ use raft_kv_api::access::Caller;
 use raft_kv_api::release::Release;
 use raft_net_tcp::Secured;
 use raft_net_tcp::{Certificate, Listener, NetworkConfig, Plain};
-use raft_node_http::{Members, REPLACEABLE_MAX, spawn};
+use raft_node_http::{Members, REPLACEABLE_MIN, spawn};
 use raft_node_runtime::monitoring::Liveness;
 use raft_node_runtime::{NodeConfig, SharedHandshakePolicy};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -91,6 +91,8 @@ impl Server {
             connect: Arc::new(|endpoints, options| Client::connect(endpoints, options).ok()),
             password_salt: Arc::new(|_| None),
             readability: watch::channel(Readability::Readable).1,
+            view: watch::channel(ClusterView::default()).1,
+            budgets: EtcdBudgets::new(&raft_node_budget::Budgets::default()),
             front_end: OnceLock::new(),
             connections: Arc::new(Groups::new(NetworkConfig::default().client.connections_max)),
             progress_interval: Duration::from_secs(5),
@@ -208,7 +210,7 @@ async fn a_flood_of_strangers_costs_little() {
 async fn only_the_newest_connections_of_strangers_stay_open() {
     let server = Server::start(stranger()).await;
     let mut open = JoinSet::new();
-    for _ in 0..REPLACEABLE_MAX + 20 {
+    for _ in 0..REPLACEABLE_MIN + 20 {
         // The answer says that the node serves the connection.
         let mut stream = TcpStream::connect(&server.address).await.unwrap();
         let start = [

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use http_body_util::channel::{Channel, Sender};
 use hyper::body::Incoming;
-use hyper::client::conn::http2::{SendRequest, handshake};
+use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::{HeaderMap, Request};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
@@ -27,34 +27,49 @@ use super::proto::etcdserverpb::{
 use super::traps::alone;
 use crate::binary::PATIENCE;
 
-struct Grpc(SendRequest<Channel<Bytes>>);
+#[derive(Clone)]
+pub(super) struct Grpc(SendRequest<Channel<Bytes>>);
 
 /// An open call. The client can send messages, and the node answers with others.
-struct Call {
+pub(super) struct Call {
     /// None if the client has ended its request.
-    requests: Option<Sender<Bytes>>,
+    pub(super) requests: Option<Sender<Bytes>>,
     answer: Incoming,
     received: BytesMut,
     /// The headers of the answer, and then its trailers.
-    headers: HeaderMap,
+    pub(super) headers: HeaderMap,
 }
 
 impl Grpc {
-    async fn connect(address: &str) -> Self {
-        let stream = TokioIo::new(TcpStream::connect(address).await.unwrap());
-        let (requests, connection) = handshake(TokioExecutor::new(), stream).await.unwrap();
+    pub(super) async fn connect(address: &str) -> Self {
+        Self::with_window(address, 2 << 20).await
+    }
+
+    /// The node can send `bytes` on each stream before the client reads them.
+    pub(super) async fn with_window(address: &str, bytes: u32) -> Self {
+        let stream = TcpStream::connect(address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+
+        let mut settings = Builder::new(TokioExecutor::new());
+        settings.initial_stream_window_size(bytes);
+        let (requests, connection) = settings.handshake(TokioIo::new(stream)).await.unwrap();
         tokio::spawn(connection);
         Self(requests)
     }
 
     /// Starts a call, and sends its first message.
-    async fn call(&mut self, method: &str, headers: &[(&str, &str)], first: &impl Message) -> Call {
+    pub(super) async fn call(
+        &mut self,
+        method: &str,
+        headers: &[(&str, &str)],
+        first: &impl Message,
+    ) -> Call {
         let (mut requests, body) = Channel::new(8);
         requests.send_data(frame(first)).await.unwrap();
         self.send(method, headers, Some(requests), body).await
     }
 
-    async fn send(
+    pub(super) async fn send(
         &mut self,
         method: &str,
         headers: &[(&str, &str)],
@@ -82,7 +97,7 @@ impl Grpc {
     }
 
     /// Sends a request with one message, and waits for the beginning of the answer.
-    async fn begin(&mut self, method: &str, request: &impl Message) -> Call {
+    pub(super) async fn begin(&mut self, method: &str, request: &impl Message) -> Call {
         let (mut requests, body) = Channel::new(1);
         requests.send_data(frame(request)).await.unwrap();
         drop(requests);
@@ -90,7 +105,7 @@ impl Grpc {
     }
 
     /// Sends a request with one message. Returns the answer, or the code and the text of the error.
-    async fn one<A: Message + Default>(
+    pub(super) async fn one<A: Message + Default>(
         &mut self,
         method: &str,
         headers: &[(&str, &str)],
@@ -115,7 +130,7 @@ impl Grpc {
 
 impl Call {
     /// The next message; none at the end of the answer.
-    async fn next<A: Message + Default>(&mut self) -> Option<A> {
+    pub(super) async fn next<A: Message + Default>(&mut self) -> Option<A> {
         loop {
             if let Some((&[0, a, b, c, d], rest)) = self.received.split_first_chunk() {
                 let length = u32::from_be_bytes([a, b, c, d]) as usize;
@@ -135,7 +150,7 @@ impl Call {
     }
 }
 
-fn frame(message: &impl Message) -> Bytes {
+pub(super) fn frame(message: &impl Message) -> Bytes {
     let mut frame = BytesMut::new();
     frame.put_u8(0);
     frame.put_u32(u32::try_from(message.encoded_len()).unwrap());
@@ -418,7 +433,7 @@ async fn unread_lists_block_no_write() {
     let reader = Grpc::connect(&etcd.address).await;
     let mut lists = JoinSet::new();
     for _ in 0..500 {
-        let mut reader = Grpc(reader.0.clone());
+        let mut reader = reader.clone();
         let all = all.clone();
         lists.spawn(async move { reader.begin("etcdserverpb.KV/Range", &all).await });
     }
@@ -552,7 +567,7 @@ async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
     let mut grpc = Grpc::connect(&client.endpoints()[0]).await;
     nodes.stop(2).await;
     let put = |time: &'static str| {
-        let mut grpc = Grpc(grpc.0.clone());
+        let mut grpc = grpc.clone();
         async move {
             let put = PutRequest {
                 key: Bytes::from_static(b"a"),
@@ -567,8 +582,9 @@ async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
     for _ in 0..300 {
         waiting.spawn(put("60S"));
     }
-    // A write with a turn fails with another error, because there is no leader.
-    while put("50m").await.1 != "etcdserver: too many requests" {}
+    // When this one has failed, the others have arrived too.
+    put("500m").await;
+    assert!(waiting.try_join_next().is_none());
 
     let headers = [("grpc-timeout", "30S")];
     let method = "etcdserverpb.Maintenance/Status";

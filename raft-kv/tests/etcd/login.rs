@@ -1,19 +1,21 @@
 //! Users of the store in the etcd API, over TLS.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use raft_kv::ServerConfig;
 use raft_kv::api::{KvStatus, Rights};
 use raft_kv_api::access::Token;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
+use xtask_process::Process;
 
 use super::client::{Etcd, b64};
 use crate::access::{alone_without_token, change, known, user};
 use crate::nodes::soon;
-use crate::tls::{Nodes, migrating, plain};
+use crate::tls::{Nodes, hasty, migrating, plain};
 
 /// Sends requests to a node with curl.
 struct Curl {
@@ -324,6 +326,86 @@ async fn users_and_roles_are_managed_as_in_etcd() {
         "ok"
     );
     assert_eq!(put(&web), "permission denied");
+}
+
+/// A deployment that restarts its pods does this.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
+async fn three_hundred_clients_log_in_together() {
+    const CLIENTS: usize = 300;
+    let nodes = Nodes::start(|config| config).await;
+    let curl = Curl::new(&nodes, 1);
+    let client = nodes.client(Some(nodes.ca.user("admin")));
+    client.confirm().await.unwrap();
+    let [admin, web] = ["admin", "web"].map(|user| curl.certified(&nodes.ca.user(user)));
+    enable(&admin, &web);
+
+    // With HTTP/1.1, each request has its own connection.
+    let nobody = curl.with_token(&nodes.ca.user("admin").join("ca.crt"), None);
+    let mut logins = Command::new("curl");
+    logins.args(["--silent", "--show-error", "--max-time", "60", "--http1.1"]);
+    logins.args([
+        "--parallel",
+        "--parallel-immediate",
+        "--parallel-max",
+        "300",
+    ]);
+    logins.args(&nobody.arguments);
+    logins.args(["--data", &with_password("root", "r").to_string()]);
+    logins.args(vec![format!("{}/auth/authenticate", nobody.url); CLIENTS]);
+
+    let output = block_in_place(|| logins.output()).unwrap();
+    let tokens = String::from_utf8_lossy(&output.stdout)
+        .matches("\"token\"")
+        .count();
+    assert_eq!(
+        tokens,
+        CLIENTS,
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+/// Go's client would give the watch up after an error.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
+async fn with_closed_access_a_new_watch_waits_for_a_majority() {
+    let mut nodes = Nodes::start(hasty).await;
+    let curl = Curl::new(&nodes, 1);
+    let client = nodes.client(Some(nodes.ca.user("admin")));
+    client.confirm().await.unwrap();
+    let [admin, web] = ["admin", "web"].map(|user| curl.certified(&nodes.ca.user(user)));
+    enable(&admin, &web);
+    nodes.stop(2).await;
+    nodes.stop(3).await;
+
+    let request = json!({ "create_request": { "key": b64("key") } });
+    let mut watch = Command::new("curl");
+    watch.args(["--silent", "--no-buffer", "--max-time", "90"]);
+    watch.args(&admin.arguments);
+    watch.args(["--data", &request.to_string()]);
+    watch.arg(format!("{}/watch", admin.url));
+    let mut watch = Process::start(watch.stdout(Stdio::piped())).unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+
+    // These take as long as the watch would have waited.
+    let backup = block_in_place(|| admin.post("maintenance/snapshot", &json!({})));
+    assert!(backup.to_string().contains("recover"), "{backup}");
+    let nobody = curl.with_token(&nodes.ca.user("admin").join("ca.crt"), None);
+    assert_eq!(
+        send(&nobody, "auth/authenticate", with_password("root", "r")),
+        "no leader has confirmed the login; try again soon"
+    );
+
+    nodes.again(2, hasty(nodes.config(2))).await;
+    let created = block_in_place(|| lines.next()).unwrap().unwrap();
+    assert!(
+        created.contains("created") && !created.contains("cancel"),
+        "{created}"
+    );
+    client.put("key", "new").await.unwrap();
+    let changed = block_in_place(|| lines.next()).unwrap().unwrap();
+    assert!(changed.contains(&b64("new")), "{changed}");
 }
 
 /// Sends requests about users and roles that must succeed.

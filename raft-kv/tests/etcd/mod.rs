@@ -4,6 +4,7 @@
 mod certificates;
 pub(crate) mod client;
 mod conformance;
+mod crowds;
 mod document;
 mod follower_reads;
 mod grpc;
@@ -24,6 +25,7 @@ fn the_front_end_uses_only_the_client_library() {
         "raft-kv-api",
         "raft-kv-client",
         "raft-net-tcp",
+        "raft-node-budget",
         "raft-node-protocol",
     ];
     let manifest = include_str!("../../etcd/Cargo.toml");

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 32] = [
+const LAYERS: [(&str, &[&str]); 33] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -22,6 +22,7 @@ const LAYERS: [(&str, &[&str]); 32] = [
     ),
     // The node.
     ("raft-node-protocol", &["raft-net-tcp"]),
+    ("raft-node-budget", &["raft-node-protocol"]),
     ("raft-node-client", &["raft-node-protocol"]),
     (
         "raft-node-machine",
@@ -29,7 +30,10 @@ const LAYERS: [(&str, &[&str]); 32] = [
     ),
     ("raft-node-replica", &["raft-node-machine"]),
     ("raft-node-disk", &["raft-node-replica"]),
-    ("raft-node-runtime", &["raft-node-disk", "raft-node-client"]),
+    (
+        "raft-node-runtime",
+        &["raft-node-disk", "raft-node-client", "raft-node-budget"],
+    ),
     ("raft-node-http", &["raft-node-runtime"]),
     ("raft-node-database", &["raft-node-disk"]),
     ("raft-node", &["raft-node-database", "raft-node-http"]),
@@ -37,7 +41,7 @@ const LAYERS: [(&str, &[&str]); 32] = [
     // The store.
     ("raft-kv-api", &["raft-node-protocol"]),
     ("raft-kv-client", &["raft-kv-api", "raft-node-client"]),
-    ("raft-kv-etcd", &["raft-kv-client"]),
+    ("raft-kv-etcd", &["raft-kv-client", "raft-node-budget"]),
     ("raft-kv-store", &["raft-kv-api", "raft-node-machine"]),
     ("raft-kv-files", &["raft-kv-store", "raft-node-disk"]),
     ("raft-kv-recover", &["raft-kv-files"]),
@@ -116,7 +120,7 @@ fn below(name: &str) -> BTreeSet<&'static str> {
 /// Whether the tests of a package may use a package that is not below it.
 fn tests_may_use(name: &str, on: &str) -> bool {
     match on {
-        "raft-log-sim" | "xtask-process" | "xtask-testing" => true,
+        "raft-log-sim" | "xtask-cluster" | "xtask-process" | "xtask-testing" => true,
         // Clients need a server, and the programs are tried with other state machines too.
         "raft-kv" | "raft-sqlite" => name == "raft-cli",
         "raft-core" | "raft-kv-store" | "raft-node-machine" => name == "raft-kv-client",

@@ -57,6 +57,7 @@ fn every_node_understands_sessions_and_operators() {
                 id: 1,
                 offset: 2,
                 base: 3,
+                here: false,
             },
         ]
     }

@@ -13,7 +13,8 @@ use super::Client;
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
 use super::machine::{Ask, End, Extension};
 
-/// The longest wait for the status of one node, while the client looks for the leader.
+/// The longest wait for the status of one node, while the client looks for the leader. It doubles
+/// after a round in which no node has answered in time, because the cluster may be far away.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the client asks all nodes again.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -94,12 +95,15 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let deadline = self.deadline();
         let mut reports: Vec<EndpointReport<P::Error>> = Vec::new();
         let mut hint = None;
+        let mut status_timeout = STATUS_TIMEOUT;
 
         while Instant::now() < deadline {
             // The node that another one has named as the leader comes first.
             let mut to_ask: VecDeque<String> = hint.take().into_iter().collect();
             to_ask.extend(self.known_addresses());
             let mut visited: Vec<String> = Vec::new();
+            let mut has_answer = false;
+            let round_started = Instant::now();
 
             while let Some(address) = to_ask.pop_front() {
                 // Nodes can name each other in a circle.
@@ -110,9 +114,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
                 let started = Instant::now();
                 // One node that does not answer must not use up the whole time.
-                let client = self.until(deadline.min(started + STATUS_TIMEOUT));
+                let client = self.until(deadline.min(started + status_timeout));
                 let state = match client.status(&address).await {
                     Ok(status) if status.is_leader() => {
+                        has_answer = true;
                         // Only the leader gets the request, because the others would refuse it.
                         match self.attempt(deadline, ask(address.clone())).await? {
                             Ok(reply) => return Ok((address, reply)),
@@ -130,7 +135,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                             Err(state) => state,
                         }
                     }
-                    Ok(status) => (&status).into(),
+                    Ok(status) => {
+                        has_answer = true;
+                        (&status).into()
+                    }
                     Err(state) => state,
                 };
 
@@ -147,6 +155,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                     reports.retain(|report| report.address != address);
                     reports.push(EndpointReport { address, state });
                 }
+            }
+
+            if !has_answer && round_started.elapsed() >= status_timeout {
+                status_timeout *= 2;
             }
 
             // Waiting does not help a user whom all nodes refuse.

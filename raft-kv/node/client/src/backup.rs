@@ -1,10 +1,14 @@
-//! Fetches a backup in chunks.
+//! Fetches a backup in chunks. On a long link, several of them are under way at the same time.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_node_protocol::{AppError, BackupChunk, Never, Protocol, Reply, RequestError};
+use raft_node_protocol::{
+    AppError, BACKUP_WINDOW, BackupChunk, Never, Protocol, Reply, RequestError,
+};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::Client;
@@ -66,6 +70,10 @@ pub struct BackupStream<P: Protocol, X: Extension<P> = ()> {
     /// The first chunk, which arrives with the reply that opens the stream.
     first: Option<BackupChunk>,
     ended: bool,
+    /// The requests for the next chunks, in order. Each returns its end and the time that it took.
+    ahead: VecDeque<JoinHandle<(End<P>, Duration)>>,
+    /// How many chunks to request ahead.
+    window: usize,
 }
 
 impl<P: Protocol, X: Extension<P>> Client<P, X> {
@@ -93,6 +101,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             id: 0,
             offset: 0,
             base,
+            here: false,
         };
         // Each chunk may take this time again, however long the whole backup takes.
         let deadline = self.deadline();
@@ -110,8 +119,46 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             }
         };
 
-        match begun.map_err(BackupFailure::NotBegun)? {
-            (address, Reply::Backup(chunk)) if chunk.offset == 0 => Ok(BackupStream {
+        let (address, reply) = begun.map_err(BackupFailure::NotBegun)?;
+        self.backup_stream(address, reply, silence)
+    }
+
+    /// Starts a backup at the node with this address, whether it leads or not. It is like that of
+    /// [`backup`](Self::backup), unless the node reaches no majority. Then it has the state of that
+    /// node, which may be old, or fails if access is closed.
+    ///
+    /// # Errors
+    /// [`BackupFailure::NotBegun`], after one attempt.
+    pub async fn backup_at(
+        &self,
+        address: String,
+    ) -> Result<BackupStream<P, X>, BackupFailure<P::Error>> {
+        let silence = self.deadline().saturating_duration_since(Instant::now());
+        let ask = Ask::Backup {
+            address: address.clone(),
+            id: 0,
+            offset: 0,
+            base: 0,
+            here: true,
+        };
+
+        match self.ask(ask).await {
+            End::Replied { reply, .. } => self.backup_stream(address, reply, silence),
+            End::NotApplied(failure) | End::Unknown(failure) => {
+                Err(BackupFailure::NotBegun(AdminError::NotApplied(failure)))
+            }
+        }
+    }
+
+    /// The backup that a node has begun with this reply.
+    fn backup_stream(
+        &self,
+        address: String,
+        reply: Reply<P>,
+        silence: Duration,
+    ) -> Result<BackupStream<P, X>, BackupFailure<P::Error>> {
+        match reply {
+            Reply::Backup(chunk) if chunk.offset == 0 => Ok(BackupStream {
                 client: self.clone(),
                 silence,
                 address,
@@ -119,6 +166,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 received: 0,
                 first: Some(chunk),
                 ended: false,
+                ahead: VecDeque::new(),
+                window: 1,
             }),
             _ => {
                 let why = AdminError::Unknown(Cause::Protocol.into());
@@ -162,27 +211,78 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
 
         let chunk = match self.first.take() {
             Some(chunk) => chunk,
-            None => self.fetch().await?,
+            None => match self.requested_ahead().await {
+                Some(chunk) => chunk,
+                None => self.fetch().await?,
+            },
         };
         self.received += chunk.bytes.len() as u64;
         self.ended = chunk.end;
+
+        if !self.ended {
+            self.request_ahead(chunk.bytes.len() as u64);
+        }
         Ok(Some(chunk.bytes))
     }
 
+    /// Fills the window. The end of the backup is not known yet, so some requests may go beyond it.
+    fn request_ahead(&mut self, chunk_bytes: u64) {
+        while self.ahead.len() < self.window {
+            let ask = self.ask(self.received + self.ahead.len() as u64 * chunk_bytes);
+            let begun = Instant::now();
+            let client = self.client.until(begun + self.silence);
+            let request = async move { (client.ask(ask).await, begun.elapsed()) };
+            self.ahead.push_back(tokio::spawn(request));
+        }
+    }
+
+    /// The next chunk, if it was requested ahead and has arrived in time.
+    async fn requested_ahead(&mut self) -> Option<BackupChunk> {
+        let ended = self.ahead.front_mut()?.await;
+        self.ahead.pop_front();
+
+        if let Ok((
+            End::Replied {
+                reply: Reply::Backup(chunk),
+                ..
+            },
+            took,
+        )) = ended
+            && (chunk.id, chunk.offset) == (self.id, self.received)
+        {
+            // On a slow link, a larger window would only bring the chunks near their time limit.
+            self.window = if took < self.silence / 4 {
+                (self.window + 1).min(BACKUP_WINDOW)
+            } else {
+                (self.window - 1).max(1)
+            };
+            return Some(chunk);
+        }
+
+        self.ahead.clear();
+        self.window = 1;
+        None
+    }
+
+    /// Always for the same node, because only this one has the backup.
+    fn ask(&self, offset: u64) -> Ask<P, X::Read> {
+        Ask::Backup {
+            address: self.address.clone(),
+            id: self.id,
+            offset,
+            base: 0,
+            here: false,
+        }
+    }
+
+    /// Requests the next chunk, and again if the connection is lost.
     async fn fetch(&self) -> Result<BackupChunk, BackupFailure<P::Error>> {
         let deadline = Instant::now() + self.silence;
         let address = self.address.clone();
         let received = self.received;
 
         loop {
-            // Always the same node, because only this one has the backup.
-            let ask = Ask::Backup {
-                address: address.clone(),
-                id: self.id,
-                offset: received,
-                base: 0,
-            };
-            let why = match self.client.until(deadline).ask(ask).await {
+            let why = match self.client.until(deadline).ask(self.ask(received)).await {
                 End::Replied {
                     reply: Reply::Backup(chunk),
                     ..

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 use super::machine::Extension;
 use super::{Client, Overview};
 
-/// How long the members may take to answer one request.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the members may take to answer one request: five round trips of 300 ms.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long the members may take at first to hash their states. A follower that received a snapshot
 /// instead of the entry has no hash, so another entry is needed then. The time doubles with each.
 const HASH_TIME: Duration = Duration::from_secs(3);

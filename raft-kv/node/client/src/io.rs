@@ -35,7 +35,7 @@ use super::machine::{
 /// requests before the rest is processed, so the node stays busy and the lock is free often.
 const RESPONSES_MAX: usize = 32;
 /// Limit on the factor for the time of an attempt to connect.
-const PATIENCE_MAX: u32 = 4;
+const TIMEOUT_FACTOR_MAX: u32 = 8;
 
 /// A machine with its connections. They close when it is dropped.
 pub(super) struct ClientIo<P: Protocol, X: Extension<P>> {
@@ -70,7 +70,7 @@ struct IoState<P: Protocol, X: Extension<P>> {
     /// When the timer task wakes up next, if it does.
     timer_at: Option<Time>,
     /// A factor for the time that an attempt to connect may take.
-    patience: u32,
+    timeout_factor: u32,
     /// Whether the runtime has ended or the machine has panicked. Then all requests fail.
     closed: bool,
 }
@@ -153,7 +153,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                 readers: HashMap::new(),
                 ended: Vec::new(),
                 timer_at: None,
-                patience: 1,
+                timeout_factor: 1,
                 closed: false,
             }),
             start: Instant::now(),
@@ -282,7 +282,8 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                     address,
                     cluster,
                 } => {
-                    let connecting = self.connect(connection, address, cluster, state.patience);
+                    let connecting =
+                        self.connect(connection, address, cluster, state.timeout_factor);
                     state.connections.insert(connection, connecting);
                 }
                 Output::Disconnect { connection } => {
@@ -313,13 +314,13 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         }
     }
 
-    /// `patience` is a factor for the time limit.
+    /// `timeout_factor` multiplies the time limit.
     fn connect(
         &self,
         connection: ConnectionId,
         address: String,
         cluster: [u8; 16],
-        patience: u32,
+        timeout_factor: u32,
     ) -> Connection<P> {
         if let Some(node) = &self.connector.node
             && let Some(cluster) = node.cluster_at(&address)
@@ -333,7 +334,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         }
 
         let mut config = NetworkConfig {
-            connect_timeout: self.connector.timeout.saturating_mul(patience),
+            connect_timeout: self.connector.timeout.saturating_mul(timeout_factor),
             ..NetworkConfig::default()
         };
         config.client.frame_bytes_max = wire::CLIENT_FRAME_BYTES_MAX;
@@ -358,17 +359,19 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         let task = self.runtime.spawn(async move {
             let ended = match dial.connect(&address).await {
                 Ok(link) => Ok(receive(connection, link, &io).await),
-                Err(error) => Err(endpoint_state(&error, &address)),
+                Err(error) => Err(error),
             };
             if let Some(io) = io.upgrade() {
                 let _ = io.update(|state, now| match ended {
                     Ok(reason) => state.on_down(now, connection, &reason),
-                    Err(answer) => {
+                    Err(error) => {
                         state.connections.remove(&connection);
-                        // The nodes may be so far away that a handshake takes longer.
-                        if answer == EndpointState::Silent {
-                            state.patience = (2 * state.patience).min(PATIENCE_MAX);
+                        // The nodes may be so far away that connecting takes longer.
+                        if error.is_timeout() {
+                            state.timeout_factor =
+                                (2 * state.timeout_factor).min(TIMEOUT_FACTOR_MAX);
                         }
+                        let answer = endpoint_state(&error, &address);
                         state.machine.not_connected(now, connection, answer);
                     }
                 });

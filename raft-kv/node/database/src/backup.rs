@@ -112,7 +112,7 @@ mod tests {
     const AT: LogId = LogId::new(7, 2);
     /// The sessions after entry 7, and `raft database`.
     const START: &str = concat!(
-        "011900000007904e800880808001808080800100a1cdfeffffa1abeedd0100",
+        "011900000007904e802080808001808080800100f1b3d093a6d086ecf80100",
         "72616674206461746162617365"
     );
 

@@ -54,10 +54,9 @@ struct Readme;
 
 /// Limit on open connections. Further connections get 503.
 const CONNECTIONS_MAX: usize = 64;
-/// Limit on further connections, and on those of clients without a certificate.
-pub const REPLACEABLE_MAX: usize = 64;
-/// Limit on the connections whose first request has not arrived, or is a health check.
-const NEW_CONNECTIONS_MAX: usize = 64;
+/// An eighth of the connections of clients may wait for their first request, and as many may belong
+/// to strangers. But at least this number.
+pub const REPLACEABLE_MIN: usize = 64;
 /// Limit on the connections that wait for the thread that serves pages.
 const PAGES_WAITING_MAX: usize = 16;
 /// Limit on the size of a request's head.
@@ -158,7 +157,7 @@ async fn sort_all(
 ) {
     let (open, closing) = watch::channel(());
     let mut all = JoinSet::new();
-    let mut new = Replaceable::new(NEW_CONNECTIONS_MAX);
+    let mut new = Replaceable::new(site.replaceable_max);
 
     while let Some(Secured {
         stream, security, ..
@@ -204,7 +203,7 @@ async fn serve_all(site: Arc<Site>, first: Connection, mut further: mpsc::Receiv
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (open, closing) = watch::channel(());
     let mut all = JoinSet::new();
-    let mut replaceable = Replaceable::new(REPLACEABLE_MAX);
+    let mut replaceable = Replaceable::new(site.replaceable_max);
     let mut threads = HandlerThreads::for_this_machine();
 
     let mut first = Some(first);

@@ -31,6 +31,7 @@ use super::host::KnownHosts;
 use super::metrics::{self, All, Process};
 use super::page;
 use super::tabs::{self, Tab, Tabs, Visitor};
+use crate::REPLACEABLE_MIN;
 
 /// How long to wait for an answer of the node's loop, which usually takes a few milliseconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,6 +71,8 @@ pub type HttpResponse = Response<Full<Bytes>>;
 
 /// State shared by all HTTP connections of a node.
 pub struct Site {
+    /// See [`REPLACEABLE_MIN`].
+    pub(crate) replaceable_max: usize,
     node: u64,
     pub(super) send: SendRequest,
     pub(super) liveness: Arc<Liveness>,
@@ -125,6 +128,7 @@ impl Site {
         );
         Self {
             figures: S::FIGURES,
+            replaceable_max: REPLACEABLE_MIN.max(port.client_connections_max / 8),
             ..site
         }
     }
@@ -140,6 +144,7 @@ impl Site {
         send: SendRequest,
     ) -> Self {
         Self {
+            replaceable_max: REPLACEABLE_MIN,
             node: config.id,
             hosts: KnownHosts {
                 handshake: handshake.clone(),

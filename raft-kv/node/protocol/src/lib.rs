@@ -38,7 +38,7 @@ pub use error::{LeaderHint, RequestError, at_most, unreadable_request};
 pub use file_check::{DamagedFile, FileCheck, FileKind};
 pub use protocol::{AppError, Custom, LogOperation, Never, Opaque, Part, Protocol};
 pub use reply::{BackupChunk, Header, Reply, Response};
-pub use request::{Freshness, Request};
+pub use request::{BACKUP_WINDOW, Freshness, Request};
 pub use status::{
     Activity, CERTIFICATES_UNUSED, DISK_HANGS, DISK_IS_FULL, FILE_DAMAGED, MemberAddresses,
     MemberStatus, NodeStatus, QuotaUse, Readability, TASK_FAILED, days_until, ends_in,

@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Admin, Command, Protocol};
 
+/// How many chunks of a backup a client may wait for at the same time.
+pub const BACKUP_WINDOW: usize = 16;
+
 /// How recent the answer to a read must be, and which node gives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freshness {
@@ -36,8 +39,8 @@ pub enum Request<P: Protocol> {
     Status,
     /// Change the membership, or transfer leadership.
     Admin(Admin),
-    /// Send a chunk of a backup. A client requests the chunks in order, and may repeat the last
-    /// request.
+    /// Send a chunk of a backup. All chunks but the last have the same size. A client may ask for
+    /// up to [`BACKUP_WINDOW`] of them at once, and may repeat these requests.
     Backup {
         /// The id of the backup. 0 to start a new one, which contains all writes that were
         /// acknowledged before.
@@ -47,6 +50,9 @@ pub enum Request<P: Protocol> {
         /// For a new backup: the revision of an earlier one, whose data it leaves out. 0 for all
         /// data.
         base: u64,
+        /// For a new backup: whether this node makes it even if it does not lead. Without a
+        /// majority, it then saves its own state, which may be old, unless access is closed.
+        here: bool,
     },
     // These two have encodings of their own. They come last, so that the others keep their numbers.
     /// Replicate a command and apply it.

@@ -338,6 +338,8 @@ pub struct MemberStatus {
     /// On the leader: milliseconds since the last answer of the member. None elsewhere, and before
     /// the first answer.
     pub silent_ms: Option<u64>,
+    /// On the leader: whether another member has reported a full disk. False elsewhere.
+    pub has_full_disk: bool,
 }
 
 impl MemberStatus {

@@ -27,11 +27,6 @@ pub enum Action<S: Storage, W, R> {
         /// The message.
         message: PeerMessage,
     },
-    /// Close the connection for the responses to a node, because it asks for nothing.
-    CloseBulk {
-        /// The node.
-        to: NodeId,
-    },
     /// Write this to the log, atomically. Then call
     /// [`Replica::persisted`](crate::Replica::persisted).
     Persist(PersistJob),

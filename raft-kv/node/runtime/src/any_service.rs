@@ -125,7 +125,7 @@ impl<T: 'static> Admit for AnyService<T> {
         match request {}
     }
 
-    fn reply_bytes(read: &Infallible) -> usize {
+    fn read_bytes(read: &Infallible) -> usize {
         match *read {}
     }
 }

@@ -33,6 +33,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 
 pub use any_service::AnyService;
 pub use clients::admission::{Admission, Admitted, Observed, decode};
+pub use clients::backup::BackupRequest;
 pub use clients::in_process::LocalClients;
 pub use clients::metrics::{Kind, RequestStart};
 pub use clients::quota::Permit;

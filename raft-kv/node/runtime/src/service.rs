@@ -80,8 +80,8 @@ pub trait Admit: Debug + Send + Sync + Sized + 'static {
         request: <Self::Protocol as Protocol>::Request,
     ) -> Result<Admitted<Self>, ErrorOf<Self>>;
 
-    /// The memory to reserve for the reply before it is created, in bytes. 0 for a small one.
-    fn reply_bytes(read: &Self::Read) -> usize;
+    /// About how much memory a decoded read takes while it waits, in bytes. 0 for a small one.
+    fn read_bytes(read: &Self::Read) -> usize;
 
     /// Whether a request opens a stream. Then the metrics count it at once, without its duration.
     fn opens_stream(_request: &Self::Stream) -> bool {
@@ -179,7 +179,7 @@ pub trait Service: Admit {
         has_time: impl FnOnce() -> bool,
     ) -> Option<PendingRead<Self>>;
 
-    /// About how much memory a reply takes, if [`Admit::reply_bytes`] may not have covered it.
+    /// About how much memory the content of a reply takes, in bytes.
     fn content_bytes(reply: &<Self::Protocol as Protocol>::Reply) -> usize;
 
     // Streams.

@@ -180,7 +180,7 @@ impl Kv {
             }),
             Ok(Admitted::Status) => ClientRequest::Status(waiter),
             // No simulated client sends these.
-            Ok(Admitted::Confirm { .. } | Admitted::Admin(_) | Admitted::Backup { .. }) => {
+            Ok(Admitted::Confirm { .. } | Admitted::Admin(_) | Admitted::Backup(_)) => {
                 ClientRequest::HangUp
             }
             Ok(Admitted::Stream(WatchRequest::Begin(watch))) => {

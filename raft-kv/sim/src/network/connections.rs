@@ -409,7 +409,6 @@ impl<A: App> World<A> {
 
     /// Tells a node that another node closed its connection.
     fn report_farewell(&mut self, id: LinkId, side: Side, reason: &CloseReason) {
-        let role = self.role_of(id);
         let end = self.net.links.get(&id).map(|link| link.end_ref(side));
         let Some((Endpoint::Host(host), Some(remote))) = end.map(|end| (end.endpoint, end.remote))
         else {
@@ -417,7 +416,8 @@ impl<A: App> World<A> {
         };
 
         if side == Side::Acceptor
-            && let Some(heard) = disconnected_event(role, &remote, reason)
+            && self.role_of(id) != Role::Client
+            && let Some(heard) = disconnected_event(&remote, reason)
             && let Some(process) = &mut self.hosts[host].process
         {
             process.inbox.heard.push(heard);

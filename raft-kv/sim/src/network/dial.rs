@@ -1,6 +1,7 @@
 //! Opens connections, and gives up if there is no answer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft_core::NodeId;
 use raft_kv_api::wire;
@@ -47,8 +48,13 @@ impl<A: App> World<A> {
                 .schedule_in(delay, Event::DialArrived { link: id });
         }
 
-        let patience = self.net_config().connect_timeout;
-        let at = self.virtual_time(from, self.local(from) + patience);
+        // A real node starts a new attempt after this time, beside the one that gets no answer.
+        let timeout = self
+            .net_config()
+            .backoff
+            .max
+            .max(Duration::from_millis(200));
+        let at = self.virtual_time(from, self.local(from) + timeout);
         self.events.schedule(at, Event::DialDeadline { link: id });
     }
 

@@ -25,13 +25,13 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
-    /// The connection for everything except snapshot files.
+    /// The connection for everything except bulk data.
     pub(crate) fn messages(to: NodeId) -> Self {
         Self { to, bulk: false }
     }
 
-    /// The connection for snapshot files.
-    pub(crate) fn snapshots(to: NodeId) -> Self {
+    /// The connection for appends and fetched blocks.
+    pub(crate) fn bulk(to: NodeId) -> Self {
         Self { to, bulk: true }
     }
 

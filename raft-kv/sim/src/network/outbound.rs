@@ -30,14 +30,17 @@ impl<A: App> World<A> {
             self.hit(Mark::Conflict);
         }
 
-        let to = envelope.to.node;
+        let channel = Channel {
+            to: envelope.to.node,
+            bulk: envelope.message.is_bulk(),
+        };
         let body = encode_envelope(&envelope);
         self.record(Some(host), TraceEvent::Sent(envelope));
 
         // The trace also shows the message that has violated an invariant.
         checked?;
 
-        self.send_body(host, Channel::messages(to), (kind::ENVELOPE, body));
+        self.send_body(host, channel, (kind::ENVELOPE, body));
         Ok(())
     }
 
@@ -54,12 +57,8 @@ impl<A: App> World<A> {
             _ => {}
         }
 
-        let channel = if message.is_bulk() {
-            self.open_bulk(host, to);
-            Channel::snapshots(to)
-        } else {
-            Channel::messages(to)
-        };
+        let bulk = message.is_bulk();
+        let channel = Channel { to, bulk };
         self.send_body(host, channel, message.encode());
         Ok(())
     }

@@ -3,7 +3,6 @@
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use raft_core::NodeId;
 use raft_net_tcp::{Connection, Role};
 use raft_node_replica::bootstrap::NodeAddresses;
 
@@ -20,7 +19,7 @@ pub(crate) struct PeerLink {
     pub(crate) link: Option<LinkId>,
     pub(crate) open: bool,
     pause: Duration,
-    /// The frames that wait until a connection for blocks is open.
+    /// The frames that wait until a connection for bulk data is open.
     queued: Vec<NodeFrame>,
 }
 
@@ -67,12 +66,14 @@ impl<A: App> World<A> {
 
         let mut fresh = Vec::new();
         for (to, address) in nodes {
-            let channel = Channel::messages(to);
-            if to == me || process.peers.contains_key(&channel) {
-                continue;
+            for channel in [Channel::messages(to), Channel::bulk(to)] {
+                if to != me
+                    && let Entry::Vacant(vacant) = process.peers.entry(channel)
+                {
+                    vacant.insert(PeerLink::new(address.clone(), least));
+                    fresh.push(channel);
+                }
             }
-            process.peers.insert(channel, PeerLink::new(address, least));
-            fresh.push(channel);
         }
 
         for link in closed {
@@ -80,34 +81,6 @@ impl<A: App> World<A> {
         }
         for channel in fresh {
             self.dial_peer(host, channel);
-        }
-    }
-
-    /// Opens a connection for a snapshot file.
-    pub(crate) fn open_bulk(&mut self, host: usize, to: NodeId) {
-        let least = self.net_config().backoff.min;
-        let Some(process) = &mut self.hosts[host].process else {
-            return;
-        };
-
-        let address = process.peers.get(&Channel::messages(to));
-        let Some(address) = address.map(|peer| peer.address.clone()) else {
-            return;
-        };
-
-        let channel = Channel::snapshots(to);
-        if let Entry::Vacant(place) = process.peers.entry(channel) {
-            place.insert(PeerLink::new(address, least));
-            self.dial_peer(host, channel);
-        }
-    }
-
-    /// Closes the connection for snapshot files.
-    pub(crate) fn close_bulk(&mut self, host: usize, to: NodeId) {
-        let process = self.hosts[host].process.as_mut();
-        let peer = process.and_then(|process| process.peers.remove(&Channel::snapshots(to)));
-        if let Some(link) = peer.and_then(|peer| peer.link) {
-            self.close_end(link, Side::Dialer);
         }
     }
 
@@ -199,8 +172,8 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Sends a frame to another node. Without a connection, a message is dropped. A response with
-    /// blocks waits for the attempt to connect, because that attempt begins with the first one.
+    /// Sends a frame to another node. Without a connection, a message is dropped. Bulk data
+    /// waits for the attempt to connect.
     pub(crate) fn send_frame(&mut self, host: usize, channel: Channel, frame: NodeFrame) {
         let process = self.hosts[host].process.as_mut();
         let Some(peer) = process.and_then(|process| process.peers.get_mut(&channel)) else {

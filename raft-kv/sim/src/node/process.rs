@@ -477,7 +477,6 @@ impl<A: App> World<A> {
     ) -> Checked {
         match action {
             Action::Send { to, message } => return self.send_message(host, to, message),
-            Action::CloseBulk { to } => self.close_bulk(host, to),
             Action::Persist(job) => return self.persist(host, job),
             Action::Fetch(job) => {
                 self.hit(Mark::LogFetched);

@@ -491,7 +491,6 @@ impl World {
             Action::Send { to, message } => self.post(replica.identity().member, to, &message),
             Action::Peers(peers) => self.hosts.get_mut(&node).unwrap().peers = peers,
             Action::Members(_)
-            | Action::CloseBulk { .. }
             | Action::Work(WorkerJob::Read { .. } | WorkerJob::RecordMembers { .. }) => {}
             Action::Notice(notice) => self.notices.push((node, notice)),
             Action::Written { waiter, at, .. } => self.answer(waiter, Answer::Written(at)),

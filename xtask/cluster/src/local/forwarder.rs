@@ -32,8 +32,8 @@ const BUFFER_BYTES: usize = 64 * 1024;
 /// moment.
 const SLOW_BUFFER_BYTES: usize = 8 * 1024;
 
-/// How many chunks of data a delayed connection may hold.
-const DELAYED_CHUNKS_MAX: usize = 64;
+/// How many chunks of data a delayed connection may hold. With fewer, it would limit the rate.
+const DELAYED_CHUNKS_MAX: usize = 1024;
 
 /// A proxy for the connections between nodes. Dropping it closes all of them.
 pub struct Forwarder {
@@ -84,7 +84,8 @@ impl Forwarder {
         reports
     }
 
-    /// Delays all data of connections that are made after this call. Can be called once.
+    /// Delays all data of connections that are made after this call, in each direction. As in TCP,
+    /// a new connection carries nothing during its first round trip. Can be called once.
     pub fn delay(&self, delay: Duration) {
         let _ = self.gate.delay.set(delay);
     }
@@ -323,6 +324,7 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
         .delay
         .get()
         .map(|delay| (*delay, delay_line(Arc::clone(&sink))));
+    let accepted = Instant::now();
 
     loop {
         let chunk = gate.chunk(to);
@@ -355,7 +357,8 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
                 gate.carry(to, length);
                 let passed_on = match &delayed {
                     Some((delay, line)) => {
-                        line.send((Instant::now() + *delay, bytes.to_vec())).is_ok()
+                        let sent = Instant::now().max(accepted + 2 * *delay);
+                        line.send((sent + *delay, bytes.to_vec())).is_ok()
                     }
                     None => (&*sink).write_all(bytes).is_ok(),
                 };

@@ -15,7 +15,7 @@ pub enum ReadFrom {
     Leader,
     /// All nodes in turn, so that more nodes serve more reads.
     AllNodes,
-    /// The first endpoint, for example because it is the nearest one.
+    /// The first endpoint, for example because it is the nearest one. Streams prefer it too.
     FirstEndpoint,
 }
 
@@ -32,8 +32,9 @@ pub struct Config {
     pub requests_max: usize,
     /// The most requests that are sent to the leader and not answered. Others wait. Default 1,024.
     pub in_flight_max: usize,
-    /// The most bytes of commands in those requests, though one request is always sent. It
-    /// must be lower than the size of a connection's queue. Default 4 MiB.
+    /// The most bytes of commands in those requests, though one request is always sent, and
+    /// reads do not wait for it. It must be lower than the size of a connection's queue. Default
+    /// 4 MiB.
     pub in_flight_bytes_max: usize,
     /// The largest distance between the newest write of the session and the oldest unanswered one.
     /// It must be lower than the limit of the nodes. Default 1,000.

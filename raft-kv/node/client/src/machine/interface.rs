@@ -63,6 +63,8 @@ pub enum Ask<P: Protocol, R = Never> {
         offset: u64,
         /// For a new incremental backup, the revision of its base. Otherwise 0.
         base: u64,
+        /// Whether the node makes a new backup even if it does not lead.
+        here: bool,
     },
 }
 

@@ -112,11 +112,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let request = match &open.ask {
             Ask::Admin { admin, .. } => Request::Admin(admin.clone()),
             Ask::Backup {
-                id, offset, base, ..
+                id,
+                offset,
+                base,
+                here,
+                ..
             } => Request::Backup {
                 id: *id,
                 offset: *offset,
                 base: *base,
+                here: *here,
             },
             // Only reads and the status are left among the requests for one endpoint.
             ask => self.stale_request(ask).unwrap_or(Request::Status),

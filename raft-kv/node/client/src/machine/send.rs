@@ -38,8 +38,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
     fn has_capacity(&self) -> bool {
         self.in_flight < self.config.in_flight_max.max(1)
-            // A request above the limit is sent alone.
-            && (self.in_flight_bytes < self.config.in_flight_bytes_max || self.in_flight == 0)
     }
 
     /// The next request for the leader. Urgent reads come first, so that load does not delay them.
@@ -48,6 +46,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     fn next_sendable(&self) -> Option<RequestKey> {
         if let Some(&key) = self.urgent_reads.first() {
             return Some(key);
+        }
+
+        // Reads do not wait for large writes. A write above the limit is sent alone.
+        if self.in_flight_bytes >= self.config.in_flight_bytes_max && self.in_flight > 0 {
+            return self.reads.first().copied();
         }
 
         let fresh = match &self.session {

@@ -17,7 +17,7 @@ use raft_node_protocol::{Protocol, Reply, Request, RequestError, Response};
 use super::backoff::Backoff;
 use super::endpoint::{Endpoint, EndpointIndex};
 use super::extension::{Extension, Message, Stream, StreamReply};
-use super::{Attempt, Config, ConnectionId, Machine, Output, Purpose, Time};
+use super::{Attempt, Config, ConnectionId, Machine, Output, Purpose, ReadFrom, Time};
 use crate::failure::{Cause, Failure};
 
 /// Identifies a stream of a machine.
@@ -247,6 +247,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         &mut self,
         avoid: Option<EndpointIndex>,
     ) -> Option<(EndpointIndex, ConnectionId)> {
+        if self.config.read_from == ReadFrom::FirstEndpoint
+            && avoid != Some(0)
+            && let Some(connection) = self.endpoints.get(0).and_then(Endpoint::connection)
+        {
+            return Some((0, connection));
+        }
+
         let index = self
             .endpoints
             .rotate_but(avoid)

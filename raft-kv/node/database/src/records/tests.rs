@@ -89,8 +89,8 @@ fn the_bytes_of_the_records_do_not_change() {
         "0300000000000000",
         "0300000000000000",
         "0100",
-        "011900000003904e800880808001808080800102a1d8e3d6aec687c2aa01",
-        "86be180d",
+        "011800000003904e802080808001808080800102fec7f9b1ced5d1a867",
+        "b1256af5",
     ];
 
     let found: Vec<String> = records.values().map(|value| hex(value)).collect();

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use raft_core::Slowness;
 use raft_node_protocol::FileKind;
-use raft_node_runtime::monitoring::{Histogram, NodeMetrics, PeerMetrics, TaskMetrics};
+use raft_node_runtime::monitoring::{
+    BudgetMetrics, Histogram, NodeMetrics, PeerMetrics, TaskMetrics,
+};
 
 use super::{All, Sample, Value};
 
@@ -355,6 +357,21 @@ pub(super) const METRICS: &[Metric] = &[
         |all| one(u64::from(all.node.lacks_entries)),
     ),
     gauge(
+        &["raft_kv_budget_size_bytes"],
+        "Memory that clients may take for one purpose",
+        |all| budgets(all, |budget| budget.size_bytes),
+    ),
+    gauge(
+        &["raft_kv_budget_used_bytes"],
+        "Memory that clients hold of a budget",
+        |all| budgets(all, |budget| budget.used_bytes),
+    ),
+    counter(
+        &["raft_kv_budget_shortages_total"],
+        "Times that a client had used up its share of a budget",
+        |all| budgets(all, |budget| budget.shortages),
+    ),
+    gauge(
         &["raft_kv_last_backup_seconds"],
         "Unix time of the last backup fetched from this node since its start; 0 for none",
         |all| one(all.node.traffic.last_backup_seconds),
@@ -425,6 +442,13 @@ fn peers(all: &All, read: fn(&PeerMetrics) -> Sample) -> Vec<Sample> {
 fn tasks(all: &All, read: fn(&TaskMetrics) -> u64) -> Vec<Sample> {
     let sample = |task: &TaskMetrics| Sample::number(format!("task=\"{}\"", task.name), read(task));
     all.node.tasks.iter().map(sample).collect()
+}
+
+fn budgets(all: &All, read: fn(&BudgetMetrics) -> u64) -> Vec<Sample> {
+    let sample = |budget: &BudgetMetrics| {
+        Sample::number(format!("budget=\"{}\"", budget.name), read(budget))
+    };
+    all.node.budgets.iter().map(sample).collect()
 }
 
 /// One sample for each cause. Only the main cause of a slow member is above 0.

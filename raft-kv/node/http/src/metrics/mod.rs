@@ -203,6 +203,12 @@ mod tests {
                 processor_wait_percent: 1,
                 sessions: 1 << 50,
                 traffic: Traffic::new(&["watch", "lease"]).metrics(),
+                budgets: vec![raft_node_runtime::monitoring::BudgetMetrics {
+                    name: "replies",
+                    size_bytes: 256 << 20,
+                    used_bytes: 1 << 20,
+                    shortages: 3,
+                }],
                 gauges: vec![gauge; 20],
             },
             disk: DiskSpace {

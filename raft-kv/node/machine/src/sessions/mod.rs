@@ -112,7 +112,7 @@ impl Default for SessionSettings {
     fn default() -> Self {
         Self {
             sessions_max: 10_000,
-            outstanding_max: 1024,
+            outstanding_max: 4096,
             session_reply_bytes_max: 2 << 20,
             reply_bytes_max: 256 << 20,
         }

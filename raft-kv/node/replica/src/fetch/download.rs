@@ -235,10 +235,15 @@ impl Download {
         }
     }
 
+    fn window(&self, config: &FetchConfig) -> usize {
+        let preferred = self.sources.first();
+        preferred.map_or(config.window, |source| source.window(config))
+    }
+
     fn is_window_full(&self, config: &FetchConfig) -> bool {
         let awaited = self.sources.iter().flat_map(Source::awaited).count();
         let waiting = self.arrived_bytes / u64::from(config.response_bytes);
-        awaited + waiting as usize >= config.window
+        awaited + waiting as usize >= self.window(config)
     }
 
     pub(super) fn next_request(
@@ -282,8 +287,9 @@ impl Download {
     /// source, and the blocks for it.
     fn choose_blocks(&mut self, config: &FetchConfig) -> Option<(usize, Vec<RequestedBlock>)> {
         // The slots grow by whole batches, so that requests do not get small.
-        if self.slots.len() <= (config.window - 1) * self.batch || self.slots.len() == 1 {
-            self.fill_slots(config.window * self.batch);
+        let window = self.window(config);
+        if self.slots.len() <= (window - 1) * self.batch || self.slots.len() == 1 {
+            self.fill_slots(window * self.batch);
         }
 
         let source_of = |slot: &Slot| match slot.state {
@@ -318,6 +324,7 @@ impl Download {
         let Some(request) = source.take_request(response.id, now) else {
             return 0;
         };
+        source.adapt_window(now - request.sent_at, config);
         let bit = source.bit;
 
         // A malformed response counts as one without any copy.

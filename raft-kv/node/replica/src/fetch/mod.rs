@@ -42,7 +42,8 @@ const BURST_TICKS: i64 = 2;
 pub struct FetchConfig {
     /// About the size of a response, in bytes. It has at least one block.
     pub response_bytes: u32,
-    /// How many responses of a download may be under way, or wait for their user.
+    /// How many responses of a download may be under way at first, or wait for their user. On a long
+    /// link, that grows to eight times as many.
     pub window: usize,
     /// The average rate of all downloads of a node. It leaves disks and network to the clients.
     pub bytes_per_tick: u64,

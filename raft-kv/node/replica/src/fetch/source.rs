@@ -14,7 +14,9 @@ const DOUBLINGS_MAX: u32 = 3;
 const SLOW_RESPONSES: u32 = 8;
 const SLOW_TICKS: u64 = 3;
 /// For how many overdue requests a late response still counts.
-const OVERDUE_MAX: usize = 32;
+const OVERDUE_MAX: usize = 128;
+/// A window grows up to this multiple of its first size.
+pub(super) const WINDOW_GROWTH_MAX: usize = 8;
 
 /// A request without a response.
 #[derive(Debug)]
@@ -43,6 +45,10 @@ pub(super) struct Source {
     requests: Vec<OpenRequest>,
     /// How long its last response took, in ticks. None before the first one.
     response_ticks: Option<u64>,
+    /// The shortest time from a request to its response, in ticks. None before the first response.
+    round_trip_ticks: Option<u64>,
+    /// By how many responses its window has grown.
+    window_growth: usize,
     /// Whether its last response had no copy. Then its speed means nothing.
     pub(super) has_lacked_all: bool,
     /// The number of its last responses that were slow.
@@ -62,6 +68,8 @@ impl Source {
             bit,
             requests: Vec::new(),
             response_ticks: None,
+            round_trip_ticks: None,
+            window_growth: 0,
             has_lacked_all: false,
             slow_responses: 0,
             responded_at: 0,
@@ -80,6 +88,25 @@ impl Source {
     pub(super) fn has_capacity(&self) -> bool {
         let responds = self.response_ticks.is_some() && self.timeouts == 0;
         responds || self.awaited().next().is_none()
+    }
+
+    /// How many responses may be under way while it is the preferred source.
+    pub(super) fn window(&self, config: &FetchConfig) -> usize {
+        config.window + self.window_growth
+    }
+
+    /// Notes that a response has arrived after this time. Each prompt one enlarges the window, which
+    /// so doubles in a round trip. A late one has waited in a queue, where more would only delay the
+    /// appends on the same link.
+    pub(super) fn adapt_window(&mut self, ticks: u64, config: &FetchConfig) {
+        let round_trip = self.round_trip_ticks.unwrap_or(ticks).min(ticks);
+        self.round_trip_ticks = Some(round_trip);
+
+        self.window_growth = if ticks < 2 * round_trip {
+            (self.window_growth + 1).min((WINDOW_GROWTH_MAX - 1) * config.window)
+        } else {
+            self.window_growth.saturating_sub(1)
+        };
     }
 
     /// Whether it is slow, and the other one may be much faster.
@@ -141,8 +168,9 @@ impl Source {
     pub(super) fn expire(&mut self, config: &FetchConfig, now: u64) -> Option<Vec<RequestedBlock>> {
         let since = self.waits_since(self.awaited().next()?);
         let timeout = if self.timeouts == 0 {
-            let usual = SLOWDOWN_MAX * self.response_ticks.unwrap_or(0);
-            usual.max(config.timeout_ticks)
+            // The responses of a window arrive together, and the next ones a round trip later.
+            let usual = self.response_ticks.max(self.round_trip_ticks);
+            (SLOWDOWN_MAX * usual.unwrap_or(0)).max(config.timeout_ticks)
         } else {
             // One slow response, as after a pause of the process, must not delay every repetition.
             config.timeout_ticks << self.timeouts.min(DOUBLINGS_MAX)
@@ -152,6 +180,7 @@ impl Source {
         }
 
         self.timeouts += 1;
+        self.window_growth = 0;
         self.silent_since.get_or_insert(since);
 
         let blocks = self.awaited().flat_map(|request| &request.blocks);

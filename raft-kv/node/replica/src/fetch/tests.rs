@@ -7,6 +7,7 @@ use fastrand::Rng;
 use raft_core::{Boot, Incarnation, Index, MemberId, NodeId};
 
 use super::response::unpack;
+use super::source::WINDOW_GROWTH_MAX;
 use super::*;
 use crate::wire::BlockId;
 
@@ -305,7 +306,7 @@ fn the_window_limits_the_blocks_that_wait() {
 
         let mut world = World::new(sizes, servers);
         (0..1000).for_each(|_| world.exchange());
-        assert!(world.sent_blocks()[0] <= 70 + 2 * CONFIG.window);
+        assert!(world.sent_blocks()[0] <= 70 + (WINDOW_GROWTH_MAX + 1) * CONFIG.window);
     }
 }
 

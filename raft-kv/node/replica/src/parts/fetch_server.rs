@@ -9,14 +9,10 @@ use raft_node_machine::wire::SnapshotFile;
 use super::{LocalNode, Outbox};
 use crate::objects::Object;
 use crate::wire::{BlockId, FetchRequest, FetchRequestId, FetchResponse};
-use crate::{Action, Storage, WorkerJob};
+use crate::{Storage, WorkerJob};
 
-/// The most requests of one member that wait for the disk. It repeats those beyond.
-const QUEUED_MAX: usize = 32;
-
-/// The connection for the responses to a member is closed after this number of election timeouts
-/// without one.
-const IDLE_TIMEOUTS: u64 = 10;
+/// The most requests of one member that wait for the disk: two full windows. It repeats those beyond.
+const QUEUED_MAX: usize = 128;
 
 /// An object to read for a request, with what a thread needs for that.
 #[derive(Debug)]
@@ -48,18 +44,12 @@ pub struct LogEnd {
 
 #[derive(Debug, Default)]
 pub(crate) struct FetchServer {
-    /// The members that have asked for blocks lately.
-    served: BTreeMap<NodeId, Served>,
+    /// The requests of each member that wait for the disk, the oldest first.
+    queued: BTreeMap<NodeId, VecDeque<Subject>>,
 }
 
-#[derive(Debug, Default)]
-struct Served {
-    /// Its requests that wait for the disk, the oldest first: the object and the first block of
-    /// each.
-    queued: VecDeque<(Bytes, Option<BlockId>)>,
-    /// When it got its last response, in ticks since the start.
-    responded_at: u64,
-}
+/// The object and the first block of a request.
+type Subject = (Bytes, Option<BlockId>);
 
 impl FetchServer {
     /// Lets a thread read the blocks that a member asks for. That may be this node.
@@ -75,16 +65,15 @@ impl FetchServer {
         // A member repeats a request that takes long. The response to the first one still counts.
         let subject = (request.object.clone(), request.blocks.first().copied());
         let is_busy =
-            |served: &Served| served.queued.len() >= QUEUED_MAX || served.queued.contains(&subject);
-        if self.served.get(&to.node).is_some_and(is_busy) {
+            |queued: &VecDeque<Subject>| queued.len() >= QUEUED_MAX || queued.contains(&subject);
+        if self.queued.get(&to.node).is_some_and(is_busy) {
             return;
         }
         let Some(object) = object_to_read(&request.object, storage, machine, local) else {
             return;
         };
 
-        let served = self.served.entry(to.node).or_default();
-        served.queued.push_back(subject);
+        self.queued.entry(to.node).or_default().push_back(subject);
         out.start_job(WorkerJob::Read {
             to,
             request,
@@ -100,27 +89,17 @@ impl FetchServer {
         blocks: Bytes,
         local: &LocalNode,
     ) -> Option<FetchResponse> {
-        let served = self.served.get_mut(&to.node).filter(|_| !local.stopped)?;
-        served.queued.pop_front();
-        served.responded_at = local.ticks;
+        let queued = self.queued.get_mut(&to.node).filter(|_| !local.stopped)?;
+        queued.pop_front();
+        if queued.is_empty() {
+            self.queued.remove(&to.node);
+        }
 
         Some(FetchResponse {
             id,
             applied: local.applied.0,
             blocks,
         })
-    }
-
-    /// Closes the connections to the members that ask for nothing.
-    pub(crate) fn tick(&mut self, local: &LocalNode, out: &mut impl Outbox) {
-        let idle_max = local.timeouts(IDLE_TIMEOUTS);
-        let is_idle = |_: &NodeId, served: &mut Served| {
-            served.queued.is_empty() && local.ticks >= served.responded_at + idle_max
-        };
-
-        for (to, _) in self.served.extract_if(.., is_idle) {
-            out.push(Action::CloseBulk { to });
-        }
     }
 }
 
@@ -162,7 +141,7 @@ fn object_to_read<S: Storage>(
 mod tests {
     use super::*;
     use crate::InMemory;
-    use crate::parts::testing::{Actions, Cluster, Probe, file, member, node, summary};
+    use crate::parts::testing::{Actions, Cluster, Probe, file, member, node};
 
     const ID: FetchRequestId = FetchRequestId { boot: 1, number: 0 };
 
@@ -194,7 +173,7 @@ mod tests {
         assert!(ask(&mut server, object, 0, &local));
         assert!(!ask(&mut server, object, 0, &local));
 
-        let read = (1..99).filter(|&block| ask(&mut server, object, block, &local));
+        let read = (1..999).filter(|&block| ask(&mut server, object, block, &local));
         assert_eq!(read.count(), QUEUED_MAX - 1);
 
         assert!(
@@ -212,23 +191,5 @@ mod tests {
 
         assert!(!ask(&mut server, entries, 1, Cluster::new().follower()));
         assert!(ask(&mut server, entries, 1, &node(2)));
-    }
-
-    #[test]
-    fn the_connection_is_closed_some_time_after_the_last_response() {
-        let mut local = node(1);
-        let mut server = FetchServer::default();
-        let mut out = Actions::new();
-        ask(&mut server, Object::snapshot(file(9)), 0, &local);
-
-        local.ticks += local.timeouts(IDLE_TIMEOUTS);
-        server.tick(&local, &mut out);
-        server.on_blocks_read(member(3), ID, Bytes::new(), &local);
-        server.tick(&local, &mut out);
-        assert!(out.is_empty());
-
-        local.ticks += local.timeouts(IDLE_TIMEOUTS);
-        server.tick(&local, &mut out);
-        assert_eq!(summary(&mut out), ["CloseBulk"]);
     }
 }

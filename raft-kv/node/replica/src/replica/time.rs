@@ -45,7 +45,6 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         let Self { local, actions, .. } = self;
         self.announcements.tick(local, actions);
         self.requester.tick(elapsed_ticks);
-        self.fetch_server.tick(local, actions);
         self.log_repair.tick(local, &mut self.receiver, actions);
         self.damage.tick(local, actions);
 

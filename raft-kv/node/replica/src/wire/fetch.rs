@@ -59,14 +59,6 @@ pub enum FetchMessage {
     Response(FetchResponse),
 }
 
-impl FetchMessage {
-    /// Whether the message belongs on the connection for bulk data, where it delays no heartbeat.
-    #[must_use]
-    pub fn is_bulk(&self) -> bool {
-        matches!(self, Self::Response(_))
-    }
-}
-
 /// Encodes a message as the body of a frame, in chunks. The blocks are shared, not copied.
 #[must_use]
 pub fn encode_fetch(message: &FetchMessage) -> Vec<Bytes> {

@@ -57,9 +57,13 @@ impl PeerMessage {
         }
     }
 
-    /// Whether it needs a connection of its own, so that it delays nothing else.
+    /// Whether it belongs on the connection for bulk data, where it delays no heartbeat or vote.
     #[must_use]
     pub fn is_bulk(&self) -> bool {
-        matches!(self, Self::Fetch(FetchMessage::Response(_)))
+        match self {
+            Self::Raft(envelope) => envelope.message.is_bulk(),
+            Self::Fetch(message) => matches!(message, FetchMessage::Response(_)),
+            Self::Bootstrap(_) | Self::Snapshot(_) | Self::Ping(_) => false,
+        }
     }
 }

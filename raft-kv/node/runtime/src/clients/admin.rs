@@ -15,7 +15,7 @@ use raft_node_protocol::release::JOIN_OPTION;
 use raft_node_protocol::{Admin, AdminReply, Command, Protocol, RequestError, wire};
 use raft_node_replica::{Freshness, NotDone, ReadRequest, WriteFailure};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::Clients;
@@ -174,10 +174,7 @@ async fn addition<S: Service>(
     force: bool,
 ) -> Result<MemberCommand, NotDone> {
     // Only the node itself knows the incarnation of its data directory.
-    let search = timeout(NEW_NODE_MAX, find_node(clients, id, &address)).await;
-    let no_answer = |_| Ok(Search::Silent(format!("{address}: no answer")));
-
-    Ok(match search.unwrap_or_else(no_answer)? {
+    Ok(match find_node(clients, id, &address).await? {
         Search::Found(node) => MemberCommand::Add {
             node,
             is_named: id != 0,
@@ -231,7 +228,9 @@ async fn find_node<S: Service>(
         ))
     };
 
-    let dialer = clients.dialer.get().ok_or(NotDone::Stopping)?;
+    let mut dialer = clients.dialer.get().ok_or(NotDone::Stopping)?.clone();
+    // There is only one attempt, and the node may be far away.
+    dialer.config.connect_timeout = NEW_NODE_MAX;
     // As a client, because nodes refuse peers with their own id, and a leader may have to connect
     // to itself.
     let dial = match id {

@@ -9,7 +9,7 @@ use raft_node_protocol::{
 };
 use raft_node_replica::Freshness;
 
-use super::backup::CHUNK_BYTES;
+use super::backup::BackupRequest;
 use crate::config::COMMAND_BYTES_MAX;
 use crate::service::{Admit, ErrorOf};
 
@@ -36,11 +36,7 @@ pub enum Admitted<A: Admit> {
     Stream(A::Stream),
     Status,
     Admin(Admin),
-    Backup {
-        id: u64,
-        offset: u64,
-        base: u64,
-    },
+    Backup(BackupRequest),
 }
 
 impl<A: Admit> Admitted<A> {
@@ -53,19 +49,18 @@ impl<A: Admit> Admitted<A> {
         }
     }
 
-    /// Limit on the memory for the reply, in addition to what every reply takes. The size of other
-    /// large replies is counted when they exist, such as those to commands.
-    pub fn reply_bytes(&self) -> usize {
+    /// The memory that the request takes in addition to its encoding. A large reply is counted when
+    /// it exists, so that nothing is reserved while a read is confirmed.
+    pub fn extra_bytes(&self) -> usize {
         match self {
             Self::Read {
                 request,
                 min_applied,
                 ..
-            } => A::reply_bytes(request).max(waiting_bytes(*min_applied)),
+            } => A::read_bytes(request).max(waiting_bytes(*min_applied)),
             Self::Confirm { min_applied, .. } => waiting_bytes(*min_applied),
-            Self::Backup { .. } => CHUNK_BYTES,
             Self::Status => STATUS_BYTES,
-            Self::Write(_) | Self::Stream(_) | Self::Admin(_) => 0,
+            Self::Write(_) | Self::Stream(_) | Self::Admin(_) | Self::Backup(_) => 0,
         }
     }
 }
@@ -141,7 +136,17 @@ impl<A: Admit> Admission<'_, A> {
             }),
             Request::Status => Ok(Admitted::Status),
             Request::Admin(admin) => Ok(Admitted::Admin(admin)),
-            Request::Backup { id, offset, base } => Ok(Admitted::Backup { id, offset, base }),
+            Request::Backup {
+                id,
+                offset,
+                base,
+                here,
+            } => Ok(Admitted::Backup(BackupRequest {
+                id,
+                offset,
+                base,
+                here,
+            })),
         }
     }
 

@@ -1,11 +1,12 @@
 //! Backups. A client fetches the state in chunks, in the format of a snapshot file.
-//! The state contains all writes that were acknowledged before the backup began.
+//! The state contains all writes that were acknowledged before the backup began, unless the client
+//! accepts the state of a node without a majority.
 //!
 //! The node loop provides the state, which takes about as long as for a snapshot. A thread encodes
 //! it, at most a few chunks ahead of the client. Nothing is written to the disk. The number of
 //! backups at a time is limited, and a backup ends when its client is silent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -15,10 +16,11 @@ use raft_log::SnapshotEncoder;
 use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
 use raft_node_machine::{Hosted, Image};
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::{BackupChunk, RequestError};
+use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, RequestError};
 use raft_node_replica::{Freshness, NotDone};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
 
 use super::admin::{ask, read};
 use super::requests::{LoopRequest, RequestQueue};
@@ -29,13 +31,24 @@ use crate::service::{ErrorOf, MachineOf, Service};
 /// Limit on the number of backups at a time. Each may keep old values in memory until it ends.
 const BACKUPS_MAX: usize = 2;
 /// Size of all chunks except the last one.
-pub(super) const CHUNK_BYTES: usize = 512 << 10;
+const CHUNK_BYTES: usize = 512 << 10;
 /// How many chunks are encoded ahead of the client.
 const CHUNKS_AHEAD: usize = 4;
 /// A backup ends after this time without a request.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Limit on waiting requests for one backup. A client sends one at a time.
-const WAITING_REQUESTS_MAX: usize = 4;
+/// How long a node waits for a majority, before it saves its own state.
+const CONFIRMATION_MAX: Duration = Duration::from_secs(2);
+/// The pause before it asks again.
+const CONFIRMATION_PAUSE: Duration = Duration::from_millis(50);
+
+/// The fields of [`Request::Backup`](raft_node_protocol::Request::Backup).
+#[derive(Clone, Copy, Debug)]
+pub struct BackupRequest {
+    pub(super) id: u64,
+    pub(super) offset: u64,
+    pub(super) base: u64,
+    pub(super) here: bool,
+}
 
 /// The backups in progress on a node.
 #[derive(Debug)]
@@ -68,21 +81,25 @@ impl Default for Backups {
 }
 
 impl Backups {
-    /// Returns the chunk of backup `id` at `offset`. This must be the next chunk, or the last one
-    /// again, in case the response was lost. `id` 0 starts a backup, which is incremental unless
-    /// `base` is 0.
+    /// Returns a chunk, and first begins the backup if it is a new one. `is_closed` tells whether
+    /// access is closed.
     pub(super) async fn chunk<S: Service>(
         self: &Arc<Self>,
         inbox: &RequestQueue<S>,
         caller: Caller,
-        id: u64,
-        offset: u64,
-        base: u64,
+        request: BackupRequest,
+        is_closed: bool,
     ) -> Result<BackupChunk, ErrorOf<S>> {
-        let id = match id {
-            0 => self.begin(inbox, caller, base).await?,
-            id => id,
-        };
+        let BackupRequest {
+            mut id,
+            offset,
+            base,
+            here,
+        } = request;
+        if id == 0 {
+            confirm(inbox, here, is_closed).await?;
+            id = self.begin(inbox, caller, base).await?;
+        }
 
         let gone = || RequestError::Invalid("this backup has ended; start it again".to_owned());
         // A clone, so that the lock is not held while the chunk is encoded.
@@ -117,7 +134,7 @@ impl Backups {
             .spawn(move || encode(&head, image, base, encoded))
             .map_err(|_| RequestError::Busy)?;
 
-        let (sender, requests) = mpsc::channel(WAITING_REQUESTS_MAX);
+        let (sender, requests) = mpsc::channel(BACKUP_WINDOW);
         self.open().insert(id, sender);
         let backups = self.clone();
         tokio::spawn(async move {
@@ -133,13 +150,44 @@ impl Backups {
     }
 }
 
-/// Returns a state with every write that was acknowledged before the call. The rights of that state
-/// have to allow it.
+/// Waits until the state has every write that was acknowledged before the call. With `here`, a node
+/// that reaches no majority goes on without that.
+async fn confirm<S: Service>(
+    inbox: &RequestQueue<S>,
+    here: bool,
+    is_closed: bool,
+) -> Result<(), ErrorOf<S>> {
+    if !here {
+        return read(inbox, Freshness::Linearizable, |_| ()).await;
+    }
+
+    // During an election, a read fails at once.
+    let confirmation = async {
+        while read(inbox, Freshness::LinearizableHere, |_| ())
+            .await
+            .is_err()
+        {
+            sleep(CONFIRMATION_PAUSE).await;
+        }
+    };
+    if timeout(CONFIRMATION_MAX, confirmation).await.is_ok() {
+        return Ok(());
+    }
+
+    // An old state may have rights that are no longer in force.
+    if is_closed {
+        return Err(RequestError::ReadFailed);
+    }
+    read(inbox, Freshness::Stale, |_| ()).await?;
+    warn!("a backup may be old, because no majority has confirmed the state of this node");
+    Ok(())
+}
+
+/// Returns the present state. Its rights have to allow that.
 async fn state<S: Service>(
     inbox: &RequestQueue<S>,
     caller: Caller,
 ) -> Result<(SnapshotHead, <MachineOf<S> as Hosted>::Image), ErrorOf<S>> {
-    read(inbox, Freshness::Linearizable, |_| ()).await?;
     let (answer, copied) = oneshot::channel();
     // There is no state while a snapshot replaces it.
     let state = ask(inbox, LoopRequest::Backup { caller, answer }, copied).await??;
@@ -155,58 +203,48 @@ async fn serve(
     slot: OwnedSemaphorePermit,
 ) {
     let mut slot = Some(slot);
-    let mut last: Option<BackupChunk> = None;
+    // The newest chunks. Requests may arrive in any order, and responses may be lost.
+    let mut window = VecDeque::<BackupChunk>::new();
+    let mut next_offset = 0;
 
     while let Ok(Some(ChunkRequest { offset, answer })) =
         timeout(SILENCE_MAX, requests.recv()).await
     {
-        // The response was lost, so the client asks again.
-        if let Some(chunk) = last.as_ref().filter(|chunk| chunk.offset == offset) {
-            let _ = answer.send(Ok(chunk.clone()));
-            continue;
-        }
-
-        let next = match &last {
-            None => Some(0),
-            Some(chunk) if chunk.end => None,
-            Some(chunk) => Some(chunk.offset + chunk.bytes.len() as u64),
-        };
-        if next != Some(offset) {
-            let why = format!("the backup does not continue at byte {offset}; start it again");
-            let _ = answer.send(Err(why));
-            continue;
-        }
-
-        let encoded = match chunks.recv().await {
-            Some(encoded) => encoded,
-            None => Err("its thread has stopped".to_owned()),
-        };
-        match encoded {
-            Ok(EncodedChunk { bytes, end }) => {
-                let chunk = BackupChunk {
-                    id,
-                    offset,
-                    bytes,
-                    end,
-                };
-                last = Some(chunk.clone());
-
-                // Everything is encoded, so another backup may start. This one continues in case
-                // the client asks for the last chunk again.
-                if end {
-                    slot = None;
+        while next_offset <= offset && slot.is_some() {
+            let stopped = || Err("its thread has stopped".to_owned());
+            let encoded = chunks.recv().await.unwrap_or_else(stopped);
+            let EncodedChunk { bytes, end } = match encoded {
+                Ok(chunk) => chunk,
+                Err(why) => {
+                    let why = format!("cannot create the backup: {why}; see `raft-cli status`");
+                    let _ = answer.send(Err(why));
+                    return;
                 }
-                let _ = answer.send(Ok(chunk));
+            };
+
+            if window.len() == BACKUP_WINDOW {
+                window.pop_front();
             }
-            Err(why) => {
-                let why = format!("cannot create the backup: {why}; see `raft-cli status`");
-                let _ = answer.send(Err(why));
-                break;
+            let offset = next_offset;
+            next_offset += bytes.len() as u64;
+            window.push_back(BackupChunk {
+                id,
+                offset,
+                bytes,
+                end,
+            });
+
+            // Everything is encoded, so another backup may start. This one continues in case the
+            // client asks for a chunk again.
+            if end {
+                slot = None;
             }
         }
-    }
 
-    drop(slot);
+        let chunk = window.iter().find(|chunk| chunk.offset == offset).cloned();
+        let missing = || format!("the backup does not continue at byte {offset}; start it again");
+        let _ = answer.send(chunk.ok_or_else(missing));
+    }
 }
 
 /// Encodes all chunks, and stops early if the backup has ended.
@@ -288,7 +326,7 @@ mod tests {
         mpsc::Sender<Result<EncodedChunk, String>>,
     ) {
         let (encoded, chunks) = mpsc::channel(CHUNKS_AHEAD);
-        let (sender, requests) = mpsc::channel(WAITING_REQUESTS_MAX);
+        let (sender, requests) = mpsc::channel(BACKUP_WINDOW);
         let slot = slots.clone().try_acquire_owned().unwrap();
         tokio::spawn(serve(7, chunks, requests, slot));
         (sender, encoded)
@@ -309,7 +347,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_chunk_can_be_fetched_again_and_none_is_skipped() {
+    async fn chunks_can_be_fetched_again_and_in_any_order() {
         let slots = Arc::new(Semaphore::new(1));
         let (requests, encoded) = backup(&slots);
         encoded.send(chunk("abc", false)).await.unwrap();
@@ -325,6 +363,7 @@ mod tests {
             assert_eq!(slots.available_permits(), 1, "all of it is encoded");
         }
         assert!(request(&requests, 5).await.unwrap().is_err());
+        assert_eq!(request(&requests, 0).await.unwrap().unwrap().bytes, "abc");
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_node_budget::STRANGERS;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{Admin, Protocol, Reply, Request, RequestError};
 use raft_node_replica::ReadRequest;
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, Admitted};
 use super::announcements::Subscription;
+use super::backup::BackupRequest;
 use super::metrics::RequestStart;
 use super::quota::ConnectionQuota;
 use super::requests::{
@@ -129,13 +131,14 @@ pub(super) struct Connection<S: Service> {
 struct Closed;
 
 impl<S: Service> Connection<S> {
-    /// `outgoing` takes the responses. Returns none if the node stops, or if the user has too many
-    /// connections.
+    /// `outgoing` takes the responses, and `requests_max` requests may be in progress. Returns none
+    /// if the node stops, or if the user has too many connections.
     pub(super) async fn open(
         clients: Arc<Clients<S>>,
         inbox: RequestQueue<S>,
         caller: Option<Caller>,
         outgoing: Outlet<S>,
+        requests_max: usize,
     ) -> Option<Self> {
         let mut closing = clients.closing.clone();
         let mut rules = clients.rules.subscribe();
@@ -146,14 +149,10 @@ impl<S: Service> Connection<S> {
             _ = closing.wait_for(|closing| *closing) => return None,
         }
 
-        // All unauthenticated clients share the slots of one user.
         let user = caller
             .as_ref()
-            .map_or(Bytes::from_static(b"?"), |caller| caller.user.clone());
-        let quota = ConnectionQuota::new(clients.quota.clone(), user);
-        if !quota.has_slot() {
-            return None;
-        }
+            .map_or(STRANGERS, |caller| caller.user.clone());
+        let quota = ConnectionQuota::open(clients.quota.clone(), user, requests_max)?;
 
         Some(Self {
             quota,
@@ -220,7 +219,7 @@ impl<S: Service> Connection<S> {
             let kind = request.as_ref().ok().map(S::kind);
             let admission = self.admission(&rules);
             let mut admitted = admission.and_then(|admission| admission.admit(command, request?));
-            let bytes = bytes + admitted.as_ref().map_or(0, Admitted::reply_bytes);
+            let bytes = bytes + admitted.as_ref().map_or(0, Admitted::extra_bytes);
 
             let permit = match self.quota.try_take(bytes) {
                 Some(permit) => permit,
@@ -228,7 +227,7 @@ impl<S: Service> Connection<S> {
                     // The connection has reached its limit. Pass on what was read, because only its
                     // responses make room.
                     self.forward(std::mem::take(&mut batch)).await?;
-                    let permit = self.quota.take(bytes).await.ok_or(Closed)?;
+                    let permit = self.quota.take(bytes).await;
                     if !Arc::ptr_eq(&rules, &self.rules()) {
                         let why = "the rights of users have changed meanwhile";
                         admitted = Err(RequestError::NotNow(why.into()));
@@ -237,7 +236,6 @@ impl<S: Service> Connection<S> {
                 }
             };
 
-            let busy = permit.is_busy();
             let start = kind.map(|kind| RequestStart { kind, at: now });
             let responder = Responder::new(request_id, self.outgoing.clone(), permit, start);
 
@@ -252,9 +250,6 @@ impl<S: Service> Connection<S> {
                     responder.send(self.clients.observed().header, Err(error));
                     self.forward(batch).await?;
                     return Err(Closed);
-                }
-                _ if busy => {
-                    responder.send(self.clients.observed().header, Err(RequestError::Busy));
                 }
                 admitted => self.pass_on(admitted, responder, &mut batch).await?,
             }
@@ -298,7 +293,7 @@ impl<S: Service> Connection<S> {
             // These two may take long. They run in other tasks, so the connection keeps serving
             // requests.
             Ok(Admitted::Admin(admin)) => self.administer(admin, responder),
-            Ok(Admitted::Backup { id, offset, base }) => self.back_up(id, offset, base, responder),
+            Ok(Admitted::Backup(request)) => self.back_up(request, responder),
             Ok(Admitted::Stream(request)) => self.pass_stream(request, responder).await?,
             Err(error) => {
                 let header = self.clients.observed().header;
@@ -379,16 +374,16 @@ impl<S: Service> Connection<S> {
 
     /// Answers with a chunk of a backup in a separate task, because the chunk may not be encoded
     /// yet.
-    fn back_up(&self, id: u64, offset: u64, base: u64, responder: Responder<S>) {
+    fn back_up(&self, request: BackupRequest, responder: Responder<S>) {
         let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
 
         tokio::spawn(async move {
-            let chunk = clients
-                .backups
-                .chunk(&inbox, caller, id, offset, base)
-                .await;
+            let access = clients.rules().and_then(|rules| S::access(&rules));
+            let is_closed = access.is_some_and(|access| access.is_closed);
+            let chunk = clients.backups.chunk(&inbox, caller, request, is_closed);
+            let chunk = chunk.await;
             if chunk.as_ref().is_ok_and(|chunk| chunk.end) {
                 clients.traffic.backed_up();
             }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use bytes::Bytes;
 use raft_net_tcp::Transport;
+use raft_node_budget::Budgets;
 use raft_node_client::{Client, ConnectError, LocalNode, Options, Respond};
 use raft_node_protocol::access::{Caller, NODE, Token};
 use raft_node_protocol::{LeaderHint, Protocol, Readability, Request, wire};
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 use super::Clients;
 use super::connection::{Arrived, Connection, Source};
 use super::metrics::Traffic;
+use super::quota::USER_REQUESTS_MAX;
 use super::requests::RequestQueue;
 use super::responder::{Held, Outgoing};
 use crate::config::{NodeConfig, reachable};
@@ -38,6 +40,8 @@ pub struct LocalClients<S: Service> {
     clients: Weak<Clients<S>>,
     inbox: RequestQueue<S>,
     pub security: Arc<NodeSecurity>,
+    /// The budgets of the node. A front end adds its own.
+    pub budgets: Arc<Budgets>,
     /// The newest view of the cluster.
     pub view: watch::Receiver<ClusterView>,
     pub readability: watch::Receiver<Readability>,
@@ -51,6 +55,7 @@ impl<S: Service> Clone for LocalClients<S> {
             clients: self.clients.clone(),
             inbox: self.inbox.clone(),
             security: self.security.clone(),
+            budgets: self.budgets.clone(),
             view: self.view.clone(),
             readability: self.readability.clone(),
         }
@@ -75,6 +80,7 @@ impl<S: Service> LocalClients<S> {
             clients: Arc::downgrade(clients),
             inbox: inbox.clone(),
             security: security.clone(),
+            budgets: clients.budgets.clone(),
             view,
             readability: clients.readability.subscribe(),
         }
@@ -162,7 +168,8 @@ impl<S: Service> LocalNode<S::Protocol> for ForCaller<S> {
         let caller = Some(self.caller.clone());
 
         let served = async {
-            if let Some(connection) = Connection::open(clients, inbox, caller, outgoing).await {
+            let opened = Connection::open(clients, inbox, caller, outgoing, USER_REQUESTS_MAX);
+            if let Some(connection) = opened.await {
                 connection.run(&mut requests).await;
             }
         };

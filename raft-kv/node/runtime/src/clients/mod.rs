@@ -10,7 +10,7 @@
 mod admin;
 pub(crate) mod admission;
 mod announcements;
-mod backup;
+pub(crate) mod backup;
 mod connection;
 pub(crate) mod in_process;
 pub(crate) mod membership_change;
@@ -29,6 +29,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use raft_node_budget::Budgets;
 use raft_node_machine::StateMachine;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{Header, NodeStatus, Readability, Reply};
@@ -75,6 +76,7 @@ impl Closer {
 #[derive(Debug)]
 pub(crate) struct Clients<S: Service> {
     pub(crate) service: Arc<S>,
+    pub(crate) budgets: Arc<Budgets>,
     quota: Arc<Quota>,
     disk_use: DiskUse,
     /// A member that has been silent for longer does not count as reachable.
@@ -121,9 +123,11 @@ impl<S: Service> Clients<S> {
 
         let (close, closing) = watch::channel(false);
         let (alive, connections) = mpsc::channel(1);
+        let budgets = Arc::new(Budgets::default());
         let clients = Self {
             service,
-            quota: Arc::new(Quota::new(connections_max)),
+            quota: Arc::new(Quota::new(&budgets, connections_max)),
+            budgets,
             disk_use: DiskUse::new(config.data_dir.clone()),
             unreachable_after_ticks: ticks_in(config.election_timeout * 2),
             dialer: OnceLock::new(),

@@ -1,47 +1,41 @@
-//! Limits the memory for requests in progress and their responses, and the connections of a user.
+//! Limits what the requests of a connection and of a user may take. `docs/flow-control.md` has the
+//! design.
 //!
-//! Each connection has its own limit. When it is reached, the connection is not read until
-//! responses have been sent, so a client that does not read its responses only blocks itself. There
-//! is also a common limit for all connections. Above it, requests are refused as busy at once.
-//! Nobody gets more of it than is left for others, and the same is true for connections.
+//! A request holds memory of the budget `requests` until its response is sent. Without that memory,
+//! its connection is not read. A large reply takes memory of the budget `replies` when it exists.
+//! Without that, the client gets an error and repeats its request.
 //!
-//! The number of requests in progress is limited too, for each connection and for each user.
-//! Further ones wait in their connection. All connections share a thread, so without this, a user
-//! who sends requests without a pause would keep it busy for seconds.
-//!
-//! Every response, also a refusal, holds a permit for its part of the limits until it is sent. The
-//! permit of a range read includes the largest possible reply, and is taken before the reply is
-//! created. Other large replies share their memory with the state, but keep values that were
-//! overwritten. So their permit grows when the reply exists, and the client gets an error if there
-//! is no room.
+//! The number of requests in progress is limited too. All connections share a thread, and a user who
+//! sends requests without a pause would otherwise keep it busy for seconds.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use raft_node_budget::{self as budget, Account, Budget, Budgets};
 use raft_node_protocol::access::{has_limited_share, is_fair};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Common limit for all connections, in bytes.
-const BYTES_MAX: usize = 256 << 20;
-/// Limit for one connection, in bytes.
-const CONNECTION_BYTES_MAX: u32 = 32 << 20;
-/// The most requests of one connection that are in progress.
-const CONNECTION_REQUESTS_MAX: u32 = 1024;
-/// The most requests of all connections of a user that are in progress.
-const USER_REQUESTS_MAX: usize = 4096;
-/// About how much memory each request and its response take in addition to their content.
-const OVERHEAD_BYTES: usize = 512;
-/// This part of the common limit stays free when permits grow. So clients that do not read large
-/// replies cannot stop all requests.
-const FREE_PART: usize = 4;
+/// The size of the budget `requests`.
+const REQUESTS_BYTES: usize = 128 << 20;
+/// The size of the budget `replies`.
+const REPLIES_BYTES: usize = 256 << 20;
+/// The most requests of a user that are in progress. One connection may have all of them if it is in
+/// this process, because it speaks for many clients.
+pub(super) const USER_REQUESTS_MAX: usize = 4096;
+/// The most requests of a connection over the network that are in progress. If its client stalls, the
+/// other connections of the user go on.
+pub(super) const SOCKET_REQUESTS_MAX: usize = USER_REQUESTS_MAX / 4;
+/// About how much memory a request takes in addition to its content, with a small reply.
+const OVERHEAD_BYTES: usize = 1024;
+/// A reply with up to this much content is small.
+const SMALL_REPLY_BYTES: usize = OVERHEAD_BYTES / 2;
 
-/// The common limit of all connections.
+/// The limits that all connections share.
 #[derive(Debug)]
 pub(super) struct Quota {
-    bytes: AtomicUsize,
-    bytes_max: usize,
+    requests: Arc<Budget>,
+    replies: Arc<Budget>,
     connections_max: usize,
     users: Mutex<Users>,
 }
@@ -56,65 +50,19 @@ struct Users {
 #[derive(Debug)]
 struct OfUser {
     connections: usize,
-    in_progress: Arc<InProgress>,
-    /// The number of further requests that may be in progress.
-    requests: Arc<Semaphore>,
-}
-
-/// The size of the requests of a user that are in progress.
-#[derive(Debug)]
-struct InProgress {
-    user: Bytes,
-    bytes: AtomicUsize,
-}
-
-impl OfUser {
-    fn new(user: Bytes) -> Self {
-        let requests_max = if has_limited_share(&user) {
-            USER_REQUESTS_MAX
-        } else {
-            Semaphore::MAX_PERMITS
-        };
-        Self {
-            connections: 0,
-            in_progress: Arc::new(InProgress {
-                user,
-                bytes: AtomicUsize::new(0),
-            }),
-            requests: Arc::new(Semaphore::new(requests_max)),
-        }
-    }
+    /// One for each further request that may be in progress. None if the user has no limit.
+    slots: Option<Arc<Semaphore>>,
 }
 
 impl Quota {
     /// `connections_max` is the limit on the connections of all clients.
-    pub(super) fn new(connections_max: usize) -> Self {
+    pub(super) fn new(budgets: &Budgets, connections_max: usize) -> Self {
         Self {
-            bytes: AtomicUsize::new(0),
-            bytes_max: BYTES_MAX,
+            requests: budgets.add("requests", REQUESTS_BYTES),
+            replies: budgets.add("replies", REPLIES_BYTES),
             connections_max,
             users: Mutex::default(),
         }
-    }
-
-    /// Takes a permit for a user. None if less than `free` bytes would be left.
-    fn take(
-        self: &Arc<Self>,
-        own: &Arc<InProgress>,
-        bytes: usize,
-        free: usize,
-    ) -> Option<CommonPermit> {
-        let all = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let own_before = own.bytes.fetch_add(bytes, Ordering::Relaxed);
-        // Create the permit first: dropping it gives the bytes back if they were too many.
-        let permit = CommonPermit {
-            of: self.clone(),
-            own: own.clone(),
-            bytes,
-        };
-
-        let left = self.bytes_max.checked_sub(all)?.checked_sub(free)?;
-        is_fair(&own.user, own_before, left).then_some(permit)
     }
 
     /// Never poisoned, because no code panics while it holds the lock.
@@ -123,90 +71,94 @@ impl Quota {
     }
 }
 
-/// A permit for bytes of the common limit. It is given back when dropped.
-#[derive(Debug)]
-struct CommonPermit {
-    of: Arc<Quota>,
-    own: Arc<InProgress>,
-    bytes: usize,
-}
-
-impl Drop for CommonPermit {
-    fn drop(&mut self) {
-        self.of.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.own.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// The limit of one connection.
+/// The limits of one connection.
 #[derive(Debug)]
 pub(super) struct ConnectionQuota {
-    capacity: Arc<Semaphore>,
     common: Arc<Quota>,
-    /// As in [`OfUser`].
-    own: Arc<InProgress>,
-    requests: Arc<Semaphore>,
-    has_slot: bool,
+    user: Bytes,
+    requests: Account,
+    replies: Account,
+    /// One for each further request of the connection that may be in progress.
+    slots: Arc<Semaphore>,
+    user_slots: Option<Arc<Semaphore>>,
 }
 
 impl ConnectionQuota {
-    /// Creates the limit of a new connection of a user.
-    pub(super) fn new(common: Arc<Quota>, user: Bytes) -> Self {
+    /// Creates the limits of a new connection, which may have `requests_max` requests in progress.
+    /// None if its user has too many connections.
+    pub(super) fn open(common: Arc<Quota>, user: Bytes, requests_max: usize) -> Option<Self> {
         let mut users = common.users();
         let left = common.connections_max.saturating_sub(users.connections);
-        // Counted in any case, because dropping the result takes it away again.
-        users.connections += 1;
+        let own = users.map.get(&user).map_or(0, |own| own.connections);
+        if !is_fair(&user, own, left) {
+            return None;
+        }
 
-        let of_user = users.map.entry(user.clone());
-        let of_user = of_user.or_insert_with(|| OfUser::new(user.clone()));
-        let has_slot = is_fair(&user, of_user.connections, left);
+        users.connections += 1;
+        let of_user = users.map.entry(user.clone()).or_insert_with(|| OfUser {
+            connections: 0,
+            slots: has_limited_share(&user).then(|| Arc::new(Semaphore::new(USER_REQUESTS_MAX))),
+        });
         of_user.connections += 1;
-        let own = of_user.in_progress.clone();
-        let requests = of_user.requests.clone();
+        let user_slots = of_user.slots.clone();
         drop(users);
 
-        Self {
-            capacity: Arc::new(Semaphore::new(CONNECTION_BYTES_MAX as usize)),
+        Some(Self {
+            requests: Account::new(&common.requests).of_user(user.clone()),
+            replies: Account::new(&common.replies).of_user(user.clone()),
+            slots: Arc::new(Semaphore::new(requests_max)),
+            user_slots,
             common,
-            own,
-            requests,
-            has_slot,
-        }
+            user,
+        })
     }
 
-    /// Whether the user may have this connection. Otherwise it has to end at once.
-    pub(super) fn has_slot(&self) -> bool {
-        self.has_slot
-    }
-
-    /// Takes the permit of a request. `request_bytes` is the size of the request and of its largest
-    /// possible reply. None if this connection or its user has reached the limit.
+    /// Takes the permit for a request of this size. None if the connection or its user has reached a
+    /// limit.
     pub(super) fn try_take(&self, request_bytes: usize) -> Option<Permit> {
-        let (bytes, counted) = cost(request_bytes);
-        let own = self.capacity.clone().try_acquire_many_owned(counted).ok()?;
-        let request = self.requests.clone().try_acquire_owned().ok()?;
-        Some(self.permit([own, request], bytes))
+        let slot = self.slots.clone().try_acquire_owned().ok()?;
+        let user_slot = match &self.user_slots {
+            Some(slots) => Some(slots.clone().try_acquire_owned().ok()?),
+            None => None,
+        };
+        let memory = self.requests.try_take(request_bytes + OVERHEAD_BYTES)?;
+        Some(self.permit(slot, user_slot, memory))
     }
 
     /// Like [`try_take`](Self::try_take), but waits until enough responses have been sent. The
     /// caller must pass all earlier requests on first, or it waits for them forever.
-    pub(super) async fn take(&self, request_bytes: usize) -> Option<Permit> {
-        let (bytes, counted) = cost(request_bytes);
-        let own = self
-            .capacity
-            .clone()
-            .acquire_many_owned(counted)
-            .await
-            .ok()?;
-        let request = self.requests.clone().acquire_owned().await.ok()?;
-        Some(self.permit([own, request], bytes))
+    pub(super) async fn take(&self, request_bytes: usize) -> Permit {
+        let acquire = async |slots: Arc<Semaphore>| {
+            let slot = slots.acquire_owned().await;
+            slot.expect("the semaphore is never closed")
+        };
+
+        let slot = acquire(self.slots.clone()).await;
+        let memory = self.requests.take(request_bytes + OVERHEAD_BYTES).await;
+        // Last, because other connections need these too.
+        let user_slot = match &self.user_slots {
+            Some(slots) => Some(acquire(slots.clone()).await),
+            None => None,
+        };
+        self.permit(slot, user_slot, memory)
     }
 
-    fn permit(&self, permits: [OwnedSemaphorePermit; 2], bytes: usize) -> Permit {
+    fn permit(
+        &self,
+        slot: OwnedSemaphorePermit,
+        user_slot: Option<OwnedSemaphorePermit>,
+        request: budget::Permit,
+    ) -> Permit {
         Permit {
-            _permits: permits,
-            common: self.common.take(&self.own, bytes, 0),
+            _slots: (slot, user_slot),
+            _request: request,
+            reply: Reply::Small(self.replies.clone()),
         }
+    }
+
+    /// Whether no request is in progress. The connection may have `requests_max` of them.
+    pub(super) fn is_idle(&self, requests_max: usize) -> bool {
+        self.slots.available_permits() == requests_max
     }
 }
 
@@ -214,59 +166,45 @@ impl Drop for ConnectionQuota {
     fn drop(&mut self) {
         let mut users = self.common.users();
         users.connections -= 1;
-        if let Some(of_user) = users.map.get_mut(&self.own.user) {
+        if let Some(of_user) = users.map.get_mut(&self.user) {
             of_user.connections -= 1;
             // Otherwise, the map would grow with every user that ever connected.
             if of_user.connections == 0 {
-                users.map.remove(&self.own.user);
+                users.map.remove(&self.user);
             }
         }
     }
-}
-
-/// The size that counts for the common limit, and for that of the connection. The latter is capped,
-/// so that a very large request can proceed when no other one is in progress. Small requests count
-/// more there, which limits their number.
-fn cost(request_bytes: usize) -> (usize, u32) {
-    let bytes = request_bytes.saturating_add(OVERHEAD_BYTES);
-    let counted = u32::try_from(bytes).unwrap_or(u32::MAX);
-    let least = CONNECTION_BYTES_MAX / CONNECTION_REQUESTS_MAX;
-    (bytes, counted.clamp(least, CONNECTION_BYTES_MAX))
 }
 
 /// The permit of a request. It is given back when dropped, which is when the response is sent.
 #[derive(Debug)]
 pub struct Permit {
-    _permits: [OwnedSemaphorePermit; 2],
-    common: Option<CommonPermit>,
+    _slots: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+    _request: budget::Permit,
+    reply: Reply,
+}
+
+/// The memory for a reply.
+#[derive(Debug)]
+enum Reply {
+    /// It needs none so far, and would take it from this account.
+    Small(Account),
+    Large(budget::Permit),
 }
 
 impl Permit {
-    /// Whether the common limit is reached. Then the request must be refused as busy.
-    pub(super) fn is_busy(&self) -> bool {
-        self.common.is_none()
-    }
-
-    /// Makes the permit large enough for a reply. Returns false if there is no room for it.
+    /// Takes the memory for a reply with this much content. Returns false if there is none.
     pub(super) fn grow_to(&mut self, reply_bytes: usize) -> bool {
-        let Some(permit) = &mut self.common else {
-            return reply_bytes <= OVERHEAD_BYTES;
+        let larger = match &self.reply {
+            Reply::Small(_) if reply_bytes <= SMALL_REPLY_BYTES => return true,
+            Reply::Large(held) if held.covers(reply_bytes) => return true,
+            Reply::Small(account) => account.try_take(reply_bytes),
+            Reply::Large(held) => held.account().try_take(reply_bytes),
         };
 
-        let more = reply_bytes.saturating_sub(permit.bytes);
-        if more == 0 {
-            return true;
-        }
-
-        let free = permit.of.bytes_max / FREE_PART;
-        match permit.of.take(&permit.own, more, free) {
-            Some(mut added) => {
-                // Taken out, so that dropping `added` does not give the bytes back.
-                permit.bytes += std::mem::take(&mut added.bytes);
-                true
-            }
-            None => false,
-        }
+        let Some(larger) = larger else { return false };
+        self.reply = Reply::Large(larger);
+        true
     }
 }
 
@@ -274,128 +212,82 @@ impl Permit {
 mod tests {
     use super::*;
 
-    fn quota(bytes_max: usize, connections_max: usize) -> Arc<Quota> {
-        Arc::new(Quota {
-            bytes_max,
-            ..Quota::new(connections_max)
-        })
+    fn quota(connections_max: usize) -> Arc<Quota> {
+        Arc::new(Quota::new(&Budgets::default(), connections_max))
+    }
+
+    fn try_connect(common: &Arc<Quota>, user: &'static str) -> Option<ConnectionQuota> {
+        ConnectionQuota::open(common.clone(), user.into(), SOCKET_REQUESTS_MAX)
     }
 
     fn connect(common: &Arc<Quota>, user: &'static str) -> ConnectionQuota {
-        ConnectionQuota::new(common.clone(), user.into())
+        try_connect(common, user).unwrap()
     }
 
-    /// Otherwise, one user could make the requests of all others fail.
-    #[test]
-    fn a_user_leaves_room_for_others() {
-        let common = quota(512 * 100, 10);
-        let first = connect(&common, "eve");
-        let mut more: Vec<_> = (1..10).map(|_| connect(&common, "eve")).collect();
-        let with_slot = more.iter().filter(|eve| eve.has_slot()).count();
-        assert_eq!(with_slot, 4, "and the first one");
-        // The others end at once.
-        more.retain(ConnectionQuota::has_slot);
-        let web = connect(&common, "web");
-        assert!(first.has_slot() && web.has_slot());
+    fn take_all(of: &ConnectionQuota, bytes: usize) -> Vec<Permit> {
+        std::iter::from_fn(|| of.try_take(bytes)).collect()
+    }
 
-        let take = |user: &ConnectionQuota| {
-            let requests = std::iter::repeat_with(|| user.try_take(0).unwrap());
-            requests.take_while(|request| !request.is_busy()).collect()
-        };
-        let own: Vec<Permit> = take(&first);
-        assert_eq!(own.len(), 50);
-        assert!(more[0].try_take(0).unwrap().is_busy());
-        let others: Vec<Permit> = take(&web);
-        assert_eq!(others.len(), 25);
-        assert!(!connect(&common, "admin").try_take(0).unwrap().is_busy());
-        drop((own, others, first, more, web));
+    #[test]
+    fn a_user_leaves_connections_for_others() {
+        let common = quota(10);
+
+        let eve: Vec<_> = std::iter::from_fn(|| try_connect(&common, "eve")).collect();
+
+        assert_eq!(eve.len(), 5);
+        assert!(try_connect(&common, "web").is_some());
+        drop(eve);
         assert!(common.users().map.is_empty());
-        assert_eq!(common.bytes.load(Ordering::Relaxed), 0);
     }
 
     /// Otherwise, one user could keep the thread of all connections busy for seconds.
     #[test]
     fn a_user_has_a_limited_number_of_requests_in_progress() {
-        let common = quota(BYTES_MAX, 100);
-        let eve: Vec<_> = (0..10).map(|_| connect(&common, "eve")).collect();
-        let take = |of: &ConnectionQuota| -> Vec<Permit> {
-            std::iter::from_fn(|| of.try_take(0)).collect()
-        };
-        let mut shares: Vec<_> = eve.iter().map(take).collect();
-        let counts: Vec<usize> = shares.iter().map(Vec::len).collect();
-        assert_eq!(counts[..5], [1024, 1024, 1024, 1024, 0]);
+        let common = quota(100);
+        let eve: Vec<_> = (0..5).map(|_| connect(&common, "eve")).collect();
+
+        let mut permits: Vec<_> = eve.iter().map(|eve| take_all(eve, 0)).collect();
+
+        let counts: Vec<usize> = permits.iter().map(Vec::len).collect();
+        assert_eq!(counts, [1024, 1024, 1024, 1024, 0]);
         assert!(connect(&common, "web").try_take(0).is_some());
-        shares[0].pop();
-        assert!(eve[9].try_take(0).is_some());
+        permits[0].pop();
+        assert!(eve[4].try_take(0).is_some());
+
         // Clients without TLS are no users.
         let clients: Vec<_> = (0..5).map(|_| connect(&common, "")).collect();
-        let shares: Vec<_> = clients.iter().map(take).collect();
-        assert!(shares.iter().all(|shares| shares.len() == 1024));
+        let permits: Vec<_> = clients.iter().map(|client| take_all(client, 0)).collect();
+        assert!(permits.iter().all(|permits| permits.len() == 1024));
     }
 
     /// Otherwise, clients that do not read large replies could fill the memory, or stop others.
     #[test]
-    fn permits_grow_while_there_is_capacity() {
-        let common = quota(512 * 100, 10);
-        let eve = connect(&common, "eve");
-        let web = connect(&common, "web");
-        let mut shares = Vec::new();
-        let mut grown = |user: &ConnectionQuota| {
-            let replies = (0..100).filter(|_| {
-                shares.push(user.try_take(0).unwrap());
-                // The second call changes nothing.
-                let mut grow = || {
-                    shares
-                        .last_mut()
-                        .is_some_and(|permit| permit.grow_to(5 * 512))
-                };
-                grow() && grow()
-            });
-            let count = replies.count();
-            shares.retain(|permit| {
-                permit
-                    .common
-                    .as_ref()
-                    .is_some_and(|permit| permit.bytes > 512)
-            });
-            count
-        };
-        assert_eq!((grown(&eve), grown(&web)), (7, 4));
-        assert!(!eve.try_take(0).unwrap().is_busy());
-        drop(shares);
-        assert_eq!(common.bytes.load(Ordering::Relaxed), 0);
-    }
+    fn unread_replies_stop_only_further_large_replies_of_their_user() {
+        let common = quota(10);
+        let (eve, web) = (connect(&common, "eve"), connect(&common, "web"));
+        let mut unread = take_all(&eve, 0);
 
-    #[test]
-    fn requests_above_the_common_limit_are_refused_as_busy() {
-        let common = quota(2000, 10);
-        let one = connect(&common, "");
-        let other = connect(&common, "");
-        let first = one.try_take(488).unwrap();
-        let second = other.try_take(488).unwrap();
-        assert!(!first.is_busy() && !second.is_busy());
-        let refused = one.try_take(0).unwrap();
-        assert!(refused.is_busy());
-        drop((first, refused));
-        assert!(!other.try_take(488).unwrap().is_busy());
-        drop(second);
-        assert_eq!(common.bytes.load(Ordering::Relaxed), 0);
+        unread.retain_mut(|permit| permit.grow_to(1 << 20));
+
+        assert_eq!(unread.len(), 127);
+        assert!(unread[0].grow_to(1 << 20), "it has this memory already");
+        assert!(eve.try_take(1 << 20).unwrap().grow_to(100));
+        assert!(web.try_take(1 << 20).unwrap().grow_to(1 << 20));
     }
 
     #[tokio::test]
-    async fn a_connection_at_its_limit_waits_for_its_responses() {
-        let quota = Arc::new(connect(&quota(BYTES_MAX, 10), ""));
-        // It is larger than the limit, but must not wait forever.
-        let first = quota.try_take(1 << 30).unwrap();
-        assert!(first.is_busy(), "the common limit is reached too");
-        assert!(quota.try_take(0).is_none());
-        let waiting = tokio::spawn({
-            let quota = quota.clone();
-            async move { quota.take(0).await }
-        });
+    async fn a_connection_at_its_share_waits_for_its_responses() {
+        let common = quota(10);
+        let quota = Arc::new(connect(&common, ""));
+        let mut in_progress = take_all(&quota, 2 << 20);
+        assert_eq!(in_progress.len(), 31);
+        assert!(connect(&common, "").try_take(2 << 20).is_some());
+
+        let waiting = tokio::spawn(async move { quota.take(2 << 20).await });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
-        drop(first);
-        assert!(!waiting.await.unwrap().unwrap().is_busy());
+
+        in_progress.pop();
+        waiting.await.unwrap();
     }
 }

@@ -69,6 +69,13 @@ impl<S: Service> Responder<S> {
         self.outgoing.is_closed()
     }
 
+    /// Takes the memory for a reply that has to wait before it is complete. Returns false if there
+    /// is none.
+    #[must_use]
+    pub fn reserve(&mut self, content_bytes: usize) -> bool {
+        self.permit.grow_to(content_bytes)
+    }
+
     /// Sends the response.
     pub fn send(self, header: Header, body: Result<Reply<S::Protocol>, ErrorOf<S>>) {
         self.respond(PreparedResponse::Response(Response { header, body }));
@@ -98,8 +105,7 @@ impl<S: Service> Responder<S> {
     }
 }
 
-/// About how much memory the content of a response takes. Other requests have counted their largest
-/// reply already.
+/// About how much memory the content of a response takes.
 fn content_bytes<S: Service>(response: &PreparedResponse<S::Protocol>) -> usize {
     match response {
         PreparedResponse::Applied(_, output) => output.byte_count(),
@@ -107,6 +113,10 @@ fn content_bytes<S: Service>(response: &PreparedResponse<S::Protocol>) -> usize 
             body: Ok(Reply::App(reply)),
             ..
         }) => S::content_bytes(reply),
+        PreparedResponse::Response(Response {
+            body: Ok(Reply::Backup(chunk)),
+            ..
+        }) => chunk.bytes.len(),
         PreparedResponse::Response(_) => 0,
     }
 }

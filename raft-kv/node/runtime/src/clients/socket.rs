@@ -13,6 +13,7 @@ use tracing::debug;
 
 use super::connection::{Arrived, Connection, End, Source};
 use super::metrics::Traffic;
+use super::quota::SOCKET_REQUESTS_MAX;
 use super::requests::RequestQueue;
 use super::responder::{Held, Outgoing};
 use super::{Clients, admission};
@@ -43,7 +44,8 @@ pub(crate) async fn serve<S: Service>(
     tokio::spawn(sending);
 
     let caller = identify(&link);
-    let Some(connection) = Connection::open(clients, inbox, caller, outgoing).await else {
+    let opened = Connection::open(clients, inbox, caller, outgoing, SOCKET_REQUESTS_MAX);
+    let Some(connection) = opened.await else {
         return link.sender.close();
     };
 
@@ -248,8 +250,9 @@ mod tests {
     /// Otherwise, a user with many connections could keep a large value in each of their queues.
     #[test]
     fn a_large_response_counts_until_it_is_sent() {
-        let quota = ConnectionQuota::new(Arc::new(Quota::new(1)), Bytes::new());
-        let is_free = || quota.try_take(1 << 30).is_some();
+        let common = Arc::new(Quota::new(&raft_node_budget::Budgets::default(), 1));
+        let quota = ConnectionQuota::open(common, Bytes::new(), 1).unwrap();
+        let is_free = || quota.is_idle(1);
         let held = || Held::<crate::AnyService>::Request(quota.try_take(0).unwrap(), None);
         let large = Bytes::from(vec![7; HOLD_FROM_BYTES]);
         let mut body = vec![Bytes::from_static(b"head"), large.clone()];

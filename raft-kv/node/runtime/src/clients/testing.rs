@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft_node_budget::Budgets;
 use tokio::sync::mpsc;
 
-use super::quota::{ConnectionQuota, Quota};
+use super::quota::{ConnectionQuota, Quota, SOCKET_REQUESTS_MAX};
 use super::responder::{Outgoing, Outlet, Responder};
 use crate::service::Service;
 
@@ -23,12 +24,15 @@ impl<S: Service> TestConnection<S> {
         Self::of_user(Bytes::new())
     }
 
+    #[expect(clippy::missing_panics_doc, reason = "only if an invariant is broken")]
     pub fn of_user(user: Bytes) -> Self {
+        let common = Arc::new(Quota::new(&Budgets::default(), 1));
+        let quota = ConnectionQuota::open(common, user, SOCKET_REQUESTS_MAX);
         let (outlet, responses) = mpsc::unbounded_channel();
         Self {
             outlet,
             responses,
-            quota: ConnectionQuota::new(Arc::new(Quota::new(1)), user),
+            quota: quota.expect("the first connection is allowed"),
         }
     }
 
@@ -43,7 +47,7 @@ impl<S: Service> TestConnection<S> {
 
     /// Whether no request holds a part of the quota.
     pub fn is_free(&self) -> bool {
-        self.quota.try_take(1 << 30).is_some()
+        self.quota.is_idle(SOCKET_REQUESTS_MAX)
     }
 }
 

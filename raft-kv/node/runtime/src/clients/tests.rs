@@ -23,8 +23,11 @@ fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
     }
     let unread: Vec<_> = std::iter::from_fn(|| connection.responses.try_recv().ok()).collect();
     let errors = unread.iter().filter_map(|all| all.response.error());
-    // The commands were applied.
-    assert_eq!(errors.collect::<Vec<_>>(), [&RequestError::Unknown; 104]);
+    // A client gets less than half of the 256 MiB for replies. All commands were applied.
+    assert_eq!(
+        errors.collect::<Vec<_>>(),
+        [&RequestError::Unknown; 200 - 127]
+    );
 
     drop(unread);
     connection.responder(7).respond(applied());

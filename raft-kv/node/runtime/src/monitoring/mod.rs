@@ -18,6 +18,7 @@ use tokio::time::Instant;
 pub use crate::clients::metrics::{Kind, KindMetrics, Traffic, TrafficMetrics};
 pub use histogram::{AtomicHistogram, Histogram};
 pub use log_tail::LogTail;
+pub use raft_node_budget::BudgetMetrics;
 
 /// Sends a question to the node loop. The question is dropped if the loop has ended.
 pub type SendRequest = Arc<dyn Fn(MonitorRequest) + Send + Sync>;
@@ -131,6 +132,7 @@ pub struct NodeMetrics {
     pub lacks_entries: bool,
     pub sessions: usize,
     pub traffic: TrafficMetrics,
+    pub budgets: Vec<BudgetMetrics>,
     /// The metrics of the service.
     pub gauges: Vec<Gauge>,
 }

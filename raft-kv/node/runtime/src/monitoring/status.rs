@@ -138,6 +138,7 @@ pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
                 standby: standbys.contains(&member),
                 match_index,
                 silent_ms,
+                has_full_disk: peer.is_some_and(|peer| peer.full),
             }
         })
         .collect()

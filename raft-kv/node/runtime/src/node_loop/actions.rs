@@ -24,7 +24,6 @@ impl<S: Service> NodeLoop<S> {
                 }
                 self.parts.peers.send(to, &message);
             }
-            Action::CloseBulk { to } => self.parts.peers.close_bulk(to),
             Action::Persist(job) => self.persist(job)?,
             Action::Fetch(job) => self.parts.threads.fetches.submit(job),
             Action::Work(job) => self.parts.threads.workers.submit(Task::Job(job)),

@@ -272,6 +272,7 @@ impl<S: Service> NodeLoop<S> {
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
             sessions: replica.machine().session_count(),
             traffic: self.parts.clients.traffic.metrics(),
+            budgets: self.parts.clients.budgets.metrics(),
             gauges: self.parts.clients.service.gauges(replica, self.state_size),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_core::Boot;
-use raft_net_tcp::{CloseReason, Frame, HEADER_BYTES, Link, Refusal, Role};
+use raft_net_tcp::{CloseReason, Frame, HEADER_BYTES, Link, Refusal};
 use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::{PeerEvent, PeerMessage, convert};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -37,7 +37,7 @@ pub(crate) async fn serve_peer(
         return;
     };
 
-    if let Some(event) = disconnected_event(link.hello.role, &link.hello.identity, &reason) {
+    if let Some(event) = disconnected_event(&link.hello.identity, &reason) {
         // This fails only if the node has stopped.
         let _ = peers.send(QueuedPeerEvent::small(event)).await;
     }
@@ -118,9 +118,11 @@ fn peer_address(address: String, remote: IpAddr) -> Option<String> {
 }
 
 /// Returns an event if the end of a connection suggests that the peer's process has ended. A silent
-/// connection does not: the silence may be shorter than an election timeout.
+/// connection does not.
+///
+/// Both connections of a peer report it. Otherwise, its last append could arrive after the report,
+/// and would look like a sign of life.
 pub fn disconnected_event(
-    role: Role,
     named: &raft_net_tcp::ProcessIdentity,
     reason: &CloseReason,
 ) -> Option<PeerEvent> {
@@ -131,8 +133,7 @@ pub fn disconnected_event(
             | CloseReason::Remote(Refusal::Finished)
             | CloseReason::Io(ErrorKind::ConnectionReset)
     );
-    // The extra connection for bulk data also ends when it is not needed any more.
-    (role == Role::Peer && ended).then(|| PeerEvent::Disconnected {
+    ended.then(|| PeerEvent::Disconnected {
         from: convert::member_from_net(named),
     })
 }
@@ -186,26 +187,15 @@ mod tests {
     #[test]
     fn only_the_end_of_a_process_counts_as_disconnected() {
         let identity = raft_net_tcp::ProcessIdentity::default();
-        let is_reported = |role, reason| disconnected_event(role, &identity, &reason).is_some();
-        assert!(is_reported(Role::Peer, CloseReason::Ended));
-        assert!(is_reported(
-            Role::Peer,
-            CloseReason::Io(ErrorKind::ConnectionReset)
-        ));
-        assert!(is_reported(
-            Role::Peer,
-            CloseReason::Truncated { have: 1, need: 9 }
-        ));
-        assert!(is_reported(
-            Role::Peer,
-            CloseReason::Remote(Refusal::Finished)
-        ));
+        let is_reported = |reason| disconnected_event(&identity, &reason).is_some();
+
+        assert!(is_reported(CloseReason::Ended));
+        assert!(is_reported(CloseReason::Io(ErrorKind::ConnectionReset)));
+        assert!(is_reported(CloseReason::Truncated { have: 1, need: 9 }));
+        assert!(is_reported(CloseReason::Remote(Refusal::Finished)));
+
         let after = Duration::from_millis(500);
-        assert!(!is_reported(Role::Peer, CloseReason::Silence { after }));
-        assert!(!is_reported(
-            Role::Peer,
-            CloseReason::Remote(Refusal::Silence)
-        ));
-        assert!(!is_reported(Role::PeerBulk, CloseReason::Ended));
+        assert!(!is_reported(CloseReason::Silence { after }));
+        assert!(!is_reported(CloseReason::Remote(Refusal::Silence)));
     }
 }

@@ -20,6 +20,10 @@ use tracing::trace;
 
 use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 
+/// More failures of the connection for bulk data are a problem of their own. Fewer may be from an
+/// outage that the main connection has just overcome.
+const BULK_FAILURES_MAX: u64 = 3;
+
 /// How a node connects to others.
 #[derive(Clone)]
 pub(crate) struct Dialer {
@@ -83,8 +87,6 @@ pub(crate) struct Peers {
     listed: NodeAddresses,
     /// On the leader: the members that are not bound to a data directory yet.
     unstarted: BTreeSet<NodeId>,
-    /// Extra connections for the blocks that members fetch, so that these delay no heartbeats.
-    bulk: BTreeMap<NodeId, Peer>,
     /// Totals of the connections that this node has closed.
     closed: BTreeMap<NodeId, Sent>,
     /// The last connections that [`connected_without_cluster`](Self::connected_without_cluster) has
@@ -125,7 +127,6 @@ impl Peers {
             announced: NodeAddresses::new(),
             listed,
             unstarted: BTreeSet::new(),
-            bulk: BTreeMap::new(),
             closed: BTreeMap::new(),
             seen: BTreeMap::new(),
         }
@@ -138,13 +139,12 @@ impl Peers {
         nodes: &NodeAddresses,
     ) -> Result<(), raft_net_tcp::NetworkConfigError> {
         self.peers.retain(|node, _| nodes.contains_key(node));
-        self.bulk.retain(|node, _| nodes.contains_key(node));
         self.announced.retain(|node, _| nodes.contains_key(node));
         self.addresses = nodes.clone();
 
         for &node in nodes.keys().filter(|node| **node != self.me) {
             if !self.peers.contains_key(&node) {
-                let peer = self.dial(node, Role::Peer)?;
+                let peer = self.dial(node)?;
                 self.peers.insert(node, peer);
             }
             // Also for a known node, because its address may have changed.
@@ -192,28 +192,25 @@ impl Peers {
     /// the membership disconnects no node that can be reached at another one. But an
     /// unstarted member has no identity yet: only its address tells it from a removed node.
     fn update_addresses(&self, node: NodeId) {
-        let Some(first) = self.address(node) else {
+        let (Some(first), Some(peer)) = (self.address(node), self.peers.get(&node)) else {
             return;
         };
 
-        for peer in [self.peers.get(&node), self.bulk.get(&node)] {
-            let Some(peer) = peer else { continue };
-            let mut others: Vec<String> = Vec::new();
-            // An override is used alone, so that no connection bypasses the proxy of a test.
-            if !self.overrides.contains_key(&node.0) && !self.unstarted.contains(&node) {
-                // An address that works is kept, even if no list contains it.
-                let connected = peer.status().borrow().connected.clone();
-                let answers_at = connected.map(|to| to.address.clone());
-                let known = [self.announced.get(&node), self.listed.get(&node)];
-                for address in known.into_iter().flatten().cloned().chain(answers_at) {
-                    if address != first && !others.contains(&address) {
-                        others.push(address);
-                    }
+        let mut others: Vec<String> = Vec::new();
+        // An override is used alone, so that no connection bypasses the proxy of a test.
+        if !self.overrides.contains_key(&node.0) && !self.unstarted.contains(&node) {
+            // An address that works is kept, even if no list contains it.
+            let connected = peer.status().borrow().connected.clone();
+            let answers_at = connected.map(|to| to.address.clone());
+            let known = [self.announced.get(&node), self.listed.get(&node)];
+            for address in known.into_iter().flatten().cloned().chain(answers_at) {
+                if address != first && !others.contains(&address) {
+                    others.push(address);
                 }
             }
-
-            peer.set_addresses(first, others);
         }
+
+        peer.set_addresses(first, others);
     }
 
     /// The address to try first.
@@ -224,52 +221,34 @@ impl Peers {
             .map(String::as_str)
     }
 
-    fn dial(&self, node: NodeId, role: Role) -> Result<Peer, raft_net_tcp::NetworkConfigError> {
+    fn dial(&self, node: NodeId) -> Result<Peer, raft_net_tcp::NetworkConfigError> {
         let address = self.address(node).unwrap_or_default();
         let dial = self
             .dialer
-            .dial(role)
+            .dial(Role::Peer)
             .expect_node(node.0)
             .policy(SharedHandshakePolicy(self.dialer.handshake.clone()));
 
-        // Newer Raft messages replace older ones, but a member needs its first blocks first.
-        let overflow = match role {
-            Role::PeerBulk => Overflow::Reject,
-            _ => Overflow::DropOldest,
-        };
-        Peer::spawn(address, dial, overflow, self.seed ^ node.0)
+        let peer = Peer::spawn(address, dial, Overflow::DropOldest, self.seed ^ node.0)?;
+        // Any node may become the leader, and then sends appends at once.
+        peer.open_bulk();
+        Ok(peer)
     }
 
     /// Sends a message. The replica tolerates its loss.
-    pub(crate) fn send(&mut self, to: NodeId, message: &PeerMessage) {
-        let bulk = message.is_bulk();
-        if bulk && !self.bulk.contains_key(&to) {
-            if self.address(to).is_none() {
-                return;
-            }
-            match self.dial(to, Role::PeerBulk) {
-                Ok(peer) => {
-                    self.bulk.insert(to, peer);
-                    self.update_addresses(to);
-                }
-                // Cannot happen: only invalid settings cause an error, and they were checked at the
-                // start.
-                Err(error) => return tracing::error!(%error, "cannot connect to a peer"),
-            }
-        }
+    pub(crate) fn send(&self, to: NodeId, message: &PeerMessage) {
+        let Some(peer) = self.peers.get(&to) else {
+            return;
+        };
 
-        let peers = if bulk { &self.bulk } else { &self.peers };
-        let Some(peer) = peers.get(&to) else { return };
         let (kind, body) = message.encode();
-        if let Err(error) = peer.try_send(kind, 0, body) {
+        let queued = if message.is_bulk() {
+            peer.try_send_bulk(kind, 0, body)
+        } else {
+            peer.try_send(kind, 0, body)
+        };
+        if let Err(error) = queued {
             trace!(%to, kind, %error, "a message was not sent");
-        }
-    }
-
-    /// Closes the extra connection to a node.
-    pub(crate) fn close_bulk(&mut self, to: NodeId) {
-        if let Some(peer) = self.bulk.remove(&to) {
-            self.closed.entry(to).or_default().add(&peer);
         }
     }
 
@@ -279,9 +258,6 @@ impl Peers {
             // A metric that counts must never decrease, so closed connections still count.
             let mut sent = self.closed.get(&node).copied().unwrap_or_default();
             sent.add(peer);
-            if let Some(bulk) = self.bulk.get(&node) {
-                sent.add(bulk);
-            }
             (node, sent)
         })
     }
@@ -445,11 +421,13 @@ impl Peers {
 
 /// Why there is no connection to a peer. Leaves out the address, which the status shows already.
 fn connection_error(peer: &Peer) -> Option<String> {
-    let status = peer.status();
-    let status = status.borrow();
-    if status.connected.is_some() {
-        return None;
-    }
+    let (main, bulk) = (peer.status(), peer.bulk_status());
+    let (main, bulk) = (main.borrow(), bulk.borrow());
+    let status = match main.connected {
+        None => &main,
+        Some(_) if bulk.connected.is_none() && bulk.failures > BULK_FAILURES_MAX => &bulk,
+        Some(_) => return None,
+    };
 
     // Without an error, the first attempt has not ended yet.
     Some(match status.last_error.as_ref()? {

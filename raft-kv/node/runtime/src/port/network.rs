@@ -12,15 +12,9 @@ use crate::system;
 /// file stops it.
 const FILES_RESERVED: u64 = 200;
 
-/// The least time for an attempt to connect with TLS or a tunnel, which take more round trips.
-const TLS_CONNECT_MAX: Duration = Duration::from_millis(500);
-
 /// Network settings for a node. Its storage keeps at most `open_files` files open.
 pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp::NetworkConfig {
     let mut net = network(config.election_timeout, config.heartbeat);
-    if config.authenticates() {
-        net.connect_timeout = net.connect_timeout.max(TLS_CONNECT_MAX);
-    }
     let open_files_max = system::open_files_max().unwrap_or(1 << 20);
     let open_files = open_files.min(open_files_max / 4);
     limit_sockets(&mut net, open_files_max - open_files);
@@ -37,12 +31,13 @@ fn limit_sockets(net: &mut raft_net_tcp::NetworkConfig, open_files_max: u64) {
     net.pending_handshakes_max = net.pending_handshakes_max.min(sockets / 8);
 }
 
-/// Network settings that fit the node's times. A silent connection is closed after half an election
-/// timeout, and a peer that returns is found within two heartbeat intervals.
+/// Network settings that fit the node's times. A silent connection is closed after two election
+/// timeouts, and a peer that returns is found within two heartbeat intervals.
 pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp::NetworkConfig {
     let mut net = raft_net_tcp::NetworkConfig::default();
 
-    let silence = (election_timeout / 2).max(Duration::from_millis(30));
+    // On a full link, TCP may have to repeat a packet several times. Failover does not wait for this.
+    let silence = election_timeout * 2;
     for role in [&mut net.peer, &mut net.bulk] {
         role.silence_timeout = silence;
         role.ping_interval = silence / 3;
@@ -55,8 +50,7 @@ pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp:
     net.client.receive_queue_bytes = 64 << 10;
 
     let soon = (heartbeat * 2).max(Duration::from_millis(20));
-    // This time includes the handshake, which takes longer with TLS.
-    net.connect_timeout = soon.max(Duration::from_millis(200));
+    net.connect_timeout = net.connect_timeout.max(election_timeout);
     net.backoff = Backoff {
         min: Duration::from_millis(10).min(soon),
         max: soon,
@@ -67,22 +61,6 @@ pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp:
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Otherwise, nodes with short election timeouts could not connect over a slow network.
-    #[test]
-    fn an_attempt_to_connect_has_time_for_tls() {
-        let config = NodeConfig {
-            heartbeat: Duration::from_millis(20),
-            ..NodeConfig::new(1, "", [(1, "127.0.0.1:1")])
-        };
-        let limit = |tls: bool| {
-            let mut config = config.clone();
-            config.tls_dir = tls.then(|| "certificates".into());
-            network_with(&config, 0).connect_timeout
-        };
-        assert_eq!(limit(false), Duration::from_millis(200));
-        assert_eq!(limit(true), Duration::from_millis(500));
-    }
 
     #[test]
     fn connections_leave_files_for_the_log_and_for_other_nodes() {

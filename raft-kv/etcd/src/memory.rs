@@ -1,0 +1,192 @@
+//! The memory that the clients of the etcd API may take. `docs/flow-control.md` has the design.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_node_budget::{Account, Budget, Budgets, Permit};
+use tokio::time::sleep;
+
+/// About how much memory an open request takes, with a small message and a small response.
+pub(crate) const REQUEST_BYTES: usize = 8 << 10;
+/// The same for an open stream, with its task and one watch.
+pub(crate) const STREAM_BYTES: usize = 24 << 10;
+
+/// How often a connection is checked for a stall.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// A client that reads this much between two checks is only slow. Pings alone are much less.
+const PROGRESS_BYTES_MIN: u64 = 16 << 10;
+
+/// The budgets of the etcd API.
+#[derive(Clone, Debug)]
+pub struct EtcdBudgets {
+    requests: Arc<Budget>,
+    replies: Arc<Budget>,
+    streams: Arc<Budget>,
+}
+
+impl EtcdBudgets {
+    /// Adds them to the budgets of a node.
+    pub fn new(node: &Budgets) -> Self {
+        Self {
+            requests: node.add("etcd_requests", 512 << 20),
+            replies: node.add("etcd_replies", 256 << 20),
+            streams: node.add("etcd_streams", 1 << 30),
+        }
+    }
+}
+
+/// What one connection holds.
+pub(crate) struct Accounts {
+    pub(crate) requests: Account,
+    pub(crate) replies: Account,
+    pub(crate) streams: Account,
+    pub(crate) unread: Arc<Unread>,
+}
+
+impl Accounts {
+    pub(crate) fn new(budgets: &EtcdBudgets) -> Self {
+        Self {
+            requests: Account::new(&budgets.requests),
+            replies: Account::new(&budgets.replies),
+            streams: Account::new(&budgets.streams),
+            unread: Arc::default(),
+        }
+    }
+}
+
+/// Counts the large messages of a connection, to notice when its client has stalled.
+#[derive(Debug, Default)]
+pub(crate) struct Unread {
+    begun: AtomicU64,
+    ended: AtomicU64,
+}
+
+impl Unread {
+    /// Waits until a large message has waited from one check to the next, and the client has read
+    /// next to nothing meanwhile. `written` counts the bytes that the socket has taken.
+    pub(crate) async fn stalls(&self, written: &AtomicU64) {
+        loop {
+            let (begun, ended) = (self.begun.load(Relaxed), self.ended.load(Relaxed));
+            let written_before = written.load(Relaxed);
+            sleep(STALL_CHECK_INTERVAL).await;
+
+            let is_waiting = begun > ended && self.ended.load(Relaxed) == ended;
+            if is_waiting && written.load(Relaxed) - written_before < PROGRESS_BYTES_MIN {
+                return;
+            }
+        }
+    }
+}
+
+/// A large message counts as unread until this is dropped.
+pub(crate) struct UnreadMessage(Arc<Unread>);
+
+impl Drop for UnreadMessage {
+    fn drop(&mut self) {
+        self.0.ended.fetch_add(1, Relaxed);
+    }
+}
+
+/// From where the large messages for a client take their memory.
+#[derive(Clone)]
+pub(crate) struct Memory {
+    pub(crate) account: Account,
+    pub(crate) unread: Arc<Unread>,
+}
+
+impl Memory {
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+        let permit = self.account.try_take(bytes)?;
+        let unread = self.unread.clone();
+        Some(Reservation { permit, unread })
+    }
+
+    pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
+        let permit = self.account.take(bytes).await;
+        let unread = self.unread.clone();
+        Reservation { permit, unread }
+    }
+
+    /// Counts a large message that needs no memory of its own.
+    pub(crate) fn count_unread(&self) -> UnreadMessage {
+        self.unread.begun.fetch_add(1, Relaxed);
+        UnreadMessage(self.unread.clone())
+    }
+}
+
+/// The memory for a large message.
+pub(crate) struct Reservation {
+    permit: Permit,
+    unread: Arc<Unread>,
+}
+
+impl Reservation {
+    pub(crate) fn covers(&self, bytes: usize) -> bool {
+        self.permit.covers(bytes)
+    }
+
+    /// Lets a message keep the memory until all of it is sent.
+    pub(crate) fn hold(self, message: Bytes) -> Bytes {
+        self.unread.begun.fetch_add(1, Relaxed);
+        holding(message, (self.permit, UnreadMessage(self.unread)))
+    }
+}
+
+/// Returns data that keeps `held` until it is sent or dropped.
+pub(crate) fn holding(data: Bytes, held: impl Send + 'static) -> Bytes {
+    struct Holding<T>(Bytes, T);
+
+    impl<T> AsRef<[u8]> for Holding<T> {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    Bytes::from_owner(Holding(data, held))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    pub(crate) fn memory() -> Memory {
+        let accounts = Accounts::new(&EtcdBudgets::new(&Budgets::default()));
+        Memory {
+            account: accounts.replies,
+            unread: accounts.unread,
+        }
+    }
+
+    /// Whether a client is found to stall that reads this number of bytes a second.
+    async fn stalls(memory: &Memory, rate: u64) -> bool {
+        let written = AtomicU64::new(0);
+        let reading = async {
+            loop {
+                sleep(Duration::from_secs(1)).await;
+                written.fetch_add(rate, Relaxed);
+            }
+        };
+
+        tokio::select! {
+            stalled = timeout(10 * STALL_CHECK_INTERVAL, memory.unread.stalls(&written)) => stalled.is_ok(),
+            () = reading => unreachable!(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_client_that_reads_next_to_nothing_of_a_large_message_stalls() {
+        let memory = memory();
+        assert!(!stalls(&memory, 0).await, "it is idle");
+
+        let message = memory.reserve(1 << 20).await.hold(Bytes::new());
+        assert!(!stalls(&memory, 1000).await, "it is slow");
+        assert!(stalls(&memory, 17).await, "it only answers pings");
+
+        drop(message);
+        assert!(!stalls(&memory, 0).await);
+    }
+}

@@ -1,0 +1,112 @@
+//! Works on many requests of a stream at the same time, and returns their results in order.
+//!
+//! So requests that wait for a confirmation share it, instead of taking a round trip each.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
+use prost::Message;
+use raft_node_budget::Permit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::Call;
+use crate::error::Status;
+use crate::requests::Requests;
+
+/// The most requests that the streams of a connection have in progress, besides one of each stream.
+/// Other connections get their turn after these.
+pub(crate) const RUNNING_MAX: usize = 4096;
+
+/// The requests of a stream. `start` begins the work on one.
+pub(crate) struct Pipeline<R, S, F: Future> {
+    requests: Requests,
+    start: S,
+    running: FuturesOrdered<F>,
+    /// See [`RUNNING_MAX`].
+    window: Arc<Semaphore>,
+    /// What each running request holds. The stream has paid for one.
+    held: VecDeque<Option<(OwnedSemaphorePermit, Permit)>>,
+    /// The next request, while there is no capacity for it.
+    waiting: Option<R>,
+    /// How the requests have ended. It counts after the results of all of them.
+    end: Option<Result<(), Status>>,
+}
+
+impl<R, S, F, T> Pipeline<R, S, F>
+where
+    R: Message + Default,
+    S: FnMut(R) -> F,
+    F: Future<Output = Result<T, Status>>,
+{
+    pub(crate) fn new(call: &Call, requests: Requests, start: S) -> Self {
+        Self {
+            requests,
+            start,
+            running: FuturesOrdered::new(),
+            window: call.connection.stream_messages.clone(),
+            held: VecDeque::new(),
+            waiting: None,
+            end: None,
+        }
+    }
+
+    /// The next result. None if the client has sent all of its requests, and has all results.
+    /// Dropping the future loses nothing.
+    pub(crate) async fn next(&mut self) -> Result<Option<T>, Status> {
+        let result = loop {
+            self.start_waiting();
+
+            if self.waiting.is_some() || self.end.is_some() {
+                match self.requests.receive_during(self.running.next()).await {
+                    Some(result) => break result,
+                    None => return self.end.clone().unwrap_or(Ok(())).map(|()| None),
+                }
+            }
+
+            tokio::select! {
+                biased;
+                Some(result) = self.running.next() => break result,
+                request = self.requests.next() => match request {
+                    Ok(Some(request)) => self.waiting = Some(request),
+                    Ok(None) => self.end = Some(Ok(())),
+                    Err(error) => self.end = Some(Err(error)),
+                },
+            }
+        };
+
+        self.held.pop_front();
+        result.map(Some)
+    }
+
+    /// Waits for something else. The requests that arrive meanwhile are kept.
+    pub(crate) async fn receive_during<U>(&mut self, other: impl Future<Output = U>) -> U {
+        self.requests.receive_during(other).await
+    }
+
+    fn start_waiting(&mut self) {
+        let Some(request) = self.waiting.take() else {
+            return;
+        };
+
+        let is_first = self.running.is_empty();
+        let mut held = None;
+        // A stream whose client does not read keeps its places, so it must leave some for others.
+        let has_share_left = self.running.len() < RUNNING_MAX / 2;
+        if !is_first
+            && has_share_left
+            && let Ok(place) = self.window.clone().try_acquire_owned()
+        {
+            let bytes = size_of::<F>() + request.encoded_len();
+            held = Some(place).zip(self.requests.account().try_take(bytes));
+        }
+
+        if is_first || held.is_some() {
+            self.held.push_back(held);
+            self.running.push_back((self.start)(request));
+        } else {
+            self.waiting = Some(request);
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Encodes the response to a range. Lists are most of the work for Kubernetes, and the general code
+//! of `prost` needs three times as long for each key.
+
+use bytes::Bytes;
+use prost::Message;
+use prost::encoding::WireType;
+
+use crate::body::{HEAD_BYTES, put_frame};
+use crate::proto::etcdserverpb::{KeyValue, RangeResponse};
+
+/// The number of `RangeResponse::kvs` in etcd's definition.
+const KVS_FIELD: u8 = 2;
+
+/// Like [`frame_of_length`](crate::body::frame_of_length).
+pub(crate) fn frame(mut response: RangeResponse, length: usize) -> Bytes {
+    // Fields may come in any order.
+    let kvs = std::mem::take(&mut response.kvs);
+    let mut out = Vec::with_capacity(HEAD_BYTES + length);
+    put_frame(&mut out, &response, length);
+
+    for kv in &kvs {
+        put_field(
+            &mut out,
+            KVS_FIELD,
+            WireType::LengthDelimited,
+            kv.encoded_len() as u64,
+        );
+        put_key_value(&mut out, kv);
+    }
+    assert_eq!(
+        out.len(),
+        HEAD_BYTES + length,
+        "the head has another length"
+    );
+    out.into()
+}
+
+fn put_key_value(out: &mut Vec<u8>, kv: &KeyValue) {
+    put_bytes(out, 1, &kv.key);
+    put_number(out, 2, kv.create_revision);
+    put_number(out, 3, kv.mod_revision);
+    put_number(out, 4, kv.version);
+    put_bytes(out, 5, &kv.value);
+    put_number(out, 6, kv.lease);
+}
+
+fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
+    if !bytes.is_empty() {
+        put_field(out, field, WireType::LengthDelimited, bytes.len() as u64);
+        out.extend_from_slice(bytes);
+    }
+}
+
+fn put_number(out: &mut Vec<u8>, field: u8, number: i64) {
+    if number != 0 {
+        put_field(out, field, WireType::Varint, number.cast_unsigned());
+    }
+}
+
+/// Adds the tag of a field below 16, and a number: its value or its length.
+#[inline]
+fn put_field(out: &mut Vec<u8>, field: u8, wire_type: WireType, mut number: u64) {
+    out.push(field << 3 | wire_type as u8);
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb::ResponseHeader;
+
+    #[test]
+    fn prost_decodes_the_same_response() {
+        let kv = |(number, bytes): (i64, usize)| KeyValue {
+            key: vec![b'k'; bytes / 2].into(),
+            create_revision: number,
+            mod_revision: number / 2,
+            version: number / 3,
+            value: vec![b'v'; bytes].into(),
+            lease: -number,
+        };
+        let cases = [(0, 0), (1, 1), (127, 127), (128, 128), (i64::MAX, 70_000)];
+        let response = RangeResponse {
+            header: Some(ResponseHeader::default()),
+            kvs: cases.map(kv).into(),
+            more: true,
+            count: 9,
+        };
+
+        let encoded = frame(response.clone(), response.encoded_len());
+
+        let decoded = RangeResponse::decode(encoded.slice(HEAD_BYTES..));
+        assert_eq!(decoded, Ok(response));
+    }
+}

@@ -1,0 +1,332 @@
+#![doc = include_str!("../README.md")]
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use raft_node_protocol::access::{has_limited_share, is_fair};
+use tokio::sync::oneshot;
+use tracing::warn;
+
+/// What each connection may always hold, in bytes. It is in addition to the size of the budget.
+pub const ALLOWANCE_BYTES: usize = 64 << 10;
+
+/// The user for all clients that have not proven who they are. No real user has this name.
+pub const STRANGERS: Bytes = Bytes::from_static(b"?");
+
+/// The least time between two warnings about one budget.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// All budgets of a node.
+#[derive(Debug, Default)]
+pub struct Budgets(Mutex<Vec<Arc<Budget>>>);
+
+impl Budgets {
+    /// Creates a budget of this size. Metrics and warnings have its name.
+    pub fn add(&self, name: &'static str, size_bytes: usize) -> Arc<Budget> {
+        let budget = Arc::new(Budget {
+            name,
+            size_bytes,
+            state: Mutex::default(),
+        });
+        lock(&self.0).push(budget.clone());
+        budget
+    }
+
+    /// The present state of each budget.
+    pub fn metrics(&self) -> Vec<BudgetMetrics> {
+        let metrics = |budget: &Arc<Budget>| {
+            let state = lock(&budget.state);
+            BudgetMetrics {
+                name: budget.name,
+                size_bytes: budget.size_bytes as u64,
+                used_bytes: state.used_bytes as u64,
+                shortages: state.shortages,
+            }
+        };
+        lock(&self.0).iter().map(metrics).collect()
+    }
+}
+
+/// The state of a budget at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct BudgetMetrics {
+    /// See [`Budgets::add`].
+    pub name: &'static str,
+    /// The most that connections can hold beyond their allowances.
+    pub size_bytes: u64,
+    /// What they hold of it.
+    pub used_bytes: u64,
+    /// How often memory was refused, or had to be waited for.
+    pub shortages: u64,
+}
+
+/// An amount of memory for one purpose.
+#[derive(Debug)]
+pub struct Budget {
+    name: &'static str,
+    size_bytes: usize,
+    state: Mutex<State>,
+}
+
+impl Budget {
+    /// What an amount counts. Nobody can hold half of a budget, so more would wait forever.
+    fn counted(&self, bytes: usize) -> usize {
+        bytes.min(self.size_bytes / 3)
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    used_bytes: usize,
+    /// What each user with a limited share holds, if anything.
+    by_user: BTreeMap<Bytes, usize>,
+    /// At most one of each connection, the oldest first.
+    waiting: Vec<Waiter>,
+    shortages: u64,
+    logged_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    account: Account,
+    bytes: usize,
+    granted: oneshot::Sender<Permit>,
+}
+
+/// What one connection holds of a budget. All clones are for the same connection.
+#[derive(Clone, Debug)]
+pub struct Account {
+    connection: Arc<Connection>,
+    /// None if the user has no limited share. Each request has accounts, so they must be small.
+    user: Option<Arc<Bytes>>,
+}
+
+/// The numbers change only while the budget is locked.
+#[derive(Debug)]
+struct Connection {
+    budget: Arc<Budget>,
+    allowance_used_bytes: AtomicUsize,
+    /// Beyond the allowance.
+    held_bytes: AtomicUsize,
+    /// Held by the request that is among the waiters of the budget.
+    waiting: tokio::sync::Mutex<()>,
+}
+
+impl Account {
+    /// Opens the account of a new connection, which belongs to no user.
+    #[must_use]
+    pub fn new(budget: &Arc<Budget>) -> Self {
+        let connection = Connection {
+            budget: budget.clone(),
+            allowance_used_bytes: AtomicUsize::new(0),
+            held_bytes: AtomicUsize::new(0),
+            waiting: tokio::sync::Mutex::new(()),
+        };
+        Self {
+            connection: Arc::new(connection),
+            user: None,
+        }
+    }
+
+    /// The same account, for requests that also count towards the share of this user.
+    #[must_use]
+    pub fn of_user(&self, user: Bytes) -> Self {
+        Self {
+            connection: self.connection.clone(),
+            user: has_limited_share(&user).then(|| Arc::new(user)),
+        }
+    }
+
+    /// Takes memory. None if the connection or its user would hold more than is left for others.
+    #[must_use]
+    pub fn try_take(&self, bytes: usize) -> Option<Permit> {
+        let mut state = lock(&self.connection.budget.state);
+        let permit = state.grant(self, bytes);
+        if permit.is_none() {
+            self.report_shortage(state);
+        }
+        permit
+    }
+
+    /// Waits until it can take the memory. Connections that hold little are served first.
+    #[expect(clippy::missing_panics_doc, reason = "only if an invariant is broken")]
+    pub async fn take(&self, bytes: usize) -> Permit {
+        if let Some(permit) = self.try_take(bytes) {
+            return permit;
+        }
+
+        let _waiting = self.connection.waiting.lock().await;
+        let (granted, permit) = oneshot::channel();
+        {
+            let mut state = lock(&self.connection.budget.state);
+            if let Some(permit) = state.grant(self, bytes) {
+                return permit;
+            }
+
+            state.waiting.retain(|waiter| !waiter.granted.is_closed());
+            state.waiting.push(Waiter {
+                account: self.clone(),
+                bytes,
+                granted,
+            });
+        }
+        permit.await.expect("a waiter stays until it is served")
+    }
+
+    /// Counts a shortage, and logs it if that was not done lately.
+    fn report_shortage(&self, mut state: MutexGuard<'_, State>) {
+        state.shortages += 1;
+        if state
+            .logged_at
+            .is_some_and(|at| at.elapsed() < LOG_INTERVAL)
+        {
+            return;
+        }
+        state.logged_at = Some(Instant::now());
+        let used_mib = state.used_bytes >> 20;
+        drop(state);
+
+        let budget = &self.connection.budget;
+        warn!(
+            budget = budget.name,
+            size_mib = budget.size_bytes >> 20,
+            used_mib,
+            connection_mib = self.held_bytes() >> 20,
+            user = self
+                .user
+                .as_deref()
+                .and_then(|user| str::from_utf8(user).ok()),
+            "a client has used up its share of memory; its requests wait or are refused"
+        );
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.connection.held_bytes.load(Relaxed)
+    }
+}
+
+impl State {
+    /// Takes memory for an account, from its allowance if possible.
+    fn grant(&mut self, account: &Account, bytes: usize) -> Option<Permit> {
+        let Account { connection, user } = account;
+        let size_bytes = connection.budget.size_bytes;
+        let bytes = connection.budget.counted(bytes);
+
+        let allowance_used = connection.allowance_used_bytes.load(Relaxed) + bytes;
+        let is_allowance = allowance_used <= ALLOWANCE_BYTES;
+        if is_allowance {
+            (connection.allowance_used_bytes).store(allowance_used, Relaxed);
+        } else {
+            let left = (size_bytes - self.used_bytes).checked_sub(bytes)?;
+            let of_connection = account.held_bytes() + bytes;
+            let is_beyond_share = |user: &Bytes| {
+                let of_user = self.by_user.get(user).copied().unwrap_or(0) + bytes;
+                !is_fair(user, of_user, left)
+            };
+            if of_connection >= left || user.as_deref().is_some_and(is_beyond_share) {
+                return None;
+            }
+
+            self.used_bytes += bytes;
+            connection.held_bytes.store(of_connection, Relaxed);
+            if let Some(user) = user.as_deref() {
+                *self.by_user.entry(user.clone()).or_default() += bytes;
+            }
+        }
+
+        Some(Permit {
+            account: account.clone(),
+            bytes,
+            is_allowance,
+        })
+    }
+
+    fn release(&mut self, permit: &Permit) {
+        let Account { connection, user } = &permit.account;
+        if permit.is_allowance {
+            (connection.allowance_used_bytes).fetch_sub(permit.bytes, Relaxed);
+            return;
+        }
+
+        self.used_bytes -= permit.bytes;
+        connection.held_bytes.fetch_sub(permit.bytes, Relaxed);
+        if let Some(user) = user.as_deref()
+            && let Some(of_user) = self.by_user.get_mut(user)
+        {
+            *of_user -= permit.bytes;
+            if *of_user == 0 {
+                self.by_user.remove(user);
+            }
+        }
+    }
+
+    /// Takes the memory for all waiters that can have it now.
+    fn grant_to_waiters(&mut self) -> Vec<(oneshot::Sender<Permit>, Permit)> {
+        let mut waiting = std::mem::take(&mut self.waiting);
+        waiting.retain(|waiter| !waiter.granted.is_closed());
+        waiting.sort_by_key(|waiter| waiter.account.held_bytes());
+
+        let mut grants = Vec::new();
+        for waiter in waiting {
+            match self.grant(&waiter.account, waiter.bytes) {
+                Some(permit) => grants.push((waiter.granted, permit)),
+                None => self.waiting.push(waiter),
+            }
+        }
+        grants
+    }
+}
+
+/// Memory that a connection holds until this is dropped.
+#[derive(Debug)]
+pub struct Permit {
+    account: Account,
+    bytes: usize,
+    is_allowance: bool,
+}
+
+impl Permit {
+    /// The account that holds it.
+    #[must_use]
+    pub fn account(&self) -> &Account {
+        &self.account
+    }
+
+    /// Whether it is enough for this amount.
+    #[must_use]
+    pub fn covers(&self, bytes: usize) -> bool {
+        self.bytes >= self.account.connection.budget.counted(bytes)
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let connection = &self.account.connection;
+        let mut state = lock(&connection.budget.state);
+        state.release(self);
+
+        // An allowance is of use only to its own connection.
+        if state.waiting.is_empty() || (self.is_allowance && connection.waiting.try_lock().is_ok())
+        {
+            return;
+        }
+        let grants = state.grant_to_waiters();
+        drop(state);
+
+        // A waiter that has just left drops its permit, which locks the budget again.
+        for (granted, permit) in grants {
+            let _ = granted.send(permit);
+        }
+    }
+}
+
+/// Never poisoned, because no code panics while it holds a lock.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,339 @@
+//! Crowds of etcd's clients, at real processes with default settings. `docs/flow-control.md` has
+//! the rules that these tests check.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::channel::Channel;
+use tokio::task::{JoinSet, block_in_place};
+
+use super::grpc::{Call, Grpc, frame};
+use super::proto::etcdserverpb::watch_request::RequestUnion;
+use super::proto::etcdserverpb::{
+    AlarmRequest, AlarmResponse, EmptyRequest, LeaseGrantRequest, LeaseGrantResponse,
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, SnapshotResponse, WatchCancelRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse,
+};
+use crate::nodes::{soon, until};
+use crate::processes::{Processes, ROUND_TRIP_MAX};
+
+const PUT: &str = "etcdserverpb.KV/Put";
+const RANGE: &str = "etcdserverpb.KV/Range";
+const WATCH: &str = "etcdserverpb.Watch/Watch";
+const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
+const A_MINUTE: [(&str, &str); 1] = [("grpc-timeout", "60S")];
+
+const LARGE_BYTES: usize = 1_000_000;
+/// The window of a client that reads slowly, in bytes.
+const SMALL_WINDOW: u32 = 4096;
+
+fn put_request(key: &str, bytes: usize) -> PutRequest {
+    PutRequest {
+        key: key.to_owned().into(),
+        value: vec![b'v'; bytes].into(),
+        ..PutRequest::default()
+    }
+}
+
+fn get_request(key: &str) -> RangeRequest {
+    RangeRequest {
+        key: key.to_owned().into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn watch_request(request: RequestUnion) -> WatchRequest {
+    WatchRequest {
+        request_union: Some(request),
+    }
+}
+
+fn create(key: &str) -> WatchRequest {
+    watch_request(RequestUnion::CreateRequest(WatchCreateRequest {
+        key: key.to_owned().into(),
+        ..WatchCreateRequest::default()
+    }))
+}
+
+impl Grpc {
+    async fn put(&mut self, key: &str, bytes: usize) {
+        let request = put_request(key, bytes);
+        let _: PutResponse = self.one(PUT, &A_MINUTE, &request).await.unwrap();
+    }
+
+    async fn grant(&mut self) -> i64 {
+        let method = "etcdserverpb.Lease/LeaseGrant";
+        let request = LeaseGrantRequest { id: 0, ttl: 600 };
+        let granted: LeaseGrantResponse = self.one(method, &A_MINUTE, &request).await.unwrap();
+        granted.id
+    }
+
+    /// Opens a stream with one watch.
+    async fn watch(&mut self, key: &str) -> Call {
+        let mut stream = self.call(WATCH, &[], &create(key)).await;
+        let created: WatchResponse = stream.next().await.unwrap();
+        assert!(created.created && !created.canceled, "{created:?}");
+        stream
+    }
+
+    /// Checks that a watch, a put and a get work, all with messages that need memory.
+    async fn assert_works(&mut self) {
+        const BYTES: usize = 200_000;
+        let mut watch = self.watch("bystander").await;
+        self.put("bystander", BYTES).await;
+
+        let request = get_request("bystander");
+        let found: RangeResponse = self.one(RANGE, &A_MINUTE, &request).await.unwrap();
+        assert_eq!(found.kvs[0].value.len(), BYTES);
+        let changed: WatchResponse = watch.next().await.unwrap();
+        assert_eq!(changed.events[0].kv.as_ref(), Some(&found.kvs[0]));
+    }
+}
+
+impl Call {
+    async fn send(&mut self, message: Bytes) {
+        let requests = self.requests.as_mut().unwrap();
+        requests.send_data(message).await.unwrap();
+    }
+}
+
+async fn assert_bystander_works(cluster: &Processes) {
+    Grpc::connect(cluster.address(1)).await.assert_works().await;
+}
+
+/// Waits until the metrics and the log show that a budget is short.
+async fn wait_for_shortage(cluster: &Processes, budget: &str) {
+    until(async || cluster.budget(1, budget, "shortages_total") > 0).await;
+    block_in_place(|| cluster.nodes[&1].says(budget));
+}
+
+/// Go's client renews all its leases after a new connection, each with a message of its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn ten_thousand_renewals_of_a_stream_are_answered_in_order() {
+    const RENEWALS: usize = 10_000;
+    let cluster = Processes::apart(ROUND_TRIP_MAX).await;
+
+    for node in cluster.leader_and_follower().await {
+        let mut grpc = Grpc::connect(cluster.address(node)).await;
+        let live = grpc.grant().await;
+        let ids = (0..RENEWALS).map(move |nth| if nth % 100 == 0 { live + 1 } else { live });
+        let mut renewals = ids.clone().map(|id| LeaseKeepAliveRequest { id });
+
+        let mut stream = grpc.call(KEEP_ALIVE, &[], &renewals.next().unwrap()).await;
+        for renewal in renewals {
+            stream.send(frame(&renewal)).await;
+        }
+
+        let answers = async {
+            for id in ids {
+                let renewed: LeaseKeepAliveResponse = stream.next().await.expect("an answer");
+                assert_eq!((renewed.id, renewed.ttl > 0), (id, id == live));
+            }
+        };
+        soon(answers).await;
+    }
+}
+
+/// With a few ranges in each round trip, this would take minutes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn ranges_share_their_round_trips() {
+    let cluster = Processes::apart(ROUND_TRIP_MAX).await;
+    let all = RangeRequest {
+        range_end: "t".into(),
+        ..get_request("s")
+    };
+
+    let mut crowd = JoinSet::new();
+    for node in cluster.leader_and_follower().await {
+        let grpc = Grpc::connect(cluster.address(node)).await;
+        for _ in 0..3_000 {
+            let (mut grpc, all) = (grpc.clone(), all.clone());
+            crowd.spawn(async move {
+                let found: RangeResponse = grpc.one(RANGE, &A_MINUTE, &all).await.unwrap();
+                assert_eq!(found.kvs[0].key, "started");
+            });
+        }
+    }
+    soon(crowd.join_all()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_node_that_is_cut_off_manages_watches_lists_alarms_and_makes_a_backup() {
+    const WATCHES: i64 = 100;
+    let cluster = Processes::apart(Duration::ZERO).await;
+    let [leader, follower] = cluster.leader_and_follower().await;
+    let mut grpc = Grpc::connect(cluster.address(follower)).await;
+    grpc.assert_works().await;
+    cluster.network.isolate(follower);
+
+    let mut stream = grpc.watch("key").await;
+    for watch_id in 1..=WATCHES {
+        stream.send(frame(&create("other"))).await;
+        assert!(stream.next::<WatchResponse>().await.unwrap().created);
+
+        let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id });
+        stream.send(frame(&watch_request(cancel))).await;
+        assert!(stream.next::<WatchResponse>().await.unwrap().canceled);
+    }
+
+    let method = "etcdserverpb.Maintenance/Snapshot";
+    let mut backup = grpc.begin(method, &EmptyRequest::default()).await;
+    let mut bytes = 0;
+    while let Some(part) = backup.next::<SnapshotResponse>().await {
+        bytes += part.blob.len();
+    }
+    assert!(backup.headers["grpc-status"] == "0" && bytes > 0);
+    block_in_place(|| cluster.nodes[&follower].says("may be old"));
+
+    // The others do not wait for the silent node either.
+    let mut other = Grpc::connect(cluster.address(leader)).await;
+    let method = "etcdserverpb.Maintenance/Alarm";
+    let listed: AlarmResponse = (other.one(method, &[], &AlarmRequest::default()).await).unwrap();
+    assert_eq!(listed.alarms, []);
+
+    other.put("key", 1).await;
+    cluster.network.heal();
+    let changed: WatchResponse = stream.next().await.unwrap();
+    assert_eq!(changed.events[0].kv.as_ref().unwrap().key, "key");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn sixteen_thousand_streams_leave_room_for_the_requests_of_their_clients() {
+    let cluster = Processes::alone().await;
+    let memory_before = cluster.resident_mib(1);
+
+    let mut clients = JoinSet::new();
+    for _ in 0..40 {
+        let mut grpc = Grpc::connect(cluster.address(1)).await;
+        clients.spawn(async move {
+            let mut streams = Vec::new();
+            for _ in 0..400 {
+                streams.push(grpc.watch("key").await);
+            }
+            (grpc, streams)
+        });
+    }
+    let mut clients = clients.join_all().await;
+
+    // The budget must pay for what the streams really take.
+    let taken_mib = cluster.resident_mib(1) - memory_before;
+    let paid_mib = cluster.budget(1, "etcd_streams", "used_bytes") >> 20;
+    assert!(
+        taken_mib <= paid_mib + 30,
+        "{taken_mib} MiB, {paid_mib} MiB"
+    );
+
+    for (grpc, _) in &mut clients {
+        grpc.put("other", 1).await;
+    }
+    assert_bystander_works(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn slow_watchers_share_the_memory_of_their_events_and_miss_none() {
+    const PUTS: i64 = 3;
+    let cluster = Processes::alone().await;
+    let mut watchers = Vec::new();
+    for _ in 0..300 {
+        let mut grpc = Grpc::with_window(cluster.address(1), SMALL_WINDOW).await;
+        watchers.push(grpc.watch("key").await);
+    }
+    let memory_before = cluster.resident_mib(1);
+
+    let mut writer = Grpc::connect(cluster.address(1)).await;
+    for _ in 0..PUTS {
+        writer.put("key", LARGE_BYTES).await;
+    }
+    assert_bystander_works(&cluster).await;
+
+    let mut versions = Vec::new();
+    while versions.last() != Some(&PUTS) {
+        let changed: WatchResponse = watchers[0].next().await.unwrap();
+        versions.extend(changed.events.into_iter().map(|it| it.kv.unwrap().version));
+    }
+    assert!(versions.into_iter().eq(1..=PUTS));
+
+    // One copy for each watcher would take three times as much.
+    let taken_mib = cluster.resident_mib(1).saturating_sub(memory_before);
+    assert!(taken_mib < 100, "{taken_mib} MiB");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn unread_responses_delay_only_their_client() {
+    let cluster = Processes::alone().await;
+    let mut grpc = Grpc::with_window(cluster.address(1), 4 * SMALL_WINDOW).await;
+    grpc.put("key", LARGE_BYTES).await;
+
+    let (may_read, _) = tokio::sync::watch::channel(false);
+    let mut gets = JoinSet::new();
+    for _ in 0..150 {
+        let (mut grpc, mut may_read) = (grpc.clone(), may_read.subscribe());
+        gets.spawn(async move {
+            let mut get = grpc.begin(RANGE, &get_request("key")).await;
+            may_read.wait_for(|may| *may).await.unwrap();
+            let found: RangeResponse = get.next().await.expect("a response");
+            assert_eq!(found.kvs[0].value.len(), LARGE_BYTES);
+        });
+    }
+    wait_for_shortage(&cluster, "etcd_replies").await;
+    assert_bystander_works(&cluster).await;
+
+    may_read.send_replace(true);
+    soon(gets.join_all()).await;
+    until(async || cluster.budget(1, "etcd_replies", "used_bytes") == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn unfinished_requests_are_refused_beyond_the_share_of_their_client() {
+    let cluster = Processes::alone().await;
+    let grpc = Grpc::connect(cluster.address(1)).await;
+    let beginning = frame(&put_request("key", 3 * LARGE_BYTES)).slice(..LARGE_BYTES);
+
+    let mut puts = JoinSet::new();
+    for _ in 0..300 {
+        let (mut grpc, beginning) = (grpc.clone(), beginning.clone());
+        puts.spawn(async move {
+            let (mut requests, body) = Channel::new(1);
+            requests.send_data(beginning).await.unwrap();
+            grpc.send(PUT, &[], Some(requests), body).await
+        });
+    }
+
+    let refused = soon(puts.join_next()).await.unwrap().unwrap();
+    assert_eq!(
+        refused.headers["grpc-message"],
+        "etcdserver: too many requests"
+    );
+    wait_for_shortage(&cluster, "etcd_requests").await;
+    assert_bystander_works(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_client_that_is_far_ahead_of_its_answers_loses_only_that_stream() {
+    let cluster = Processes::alone().await;
+    let mut grpc = Grpc::with_window(cluster.address(1), SMALL_WINDOW).await;
+    let renewal = LeaseKeepAliveRequest {
+        id: grpc.grant().await,
+    };
+
+    // More than the window of the node, so that it must read most of them.
+    let mut stream = grpc.call(KEEP_ALIVE, &[], &renewal).await;
+    let renewals = Bytes::from(frame(&renewal).repeat(10_000));
+    for _ in 0..(12 << 20) / renewals.len() {
+        soon(stream.send(renewals.clone())).await;
+    }
+    grpc.assert_works().await;
+
+    let answers = async { while stream.next::<LeaseKeepAliveResponse>().await.is_some() {} };
+    soon(answers).await;
+    assert_eq!(stream.headers["grpc-status"], "14");
+}
