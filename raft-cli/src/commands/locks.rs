@@ -8,6 +8,7 @@ use std::ffi::{OsStr, OsString};
 
 use bytes::Bytes;
 use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_kv_api::{KeyRange, KeyValue, SortBy, counted, escape};
 use raft_kv_client::raw::lock_queue;
 use serde_json::{Value, json};
@@ -18,6 +19,8 @@ use crate::many_keys::Pages;
 use crate::output::{DisplayKey, bytes_json, note, quote, shortened, table};
 use crate::values::{format_lease_id, name};
 
+/// The most queues that are read at the same time.
+const READS_MAX: usize = 256;
 /// The most clients of one lock that are listed. The others are only counted.
 const QUEUE_SHOWN_MAX: u64 = 1000;
 
@@ -75,12 +78,9 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
         }
     };
 
-    let mut queues = Vec::new();
-    for name in names {
-        if let Some(queue) = read_queue(context, name).await? {
-            queues.push(queue);
-        }
-    }
+    let reads = stream::iter(names).map(|name| read_queue(context, name));
+    let queues: Vec<_> = reads.buffered(READS_MAX).try_collect().await?;
+    let queues: Vec<Queue> = queues.into_iter().flatten().collect();
 
     if context.output.is_json() {
         let locks: Vec<Value> = queues.iter().map(queue_json).collect();

@@ -109,6 +109,10 @@ impl Input {
     }
 }
 
+/// A group of batches ends when it has this number of bytes.
+const GROUP_BYTES: usize = 512 << 10;
+const GROUP_BATCHES_MAX: usize = 32;
+
 /// Reads an [`Input`] in batches that fit into one request.
 pub(super) struct Batches<'a> {
     puts: &'a mut SpoolReader<Put>,
@@ -117,6 +121,22 @@ pub(super) struct Batches<'a> {
 }
 
 impl Batches<'_> {
+    /// The next batches that may be sent at the same time. Together, they have about as many bytes
+    /// as the largest batch, so they are as quick on a slow link.
+    pub(super) fn next_group(&mut self) -> Result<Option<Vec<Vec<Pair>>>, Failure> {
+        let mut group = Vec::new();
+        let mut bytes = 0;
+        while bytes < GROUP_BYTES
+            && group.len() < GROUP_BATCHES_MAX
+            && let Some(pairs) = self.next_batch()?
+        {
+            bytes += pairs.iter().map(Pair::request_bytes).sum::<usize>();
+            group.push(pairs);
+        }
+
+        Ok((!group.is_empty()).then_some(group))
+    }
+
     pub(super) fn next_batch(&mut self) -> Result<Option<Vec<Pair>>, Failure> {
         let mut pairs = Vec::new();
         let mut bytes = 0;

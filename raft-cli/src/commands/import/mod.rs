@@ -15,6 +15,9 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::Args;
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
 use raft_kv_api::{KeyRange, Revision, counted};
 use raft_kv_client::Client;
 use serde_json::{Value, json};
@@ -154,8 +157,9 @@ async fn preview(
     let mut first_conflict = None;
 
     let mut batches = input.batches()?;
-    while let Some(pairs) = batches.next_batch()? {
-        for (pair, state) in pairs.iter().zip(batch::compare(client, &pairs).await?) {
+    while let Some(group) = batches.next_group()? {
+        let states = try_join_all(group.iter().map(|pairs| batch::compare(client, pairs))).await?;
+        for (pair, state) in group.iter().flatten().zip(states.concat()) {
             counts.add(state, on_conflict);
             if state == State::Different {
                 first_conflict.get_or_insert_with(|| pair.key.clone());
@@ -194,12 +198,17 @@ async fn write(
     let mut counts = Counts::default();
 
     let write_batches = async {
+        // The first write runs alone, so that the revision before it has all old values.
         let mut batches = input.batches()?;
-        while let Some(pairs) = batches.next_batch()? {
-            match on_conflict {
-                OnConflict::Overwrite => overwrite(&client, pairs, &mut counts).await?,
-                _ => create(&client, pairs, on_conflict, &mut counts).await?,
-            }
+        while counts.written() == 0
+            && let Some(pairs) = batches.next_batch()?
+        {
+            write_batch(&client, pairs, on_conflict, &mut counts).await?;
+            bar.set_position(counts.total());
+        }
+
+        while let Some(group) = batches.next_group()? {
+            write_group(&client, group, on_conflict, &mut counts).await?;
             bar.set_position(counts.total());
         }
         Ok(())
@@ -208,6 +217,44 @@ async fn write(
     match context.interrupt.or_stop(write_batches).await {
         Ok(()) => Ok(counts),
         Err(failure) => Err(stopped(failure, &counts, total)),
+    }
+}
+
+/// Writes batches at the same time. After a failure too, `counts` has what all of them have done.
+async fn write_group(
+    client: &Client,
+    group: Vec<Vec<Pair>>,
+    on_conflict: OnConflict,
+    counts: &mut Counts,
+) -> Outcome {
+    let revision_before = counts.revision_before;
+    let write = async |pairs| {
+        let mut of_batch = Counts {
+            revision_before,
+            ..Counts::default()
+        };
+        let outcome = write_batch(client, pairs, on_conflict, &mut of_batch).await;
+        (of_batch, outcome)
+    };
+
+    let mut writes: FuturesUnordered<_> = group.into_iter().map(&write).collect();
+    let mut outcome = Ok(());
+    while let Some((of_batch, ended)) = writes.next().await {
+        counts.add_all(&of_batch);
+        outcome = outcome.and(ended);
+    }
+    outcome
+}
+
+async fn write_batch(
+    client: &Client,
+    pairs: Vec<Pair>,
+    on_conflict: OnConflict,
+    counts: &mut Counts,
+) -> Outcome {
+    match on_conflict {
+        OnConflict::Overwrite => overwrite(client, pairs, counts).await,
+        _ => create(client, pairs, on_conflict, counts).await,
     }
 }
 
@@ -275,7 +322,7 @@ fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
         failure.message += &format!("; the values from before this run are at revision {revision}");
     }
 
-    let failure = failure.after_writing(counts.created + counts.changed);
+    let failure = failure.after_writing(counts.written());
     if failure.exit == Exit::Unknown {
         return failure.hint("run the same command again to continue");
     }
@@ -305,8 +352,19 @@ impl Counts {
         }
     }
 
+    fn add_all(&mut self, other: &Self) {
+        self.created += other.created;
+        self.changed += other.changed;
+        self.unchanged += other.unchanged;
+        self.kept += other.kept;
+    }
+
+    fn written(&self) -> u64 {
+        self.created + self.changed
+    }
+
     fn total(&self) -> u64 {
-        self.created + self.changed + self.unchanged + self.kept
+        self.written() + self.unchanged + self.kept
     }
 
     fn text(&self, leased: u64, is_dry_run: bool) -> String {

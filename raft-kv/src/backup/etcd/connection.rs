@@ -30,6 +30,8 @@ const TOKEN_ENDED: [&str; 2] = ["invalid auth token", "revision of auth store is
 
 pub(super) type Failed = Box<dyn std::error::Error + Send + Sync>;
 
+/// Its clones share the socket, and can make calls at the same time.
+#[derive(Clone)]
 pub(super) struct Connection {
     endpoint: Endpoint,
     requests: SendRequest<Full<Bytes>>,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use prost::Message;
 use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId, Snapshot};
 use raft_kv_api::{KeyRange, KeyValue, RequestError, Revision};
@@ -25,6 +26,8 @@ const PAGE_KEYS_MIN: usize = 100;
 const PAGE_KEYS_MAX: usize = 10_000;
 /// Pages grow while they are smaller than this, in bytes.
 const PAGE_BYTES: usize = 16 << 20;
+/// The most leases that are read at the same time.
+const LEASE_READS_MAX: usize = 64;
 
 /// Writes a backup with the keys and leases of etcd. Keys keep their revisions and versions, and
 /// leases their ids. Users and the history are not copied. All data must fit into memory.
@@ -86,21 +89,34 @@ pub async fn from_etcd(
 async fn copy_leases(etcd: &mut Connection, import: &mut Import) -> Result<(), MoveError> {
     let list = LeaseLeasesRequest {};
     let list: LeaseLeasesResponse = etcd.call("Lease/LeaseLeases", &list).await?;
-    for id in list.leases.into_iter().map(|lease| lease.id) {
-        let request = LeaseTimeToLiveRequest { id, keys: false };
-        let found: LeaseTimeToLiveResponse = etcd.call("Lease/LeaseTimeToLive", &request).await?;
-        // A negative time means that the lease has ended meanwhile.
-        let Ok(remaining) = u64::try_from(found.ttl) else {
-            continue;
-        };
 
-        let ttl_ms = found.granted_ttl.cast_unsigned().saturating_mul(1000);
-        // etcd rounds down, and a lease must not end early.
-        let remaining_ms = (remaining + 1).saturating_mul(1000);
-        let added = import.add_lease(id.cast_unsigned(), ttl_ms, remaining_ms);
-        added.map_err(|why| unfit(format!("the lease {id:x}"), &why))?;
+    let mut readers = vec![etcd.clone(); LEASE_READS_MAX];
+    for leases in list.leases.chunks(LEASE_READS_MAX) {
+        let reads = readers.iter_mut().zip(leases);
+        let reads = reads.map(|(etcd, lease)| read_lease(etcd, lease.id));
+        for lease in try_join_all(reads).await? {
+            add_lease(import, &lease)?;
+        }
     }
     Ok(())
+}
+
+async fn read_lease(etcd: &mut Connection, id: i64) -> Result<LeaseTimeToLiveResponse, MoveError> {
+    let request = LeaseTimeToLiveRequest { id, keys: false };
+    etcd.call("Lease/LeaseTimeToLive", &request).await
+}
+
+fn add_lease(import: &mut Import, lease: &LeaseTimeToLiveResponse) -> Result<(), MoveError> {
+    // A negative time means that the lease has ended meanwhile.
+    let Ok(remaining) = u64::try_from(lease.ttl) else {
+        return Ok(());
+    };
+
+    let ttl_ms = lease.granted_ttl.cast_unsigned().saturating_mul(1000);
+    // etcd rounds down, and a lease must not end early.
+    let remaining_ms = (remaining + 1).saturating_mul(1000);
+    let added = import.add_lease(lease.id.cast_unsigned(), ttl_ms, remaining_ms);
+    added.map_err(|why| unfit(format!("the lease {:x}", lease.id), &why))
 }
 
 /// Passes all keys of a revision to `each`, in their order.
