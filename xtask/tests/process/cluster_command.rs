@@ -5,11 +5,13 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{ChildStdin, Command, ExitStatus, Stdio};
+use std::sync::Once;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
 use serde_json::json;
 use tempfile::TempDir;
+use xtask::cargo::Binaries;
 use xtask::local::free_ports;
 use xtask_process::{Process, Signal};
 
@@ -55,8 +57,12 @@ fn lines(source: impl Read + Send + 'static) -> Receiver<String> {
 
 impl ClusterCommand {
     pub(crate) fn spawn(mut command: Command) -> ClusterCommand {
+        static BUILT: Once = Once::new();
+
         // The demo replaces the programs in the target folder, so those of the tests are saved first.
         binaries();
+        // Compiling may take longer than any time limit of a test.
+        BUILT.call_once(|| drop(Binaries::build(false).unwrap()));
 
         command
             .stdin(Stdio::piped())

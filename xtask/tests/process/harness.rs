@@ -82,11 +82,16 @@ pub(crate) fn prepared_with(
     election_timeout: Duration,
     flags: &[(&str, &str)],
 ) -> TestCluster {
-    let folder = tempfile::tempdir().unwrap();
     let mut serve_arguments = election_arguments(election_timeout);
     for (flag, value) in flags {
         serve_arguments.extend([*flag, *value].map(str::to_owned));
     }
+    prepared_with_arguments(nodes, serve_arguments)
+}
+
+/// Prepares a cluster with the default settings, apart from these arguments.
+pub(crate) fn prepared_with_arguments(nodes: u8, serve_arguments: Vec<String>) -> TestCluster {
+    let folder = tempfile::tempdir().unwrap();
     let cluster = LocalCluster::new(Settings {
         binaries: binaries(),
         data_dir: folder.path().to_path_buf(),

@@ -17,6 +17,7 @@ mod cluster_command;
 mod copied_directory;
 mod damage;
 mod demo_page;
+mod distance;
 mod durability;
 mod etcd;
 mod failover;

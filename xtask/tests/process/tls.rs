@@ -16,7 +16,8 @@ struct Secured {
     certificates: TempDir,
 }
 
-fn create(certificates: &Path, arguments: &[&str]) {
+/// Runs `raft-cli certs`.
+pub(crate) fn create(certificates: &Path, arguments: &[&str]) {
     let mut certs = Command::new(binaries().client);
     certs
         .arg("certs")

@@ -1,0 +1,119 @@
+//! Nodes with default settings that are far apart, or have a slow link.
+
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use crate::harness::{PATIENCE, TestCluster, binaries, eventually, prepared_with_arguments};
+use crate::observe::put;
+use crate::tls::create;
+
+/// The longest round trip that `docs/operations.md` allows for the default settings.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
+
+fn prepared_at(round_trip: Duration) -> TestCluster {
+    let cluster = prepared_with_arguments(3, Vec::new());
+    cluster.network().delay(round_trip / 2);
+    cluster
+}
+
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn distant_nodes_elect_a_leader_and_add_a_member() {
+    let mut cluster = prepared_at(ROUND_TRIP_MAX);
+    cluster.start_all().unwrap();
+    cluster.wait_ready(PATIENCE).unwrap();
+
+    let id = cluster.add().unwrap();
+    cluster.cli(&["member", "add", "4", &cluster.endpoint(id), "--voter"]);
+    cluster.assert_works("with four");
+
+    cluster.kill(cluster.leader());
+    cluster.assert_works("with three of four");
+}
+
+/// TLS needs one more round trip to connect.
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn distant_nodes_with_tls_elect_a_leader_and_add_a_member() {
+    let mut cluster = prepared_at(ROUND_TRIP_MAX);
+    let certificates = cluster.path("certificates");
+    create(&certificates, &["ca"]);
+    create(&certificates, &["node", "1", "2", "3", "4"]);
+    create(&certificates, &["client", "admin"]);
+
+    let start = |cluster: &mut TestCluster, id: u8| {
+        let mut serve = Command::new(binaries().server);
+        serve.args(cluster.serve_arguments(id));
+        serve.arg("--tls-dir");
+        serve.arg(certificates.join(format!("node-{id}")));
+        cluster.node(id).unwrap().start_command(&mut serve).unwrap();
+    };
+    let cli = |cluster: &TestCluster, arguments: &[&str]| -> Result<String> {
+        let mut command = cluster.client().with_timeout(PATIENCE).command();
+        command.env("RAFT_TLS_DIR", certificates.join("admin"));
+        let output = command.args(arguments).output()?;
+        ensure!(output.status.success(), "{arguments:?}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    };
+
+    (1..=3).for_each(|id| start(&mut cluster, id));
+    eventually("a leader", || cli(&cluster, &["put", "a", "1"]));
+
+    // It is added without a certificate, and gets one with its second start.
+    let id = cluster.add().unwrap();
+    cluster.kill(id);
+    start(&mut cluster, id);
+    cli(
+        &cluster,
+        &["member", "add", "4", &cluster.endpoint(id), "--voter"],
+    )
+    .unwrap();
+
+    let listed = cli(&cluster, &["member", "list", "--output=json"]).unwrap();
+    let listed: Value = serde_json::from_str(&listed).unwrap();
+    assert_eq!(listed["members"][3]["voter"], true, "{listed}");
+}
+
+/// The writes in progress take several election timeouts on the link.
+#[test]
+#[ignore = "runs alone; use cargo xtask test"]
+fn a_full_link_causes_no_election() {
+    const BYTES_PER_SECOND: u32 = 500_000;
+    const VALUE_BYTES: usize = 500_000;
+    const WRITERS: usize = 4;
+    const PUTS: usize = 2;
+
+    let mut cluster = prepared_at(Duration::from_millis(30));
+    cluster.start_all().unwrap();
+    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.assert_equal();
+    let term = cluster.term();
+    let follower = cluster.follower();
+    for id in cluster.ids() {
+        cluster.network().throttle(id, Some(BYTES_PER_SECOND));
+    }
+
+    let value: String = std::iter::repeat_with(fastrand::alphanumeric)
+        .take(VALUE_BYTES)
+        .collect();
+    thread::scope(|scope| {
+        for _ in 0..WRITERS {
+            let (mut shell, value) = (cluster.patient_shell(), &value);
+            scope.spawn(move || (0..PUTS).for_each(|_| drop(put(&mut shell, "key", value))));
+        }
+    });
+    cluster.assert_equal();
+    assert_eq!(cluster.term(), term);
+
+    // No entry was sent twice.
+    let written = (WRITERS * PUTS * VALUE_BYTES) as u64;
+    let passed = cluster.network().passed_to(follower);
+    assert!(
+        (written..written + VALUE_BYTES as u64).contains(&passed),
+        "{passed}"
+    );
+}
