@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Formatter};
 use std::io;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use xtask_process::{Process, usage};
 
 use crate::backend::{Backend, Etcd};
+use crate::link::Link;
 use crate::load::Connection;
 use crate::run::{self, Run};
 use crate::server::Server;
@@ -63,8 +64,28 @@ struct View {
 
 struct Node {
     client_port: u16,
+    /// Only etcd has a second port.
     peer_port: u16,
+    /// Where the other nodes reach it.
+    peer_address: SocketAddr,
     server: Option<Server>,
+}
+
+impl Node {
+    fn new(side: Side, ports: &[u16], link: &Link) -> Result<Self> {
+        let (client_port, peer_port) = (ports[0], ports[1]);
+        let for_peers = match side {
+            Side::Etcd => peer_port,
+            _ => client_port,
+        };
+
+        Ok(Self {
+            client_port,
+            peer_port,
+            peer_address: link.address_of(for_peers)?,
+            server: None,
+        })
+    }
 }
 
 /// The processes of a cluster. Dropping it kills them.
@@ -73,6 +94,7 @@ pub(crate) struct Cluster<'a> {
     side: Side,
     dir: PathBuf,
     nodes: Vec<Node>,
+    link: Link,
     /// The number of nodes that have formed the cluster. Later ones join it.
     initial_nodes: usize,
     /// More options for our nodes.
@@ -94,16 +116,16 @@ impl Cluster<'_> {
         run::empty(&dir)?;
         let initial_nodes = nodes;
         let ports = free_ports(nodes * 2)?;
-        let nodes = ports.chunks_exact(2).map(|ports| Node {
-            client_port: ports[0],
-            peer_port: ports[1],
-            server: None,
-        });
+        let link = Link::new(run);
+        let nodes = ports
+            .chunks_exact(2)
+            .map(|ports| Node::new(side, ports, &link));
         let mut cluster = Cluster {
             run,
             side,
             dir,
-            nodes: nodes.collect(),
+            nodes: nodes.collect::<Result<_>>()?,
+            link,
             initial_nodes,
             options: Vec::new(),
             large_values: value_size > LARGE_VALUE_BYTES,
@@ -136,14 +158,16 @@ impl Cluster<'_> {
 
     /// Starts a new node of raft-kv, and adds it as a learner. Returns its number.
     pub(crate) fn add_node(&mut self) -> Result<usize> {
+        // The running nodes would dial its real address.
+        ensure!(
+            !self.run.has_link(),
+            "this part adds a node, so it cannot have --round-trip or --bandwidth"
+        );
+
         let node = self.len();
         let endpoints = self.endpoints().join(",");
-        let ports = free_ports(2)?;
-        self.nodes.push(Node {
-            client_port: ports[0],
-            peer_port: ports[1],
-            server: None,
-        });
+        self.nodes
+            .push(Node::new(self.side, &free_ports(2)?, &self.link)?);
         self.start_node(node)?;
 
         let mut add = Command::new(&self.run.programs.raft_cli);
@@ -242,6 +266,12 @@ impl Cluster<'_> {
         } else {
             "--join".to_owned()
         });
+        if self.run.has_link() {
+            let links = (1..).zip(&self.nodes);
+            let links = links.map(|(id, node)| format!("{id}={}", node.peer_address));
+            let links = Vec::from_iter(links).join(",");
+            arguments.push(format!("--dial-override={links}"));
+        }
         arguments.extend(self.options.iter().cloned());
         if self.side == Side::Tls {
             let dir = self.run.certificate(&format!("node-{}", node + 1));
@@ -253,17 +283,18 @@ impl Cluster<'_> {
     fn etcd_arguments(&self, node: usize) -> Vec<String> {
         let peers: Vec<String> = (1..)
             .zip(&self.nodes)
-            .map(|(id, node)| format!("n{id}=http://127.0.0.1:{}", node.peer_port))
+            .map(|(id, node)| format!("n{id}=http://{}", node.peer_address))
             .collect();
         let client_url = format!("http://{}", self.endpoint(node));
         let peer_url = format!("http://127.0.0.1:{}", self.nodes[node].peer_port);
+        let peer_address = self.nodes[node].peer_address;
         let mut arguments = vec![
             format!("--name=n{}", node + 1),
             format!("--data-dir={}", self.data_dir(node)),
             format!("--listen-client-urls={client_url}"),
             format!("--advertise-client-urls={client_url}"),
             format!("--listen-peer-urls={peer_url}"),
-            format!("--initial-advertise-peer-urls={peer_url}"),
+            format!("--initial-advertise-peer-urls=http://{peer_address}"),
             format!("--initial-cluster={}", peers.join(",")),
         ];
         // The benchmark overwrites keys, so large values would soon exceed the default quota.

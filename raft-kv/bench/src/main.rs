@@ -12,6 +12,7 @@ mod cluster;
 mod coordination;
 mod deletion;
 mod failover;
+mod link;
 #[path = "../../../raft-cli/src/commands/bench/load/mod.rs"]
 mod load;
 mod machine;

@@ -35,6 +35,12 @@ pub(crate) struct Run {
     /// Seconds of load before each measurement
     #[arg(long, value_name = "SECONDS", default_value = "0.5", value_parser = seconds)]
     pub(crate) warm_up: Duration,
+    /// Round trip between the nodes in milliseconds; clients have none
+    #[arg(long, value_name = "MS", default_value_t = 0)]
+    pub(crate) round_trip: u32,
+    /// Megabits a second of one link that all nodes share [default: no limit]
+    #[arg(long, value_name = "MBIT", value_parser = value_parser!(u32).range(1..=10_000))]
+    pub(crate) bandwidth: Option<u32>,
     /// Directory for the data of the servers, not on a tmpfs
     #[arg(long, default_value = "target/bench")]
     dir: PathBuf,
@@ -140,6 +146,11 @@ impl Run {
         in_turn(sides, turn)
     }
 
+    /// Whether the nodes have a distance or a limited link between them.
+    pub(crate) fn has_link(&self) -> bool {
+        self.round_trip > 0 || self.bandwidth.is_some()
+    }
+
     /// The program that a side runs.
     pub(crate) fn program(&self, side: Side) -> PathBuf {
         match side {
@@ -236,6 +247,11 @@ impl Run {
         let mut text = String::new();
         for side in self.sides(0) {
             text += &format!("- {side}: {}\n", self.version(side)?);
+        }
+
+        text += &format!("- round trip between the nodes: {} ms\n", self.round_trip);
+        if let Some(megabits) = self.bandwidth {
+            text += &format!("- bandwidth of all nodes together: {megabits} Mbit/s\n");
         }
 
         text += &format!(

@@ -78,7 +78,8 @@ fn sides(run: &Run, load: Load) -> Vec<Side> {
     if matches!(load.generator(), Generator::RaftCli { .. }) {
         sides.retain(|&side| side != Side::Etcd);
     }
-    if load.limit().is_some() {
+    // The program for the limit has no link.
+    if load.limit().is_some() && !run.has_link() {
         sides.push(Side::Limit);
     }
     sides
