@@ -91,8 +91,14 @@ impl Processes {
 
     /// A metric of a budget at a node: `used_bytes` or `shortages_total`.
     pub(crate) fn budget(&self, id: u8, budget: &str, metric: &str) -> u64 {
+        let name = format!("raft_kv_budget_{metric}{{budget=\"{budget}\"}}");
+        self.metric(id, &name)
+    }
+
+    /// The metric of a node that has this name, with its labels.
+    pub(crate) fn metric(&self, id: u8, name: &str) -> u64 {
         let metrics = block_in_place(|| get(self.address(id), "/metrics")).body;
-        let name = format!("raft_kv_budget_{metric}{{budget=\"{budget}\"}} ");
+        let name = format!("{name} ");
         let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
         value.expect(&name).parse().unwrap()
     }

@@ -431,6 +431,29 @@ fn a_busy_leader_is_asked_again_after_a_pause() {
     assert!(matches!(script.end(key), End::Replied { .. }));
 }
 
+#[test]
+fn a_read_that_finds_the_leader_busy_delays_no_other_request() {
+    let (mut script, a) = Script::led(&["a:1"]);
+    let take_read = |script: &mut Script| {
+        let (id, _) = script.take(a, |request| matches!(request, Request::App(_)))?;
+        Some(id)
+    };
+    let refused = script.get(5000);
+    let id = take_read(&mut script).unwrap();
+    script.answer(a, id, Err(RequestError::Busy));
+
+    script.put(5000);
+    script.take_write(a);
+    let other = script.get(5000);
+    let id = take_read(&mut script).unwrap();
+    assert_eq!(script.machine.request_of(id), Some(other));
+    assert!(script.sent.is_empty());
+
+    script.advance(5);
+    let id = take_read(&mut script).unwrap();
+    assert_eq!(script.machine.request_of(id), Some(refused));
+}
+
 /// The driver of the machine asks for the next deadline shortly after the last input. If a wait has
 /// ended in between, the request is still due.
 #[test]

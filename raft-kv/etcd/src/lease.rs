@@ -13,7 +13,9 @@ use raft_kv_client::raw::{all_leases, lease_request, write};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::{NO_SUCH_LEASE, READ_TOO_LARGE, Status, TTL_TOO_LARGE, UNEXPECTED};
+use crate::error::{
+    NO_SUCH_LEASE, READ_TOO_LARGE, Status, TOO_MANY_REQUESTS, TTL_TOO_LARGE, UNEXPECTED,
+};
 use crate::keys::at_least_0;
 use crate::outbox::Outbox;
 use crate::pipeline::Pipeline;
@@ -193,7 +195,7 @@ pub(crate) async fn time_to_live(
     let lease = request.id.cast_unsigned();
     let mut keys = Vec::new();
     let mut bytes = 0;
-    let mut turn = None;
+    let mut memory = None;
 
     loop {
         let after = keys.last().cloned().unwrap_or_default();
@@ -234,15 +236,10 @@ pub(crate) async fn time_to_live(
             return Ok(answer);
         }
 
-        // The answer may need a lot of memory.
-        if turn.is_none() {
-            turn = call.try_large_read();
-        }
-        if turn.is_none() {
-            keys = Vec::new();
-            bytes = 0;
-            turn = call.large_read().await;
-        }
+        // The keys stay in memory during the next round trip. Waiting for more memory while
+        // holding some could block the requests of a connection for ever.
+        drop(memory.take());
+        memory = Some(call.replies().try_reserve(bytes).ok_or(TOO_MANY_REQUESTS)?);
     }
 }
 

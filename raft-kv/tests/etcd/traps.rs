@@ -134,6 +134,24 @@ async fn a_lease_never_reports_its_full_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_lease_lists_more_keys_than_fit_into_one_reply() {
+    let (_nodes, etcd) = alone().await;
+    block_in_place(|| {
+        let lease = etcd.ok("lease/grant", json!({ "TTL": 600 }));
+        // As base64, these digits are keys of 3,000 bytes.
+        for nth in 0..800 {
+            let put = json!({ "key": format!("{nth:04000}"), "lease": lease["ID"] });
+            etcd.ok("kv/put", put);
+        }
+
+        let request = json!({ "ID": lease["ID"], "keys": true });
+        let found = etcd.ok("lease/timetolive", request);
+        assert_eq!(found["keys"].as_array().unwrap().len(), 800);
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_election_request_without_a_leader_names_the_field() {
     let (_nodes, etcd) = alone().await;
     block_in_place(|| {

@@ -26,15 +26,25 @@ impl Backoff {
 
     /// Returns the next waiting time: a random part of the current one, but at least half.
     pub(super) fn next(&mut self, rng: &mut Rng) -> Duration {
-        let whole = u64::try_from(self.current.as_micros()).unwrap_or(u64::MAX);
-        let wait = Duration::from_micros(rng.u64(whole / 2..=whole));
+        let wait = with_jitter(self.current, rng);
         self.current = (self.current * 2).min(self.max);
         wait
+    }
+
+    /// The waiting time of one request that has already waited this often.
+    pub(super) fn after(&self, waits: u8, rng: &mut Rng) -> Duration {
+        let factor = 2_u32.saturating_pow(waits.into());
+        with_jitter(self.min.saturating_mul(factor).min(self.max), rng)
     }
 
     pub(super) fn reset(&mut self) {
         self.current = self.min;
     }
+}
+
+fn with_jitter(wait: Duration, rng: &mut Rng) -> Duration {
+    let whole = u64::try_from(wait.as_micros()).unwrap_or(u64::MAX);
+    Duration::from_micros(rng.u64(whole / 2..=whole))
 }
 
 #[cfg(test)]

@@ -128,6 +128,8 @@ struct Open<P: Protocol, R> {
     attempt: Option<u64>,
     /// How long the next attempt of a stale read may take before another node is asked.
     stale_retry_after: Duration,
+    /// How often a read has waited because a node was busy.
+    busy_waits: u8,
 }
 
 impl<P: Protocol, R> std::fmt::Debug for Open<P, R> {
@@ -250,6 +252,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             number: None,
             attempt: None,
             stale_retry_after: self.config.stale_retry_after,
+            busy_waits: 0,
         };
 
         match &open.ask {
@@ -506,14 +509,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.note_maybe_applied(key, attempt.is_some());
                 self.fail(key, cause);
             } else {
-                // Only reads that any node may answer have a timer before their deadline.
+                // Only reads have a timer before their deadline.
                 self.set_timer(key, deadline);
                 match attempt {
                     Some(id) if self.is_linearizable_read(key) => {
                         self.pass_on_late_read(now, key, id);
                     }
                     Some(id) => self.move_stale_read(now, key, id),
-                    None => {}
+                    None => self.enqueue(key),
                 }
             }
         }

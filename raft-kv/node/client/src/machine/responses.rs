@@ -315,11 +315,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         self.note_error(attempt.endpoint, &error);
-        if !attempt.to_leader {
+        if let Some(key) = key {
             // Only the leader's error is final for a linearizable read.
-            if let Some(key) = key.filter(|key| self.is_linearizable_read(*key)) {
+            if !attempt.to_leader && self.is_linearizable_read(key) {
                 return self.requeue(key, false);
             }
+            if error == RequestError::Busy && self.is_read(key) {
+                return self.delay_read(now, key);
+            }
+        }
+        if !attempt.to_leader {
             self.hold_stale(now);
         }
 
@@ -369,6 +374,21 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 None => self.hold(now),
             },
         }
+    }
+
+    fn is_read(&self, key: RequestKey) -> bool {
+        let open = self.requests.get(&key);
+        open.is_some_and(|open| matches!(open.ask, Ask::Read { .. }))
+    }
+
+    /// Repeats a read after a wait. Other requests go on, because a node without memory for a large
+    /// reply still has some for small ones.
+    fn delay_read(&mut self, now: Time, key: RequestKey) {
+        let open = self.requests.get_mut(&key).expect("the read is open");
+        let wait = self.busy_backoff.after(open.busy_waits, &mut self.rng);
+        open.busy_waits = open.busy_waits.saturating_add(1);
+        open.attempt = None;
+        self.set_timer(key, now + wait);
     }
 
     /// Sends a stale read to the leader, after another node has refused it.

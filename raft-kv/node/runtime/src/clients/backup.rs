@@ -18,11 +18,12 @@ use raft_node_machine::{Hosted, Image};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, RequestError};
 use raft_node_replica::{Freshness, NotDone};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
 use super::admin::{ask, read};
+use super::metrics::Traffic;
 use super::requests::{LoopRequest, RequestQueue};
 use super::response::not_done;
 use crate::random;
@@ -30,6 +31,8 @@ use crate::service::{ErrorOf, MachineOf, Service};
 
 /// Limit on the number of backups at a time. Each may keep old values in memory until it ends.
 const BACKUPS_MAX: usize = 2;
+/// Limit on the number of complete backups whose last chunks can still be fetched again.
+const COMPLETE_MAX: usize = 4;
 /// Size of all chunks except the last one.
 const CHUNK_BYTES: usize = 512 << 10;
 /// How many chunks are encoded ahead of the client.
@@ -54,7 +57,26 @@ pub struct BackupRequest {
 #[derive(Debug)]
 pub(super) struct Backups {
     slots: Arc<Semaphore>,
-    open: Mutex<BTreeMap<u64, mpsc::Sender<ChunkRequest>>>,
+    open: Mutex<OpenBackups>,
+}
+
+/// The backups that answer requests.
+#[derive(Debug, Default)]
+struct OpenBackups {
+    by_id: BTreeMap<u64, mpsc::Sender<ChunkRequest>>,
+    /// The ids of those that are completely encoded, the oldest first.
+    complete: VecDeque<u64>,
+}
+
+impl OpenBackups {
+    fn on_complete(&mut self, id: u64) {
+        self.complete.push_back(id);
+        if self.complete.len() > COMPLETE_MAX
+            && let Some(oldest) = self.complete.pop_front()
+        {
+            self.by_id.remove(&oldest);
+        }
+    }
 }
 
 /// A request for the chunk at an offset.
@@ -89,6 +111,7 @@ impl Backups {
         caller: Caller,
         request: BackupRequest,
         is_closed: bool,
+        traffic: Arc<Traffic>,
     ) -> Result<BackupChunk, ErrorOf<S>> {
         let BackupRequest {
             mut id,
@@ -97,13 +120,19 @@ impl Backups {
             here,
         } = request;
         if id == 0 {
-            confirm(inbox, here, is_closed).await?;
-            id = self.begin(inbox, caller, base).await?;
+            let freshness = confirm(inbox, here, is_closed).await?;
+            let on_complete = move || {
+                // A backup that may be old must not silence the alert about missing backups.
+                if freshness != Freshness::Stale {
+                    traffic.backed_up();
+                }
+            };
+            id = self.begin(inbox, caller, base, on_complete).await?;
         }
 
         let gone = || RequestError::Invalid("this backup has ended; start it again".to_owned());
         // A clone, so that the lock is not held while the chunk is encoded.
-        let requests = self.open().get(&id).cloned().ok_or_else(gone)?;
+        let requests = self.open().by_id.get(&id).cloned().ok_or_else(gone)?;
 
         let (answer, chunk) = oneshot::channel();
         let request = ChunkRequest { offset, answer };
@@ -119,6 +148,7 @@ impl Backups {
         inbox: &RequestQueue<S>,
         caller: Caller,
         base: u64,
+        on_complete: impl FnOnce() + Send + 'static,
     ) -> Result<u64, ErrorOf<S>> {
         // Each backup keeps a copy of the state in memory, so there may only be a few.
         let slot = self.slots.clone().try_acquire_owned();
@@ -135,30 +165,36 @@ impl Backups {
             .map_err(|_| RequestError::Busy)?;
 
         let (sender, requests) = mpsc::channel(BACKUP_WINDOW);
-        self.open().insert(id, sender);
+        self.open().by_id.insert(id, sender);
         let backups = self.clone();
         tokio::spawn(async move {
-            serve(id, chunks, requests, slot).await;
-            backups.open().remove(&id);
+            let on_complete = || {
+                drop(slot);
+                backups.open().on_complete(id);
+                on_complete();
+            };
+            serve(id, chunks, requests, on_complete).await;
+            backups.open().by_id.remove(&id);
         });
         Ok(id)
     }
 
     /// Never poisoned, because no code panics while it holds the lock.
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::Sender<ChunkRequest>>> {
+    fn open(&self) -> MutexGuard<'_, OpenBackups> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Waits until the state has every write that was acknowledged before the call. With `here`, a node
-/// that reaches no majority goes on without that.
+/// that reaches no majority goes on without that. Returns how fresh the state is.
 async fn confirm<S: Service>(
     inbox: &RequestQueue<S>,
     here: bool,
     is_closed: bool,
-) -> Result<(), ErrorOf<S>> {
+) -> Result<Freshness, ErrorOf<S>> {
     if !here {
-        return read(inbox, Freshness::Linearizable, |_| ()).await;
+        read(inbox, Freshness::Linearizable, |_| ()).await?;
+        return Ok(Freshness::Linearizable);
     }
 
     // During an election, a read fails at once.
@@ -171,7 +207,7 @@ async fn confirm<S: Service>(
         }
     };
     if timeout(CONFIRMATION_MAX, confirmation).await.is_ok() {
-        return Ok(());
+        return Ok(Freshness::Linearizable);
     }
 
     // An old state may have rights that are no longer in force.
@@ -180,7 +216,7 @@ async fn confirm<S: Service>(
     }
     read(inbox, Freshness::Stale, |_| ()).await?;
     warn!("a backup may be old, because no majority has confirmed the state of this node");
-    Ok(())
+    Ok(Freshness::Stale)
 }
 
 /// Returns the present state. Its rights have to allow that.
@@ -194,15 +230,15 @@ async fn state<S: Service>(
     state.ok_or_else(|| not_done(NotDone::Failed))
 }
 
-/// Answers the requests for one backup until its client is silent. Gives the permit back when the
+/// Answers the requests for one backup until its client is silent. Calls `on_complete` when the
 /// last chunk is encoded.
 async fn serve(
     id: u64,
     mut chunks: mpsc::Receiver<Result<EncodedChunk, String>>,
     mut requests: mpsc::Receiver<ChunkRequest>,
-    slot: OwnedSemaphorePermit,
+    on_complete: impl FnOnce(),
 ) {
-    let mut slot = Some(slot);
+    let mut on_complete = Some(on_complete);
     // The newest chunks. Requests may arrive in any order, and responses may be lost.
     let mut window = VecDeque::<BackupChunk>::new();
     let mut next_offset = 0;
@@ -210,7 +246,7 @@ async fn serve(
     while let Ok(Some(ChunkRequest { offset, answer })) =
         timeout(SILENCE_MAX, requests.recv()).await
     {
-        while next_offset <= offset && slot.is_some() {
+        while next_offset <= offset && on_complete.is_some() {
             let stopped = || Err("its thread has stopped".to_owned());
             let encoded = chunks.recv().await.unwrap_or_else(stopped);
             let EncodedChunk { bytes, end } = match encoded {
@@ -236,8 +272,8 @@ async fn serve(
 
             // Everything is encoded, so another backup may start. This one continues in case the
             // client asks for a chunk again.
-            if end {
-                slot = None;
+            if end && let Some(on_complete) = on_complete.take() {
+                on_complete();
             }
         }
 
@@ -328,7 +364,7 @@ mod tests {
         let (encoded, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let (sender, requests) = mpsc::channel(BACKUP_WINDOW);
         let slot = slots.clone().try_acquire_owned().unwrap();
-        tokio::spawn(serve(7, chunks, requests, slot));
+        tokio::spawn(serve(7, chunks, requests, || drop(slot)));
         (sender, encoded)
     }
 
@@ -382,6 +418,17 @@ mod tests {
             encoded.send(chunk("de", true)).await.is_err(),
             "the thread ends"
         );
+    }
+
+    #[test]
+    fn only_the_newest_complete_backups_keep_their_chunks() {
+        let mut open = OpenBackups::default();
+        open.by_id
+            .extend((1..=7).map(|id| (id, mpsc::channel(1).0)));
+
+        (2..=7).for_each(|id| open.on_complete(id));
+
+        assert_eq!(Vec::from_iter(open.by_id.into_keys()), [1, 4, 5, 6, 7]);
     }
 
     #[test]

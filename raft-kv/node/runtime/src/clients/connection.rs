@@ -382,11 +382,11 @@ impl<S: Service> Connection<S> {
         tokio::spawn(async move {
             let access = clients.rules().and_then(|rules| S::access(&rules));
             let is_closed = access.is_some_and(|access| access.is_closed);
-            let chunk = clients.backups.chunk(&inbox, caller, request, is_closed);
-            let chunk = chunk.await;
-            if chunk.as_ref().is_ok_and(|chunk| chunk.end) {
-                clients.traffic.backed_up();
-            }
+            let traffic = clients.traffic.clone();
+            let chunk = clients
+                .backups
+                .chunk(&inbox, caller, request, is_closed, traffic)
+                .await;
 
             let header = clients.observed().header;
             responder.send(header, chunk.map(Reply::Backup));
