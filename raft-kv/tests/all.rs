@@ -37,6 +37,7 @@ mod failing_disk;
 mod file_check;
 mod http;
 mod killed_leader;
+mod limits;
 mod log_binary;
 mod metrics;
 mod node_embedded;

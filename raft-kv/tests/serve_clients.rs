@@ -18,7 +18,7 @@ use raft_node_runtime::Handle;
 use crate::nodes::{Nodes, PATIENCE, client_of, configs, patient_network, soon, until};
 
 /// Connects as a client with a limit on the size of received frames.
-async fn connect(address: &str, frame_bytes_max: u32) -> Link {
+pub(crate) async fn connect(address: &str, frame_bytes_max: u32) -> Link {
     let mut config = patient_network();
     config.client.frame_bytes_max = frame_bytes_max;
     let identity = raft_net_tcp::ProcessIdentity::default();
@@ -27,7 +27,7 @@ async fn connect(address: &str, frame_bytes_max: u32) -> Link {
     dial.connect(address).await.unwrap()
 }
 
-fn send(link: &Link, number: u64, request: &Request) {
+pub(crate) fn send(link: &Link, number: u64, request: &Request) {
     let request = wire::encode_request(request);
     link.sender
         .try_send(kind::REQUEST, number, request)
@@ -35,7 +35,7 @@ fn send(link: &Link, number: u64, request: &Request) {
 }
 
 /// Waits for the next response to a request, and drops the others.
-async fn response(link: &mut Link, number: u64) -> Response {
+pub(crate) async fn response(link: &mut Link, number: u64) -> Response {
     loop {
         let frame = soon(link.receiver.recv()).await.unwrap();
         if frame.request_id == number {
@@ -95,8 +95,10 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     let put = |key| Step::Put(Put::new(key, vec![1; 10_000]));
     let added = client.transaction().then(put("new"));
     assert_eq!(added.await.unwrap_err(), full);
-    // Updates that add no data are accepted.
-    client.transaction().then(put("k0")).await.unwrap();
+    // Other clients can still read, and make updates that add no data.
+    let bystander = nodes.client();
+    bystander.transaction().then(put("k0")).await.unwrap();
+    assert!(bystander.get("k1").await.unwrap().kv.is_some());
     let status = client.status(&address).await.unwrap();
     assert!(status.state_bytes >= status.state_max, "{status:?}");
     assert!(status.error.contains("--state-max"), "{status:?}");

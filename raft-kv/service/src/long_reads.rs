@@ -157,20 +157,58 @@ mod tests {
     use super::*;
     use crate::reads::StoreRead;
 
-    /// A read must see all writes that were acknowledged before it.
-    #[tokio::test]
-    async fn a_read_is_answered_from_a_copy_that_is_newer() {
-        let mut client = TestConnection::new();
-        let reads = LongReads::default();
-        let mut store = Store::new(Settings::default());
-        let view = View {
+    fn leader_view() -> View {
+        View {
             cluster: ClusterId([1; 16]),
             node: NodeId(1),
             term: Term(1),
             role: RoleName::Leader,
             applied: Index(1),
             hears_leader: true,
-        };
+        }
+    }
+
+    #[tokio::test]
+    async fn many_long_reads_delay_another_user_by_one() {
+        let mut store = Store::new(Settings::default());
+        for number in 1..=2000 {
+            let put = Put::new(format!("k{number}"), "");
+            store.execute(Index(number), &Operation::Put(put, vec![]));
+        }
+        let all = StoreRead::Query(Query::new(KeyRange::Prefix("k".into())));
+        assert!(all.is_long(&store, || true));
+
+        // One connection for both users shows the order of the responses.
+        let mut client = TestConnection::new();
+        let reads = LongReads::default();
+        for (number, user) in (0..).zip(["eve"; 20].into_iter().chain(["web"])) {
+            reads.add(PendingRead {
+                request: all.clone(),
+                caller: Caller {
+                    user: user.into(),
+                    ..Caller::default()
+                },
+                responder: client.responder(number),
+            });
+        }
+        while client.responses.len() < 3 {
+            reads.begin(&store, &Archive::default(), leader_view());
+            reads.ready().await;
+        }
+
+        for number in [0, 20, 1] {
+            let sent = client.responses.try_recv().unwrap();
+            assert_eq!((sent.request_id, sent.response.error()), (number, None));
+        }
+    }
+
+    /// A read must see all writes that were acknowledged before it.
+    #[tokio::test]
+    async fn a_read_is_answered_from_a_copy_that_is_newer() {
+        let mut client = TestConnection::new();
+        let reads = LongReads::default();
+        let mut store = Store::new(Settings::default());
+        let view = leader_view();
         for number in 1..=10 {
             let put = Put::new(format!("k{number}"), "");
             store.execute(Index(number), &Operation::Put(put, vec![]));

@@ -90,3 +90,83 @@ impl ValueRead {
         self.pending.responder.send(self.header, body);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use raft_core::Index;
+    use raft_kv_api::access::Caller;
+    use raft_kv_api::{KeyRange, Operation, Put, Query};
+    use raft_kv_store::large_value::{ValueAddress, ValueFile, without_evicted};
+    use raft_kv_store::{Settings, Store};
+    use raft_node_runtime::testing::TestConnection;
+
+    use super::*;
+    use crate::reads::StoreRead;
+
+    /// A file of zeros. Each read waits for a message, until the sender is dropped.
+    struct SlowFile(Mutex<mpsc::Receiver<()>>);
+
+    impl ValueFile for SlowFile {
+        fn read_value(&self, _: u64, length: usize) -> std::io::Result<Bytes> {
+            let _ = self.0.lock().unwrap().recv();
+            Ok(vec![0; length].into())
+        }
+    }
+
+    fn evicted_item() -> (Item, mpsc::Sender<()>) {
+        let mut store = Store::new(Settings::default());
+        let put = Put::new("k", vec![0; 20_000]);
+        store.execute(Index(1), &Operation::Put(put, vec![]));
+        let item = store.item(b"k").unwrap().clone();
+
+        let (disk, waiting) = mpsc::channel();
+        let file = Arc::new(SlowFile(Mutex::new(waiting)));
+        item.set_value_address(ValueAddress { file, offset: 0 });
+        item.evict_value();
+        (item, disk)
+    }
+
+    fn read(user: &'static str, client: &TestConnection<KvService>, item: &Item) -> ValueRead {
+        let (kv, evicted) = without_evicted(|fetch| item.to_key_value(fetch));
+        ValueRead {
+            pending: PendingRead {
+                request: StoreRead::Query(Query::new(KeyRange::Key("k".into()))),
+                caller: Caller {
+                    user: user.into(),
+                    ..Caller::default()
+                },
+                responder: client.responder(1),
+            },
+            header: Header::default(),
+            reply: QueryReply {
+                kvs: vec![kv],
+                ..QueryReply::default()
+            },
+            evicted,
+        }
+    }
+
+    #[tokio::test]
+    async fn another_user_gets_the_next_free_thread() {
+        let reads = ValueReads::default();
+        let eve = TestConnection::new();
+        let (slow, disk) = evicted_item();
+        for _ in 0..100 {
+            reads.add(read("eve", &eve, &slow));
+        }
+        assert_eq!(reads.waiting().threads, THREADS_MAX);
+
+        let mut web = TestConnection::new();
+        let (fast, _) = evicted_item();
+        reads.add(read("web", &web, &fast));
+        disk.send(()).unwrap();
+
+        let sent = tokio::time::timeout(Duration::from_mins(1), web.responses.recv()).await;
+        assert_eq!(sent.unwrap().unwrap().response.error(), None);
+        assert!(eve.responses.len() <= 1);
+    }
+}

@@ -227,6 +227,43 @@ fn clients_that_do_not_read_do_not_stop_others() {
     }
 }
 
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn too_many_watches_stop_no_other_user() {
+    let range = KeyRange::Range("x".into(), Some("z".into()));
+    for (keys, max) in [(key("x"), 50_000), (range, 2000)] {
+        let mut world = World::new(Settings::default());
+        let watch = Watch {
+            keys,
+            from: 0,
+            want_previous: false,
+        };
+        let fill = |world: &mut World, user: &'static str, connection, count| {
+            for request_id in 0..count {
+                world.begin_for(user, (connection, request_id), watch.clone());
+            }
+            let caller = Caller {
+                user: user.into(),
+                ..Caller::default()
+            };
+            let id = (connection, count);
+            let excess = world
+                .watchers
+                .begin(id, &caller, watch.clone(), &world.store);
+            assert_eq!(excess, Err(RequestError::App(KvError::TooManyWatches)));
+        };
+
+        fill(&mut world, "eve", 1, max / 2);
+        world.begin_for("web", (2, 1), watch.clone());
+        // Only the limit of the node holds for `admin`.
+        fill(&mut world, "admin", 3, max / 2 - 1);
+
+        world.poll();
+        world.put("x", 1);
+        assert_eq!(revisions(&world.poll(), 2), [2]);
+    }
+}
+
 /// etcd's clients watch a prefix as a range. Other ranges cost time for each change, so there is a
 /// limit for them.
 #[test]

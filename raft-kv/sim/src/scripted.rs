@@ -35,6 +35,9 @@ pub struct ScriptedNode<S: StorageFiles, W = (), R = ()> {
     pub pace: Duration,
     /// The writes of a node without a disk, except those with a snapshot.
     pub writes: Vec<OwnedBatch>,
+    /// While this is set, writes to the log wait.
+    pub is_disk_paused: bool,
+    waiting_jobs: Vec<PersistJob>,
     files: Option<Files<S>>,
     worker: Option<Worker<S, SimDisk>>,
 }
@@ -95,6 +98,8 @@ impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
             now: Duration::ZERO,
             pace: Duration::ZERO,
             writes: Vec::new(),
+            is_disk_paused: false,
+            waiting_jobs: Vec::new(),
             files: None,
             worker: None,
         }
@@ -123,6 +128,10 @@ impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
         &mut self,
         mut script: impl FnMut(&mut Replica<S, W, R>, Action<S, W, R>),
     ) -> Result<(), Stop> {
+        for job in std::mem::take(&mut self.waiting_jobs) {
+            self.persist(job)?;
+        }
+
         let clock = Cell::new(self.now);
         while let Some(action) = next_action(&mut self.replica, &clock, self.pace) {
             if let Some(action) = self.carry_out(action)? {
@@ -151,6 +160,11 @@ impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
     }
 
     fn persist(&mut self, job: PersistJob) -> Result<(), Stop> {
+        if self.is_disk_paused {
+            self.waiting_jobs.push(job);
+            return Ok(());
+        }
+
         let id = job.id;
         match &mut self.files {
             Some(files) => commit(&mut files.log, &[self.replica.log_batch(job)])?,

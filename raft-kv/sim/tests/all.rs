@@ -21,6 +21,7 @@ mod replica_damage;
 mod replica_database;
 mod replica_files;
 mod replica_growth;
+mod replica_limits;
 mod replica_membership;
 mod replica_readability;
 mod replica_requests;

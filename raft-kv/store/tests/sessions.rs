@@ -202,6 +202,20 @@ fn a_command_too_far_ahead_is_refused_permanently() {
 }
 
 #[test]
+fn a_full_window_stops_no_other_session() {
+    let mut machine = Machine::new(Settings::default());
+    let greedy = machine.register();
+    let bystander = machine.register();
+    let mut apply = |session, sequence| machine.send(&command(session, sequence, 1, put("k", "v")));
+    let is_done = |reply| matches!(reply, Reply::Command(CommandReply::Put(_)));
+
+    assert!(is_done(apply(greedy, 4096)));
+    assert_eq!(apply(greedy, 4097), TOO_MANY);
+
+    assert!(is_done(apply(bystander, 1)));
+}
+
+#[test]
 fn the_least_recently_used_session_ends_if_there_are_too_many() {
     let settings = SessionSettings {
         sessions_max: 3,

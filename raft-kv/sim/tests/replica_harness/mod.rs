@@ -176,6 +176,10 @@ pub struct World {
     pub moved: BTreeMap<u64, String>,
     /// How long a node takes to apply an entry.
     pub pace: Duration,
+    /// Nodes whose writes to the log wait.
+    pub paused_disks: BTreeSet<u64>,
+    /// The settings of nodes from their next start on.
+    pub config: ReplicaConfig,
     /// The pairs of processes between which a connection was opened, by node and boot.
     connected: BTreeSet<[(u64, u64); 2]>,
 }
@@ -221,6 +225,8 @@ impl World {
             version_max: BTreeMap::new(),
             moved: BTreeMap::new(),
             pace: Duration::ZERO,
+            paused_disks: BTreeSet::new(),
+            config: config(),
             connected: BTreeSet::new(),
         }
     }
@@ -327,7 +333,8 @@ impl World {
         };
         let version_max = self.version_max.get(&node).copied().unwrap_or_default();
         let machine = Tally(Vec::new(), version_max, 0);
-        let live = Live::start(directory, origin, config(), machine, InMemory::default());
+        let config = self.config.clone();
+        let live = Live::start(directory, origin, config, machine, InMemory::default());
         host.live = Some(live.map_err(|error| Refusal::Other(error.to_string()))?);
         Ok(())
     }
@@ -457,6 +464,7 @@ impl World {
             return;
         };
         live.pace = self.pace;
+        live.is_disk_paused = self.paused_disks.contains(&node);
         let settled = live.settle(|replica, action| self.on_action(node, replica, action));
 
         let host = self.hosts.get_mut(&node).unwrap();
