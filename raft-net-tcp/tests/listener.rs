@@ -242,13 +242,14 @@ async fn quotas_are_by_role_and_given_back() {
     config.peer.connections_max = 1;
     let mut listener = listen(1, config).await;
     let first = pair(&mut listener, Role::Client).await;
-    let second = pair(&mut listener, Role::Client).await;
+    let mut second = pair(&mut listener, Role::Client).await;
     let reason = refused(soon(dial(Role::Client).connect(&address(&listener))).await);
     assert_eq!(
         reason,
         CloseReason::Remote(Refusal::TooManyConnections { role: Role::Client })
     );
     let _peer = pair(&mut listener, Role::Peer).await;
+    assert_delivers(&mut second).await;
 
     drop(first);
     soon(async {
@@ -262,6 +263,30 @@ async fn quotas_are_by_role_and_given_back() {
     })
     .await;
     drop(second);
+}
+
+async fn assert_delivers((near, far): &mut (Link, Link)) {
+    near.sender.try_send(3, 0, "bystander").unwrap();
+    assert_eq!(soon(far.receiver.recv()).await.unwrap().body, "bystander");
+}
+
+#[tokio::test]
+async fn a_socket_beyond_the_limit_is_closed() {
+    let config = NetworkConfig {
+        sockets_max: 2,
+        ..patient_network()
+    };
+    let mut listener = listen(1, config).await;
+    let mut bystander = pair(&mut listener, Role::Client).await;
+    let last = pair(&mut listener, Role::Client).await;
+    let connect = async || dial(Role::Client).connect(&address(&listener)).await;
+
+    soon(connect()).await.unwrap_err();
+    assert_eq!(listener.stats().refused, 1);
+    assert_delivers(&mut bystander).await;
+
+    drop(last);
+    soon(async { while connect().await.is_err() {} }).await;
 }
 
 /// Connects with this node id and incarnation.
@@ -486,7 +511,7 @@ async fn slow_loris() {
         handshake_timeout: Duration::from_millis(200),
         ..patient_network()
     };
-    let listener = listen(1, config).await;
+    let mut listener = listen(1, config).await;
     let (mut read, mut write) = TcpStream::connect(listener.local_addr())
         .await
         .unwrap()
@@ -499,10 +524,12 @@ async fn slow_loris() {
         }
         write
     });
+    let mut bystander = pair(&mut listener, Role::Client).await;
     let mut rest = Vec::new();
     let _ = soon(tokio::io::AsyncReadExt::read_to_end(&mut read, &mut rest)).await;
     assert!(start.elapsed() < Duration::from_secs(5));
     assert_eq!(listener.stats().refused, 1);
+    assert_delivers(&mut bystander).await;
     let _ = dripping.await;
 }
 

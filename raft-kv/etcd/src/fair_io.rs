@@ -332,6 +332,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn others_run_after_each_turn_of_a_flood() {
+        for (is_proven, turn_bytes) in [(true, 4096), (false, 1024)] {
+            let connection = || {
+                let endless = BufReader::new(repeat(0));
+                FairIo::new(endless, Arc::new(is_proven.into()), GroupSlot::default())
+            };
+            let mut flood = connection();
+            let mut bystander = connection();
+            let mut received = vec![1; 1 << 20];
+
+            tokio::select! {
+                biased;
+                _ = flood.read_exact(&mut received) => panic!("the flood has kept the thread"),
+                byte = bystander.read_u8() => assert_eq!(byte.unwrap(), 0),
+            }
+
+            assert_eq!(
+                received.iter().position(|byte| *byte == 1),
+                Some(turn_bytes)
+            );
+        }
+    }
+
+    #[tokio::test]
     async fn no_user_takes_the_connections_of_others() {
         let groups = Groups::new(8);
         let mut open = Vec::new();
@@ -345,6 +369,9 @@ mod tests {
         late.change("web", &groups).unwrap();
         late.change("web", &groups).unwrap();
         groups.join(&with_certificate("web"), true).unwrap();
+        // Without TLS, only the limit for all connections applies.
+        open.extend((0..8).map_while(|_| groups.join(&Security::default(), true)));
+        assert_eq!(open.len(), 7);
         drop(open);
         groups.join(&with_certificate("eve"), true).unwrap();
     }

@@ -214,6 +214,8 @@ mod tests {
             });
         }
         tokio::task::yield_now().await;
+        assert_eq!(turns.thread.available_permits(), 0);
+
         // Some of them may share the queue of the flood.
         let mut served = 0;
         for last in 1..=8 {

@@ -92,14 +92,9 @@ where
 
         let is_first = self.running.is_empty();
         let mut held = None;
-        // A stream whose client does not read keeps its places, so it must leave some for others.
-        let has_share_left = self.running.len() < RUNNING_MAX / 2;
-        if !is_first
-            && has_share_left
-            && let Ok(place) = self.window.clone().try_acquire_owned()
-        {
+        if !is_first && let Some(slot) = take_slot(&self.window, self.running.len()) {
             let bytes = size_of::<F>() + request.encoded_len();
-            held = Some(place).zip(self.requests.account().try_take(bytes));
+            held = Some(slot).zip(self.requests.account().try_take(bytes));
         }
 
         if is_first || held.is_some() {
@@ -108,5 +103,48 @@ where
         } else {
             self.waiting = Some(request);
         }
+    }
+}
+
+/// Takes a slot of a connection, for a stream that has `running` requests in progress.
+fn take_slot(window: &Arc<Semaphore>, running: usize) -> Option<OwnedSemaphorePermit> {
+    // A stream whose client does not read keeps its slots, so it must leave some for others.
+    if running >= RUNNING_MAX / 2 {
+        return None;
+    }
+    window.clone().try_acquire_owned().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_net_tcp::Security;
+    use raft_node_budget::Budgets;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::{ClientConnection, EtcdBudgets, GroupSlot};
+
+    #[test]
+    fn a_stream_leaves_slots_for_other_streams_and_connections() {
+        let budgets = EtcdBudgets::new(&Budgets::default());
+        let [busy, bystander] = [(); 2].map(|()| {
+            let closing = watch::channel(()).1;
+            let group = GroupSlot::default();
+            ClientConnection::new(
+                Security::default(),
+                closing,
+                Arc::default(),
+                group,
+                &budgets,
+            )
+        });
+
+        // The first request of a stream needs no slot.
+        let streams = [&busy, &busy, &busy, &bystander].map(|connection| {
+            let take = |running| take_slot(&connection.stream_messages, running);
+            Vec::from_iter((1..10_000).map_while(take))
+        });
+
+        assert_eq!(streams.map(|slots| 1 + slots.len()), [2048, 2048, 3, 2048]);
     }
 }

@@ -43,9 +43,11 @@ fn user(name: &str) -> Security {
     }
 }
 
-/// An HTTP server without a node's loop. All of its connections count as secured like `security`.
+/// An HTTP server without a node's loop.
 struct Server {
     address: String,
+    /// New connections count as secured like this.
+    security: watch::Sender<Security>,
     /// The questions to the node's loop.
     questions: Arc<AtomicUsize>,
     _home: tempfile::TempDir,
@@ -118,10 +120,11 @@ impl Server {
             SharedHandshakePolicy(handshake),
             Some(plain),
         );
+        let (security, current) = watch::channel(security);
         tokio::spawn(async move {
             let _listener = listener.unwrap();
             while let Some(connection) = accepted.recv().await {
-                let security = security.clone();
+                let security = current.borrow().clone();
                 let connection = Secured {
                     security,
                     ..connection
@@ -136,10 +139,32 @@ impl Server {
         );
         Self {
             address,
+            security,
             questions,
             _home: home,
         }
     }
+
+    /// Opens a connection of a user.
+    async fn bystander(&self) -> TcpStream {
+        let of_others = self.security.send_replace(user("web"));
+        let mut stream = TcpStream::connect(&self.address).await.unwrap();
+        assert_is_served(&mut stream).await;
+        self.security.send_replace(of_others);
+        stream
+    }
+}
+
+async fn assert_is_served(stream: &mut TcpStream) {
+    let request = b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    stream.write_all(request).await.unwrap();
+
+    let mut response = Vec::new();
+    while !response.ends_with(b"}") {
+        let arrival = timeout(PATIENCE, stream.read_buf(&mut response)).await;
+        assert_ne!(arrival.unwrap().unwrap(), 0, "the connection has ended");
+    }
+    assert!(response.starts_with(b"HTTP/1.1 200"));
 }
 
 /// A frame of HTTP/2.
@@ -188,12 +213,16 @@ async fn flood(address: String, path: &str, requests: u32) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_of_strangers_costs_little() {
     let server = Server::start(stranger()).await;
+    let mut bystander = server.bystander().await;
     let started = Instant::now();
     let mut floods = JoinSet::new();
     for _ in 0..8 {
         for path in ["/health", "/readyz", "/metrics"] {
             floods.spawn(flood(server.address.clone(), path, 5_000));
         }
+    }
+    for _ in 0..3 * UNPROVEN_MAX {
+        assert_is_served(&mut bystander).await;
     }
     while let Some(answers) = floods.join_next().await {
         // What arrives in the same turn as the last allowed request is answered, too.
@@ -209,6 +238,7 @@ async fn a_flood_of_strangers_costs_little() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_newest_connections_of_strangers_stay_open() {
     let server = Server::start(stranger()).await;
+    let mut oldest = server.bystander().await;
     let mut open = JoinSet::new();
     for _ in 0..REPLACEABLE_MIN + 20 {
         // The answer says that the node serves the connection.
@@ -225,6 +255,9 @@ async fn only_the_newest_connections_of_strangers_stay_open() {
         let ended = timeout(PATIENCE, open.join_next()).await;
         ended.expect("an end in time").unwrap().unwrap();
     }
+
+    assert_is_served(&mut oldest).await;
+    assert_is_served(&mut server.bystander().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

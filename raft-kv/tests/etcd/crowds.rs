@@ -18,17 +18,17 @@ use super::proto::etcdserverpb::{
 use crate::nodes::{soon, until};
 use crate::processes::{Processes, ROUND_TRIP_MAX};
 
-const PUT: &str = "etcdserverpb.KV/Put";
-const RANGE: &str = "etcdserverpb.KV/Range";
+pub(super) const PUT: &str = "etcdserverpb.KV/Put";
+pub(super) const RANGE: &str = "etcdserverpb.KV/Range";
 const WATCH: &str = "etcdserverpb.Watch/Watch";
-const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
-const A_MINUTE: [(&str, &str); 1] = [("grpc-timeout", "60S")];
+pub(super) const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
+pub(super) const A_MINUTE: [(&str, &str); 1] = [("grpc-timeout", "60S")];
 
-const LARGE_BYTES: usize = 1_000_000;
+pub(super) const LARGE_BYTES: usize = 1_000_000;
 /// The window of a client that reads slowly, in bytes.
-const SMALL_WINDOW: u32 = 4096;
+pub(super) const SMALL_WINDOW: u32 = 4096;
 
-fn put_request(key: &str, bytes: usize) -> PutRequest {
+pub(super) fn put_request(key: &str, bytes: usize) -> PutRequest {
     PutRequest {
         key: key.to_owned().into(),
         value: vec![b'v'; bytes].into(),
@@ -36,7 +36,7 @@ fn put_request(key: &str, bytes: usize) -> PutRequest {
     }
 }
 
-fn get_request(key: &str) -> RangeRequest {
+pub(super) fn get_request(key: &str) -> RangeRequest {
     RangeRequest {
         key: key.to_owned().into(),
         ..RangeRequest::default()
@@ -57,12 +57,12 @@ fn create(key: &str) -> WatchRequest {
 }
 
 impl Grpc {
-    async fn put(&mut self, key: &str, bytes: usize) {
+    pub(super) async fn put(&mut self, key: &str, bytes: usize) {
         let request = put_request(key, bytes);
         let _: PutResponse = self.one(PUT, &A_MINUTE, &request).await.unwrap();
     }
 
-    async fn grant(&mut self) -> i64 {
+    pub(super) async fn grant(&mut self) -> i64 {
         let method = "etcdserverpb.Lease/LeaseGrant";
         let request = LeaseGrantRequest { id: 0, ttl: 600 };
         let granted: LeaseGrantResponse = self.one(method, &A_MINUTE, &request).await.unwrap();
@@ -78,7 +78,7 @@ impl Grpc {
     }
 
     /// Checks that a watch, a put and a get work, all with messages that need memory.
-    async fn assert_works(&mut self) {
+    pub(super) async fn assert_works(&mut self) {
         const BYTES: usize = 200_000;
         let mut watch = self.watch("bystander").await;
         self.put("bystander", BYTES).await;
@@ -92,18 +92,18 @@ impl Grpc {
 }
 
 impl Call {
-    async fn send(&mut self, message: Bytes) {
+    pub(super) async fn send(&mut self, message: Bytes) {
         let requests = self.requests.as_mut().unwrap();
         requests.send_data(message).await.unwrap();
     }
 }
 
-async fn assert_bystander_works(cluster: &Processes) {
+pub(super) async fn assert_bystander_works(cluster: &Processes) {
     Grpc::connect(cluster.address(1)).await.assert_works().await;
 }
 
 /// Waits until the metrics and the log show that a budget is short.
-async fn wait_for_shortage(cluster: &Processes, budget: &str) {
+pub(super) async fn wait_for_shortage(cluster: &Processes, budget: &str) {
     until(async || cluster.budget(1, budget, "shortages_total") > 0).await;
     block_in_place(|| cluster.nodes[&1].says(budget));
 }
@@ -132,7 +132,13 @@ async fn ten_thousand_renewals_of_a_stream_are_answered_in_order() {
                 assert_eq!((renewed.id, renewed.ttl > 0), (id, id == live));
             }
         };
-        soon(answers).await;
+        let mut bystander = Grpc::connect(cluster.address(node)).await;
+        let renewal = async {
+            let renewal = LeaseKeepAliveRequest { id: live };
+            let mut stream = bystander.call(KEEP_ALIVE, &[], &renewal).await;
+            assert!(stream.next::<LeaseKeepAliveResponse>().await.unwrap().ttl > 0);
+        };
+        tokio::join!(soon(answers), renewal);
     }
 }
 
@@ -332,6 +338,7 @@ async fn a_client_that_is_far_ahead_of_its_answers_loses_only_that_stream() {
         soon(stream.send(renewals.clone())).await;
     }
     grpc.assert_works().await;
+    assert_bystander_works(&cluster).await;
 
     let answers = async { while stream.next::<LeaseKeepAliveResponse>().await.is_some() {} };
     soon(answers).await;

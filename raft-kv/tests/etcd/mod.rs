@@ -8,6 +8,7 @@ mod crowds;
 mod document;
 mod follower_reads;
 mod grpc;
+mod limits;
 #[cfg(feature = "tls")]
 mod login;
 mod operators;

@@ -1,0 +1,260 @@
+//! Goes beyond the limits of the etcd API in `docs/limits.md`, while a bystander keeps working.
+
+use bytes::Bytes;
+use http_body_util::channel::Channel;
+use tokio::task::{JoinHandle, JoinSet, block_in_place};
+
+use super::crowds::{
+    A_MINUTE, KEEP_ALIVE, LARGE_BYTES, PUT, RANGE, SMALL_WINDOW, assert_bystander_works,
+    get_request, put_request, wait_for_shortage,
+};
+use super::grpc::{Call, Grpc, frame};
+use super::proto::etcdserverpb::range_request::SortTarget;
+use super::proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutResponse, RangeRequest, RangeResponse,
+    StatusResponse,
+};
+use super::traps::alone;
+use crate::http::get;
+use crate::nodes::{Nodes, soon, until};
+use crate::processes::Processes;
+
+/// The most streams of a connection.
+const STREAMS_MAX: usize = 1_000;
+
+type Headers = &'static [(&'static str, &'static str)];
+
+/// A request with a field that the node ignores. So no limit of the store applies to its size.
+#[derive(prost::Message)]
+struct Padded {
+    #[prost(int64, tag = "1")]
+    lease: i64,
+    #[prost(bytes = "bytes", tag = "15")]
+    padding: Bytes,
+}
+
+fn padded(lease: i64, bytes: usize) -> Padded {
+    let padding = vec![0; bytes].into();
+    Padded { lease, padding }
+}
+
+impl Grpc {
+    /// Sends a request of about this size that needs no leader. An error has only its text.
+    async fn status(&mut self, headers: Headers, bytes: usize) -> Result<StatusResponse, String> {
+        let method = "etcdserverpb.Maintenance/Status";
+        let status = self.one(method, headers, &padded(0, bytes)).await;
+        status.map_err(|(_, text)| text)
+    }
+
+    fn spawn_put(&self, headers: Headers, bytes: usize) -> JoinHandle<Result<PutResponse, String>> {
+        let mut grpc = self.clone();
+        tokio::spawn(async move {
+            let written = grpc.one(PUT, headers, &put_request("key", bytes)).await;
+            written.map_err(|(_, text)| text)
+        })
+    }
+
+    /// Opens a stream for renewals, and sends none.
+    async fn idle_stream(mut self) -> Call {
+        let (requests, body) = Channel::new(1);
+        self.send(KEEP_ALIVE, &[], Some(requests), body).await
+    }
+
+    async fn all_streams(&self) -> Vec<Call> {
+        let streams = (0..STREAMS_MAX).map(|_| self.clone().idle_stream());
+        soon(streams.collect::<JoinSet<_>>().join_all()).await
+    }
+}
+
+fn is_refused(stream: &Call) -> bool {
+    stream.headers.contains_key("grpc-status")
+}
+
+/// Two connections to node 1, whose writes wait until node 2 starts again.
+async fn without_majority() -> (Nodes, Grpc, Grpc) {
+    let (mut nodes, _client) = Nodes::working(2).await;
+    let grpc = Grpc::connect(&nodes.cluster[&1]).await;
+    let mut bystander = Grpc::connect(&nodes.cluster[&1]).await;
+    bystander.assert_works().await;
+    nodes.stop(2).await;
+    (nodes, grpc, bystander)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_that_is_too_large_fails_alone() {
+    const TOO_LARGE: &str = "etcdserver: request is too large";
+    let (_nodes, etcd) = alone().await;
+    let mut grpc = Grpc::connect(&etcd.address).await;
+    let mut bystander = Grpc::connect(&etcd.address).await;
+    let lease = grpc.grant().await;
+
+    let (refused, served) = tokio::join!(
+        grpc.status(&A_MINUTE, 3 << 20),
+        bystander.status(&A_MINUTE, (3 << 20) - 20),
+    );
+    assert_eq!(refused.unwrap_err(), TOO_LARGE);
+    served.unwrap();
+
+    let fitting = padded(lease, (64 << 10) - 20);
+    let mut refused = grpc.call(KEEP_ALIVE, &[], &padded(lease, 64 << 10)).await;
+    let mut served = bystander.call(KEEP_ALIVE, &[], &fitting).await;
+    assert!(refused.next::<LeaseKeepAliveResponse>().await.is_none());
+    assert_eq!(refused.headers["grpc-message"], TOO_LARGE);
+    assert!(served.next::<LeaseKeepAliveResponse>().await.unwrap().ttl > 0);
+}
+
+/// The number of requests that the store has answered.
+fn store_requests(cluster: &Processes) -> usize {
+    let metrics = block_in_place(|| get(cluster.address(1), "/metrics")).body;
+    (metrics.lines())
+        .filter(|line| line.starts_with("raft_kv_requests_total"))
+        .map(|line| line.rsplit_once(' ').unwrap().1.parse::<usize>().unwrap())
+        .sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn sorted_lists_take_turns_and_are_refused_above_64_mib() {
+    const KEYS: usize = 43;
+    const LISTS: usize = 40;
+    let cluster = Processes::alone().await;
+    let mut grpc = Grpc::connect(cluster.address(1)).await;
+    for number in 0..KEYS {
+        grpc.put(&format!("k{number}"), 3 << 19).await;
+    }
+    let sorted = RangeRequest {
+        range_end: "l".into(),
+        sort_target: SortTarget::Create.into(),
+        ..get_request("k")
+    };
+    let requests_before = store_requests(&cluster);
+
+    let mut lists = JoinSet::new();
+    for _ in 0..LISTS {
+        let (mut grpc, sorted) = (grpc.clone(), sorted.clone());
+        lists.spawn(async move { grpc.one::<RangeResponse>(RANGE, &[], &sorted).await.err() });
+    }
+    assert_bystander_works(&cluster).await;
+    while let Some(refused) = soon(lists.join_next()).await {
+        let (_, text) = refused.unwrap().expect("an error");
+        assert!(text.contains("at most 64 MiB"), "{text}");
+    }
+
+    // A list asks the store to sort, and then reads each key. Only a list that has waited for its
+    // turn reads the first key twice. The bystander adds a few requests.
+    let repeated = store_requests(&cluster) - requests_before - LISTS * (1 + KEYS);
+    assert!(repeated >= LISTS / 2, "{repeated} lists have waited");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn streams_beyond_their_budget_are_refused() {
+    let cluster = Processes::alone().await;
+
+    let mut streams = Vec::new();
+    let mut grpc = loop {
+        let grpc = Grpc::connect(cluster.address(1)).await;
+        streams.extend(grpc.all_streams().await);
+        if let Some(refused) = streams.iter().find(|stream| is_refused(stream)) {
+            assert_eq!(refused.headers["grpc-status"], "14");
+            break grpc;
+        }
+        assert!(streams.len() < 45_000, "the budget does not pay for these");
+    };
+    streams.retain(|stream| !is_refused(stream));
+    wait_for_shortage(&cluster, "etcd_streams").await;
+
+    assert_bystander_works(&cluster).await;
+
+    // The refused client can still send requests, and the open streams work.
+    let id = soon(grpc.grant()).await;
+    let open = streams.last_mut().unwrap();
+    open.send(frame(&LeaseKeepAliveRequest { id })).await;
+    assert!(open.next::<LeaseKeepAliveResponse>().await.unwrap().ttl > 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_connection_with_a_thousand_streams_waits_alone() {
+    let (_nodes, etcd) = alone().await;
+    let grpc = Grpc::connect(&etcd.address).await;
+    let mut streams = grpc.all_streams().await;
+    assert!(!streams.iter().any(is_refused));
+
+    let further = tokio::spawn(grpc.idle_stream());
+    Grpc::connect(&etcd.address).await.assert_works().await;
+    assert!(!further.is_finished());
+
+    streams.pop();
+    assert!(!is_refused(&soon(further).await.unwrap()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn large_requests_wait_only_for_those_of_their_connection() {
+    let (mut nodes, mut grpc, mut bystander) = without_majority().await;
+
+    let puts = [(); 5].map(|()| grpc.spawn_put(&A_MINUTE, LARGE_BYTES));
+    until(async || {
+        let status = grpc.status(&[("grpc-timeout", "200m")], LARGE_BYTES).await;
+        status.is_err_and(|text| text == "etcdserver: too many requests")
+    })
+    .await;
+
+    bystander.status(&A_MINUTE, LARGE_BYTES).await.unwrap();
+    grpc.status(&A_MINUTE, 4_000).await.unwrap();
+
+    nodes.again(2).await;
+    for put in puts {
+        put.await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_request_ends_at_its_own_time_limit() {
+    let (mut nodes, grpc, mut bystander) = without_majority().await;
+    let patient = bystander.spawn_put(&A_MINUTE, 1);
+
+    let hasty = grpc.spawn_put(&[("grpc-timeout", "200m")], 1);
+    let usual = grpc.spawn_put(&[], 1);
+    bystander.status(&A_MINUTE, 0).await.unwrap();
+    for put in [hasty, usual] {
+        // The error depends on whether node 1 still led when the put arrived.
+        let expected = ["etcdserver: request timed out", "etcdserver: no leader"];
+        let text = soon(put).await.unwrap().unwrap_err();
+        assert!(expected.contains(&text.as_str()), "{text}");
+    }
+
+    nodes.again(2).await;
+    patient.await.unwrap().unwrap();
+}
+
+/// Both limits share a test, because it waits for a minute.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn clients_that_stop_sending_or_reading_time_out() {
+    let cluster = Processes::alone().await;
+    let mut bystander = Grpc::connect(cluster.address(1)).await;
+    bystander.put("key", LARGE_BYTES).await;
+    let unread_bytes = || cluster.budget(1, "etcd_replies", "used_bytes");
+
+    let mut reader = Grpc::with_window(cluster.address(1), SMALL_WINDOW).await;
+    let _unread = reader.begin(RANGE, &get_request("key")).await;
+    assert!(unread_bytes() > 0);
+
+    let mut writer = Grpc::connect(cluster.address(1)).await;
+    let (mut requests, body) = Channel::new(1);
+    let beginning = frame(&put_request("key", 100)).slice(..50);
+    requests.send_data(beginning).await.unwrap();
+    let unfinished = soon(writer.send(PUT, &[], Some(requests), body));
+    let (refused, ()) = tokio::join!(unfinished, bystander.assert_works());
+    assert_eq!(
+        refused.headers["grpc-message"],
+        "etcdserver: request timed out"
+    );
+
+    block_in_place(|| cluster.nodes[&1].says("it has stopped reading"));
+    until(async || unread_bytes() == 0).await;
+    bystander.assert_works().await;
+}
