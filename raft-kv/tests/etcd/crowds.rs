@@ -194,6 +194,7 @@ async fn a_node_that_is_cut_off_manages_watches_lists_alarms_and_makes_a_backup(
     }
     assert!(backup.headers["grpc-status"] == "0" && bytes > 0);
     block_in_place(|| cluster.nodes[&follower].says("may be old"));
+    assert_eq!(cluster.metric(follower, "raft_kv_last_backup_seconds"), 0);
 
     // The others do not wait for the silent node either.
     let mut other = Grpc::connect(cluster.address(leader)).await;
