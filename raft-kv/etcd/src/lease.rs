@@ -239,7 +239,9 @@ pub(crate) async fn time_to_live(
         // The keys stay in memory during the next round trip. Waiting for more memory while
         // holding some could block the requests of a connection for ever.
         drop(memory.take());
-        memory = Some(call.replies().try_reserve(bytes).ok_or(TOO_MANY_REQUESTS)?);
+        // Not from the budget for replies, where this request may hold a reservation already.
+        let account = call.account(&call.connection.accounts.requests);
+        memory = Some(account.try_take(bytes).ok_or(TOO_MANY_REQUESTS)?);
     }
 }
 
