@@ -266,11 +266,11 @@ struct Task {
     /// The time limit of the next attempt.
     connect_timeout: Duration,
     /// A task for each of the other addresses, so that a dead address delays no other.
-    searches: JoinSet<Connected>,
+    searches: JoinSet<(Connected, Duration)>,
     searched: Vec<String>,
-    /// The address of the last connection. The next attempt goes only there, because two connections
+    /// The address that has a head start. The next attempt goes only there, because two connections
     /// that reach the node together close each other.
-    proven: Option<String>,
+    preferred: Option<String>,
     log: PeerLog,
     /// For bulk data: the status of the main connection, which finds the node and reports outages.
     main: Option<watch::Receiver<PeerStatus>>,
@@ -283,7 +283,7 @@ impl Task {
         addresses: watch::Receiver<Addresses>,
         seed: u64,
     ) -> Task {
-        let proven = Some(addresses.borrow().first.clone());
+        let preferred = Some(addresses.borrow().first.clone());
         Task {
             // It outlives each connection, so frames can be sent before the first one exists.
             queue: Arc::new(SendQueue::new(dial.config.role(dial.role), overflow)),
@@ -293,7 +293,7 @@ impl Task {
             connect_timeout: dial.config.connect_timeout,
             searches: JoinSet::new(),
             searched: Vec::new(),
-            proven,
+            preferred,
             log: PeerLog::default(),
             main: None,
             dial,
@@ -302,8 +302,14 @@ impl Task {
 
     async fn run(mut self) {
         while let Some(addresses) = self.next_addresses().await {
-            let address = match self.proven.take() {
-                Some(proven) if addresses.others.contains(&proven) => proven,
+            let has_head_start = self.preferred.is_some();
+            if has_head_start && !addresses.others.is_empty() {
+                // The other addresses wait for this attempt.
+                let head_start_max = 2 * self.dial.config.connect_timeout;
+                self.connect_timeout = self.connect_timeout.min(head_start_max);
+            }
+            let address = match self.preferred.take() {
+                Some(preferred) if addresses.others.contains(&preferred) => preferred,
                 None if self.searched != addresses.others => {
                     self.search_at(addresses.others);
                     addresses.first.clone()
@@ -313,7 +319,10 @@ impl Task {
 
             let attempt = tokio::select! {
                 attempt = attempt(&self.dial, &address, &mut self.connect_timeout) => attempt,
-                Some(Ok(found)) = self.searches.join_next() => Ok(found),
+                Some(Ok((found, limit))) = self.searches.join_next() => {
+                    self.connect_timeout = limit;
+                    Ok(found)
+                }
                 changed = self.addresses.changed() => match changed {
                     Ok(()) => {
                         // Earlier failures say nothing about a new address.
@@ -329,17 +338,14 @@ impl Task {
             };
 
             let error = match attempt {
-                Ok((task, info)) => {
+                Ok((mut task, info)) => {
                     self.search_at(Vec::new());
                     let since = Instant::now();
                     let remote = info.remote;
                     let found_at = info.address.clone();
-                    let reason = self.connected(task, info).await;
-                    // This side closes a connection to replace it by one to the regular address.
-                    self.proven = Some(match reason {
-                        CloseReason::Local => self.addresses.borrow().first.clone(),
-                        _ => found_at,
-                    });
+                    let end = self.connected(&mut task, info).await;
+                    self.preferred = Some(self.preferred_after(&end, found_at, has_head_start));
+                    let reason = self.close(task, end).await;
                     // After a short connection, the pauses continue to grow. Otherwise a node that
                     // accepts and then refuses would be tried without end.
                     if since.elapsed() >= self.dial.config.backoff.max {
@@ -354,6 +360,17 @@ impl Task {
             if self.wait().await.is_err() {
                 return;
             }
+        }
+    }
+
+    /// The address that gets the head start after a connection to `address` has ended.
+    fn preferred_after(&self, end: &End, address: String, had_head_start: bool) -> String {
+        let regular = self.addresses.borrow().first.clone();
+        match end {
+            End::Moved => regular,
+            // Otherwise, an address that closes each connection would be the only one to be tried.
+            End::Closed(_) if had_head_start => regular,
+            End::Closed(_) | End::Outdated | End::PeerDropped => address,
         }
     }
 
@@ -390,7 +407,7 @@ impl Task {
     }
 
     /// Uses a connection until it is closed, or must be replaced by one to another address.
-    async fn connected(&mut self, mut task: ConnectionTask, info: PeerInfo) -> CloseReason {
+    async fn connected(&mut self, task: &mut ConnectionTask, info: PeerInfo) -> End {
         let info = Arc::new(info);
         let remote = info.remote;
         let version = info.version;
@@ -416,39 +433,38 @@ impl Task {
             status.connections += 1;
         });
 
-        let ended = {
-            // Created outside of the loop, because each round would otherwise start them again.
-            let mut run = std::pin::pin!(task.run(&self.queue, &Delivery::Discard));
-            let mut stable = std::pin::pin!(sleep(STABLE_AFTER));
-            let mut is_stable = false;
-            let dial = self.dial.clone();
-            let mut outdated = std::pin::pin!(dial.transport.outdated(&info.security));
-            let mut replace =
-                std::pin::pin!(replaceable(&dial, &mut self.addresses, &info.address));
-            loop {
-                tokio::select! {
-                    reason = &mut run => break End::Closed(reason),
-                    replace = &mut replace => break match replace {
-                        Ok(()) => End::Outdated,
-                        Err(_) => End::PeerDropped,
-                    },
-                    // The connection may no longer be secure, for example because a CA was removed.
-                    () = &mut outdated => break End::Outdated,
-                    // The condition is necessary, because a future must not be polled after its
-                    // end.
-                    () = &mut stable, if !is_stable => {
-                        is_stable = true;
-                        if self.log.stable() && self.main.is_none() {
-                            info!(%remote, %role, %who, version, "peer connected");
-                        }
+        // Created outside of the loop, because each round would otherwise start them again.
+        let mut run = std::pin::pin!(task.run(&self.queue, &Delivery::Discard));
+        let mut stable = std::pin::pin!(sleep(STABLE_AFTER));
+        let mut is_stable = false;
+        let dial = self.dial.clone();
+        let mut outdated = std::pin::pin!(dial.transport.outdated(&info.security));
+        let mut replace = std::pin::pin!(replaceable(&dial, &mut self.addresses, &info.address));
+        loop {
+            tokio::select! {
+                reason = &mut run => break End::Closed(reason),
+                replace = &mut replace => break match replace {
+                    Ok(()) => End::Moved,
+                    Err(_) => End::PeerDropped,
+                },
+                // The connection may no longer be secure, for example because a CA was removed.
+                () = &mut outdated => break End::Outdated,
+                // The condition is necessary, because a future must not be polled after its
+                // end.
+                () = &mut stable, if !is_stable => {
+                    is_stable = true;
+                    if self.log.stable() && self.main.is_none() {
+                        info!(%remote, %role, %who, version, "peer connected");
                     }
                 }
             }
-        };
+        }
+    }
 
-        let reason = match ended {
+    async fn close(&mut self, mut task: ConnectionTask, end: End) -> CloseReason {
+        let reason = match end {
             End::Closed(reason) => reason,
-            End::Outdated => {
+            End::Moved | End::Outdated => {
                 // Tells the other side that this was on purpose.
                 task.connection().close();
                 CloseReason::Local
@@ -515,13 +531,13 @@ impl Task {
 }
 
 /// Tries another address than the regular one until the node answers there. The regular one has a
-/// head start.
-async fn search(dial: Dial, address: String) -> Connected {
+/// head start. Also returns the time limit that suits this address.
+async fn search(dial: Dial, address: String) -> (Connected, Duration) {
     let mut limit = dial.config.connect_timeout;
     loop {
         sleep(dial.config.backoff.max).await;
         if let Ok(connected) = attempt(&dial, &address, &mut limit).await {
-            return connected;
+            return (connected, limit);
         }
     }
 }
@@ -624,7 +640,9 @@ fn is_local(error: &PeerError) -> bool {
 enum End {
     /// It was closed.
     Closed(CloseReason),
-    /// Another one must replace it.
+    /// One to the regular address must replace it.
+    Moved,
+    /// It may no longer be secure.
     Outdated,
     /// The [`Peer`] was dropped.
     PeerDropped,

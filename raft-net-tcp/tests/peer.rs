@@ -1,6 +1,8 @@
 //! Peers that start late, restart, move to another address, or hang. F-N7, F-N8, F-N12, F-P19.
 
+use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{
@@ -9,8 +11,9 @@ use crate::common::{
 };
 use raft_net_tcp::{
     AdmitAll, CloseReason, ConnectError, Dial, Link, NetworkConfig, Peer, PeerError, PeerStatus,
-    Refusal, Role, SendError,
+    Plain, Refusal, Role, Secured, Security, SendError, Socket, Transport,
 };
+use tokio::sync::Notify;
 
 fn spawn(address: impl ToString, node: u64) -> Peer {
     spawn_peer(address, dial_node(Role::Peer, node))
@@ -167,6 +170,91 @@ async fn a_peer_with_two_other_addresses_gets_a_connection_that_lasts() {
         }
     };
     soon(lasts).await;
+}
+
+#[tokio::test]
+async fn a_head_start_stays_short_after_many_timeouts() {
+    const CONNECT_TIMEOUT: Duration = Duration::from_millis(50);
+    ignore_stalls();
+    let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let regular = hole.local_addr().unwrap().to_string();
+    let other = free_address().to_string();
+    let config = NetworkConfig {
+        connect_timeout: CONNECT_TIMEOUT,
+        ..patient_network()
+    };
+    let peer = spawn_peer(&regular, Dial::new(config, Role::Peer, local(9)));
+    peer.set_addresses(regular, vec![other.clone()]);
+    status(&peer, |status| status.failures >= 3).await;
+
+    // The other address answers once, and is then a black hole too.
+    let server = tokio::net::TcpListener::bind(&other).await.unwrap();
+    let (mut stream, _) = soon(server.accept()).await.unwrap();
+    answer_once(&mut stream).await;
+    status(&peer, connected).await;
+    drop(stream);
+
+    let seen = status(&peer, |status| status.failures >= 2).await;
+    let Some(PeerError::Connect(ConnectError::Silent { address, after })) = seen.last_error else {
+        panic!("{seen:?}");
+    };
+    assert_eq!(address, other);
+    assert!(after <= 2 * CONNECT_TIMEOUT, "{after:?}");
+}
+
+#[tokio::test]
+async fn an_address_that_closes_each_connection_does_not_hide_the_regular_one() {
+    ignore_stalls();
+    let regular = free_address().to_string();
+    let mut other = listen(1, patient_network()).await;
+    let peer = spawn(&regular, 1);
+    peer.set_addresses(&regular, vec![address(&other)]);
+    let link = soon(other.accept()).await;
+    let mut healthy = listen_on(&regular, 1, patient_network(), AdmitAll).await;
+    drop(link);
+
+    for _ in 0..5 {
+        tokio::select! {
+            link = other.accept() => drop(link),
+            _ = soon(healthy.accept()) => return,
+        }
+    }
+    panic!("the regular address was not dialled");
+}
+
+/// Ends a connection on demand, as TLS does when a CA is removed.
+struct Rotating(Notify);
+
+#[async_trait::async_trait]
+impl Transport for Rotating {
+    async fn accept(&self, socket: Socket) -> io::Result<Secured> {
+        Plain.accept(socket).await
+    }
+
+    async fn connect(&self, socket: Socket, node: Option<u64>) -> io::Result<Secured> {
+        Plain.connect(socket, node).await
+    }
+
+    async fn outdated(&self, _: &Security) {
+        self.0.notified().await;
+    }
+}
+
+#[tokio::test]
+async fn an_outdated_connection_is_replaced_at_the_same_address() {
+    let dead = free_address().to_string();
+    let other = listen(1, patient_network()).await;
+    let transport = Arc::new(Rotating(Notify::new()));
+    let peer = spawn_peer(&dead, dial_node(Role::Peer, 1).transport(transport.clone()));
+    peer.set_addresses(dead, vec![address(&other)]);
+    status(&peer, connected).await;
+
+    transport.0.notify_one();
+
+    // An attempt at the dead address would have left its error.
+    let seen = status(&peer, |status| status.connections == 2).await;
+    let error = seen.last_error.unwrap();
+    assert!(matches!(error, PeerError::Closed { .. }), "{error}");
 }
 
 /// One peer accepts connections but never answers, and another accepts none. Frames for a third
