@@ -172,6 +172,9 @@ pub struct ClientConnection {
     accounts: Accounts,
     /// One permit for each of [`LARGE_REQUESTS_BYTES`].
     large_requests: Semaphore,
+    /// Held by the only large read of this connection that is in the node's queue. So connections
+    /// take turns.
+    next_large_read: tokio::sync::Mutex<()>,
     /// One permit for each of [`pipeline::RUNNING_MAX`].
     stream_messages: Arc<Semaphore>,
     /// The user of the certificate.
@@ -198,6 +201,7 @@ impl ClientConnection {
             closing,
             accounts: Accounts::new(budgets),
             large_requests: Semaphore::new(LARGE_REQUESTS_BYTES),
+            next_large_read: tokio::sync::Mutex::new(()),
             stream_messages: Arc::new(Semaphore::new(pipeline::RUNNING_MAX)),
             user: OnceLock::new(),
             is_proven,
@@ -587,6 +591,7 @@ impl Call {
     /// Waits for the turn of a read that may need a lot of memory. Hold none while waiting for
     /// it, and never wait for a client in it.
     async fn large_read(&self) -> Option<SemaphorePermit<'_>> {
+        let _next = self.connection.next_large_read.lock().await;
         // The semaphore is never closed.
         self.front_end.large_reads.acquire().await.ok()
     }

@@ -134,9 +134,28 @@ async fn sorted_lists_take_turns_and_are_refused_above_64_mib() {
         let (mut grpc, sorted) = (grpc.clone(), sorted.clone());
         lists.spawn(async move { grpc.one::<RangeResponse>(RANGE, &[], &sorted).await.err() });
     }
-    assert_bystander_works(&cluster).await;
+    let mut bystander = Grpc::connect(cluster.address(1)).await;
+    // When the first list ends, the others wait for their turns.
+    let mut refusals = vec![soon(lists.join_next()).await.unwrap().unwrap()];
+
+    // Two keys exceed one reply of the store, so this list needs a turn too.
+    let two_keys = RangeRequest {
+        range_end: "l".into(),
+        ..get_request("k8")
+    };
+    let mut served = soon(bystander.begin(RANGE, &two_keys)).await;
+    while let Some(refused) = lists.try_join_next() {
+        refusals.push(refused.unwrap());
+    }
+    // At the end of a single queue, it would leave only the three lists that run beside it.
+    assert!(lists.len() > 4, "it waited for {} lists", refusals.len());
+    assert_eq!(served.next::<RangeResponse>().await.unwrap().kvs.len(), 2);
+
     while let Some(refused) = soon(lists.join_next()).await {
-        let (_, text) = refused.unwrap().expect("an error");
+        refusals.push(refused.unwrap());
+    }
+    for refused in refusals {
+        let (_, text) = refused.expect("an error");
         assert!(text.contains("at most 64 MiB"), "{text}");
     }
 
@@ -216,14 +235,27 @@ async fn a_request_ends_at_its_own_time_limit() {
     let (mut nodes, grpc, mut bystander) = without_majority().await;
     let patient = bystander.spawn_put(&A_MINUTE, 1);
 
-    let hasty = grpc.spawn_put(&[("grpc-timeout", "200m")], 1);
-    let usual = grpc.spawn_put(&[], 1);
-    bystander.status(&A_MINUTE, 0).await.unwrap();
-    for put in [hasty, usual] {
+    let assert_times_out = async |put: JoinHandle<Result<PutResponse, String>>| {
         // The error depends on whether node 1 still led when the put arrived.
         let expected = ["etcdserver: request timed out", "etcdserver: no leader"];
         let text = soon(put).await.unwrap().unwrap_err();
         assert!(expected.contains(&text.as_str()), "{text}");
+    };
+
+    // Two short limits in a row end before the default one, unless the machine stalls.
+    for attempt in 1.. {
+        let usual = grpc.spawn_put(&[], 1);
+        bystander.status(&A_MINUTE, 0).await.unwrap();
+        for _ in 0..2 {
+            assert_times_out(grpc.spawn_put(&[("grpc-timeout", "200m")], 1)).await;
+        }
+
+        let is_overtaken = !usual.is_finished();
+        assert_times_out(usual).await;
+        if is_overtaken {
+            break;
+        }
+        assert!(attempt < 4, "the short limit has no effect");
     }
 
     nodes.again(2).await;
