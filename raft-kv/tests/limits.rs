@@ -1,6 +1,8 @@
 //! One client of our protocol goes beyond a limit of `docs/limits.md`, while a bystander keeps
 //! working. Both use plain connections, because our client would hide a refusal by retrying.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use raft_kv_api::wire::{self, CLIENT_FRAME_BYTES_MAX, LIST_MAX, kind};
 use raft_kv_api::{
@@ -9,13 +11,15 @@ use raft_kv_api::{
     QueryReply, Refusal, Reply, Request, RequestError, STEPS_MAX, SessionReply, SortBy, Step,
     Transaction, VALUE_BYTES_MAX,
 };
-use raft_net_tcp::{Link, SendError};
+use raft_net_tcp::{CloseReason, Link, Local, ProcessIdentity, Role};
 use raft_node_protocol::BACKUP_WINDOW;
 use raft_node_runtime::COMMAND_BYTES_MAX;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::task::block_in_place;
 
 use crate::http::get;
-use crate::nodes::{Nodes, PATIENCE, soon, until};
+use crate::nodes::{Nodes, PATIENCE, patient_network, soon, until};
 use crate::serve_clients::{connect, response, send};
 
 const MIB: usize = 1 << 20;
@@ -113,6 +117,33 @@ async fn start() -> (Nodes, Connection, Connection) {
     let greedy = Connection::open(&nodes).await;
     let bystander = Connection::open(&nodes).await;
     (nodes, greedy, bystander)
+}
+
+/// Sends the header of a frame that a `Link` would refuse to send. Returns why the connection ends.
+async fn announce_frame(address: &str, body_bytes: u32) -> CloseReason {
+    let now = Duration::ZERO;
+    let config = patient_network().into();
+    let local = Local::new(wire::PROTOCOL, ProcessIdentity::default());
+    let mut machine = raft_net_tcp::Connection::dial(config, Role::Client, &local, None, now);
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let hello = machine.take_transmit(now).concat();
+    stream.write_all(&hello).await.unwrap();
+    while machine.next_event().is_none() {
+        machine.receive(&[stream.read_u8().await.unwrap()], now);
+    }
+
+    // See `raft_net_tcp::frame_format`.
+    let mut header = body_bytes.to_le_bytes().to_vec();
+    header.push(kind::REQUEST);
+    header.resize(20, 0);
+    header.extend(crc32c::crc32c(&header).to_le_bytes());
+    stream.write_all(&header).await.unwrap();
+
+    let mut rest = Vec::new();
+    stream.read_to_end(&mut rest).await.unwrap();
+    machine.receive(&rest, now);
+    while machine.next_event().is_some() {}
+    machine.close_reason().expect("the node says why").clone()
 }
 
 fn budget(nodes: &Nodes, budget: &str, metric: &str) -> usize {
@@ -228,10 +259,11 @@ async fn an_oversized_request_fails_alone() {
         }
     }
 
-    // The node has announced its limit on frames in the handshake.
-    let frame = vec![0; CLIENT_FRAME_BYTES_MAX as usize + 1];
-    let sent = greedy.link.sender.try_send(kind::REQUEST, 99, frame);
-    assert!(matches!(sent, Err(SendError::TooLarge { .. })), "{sent:?}");
+    let max = CLIENT_FRAME_BYTES_MAX;
+    let reason = soon(announce_frame(&nodes.cluster[&1], max + 1)).await;
+    let too_large = raft_net_tcp::Refusal::FrameTooLarge { max };
+    assert_eq!(reason, CloseReason::Remote(too_large));
+    bystander.assert_works(1).await;
     greedy.assert_works(1).await;
     nodes.stop_all().await;
 }

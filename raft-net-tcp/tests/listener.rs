@@ -17,7 +17,6 @@ use raft_net_tcp::{
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::Instant;
 
 #[tokio::test]
 async fn frames_go_both_ways_in_order() {
@@ -516,18 +515,18 @@ async fn slow_loris() {
         .await
         .unwrap()
         .into_split();
-    let start = Instant::now();
+    // Each pause is shorter than the deadline, and all together are much longer.
     let dripping = tokio::spawn(async move {
-        for byte in raft_net_tcp::PREAMBLE.iter().cycle().take(5) {
-            write.write_all(&[*byte]).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(30)).await;
+        for byte in raft_net_tcp::PREAMBLE.iter() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let _ = write.write_all(&[*byte]).await;
         }
         write
     });
     let mut bystander = pair(&mut listener, Role::Client).await;
     let mut rest = Vec::new();
     let _ = soon(tokio::io::AsyncReadExt::read_to_end(&mut read, &mut rest)).await;
-    assert!(start.elapsed() < Duration::from_secs(5));
+    assert!(!dripping.is_finished(), "the bytes extended the deadline");
     assert_eq!(listener.stats().refused, 1);
     assert_delivers(&mut bystander).await;
     let _ = dripping.await;

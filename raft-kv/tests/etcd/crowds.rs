@@ -1,6 +1,7 @@
 //! Crowds of etcd's clients, at real processes with default settings. `docs/flow-control.md` has
 //! the rules that these tests check.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -112,34 +113,54 @@ pub(super) async fn wait_for_shortage(cluster: &Processes, budget: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn ten_thousand_renewals_of_a_stream_are_answered_in_order() {
-    const RENEWALS: usize = 10_000;
+    /// The renewals of a stream that a node works on at a time.
+    const WINDOW: usize = 2048;
     let cluster = Processes::apart(ROUND_TRIP_MAX).await;
 
     for node in cluster.leader_and_follower().await {
-        let mut grpc = Grpc::connect(cluster.address(node)).await;
-        let live = grpc.grant().await;
-        let ids = (0..RENEWALS).map(move |nth| if nth % 100 == 0 { live + 1 } else { live });
-        let mut renewals = ids.clone().map(|id| LeaseKeepAliveRequest { id });
+        // A stall of the machine can delay the bystander, but not each time.
+        for attempt in 1.. {
+            let ahead = renewals_ahead_of_bystander(cluster.address(node)).await;
+            if ahead <= 3 * WINDOW {
+                break;
+            }
+            assert!(attempt < 4, "the bystander waited for {ahead} renewals");
+        }
+    }
+}
 
-        let mut stream = grpc.call(KEEP_ALIVE, &[], &renewals.next().unwrap()).await;
+/// Sends 10,000 renewals, and then one of a bystander. Checks all responses, and returns how many
+/// arrived while the bystander waited.
+async fn renewals_ahead_of_bystander(address: &str) -> usize {
+    let mut grpc = Grpc::connect(address).await;
+    let mut bystander = Grpc::connect(address).await;
+    let live = grpc.grant().await;
+    let ids = (0..10_000).map(move |nth| if nth % 100 == 0 { live + 1 } else { live });
+    let mut renewals = ids.clone().map(|id| LeaseKeepAliveRequest { id });
+    let mut stream = grpc.call(KEEP_ALIVE, &[], &renewals.next().unwrap()).await;
+    let mut requests = stream.requests.take().unwrap();
+
+    let answered = Cell::new(0);
+    let receiving = async {
+        for id in ids {
+            let renewed: LeaseKeepAliveResponse = stream.next().await.expect("an answer");
+            assert_eq!((renewed.id, renewed.ttl > 0), (id, id == live));
+            answered.set(answered.get() + 1);
+        }
+    };
+    let sending = async {
         for renewal in renewals {
-            stream.send(frame(&renewal)).await;
+            requests.send_data(frame(&renewal)).await.unwrap();
         }
 
-        let answers = async {
-            for id in ids {
-                let renewed: LeaseKeepAliveResponse = stream.next().await.expect("an answer");
-                assert_eq!((renewed.id, renewed.ttl > 0), (id, id == live));
-            }
-        };
-        let mut bystander = Grpc::connect(cluster.address(node)).await;
-        let renewal = async {
-            let renewal = LeaseKeepAliveRequest { id: live };
-            let mut stream = bystander.call(KEEP_ALIVE, &[], &renewal).await;
-            assert!(stream.next::<LeaseKeepAliveResponse>().await.unwrap().ttl > 0);
-        };
-        tokio::join!(soon(answers), renewal);
-    }
+        let answered_before = answered.get();
+        let renewal = LeaseKeepAliveRequest { id: live };
+        let mut stream = bystander.call(KEEP_ALIVE, &[], &renewal).await;
+        assert!(stream.next::<LeaseKeepAliveResponse>().await.unwrap().ttl > 0);
+        answered.get() - answered_before
+    };
+    let ((), ahead) = tokio::join!(soon(receiving), sending);
+    ahead
 }
 
 /// With a few ranges in each round trip, this would take minutes.

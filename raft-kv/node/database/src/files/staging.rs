@@ -293,6 +293,7 @@ mod tests {
     use std::fs;
 
     use raft_log::OsFiles;
+    use raft_log_sim::{Fault, Operation, SimDisk};
     use tempfile::TempDir;
 
     use super::*;
@@ -400,10 +401,23 @@ mod tests {
     #[test]
     fn blocks_whose_sync_may_have_failed_are_fetched_again() {
         let receiver = Receiver::new("", &[("a", "AB")]);
-        receiver.receive();
-        fs::write(receiver.folder.staged.join(SYNC_MARK), "").unwrap();
+        let disk = SimDisk::new();
+        let folder = Folder::new(disk.clone(), Path::new("/data"));
+        let begin = || {
+            let survey = Survey::take(&folder, BLOCK_BYTES as u64, &|| false).unwrap();
+            Staging::begin(&folder, survey, receiver.manifest()).unwrap()
+        };
+        let (mut staging, missing) = begin();
+        staging.write(&receiver.blocks(&missing)).unwrap();
 
-        assert_eq!(receiver.receive(), [0, 1]);
+        let file = folder.staged.join("a");
+        disk.fail_next(Operation::SyncAll, &file, Fault::Io);
+        staging.finish(&|| false).unwrap_err();
+        disk.kill();
+        assert!(disk.content(&file) == Some(content("AB")), "it is cached");
+
+        let (_, missing) = begin();
+        assert_eq!(missing, [0, 1]);
     }
 
     #[test]
