@@ -13,6 +13,7 @@ use raft_kv_api::{
 use raft_kv_service::{KvService, StoreConfig};
 use raft_kv_store::{Settings, with_sessions};
 use raft_net_tcp::{Dial, Link, Local, Role};
+use raft_node_replica::Backend;
 use raft_node_runtime::Handle;
 
 use crate::nodes::{Nodes, PATIENCE, client_of, configs, patient_network, soon, until};
@@ -187,7 +188,7 @@ async fn a_renewal_waits_until_the_state_contains_it() {
         ..Settings::default()
     };
     let mut application = KvService::application(&StoreConfig::default(), None);
-    application.machine = with_sessions(settings);
+    application.backend.install(with_sessions(settings));
     let server = Handle::start(config, application).await.unwrap();
     let address = server.local_addr().to_string();
     let client = client_of(&address);

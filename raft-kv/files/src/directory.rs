@@ -1,198 +1,146 @@
-//! The files of the store in a data directory: opens and checks them.
+//! The files of the store in a data directory: opens, loads and checks them.
 
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::marker::PhantomData;
+use std::path::Path;
 
-use bytes::Bytes;
-use raft_core::{Incarnation, LogId};
-use raft_kv_store::ItemIds;
+use raft_core::Incarnation;
 use raft_kv_store::backup::read_leaving_values;
-use raft_log::{Failure, Files, SnapshotReader};
-use raft_node_disk::verify::{IntactLog, StorageFindings};
-use raft_node_disk::{Lane, MissingParts, Progress, StorageFiles};
-use raft_node_machine::wire::SnapshotFile;
-use raft_node_protocol::FileKind;
-use raft_node_replica::FoundDamage;
-use tracing::warn;
+use raft_kv_store::{ItemIds, Store};
+use raft_log::{Failure, Files, OpenError};
+use raft_node_disk::{
+    BackendFiles, CheckDepth, DirectoryError, LoadError, MissingParts, StateReader, StateSource,
+};
+use raft_node_machine::Sessions;
+use raft_node_replica::FormedDisk;
 
-use crate::data::{DataConfig, DataFiles, MissingItems, SnapshotForm};
-use crate::history::{Archive, HistoryResult, HistoryTask};
-use crate::verify::{self, absent_data_file, found_damage};
-use crate::{HoldsStore, StoreJob, StoreResult, StoreStorage, StoreWorker};
+use crate::data::{DataFiles, MissingItems, SnapshotForm};
+use crate::history::Archive;
+use crate::verify::absent_data_file;
+use crate::{HoldsStore, StoreBackend, StoreWorker};
 
-impl<M: HoldsStore> StorageFiles for StoreStorage<M> {
-    type FileConfig = DataConfig;
-    type Open<F: Files> = DataFiles<F>;
-    type Worker<F: Files> = StoreWorker<F>;
-    type PartList = ItemIds;
-    type Expected = Archive;
+const MARK_DAMAGED: &str = "mark a damaged data file";
 
-    const WRITE_NAME: &'static str = "history";
-    const READ_NAME: &'static str = "value-load";
+/// The files of a [`StoreBackend`] with the state `M`.
+pub struct StoreFiles<F, M = Sessions<Store>> {
+    pub data: DataFiles<F>,
+    state: PhantomData<fn() -> M>,
+}
+
+impl<F, M> From<DataFiles<F>> for StoreFiles<F, M> {
+    fn from(data: DataFiles<F>) -> Self {
+        Self {
+            data,
+            state: PhantomData,
+        }
+    }
+}
+
+impl<F: Files, M> Clone for StoreFiles<F, M> {
+    fn clone(&self) -> Self {
+        self.data.clone().into()
+    }
+}
+
+impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
+    type Backend = StoreBackend<M>;
+    type Worker = StoreWorker<F>;
 
     /// Only opens the data files. The keeper lists the history files when it knows the cluster.
-    fn open<F: Files>(
+    fn open(
         files: F,
         dir: &Path,
         incarnation: Incarnation,
-        config: DataConfig,
-    ) -> Result<DataFiles<F>, Failure> {
+        backend: &StoreBackend<M>,
+    ) -> Result<Self, Failure> {
         let failed = |source| failure("open the data files", dir, source);
         let mut data = DataFiles::open(files, dir, incarnation).map_err(failed)?;
         data.recover().map_err(failed)?;
-        data.config = config;
-        Ok(data)
+        data.config = backend.data_config;
+        Ok(data.into())
     }
 
-    fn attach<F: Files>(&mut self, data: &DataFiles<F>) {
-        self.set_catalog(data.catalog.clone());
-    }
+    fn load(&self, from: StateReader<'_, F>, machine: &mut M) -> Result<(), LoadError> {
+        let StateReader { last, content, .. } = from;
+        let data = &self.data;
 
-    fn find_damage<F: Files>(data: &DataFiles<F>) {
-        data.verify(|_| true);
-    }
-
-    fn mark_damaged<F: Files>(data: &DataFiles<F>) -> Result<(), Failure> {
-        let failed = |source| failure("mark a damaged data file", &data.dir, source);
-        data.mark_damaged().map_err(failed)
-    }
-
-    fn decode_parts(list: Bytes) -> io::Result<ItemIds> {
-        Ok(ItemIds::decode(list)?)
-    }
-
-    fn prepare_restore<F: Files>(
-        data: &DataFiles<F>,
-        file: SnapshotFile,
-        ids: Option<ItemIds>,
-        machine: &mut M,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> io::Result<()> {
-        let form = match ids {
-            Some(_) => SnapshotForm::Checkpoint,
-            None => SnapshotForm::Whole,
-        };
-        data.catalog.note_snapshot(file.last.index, form);
-
-        if let Some(ids) = ids {
-            machine
-                .store_mut()
-                .supply_items(data.load(&ids, is_cancelled)?);
+        match from.source {
+            StateSource::Snapshot { parts: None } => {
+                data.catalog.note_snapshot(last.index, SnapshotForm::Whole);
+                machine.restore(last, content)?;
+            }
+            StateSource::Snapshot { parts: Some(list) } => {
+                let ids = ItemIds::decode(list).map_err(io::Error::from)?;
+                data.catalog
+                    .note_snapshot(last.index, SnapshotForm::Checkpoint);
+                let items = data
+                    .load(&ids, from.is_cancelled)
+                    .map_err(|error| on_load_error(data, error))?;
+                machine.store_mut().supply_items(items);
+                machine.restore(last, content)?;
+            }
+            StateSource::Backup { file, offset } => {
+                // The first snapshot copies these values to data files, before the file is removed.
+                let (values, mut content) =
+                    read_leaving_values(content, offset, *file, data.config.value_memory);
+                machine.store_mut().leave_values_in(values);
+                machine.restore(last, &mut content)?;
+            }
         }
         Ok(())
     }
 
-    fn missing_parts(error: &io::Error) -> Option<MissingParts> {
-        Some(MissingParts {
-            why: MissingItems::in_error(error)?.to_string(),
-            absent_file: absent_data_file(error),
-        })
-    }
-
-    fn prepare_restored_state<F: Files>(
-        data: &DataFiles<F>,
-        reader: SnapshotReader<F>,
-        other: SnapshotReader<F>,
-        machine: &mut M,
-    ) -> Box<dyn Read> {
-        // The first snapshot copies these values to data files, before the file is removed.
-        let (values, reader) = read_leaving_values(reader, other, data.config.value_memory);
-        machine.store_mut().leave_values_in(values);
-        Box::new(reader)
-    }
-
-    fn lane(job: &StoreJob) -> Lane {
-        match job {
-            StoreJob::RemoveRetired { .. } => Lane::Take,
-            StoreJob::LoadValues { .. } | StoreJob::GiveUpValues { .. } => Lane::StorageRead,
-            StoreJob::RemoveStaged | StoreJob::History(HistoryTask::Free(_)) => Lane::Receive,
-            StoreJob::History(_) => Lane::StorageWrite,
+    fn attach(
+        &self,
+        backend: &mut StoreBackend<M>,
+        log: Option<&FormedDisk>,
+    ) -> Result<(), DirectoryError> {
+        let data = &self.data;
+        // The node will receive a snapshot, and must know which of its items it can still read.
+        if log.is_some_and(|log| log.snapshot.is_none() && log.hard_state.claim.is_some()) {
+            data.verify(|_| true);
+            data.mark_damaged().map_err(|source| DirectoryError::Open {
+                dir: data.dir.clone(),
+                source: OpenError::Io(failure(MARK_DAMAGED, &data.dir, source)),
+            })?;
         }
+
+        backend.set_catalog(data.catalog.clone());
+        Ok(())
     }
 
-    fn holds_requests(&self, lane: Lane, machine: &M) -> bool {
-        match lane {
-            Lane::Take => self.apply_waits_for_checkpoint(),
-            Lane::StorageWrite => self.waits_for_history(machine.store()),
-            Lane::Send | Lane::Receive | Lane::StorageRead => false,
-        }
-    }
-
-    fn outcome(result: &StoreResult) -> Option<Result<(), String>> {
-        let StoreResult::History(result) = result else {
-            return None;
-        };
-        match result {
-            HistoryResult::Opened(Ok(_))
-            | HistoryResult::Written(Ok(_))
-            | HistoryResult::Compacted(Ok(_))
-            | HistoryResult::Received(Ok(Some(_))) => Some(Ok(())),
-            HistoryResult::Opened(Err(error))
-            | HistoryResult::Written(Err(error))
-            | HistoryResult::Compacted(Err(error))
-            | HistoryResult::Received(Err(error)) => {
-                Some(Err(format!("cannot save the history: {error}")))
+    fn check(&self, archive: &Archive, depth: CheckDepth<'_>) {
+        match depth {
+            CheckDepth::Names => {
+                self.data.check_names();
+                archive.check_names(&self.data.files);
             }
-            HistoryResult::Received(Ok(None)) | HistoryResult::Removed => None,
-        }
-    }
-
-    fn may_replace_file(result: &StoreResult) -> bool {
-        matches!(result, StoreResult::History(_))
-    }
-
-    fn log_not_taken(last: LogId, cause: &StoreResult) {
-        if let StoreResult::LacksValues(lost) = cause {
-            warn!(%last, values = lost.items.len(), "a snapshot needs damaged values; asking the other nodes for them: {lost}");
-        }
-    }
-
-    fn knows_its_files(&self) -> bool {
-        self.history().listed_files().is_some()
-    }
-
-    fn expected(&self) -> Archive {
-        self.archive().clone()
-    }
-
-    fn check_names<F: Files>(data: &DataFiles<F>, archive: &Archive) {
-        data.check_names();
-        archive.check_names(&data.files);
-    }
-
-    fn check_files<F: Files>(data: &DataFiles<F>, archive: &Archive, progress: &mut dyn Progress) {
-        data.check(progress);
-        archive.check_files(&data.files, progress);
-    }
-
-    fn damaged_files(&self) -> Vec<FoundDamage> {
-        let data = self.catalog().damaged_files();
-        let history = self.history().damaged_files().unwrap_or_default();
-        found_damage(FileKind::Data, data)
-            .chain(found_damage(FileKind::History, history))
-            .collect()
-    }
-
-    fn is_repaired(&self, found: &FoundDamage) -> bool {
-        match found.kind {
-            FileKind::Data => !self.catalog().has_file(&found.name),
-            // The new file may have the name of the damaged one.
-            FileKind::History => {
-                let is_found = |(path, _): &(PathBuf, String)| path.ends_with(&found.name);
-                let damaged = self.history().damaged_files();
-                damaged.is_some_and(|damaged| !damaged.iter().any(is_found))
+            CheckDepth::Content(progress) => {
+                self.data.check(progress);
+                archive.check_files(&self.data.files, progress);
             }
-            _ => false,
         }
     }
 
-    fn file_problem(&self) -> Option<String> {
-        self.history().missing_changes()
+    fn worker(&self) -> StoreWorker<F> {
+        StoreWorker::new(self.data.clone())
+    }
+}
+
+/// If items are missing, marks the damaged files. A repair follows, after which the node must not
+/// rely on them. Another failure must not make the next start give them up.
+fn on_load_error<F: Files>(data: &DataFiles<F>, error: io::Error) -> LoadError {
+    let Some(missing) = MissingItems::in_error(&error) else {
+        return error.into();
+    };
+    if let Err(source) = data.mark_damaged() {
+        return LoadError::Write(failure(MARK_DAMAGED, &data.dir, source));
     }
 
-    fn verify(dir: &Path, names: &[String], log: Option<&IntactLog<ItemIds>>) -> StorageFindings {
-        verify::verify(dir, names, log)
-    }
+    LoadError::MissingParts(Box::new(MissingParts {
+        why: missing.to_string(),
+        absent_file: absent_data_file(&error),
+    }))
 }
 
 fn failure(operation: &'static str, dir: &Path, source: io::Error) -> Failure {

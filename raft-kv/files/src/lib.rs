@@ -8,25 +8,29 @@
 //! - [`trailer`]: the end of a snapshot, with which a damaged one can be read.
 //! - [`objects`]: what members fetch from these files.
 //!
-//! [`StoreStorage`] connects them to a node. It decides without I/O, and a [`StoreWorker`] runs its
+//! [`StoreBackend`] connects them to a node. It decides without I/O, and a [`StoreWorker`] runs its
 //! jobs.
 
 #![allow(missing_docs)]
 
+mod backend;
 pub mod blocks;
 pub mod data;
 mod directory;
 pub mod history;
 mod machine;
 pub mod objects;
-mod storage;
 pub mod trailer;
 mod verify;
 mod worker;
 
+pub use backend::StoreBackend;
+pub use directory::StoreFiles;
 pub use machine::{HoldsStore, StoreImage};
-pub use storage::StoreStorage;
-pub use worker::{StoreJob, StoreObjectToRead, StoreResult, StoreWorker, take_snapshot};
+pub use verify::verify;
+pub use worker::{
+    ItemsStored, StoreJob, StoreObjectToRead, StoreResult, StoreWorker, take_snapshot,
+};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

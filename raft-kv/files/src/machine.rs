@@ -3,10 +3,10 @@
 use std::io::{self, Write};
 
 use raft_kv_store::Store;
-use raft_node_machine::{Hosted, Sessions, SessionsImage};
+use raft_node_machine::{Hosted, Sessions, SessionsImage, StateMachine};
 
 /// A state that contains the store: its sessions in a node, or a stand-in of the simulator.
-pub trait HoldsStore: Hosted {
+pub trait HoldsStore: StateMachine {
     fn store(&self) -> &Store;
 
     fn store_mut(&mut self) -> &mut Store;

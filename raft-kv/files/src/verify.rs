@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use raft_core::Incarnation;
 use raft_kv_store::ItemIds;
-use raft_log::OsFiles;
-use raft_node_disk::verify::{IntactLog, StorageFindings};
+use raft_log::{Files, OsFiles};
+use raft_node_disk::verify::BackendFindings;
 use raft_node_protocol::FileKind;
 use raft_node_replica::FoundDamage;
 
@@ -17,15 +17,14 @@ use crate::history::Archive;
 /// Shown for a data file whose name is unknown.
 const ALL_DATA_FILES: &str = "data-*";
 
-/// Reads the files with these names. `log` is none if the log is damaged.
-pub(crate) fn verify(
-    dir: &Path,
-    names: &[String],
-    log: Option<&IntactLog<ItemIds>>,
-) -> StorageFindings {
-    let mut findings = StorageFindings::default();
+/// Reads the data files and history files. `log` has the incarnation of the directory and the items
+/// that its snapshot lists. It is none if the log is damaged.
+#[must_use]
+pub fn verify(dir: &Path, log: Option<(Incarnation, Option<&ItemIds>)>) -> BackendFindings {
+    let names = &OsFiles.list(dir).unwrap_or_default();
+    let mut findings = BackendFindings::default();
     match log {
-        Some(log) => add_data_files(&mut findings, dir, log.incarnation, log.parts.as_ref()),
+        Some((incarnation, items)) => add_data_files(&mut findings, dir, incarnation, items),
         None => {
             for incarnation in incarnations_of_data_files(names) {
                 add_data_files(&mut findings, dir, incarnation, None);
@@ -41,7 +40,7 @@ pub(crate) fn verify(
 }
 
 fn add_data_files(
-    findings: &mut StorageFindings,
+    findings: &mut BackendFindings,
     dir: &Path,
     incarnation: Incarnation,
     items: Option<&ItemIds>,

@@ -1,23 +1,25 @@
 //! The work on the files of the store that waits for the disk. Threads of the node run it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use bytes::Bytes;
 use raft_core::Index;
 use raft_kv_api::Revision;
-use raft_kv_store::{Item, ItemIds, Store};
+use raft_kv_store::{Item, ItemId, ItemIds, Store};
 use raft_log::{Files, FinishedSnapshot, Snapshots};
 use raft_node_disk::snapshot::write_draft;
-use raft_node_disk::{PartReceiver, StorageWorker, TakeError};
-use raft_node_machine::wire::SnapshotHead;
+use raft_node_disk::{BackendWorker, TakeError};
+use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 use raft_node_replica::fetch::{Block, pack};
-use raft_node_replica::wire::{BlockId, FetchRequest};
-use raft_node_replica::{Garbage, WorkerResult};
+use raft_node_replica::wire::FetchRequest;
+use raft_node_replica::{Context, Garbage, Lane, SnapshotRequest, WorkerResult};
+use tracing::warn;
 
 use crate::data::{DataFiles, HeldFiles, ItemReader, ItemReceiver, LostValues, SnapshotForm};
 use crate::history::{Archive, ChangeReader, HistoryResult, HistoryTask, HistoryWorker};
-use crate::objects::{block_item, item_block};
-use crate::{HoldsStore, StoreImage, StoreStorage, trailer};
+use crate::objects::block_item;
+use crate::{HoldsStore, StoreBackend, StoreImage, trailer};
 
 /// Work on the files of the store.
 #[derive(Debug)]
@@ -40,6 +42,35 @@ pub enum StoreJob {
     },
     /// Remove the items that incomplete transfers have left.
     RemoveStaged,
+    /// Find out which items of a checkpoint neither the files nor this copy of the store have.
+    BeginItems {
+        transfer: u64,
+        list: Bytes,
+        store: Box<Store>,
+    },
+    /// Add the next of those items.
+    AddItems {
+        transfer: u64,
+        blocks: Vec<Block>,
+    },
+    /// Keep the items of an incomplete transfer for the next one.
+    SaveItems,
+}
+
+impl StoreJob {
+    pub(crate) fn start<M: HoldsStore>(self, context: &mut Context<'_, StoreBackend<M>>) {
+        let lane = match self {
+            Self::RemoveRetired { .. } => Lane::Take,
+            Self::LoadValues { .. } | Self::GiveUpValues { .. } => Lane::StateRead,
+            Self::RemoveStaged
+            | Self::BeginItems { .. }
+            | Self::AddItems { .. }
+            | Self::SaveItems
+            | Self::History(HistoryTask::Free(_)) => Lane::Receive,
+            Self::History(_) => Lane::StateWrite,
+        };
+        context.start_job(lane, self);
+    }
 }
 
 /// The result of a job.
@@ -50,6 +81,19 @@ pub enum StoreResult {
     ValuesLoaded(Result<(), LostValues>),
     /// A snapshot was not taken, because evicted values cannot be read.
     LacksValues(LostValues),
+    /// The result of a job of the transfer with this number.
+    Items(u64, io::Result<ItemsStored>),
+}
+
+/// How far the items of a checkpoint are stored.
+#[derive(Debug)]
+pub enum ItemsStored {
+    /// These have to be fetched.
+    Missing(Vec<ItemId>),
+    /// This number of blocks is added. If there was another one, it has the wrong content.
+    Added(usize),
+    /// All are in durable files.
+    Durable,
 }
 
 /// An object to read for a request, with what a thread needs for that.
@@ -67,27 +111,68 @@ pub enum StoreObjectToRead {
 pub struct StoreWorker<F: Files> {
     data: DataFiles<F>,
     history: HistoryWorker<F>,
+    /// The files with the items of the announced snapshots.
+    held: BTreeMap<SnapshotFile, HeldFiles>,
+    /// The items of the checkpoint that this node fetches.
+    receiver: Option<ItemReceiver>,
 }
 
-impl<M: HoldsStore, F: Files> StorageWorker<StoreStorage<M>, F> for StoreWorker<F> {
-    type Held = HeldFiles;
-
-    fn new(data: DataFiles<F>) -> Self {
+impl<F: Files> StoreWorker<F> {
+    pub(crate) fn new(data: DataFiles<F>) -> Self {
         Self {
             history: HistoryWorker::new(data.files.clone(), &data.dir),
             data,
+            held: BTreeMap::new(),
+            receiver: None,
         }
     }
 
+    fn begin_items(
+        &mut self,
+        list: Bytes,
+        store: &Store,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<ItemsStored> {
+        let ids = ItemIds::decode(list)?;
+        let (receiver, missing) = ItemReceiver::begin(&ids, &self.data, store, is_cancelled)?;
+        self.finish_if_complete(receiver, ItemsStored::Missing(missing), is_cancelled)
+    }
+
+    fn add_items(
+        &mut self,
+        blocks: &[Block],
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<ItemsStored> {
+        let mut receiver = self.receiver.take().expect("items are missing");
+        let count = receiver.add(blocks, &self.data, is_cancelled)?;
+        self.finish_if_complete(receiver, ItemsStored::Added(count), is_cancelled)
+    }
+
+    fn finish_if_complete(
+        &mut self,
+        receiver: ItemReceiver,
+        otherwise: ItemsStored,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> io::Result<ItemsStored> {
+        if receiver.is_complete() {
+            receiver.finish(&self.data, is_cancelled)?;
+            return Ok(ItemsStored::Durable);
+        }
+        self.receiver = Some(receiver);
+        Ok(otherwise)
+    }
+}
+
+impl<M: HoldsStore, F: Files> BackendWorker<StoreBackend<M>, F> for StoreWorker<F> {
     fn run(
         &mut self,
         job: StoreJob,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Option<WorkerResult<StoreStorage<M>>> {
+    ) -> Option<WorkerResult<StoreBackend<M>>> {
         match job {
             StoreJob::History(task) => {
                 let result = self.history.run(task, is_cancelled)?;
-                Some(WorkerResult::Storage(StoreResult::History(result)))
+                Some(WorkerResult::Backend(StoreResult::History(result)))
             }
             StoreJob::RemoveRetired { recorded } => {
                 self.data.remove_retired(recorded);
@@ -98,9 +183,30 @@ impl<M: HoldsStore, F: Files> StorageWorker<StoreStorage<M>, F> for StoreWorker<
                 // Loading stops at the first failure. The result names the other unreadable values
                 // too, so that one repair fetches them together.
                 let loaded = loaded.map_err(|error| self.data.lost_values(&items, &error));
-                Some(WorkerResult::Storage(StoreResult::ValuesLoaded(loaded)))
+                Some(WorkerResult::Backend(StoreResult::ValuesLoaded(loaded)))
             }
-            StoreJob::GiveUpValues { why } => Some(WorkerResult::PartsLost(why)),
+            StoreJob::GiveUpValues { why } => {
+                // If marking fails, the next start finds the damage again.
+                let _ = self.data.mark_damaged();
+                Some(WorkerResult::PartsLost(why))
+            }
+            StoreJob::BeginItems {
+                transfer,
+                list,
+                store,
+            } => {
+                let stored = self.begin_items(list, &store, is_cancelled);
+                Some(WorkerResult::Backend(StoreResult::Items(transfer, stored)))
+            }
+            StoreJob::AddItems { transfer, blocks } => {
+                let stored = self.add_items(&blocks, is_cancelled);
+                Some(WorkerResult::Backend(StoreResult::Items(transfer, stored)))
+            }
+            StoreJob::SaveItems => {
+                // If this fails, the next transfer fetches these items again.
+                let _ = self.receiver.take()?.save(&self.data, is_cancelled);
+                None
+            }
             StoreJob::RemoveStaged => {
                 self.data.remove_staged();
                 None
@@ -108,35 +214,39 @@ impl<M: HoldsStore, F: Files> StorageWorker<StoreStorage<M>, F> for StoreWorker<
         }
     }
 
-    fn take(
+    fn write_snapshot(
         &self,
         snapshots: &Snapshots<F>,
-        head: &SnapshotHead,
+        SnapshotRequest { head, garbage }: &SnapshotRequest,
         image: StoreImage,
-        garbage: Garbage,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<FinishedSnapshot, TakeError<StoreResult>> {
-        let taken = take_snapshot(snapshots, &self.data, head, image, garbage, is_cancelled);
+        let taken = take_snapshot(snapshots, &self.data, head, image, *garbage, is_cancelled);
         // Lost values get their own result, because the node can fetch them from other nodes.
         taken.map_err(|error| match error.downcast::<LostValues>() {
-            Ok(lost) => TakeError::Storage(StoreResult::LacksValues(lost)),
+            Ok(lost) => {
+                let last = head.snapshot.last;
+                warn!(%last, values = lost.items.len(), "a snapshot needs damaged values; asking the other nodes for them: {lost}");
+                TakeError::Backend(StoreResult::LacksValues(lost))
+            }
             Err(error) => TakeError::Io(error),
         })
     }
 
-    fn hold(&self) -> HeldFiles {
-        self.data.catalog.hold()
+    fn hold(&mut self, snapshots: &BTreeSet<SnapshotFile>) {
+        self.held.retain(|file, _| snapshots.contains(file));
+        for &file in snapshots {
+            self.held
+                .entry(file)
+                .or_insert_with(|| self.data.catalog.hold());
+        }
     }
 
-    fn read<'a>(
-        &self,
-        request: &FetchRequest,
-        object: StoreObjectToRead,
-        held: impl Iterator<Item = &'a HeldFiles>,
-    ) -> Bytes {
+    fn read_blocks(&self, request: &FetchRequest, object: StoreObjectToRead) -> Bytes {
         match object {
             StoreObjectToRead::Items { store } => {
                 let ids = request.blocks.iter().copied().map(block_item);
+                let held = self.held.values();
                 let mut items = ItemReader::new(&self.data.catalog, held, store.as_deref(), ids);
                 pack(request, |block, out| items.read(block_item(block), out))
             }
@@ -145,20 +255,6 @@ impl<M: HoldsStore, F: Files> StorageWorker<StoreStorage<M>, F> for StoreWorker<
                 pack(request, |block, out| changes.read(block, out))
             }
         }
-    }
-
-    fn receive(
-        &self,
-        ids: &ItemIds,
-        store: Option<&Box<Store>>,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> io::Result<(Box<dyn PartReceiver>, Vec<BlockId>)> {
-        let data = self.data.clone();
-        let store = store.map(Box::as_ref);
-        let (items, missing) = ItemReceiver::begin(ids, &data, store, is_cancelled)?;
-
-        let missing = missing.into_iter().map(item_block).collect();
-        Ok((Box::new(Transfer { items, data }), missing))
     }
 }
 
@@ -194,29 +290,5 @@ pub fn take_snapshot<F: Files>(
     match plan {
         Some(plan) => data.carry_out(plan, last.index, finish, is_cancelled),
         None => finish(),
-    }
-}
-
-/// The items of a checkpoint that this node fetches, and the files that they go to.
-struct Transfer<F> {
-    items: ItemReceiver,
-    data: DataFiles<F>,
-}
-
-impl<F: Files> PartReceiver for Transfer<F> {
-    fn add(&mut self, blocks: &[Block], is_cancelled: &dyn Fn() -> bool) -> io::Result<usize> {
-        self.items.add(blocks, &self.data, is_cancelled)
-    }
-
-    fn is_complete(&self) -> bool {
-        self.items.is_complete()
-    }
-
-    fn finish(self: Box<Self>, is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
-        self.items.finish(&self.data, is_cancelled)
-    }
-
-    fn save(mut self: Box<Self>, is_cancelled: &dyn Fn() -> bool) -> io::Result<()> {
-        self.items.save(&self.data, is_cancelled)
     }
 }

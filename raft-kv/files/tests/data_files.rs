@@ -11,21 +11,29 @@ use raft_kv_api::{
     Command, Condition, Delete, Field, KeyRange, Operation, Put, Query, Relation, SortBy, Step,
     Transaction,
 };
-use raft_kv_files::data::{DataConfig, DataFiles, MissingItems};
-use raft_kv_files::objects::StoreObject;
-use raft_kv_files::{HoldsStore, StoreJob, StoreObjectToRead, StoreResult, StoreStorage};
+use raft_kv_files::data::{DataConfig, DataFiles};
+use raft_kv_files::objects::{StoreObject, item_block};
+use raft_kv_files::{
+    HoldsStore, ItemsStored, StoreBackend, StoreFiles, StoreJob, StoreObjectToRead, StoreResult,
+};
 use raft_kv_store::large_value::{LARGE_VALUE_BYTES, without_evicted};
 use raft_kv_store::{Item, Settings, Store};
 use raft_log::{Batch, FinishedSnapshot, Log, Options, SnapshotId};
 use raft_log_sim::{Fault, Keep, SimDisk};
-use raft_node_disk::{Task, Worker, snapshot};
+use raft_node_disk::{LoadError, Worker, is_full, snapshot};
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead, cluster_id};
 use raft_node_replica::fetch::{Block, Download, FetchConfig, Requester};
 use raft_node_replica::objects::{Object, snapshot_blocks};
 use raft_node_replica::wire::FetchResponse;
-use raft_node_replica::{Garbage, ObjectToRead, Received, WorkerJob, WorkerResult, Written};
+use raft_node_replica::{
+    Garbage, Lane, ObjectToRead, SnapshotRequest, WorkerJob, WorkerResult, Written,
+};
 
-type Storage = StoreStorage<Store>;
+type Backend = StoreBackend<Store>;
+type OpenFiles = StoreFiles<SimDisk, Store>;
+
+/// The number of every transfer. Only a replica tells them apart.
+const TRANSFER: u64 = 1;
 
 const CONFIG: DataConfig = DataConfig {
     file_bytes: 8_000,
@@ -141,7 +149,7 @@ struct Node {
     disk: SimDisk,
     log: Log<SimDisk>,
     data: DataFiles<SimDisk>,
-    worker: Worker<Storage, SimDisk>,
+    worker: Worker<OpenFiles, SimDisk>,
     store: Store,
     applied: u64,
 }
@@ -151,7 +159,7 @@ impl Node {
         Self::start(SimDisk::new()).unwrap()
     }
 
-    fn start(disk: SimDisk) -> std::io::Result<Self> {
+    fn start(disk: SimDisk) -> Result<Self, LoadError> {
         let options = Options {
             segment_bytes: 4096,
             record_bytes_max: 1024,
@@ -162,13 +170,15 @@ impl Node {
         let mut data = DataFiles::open(disk.clone(), dir(), Incarnation(1))?;
         data.config = CONFIG;
         data.recover()?;
+        let files = OpenFiles::from(data.clone());
+
         let mut store = empty();
         let file = log.snapshot().map(snapshot_file);
         if let Some(file) = file {
-            snapshot::restore::<Storage, _>(&log.snapshots(), &data, file, &mut store, &|| false)?;
+            snapshot::restore(&log.snapshots(), &files, file, &mut store, &|| false)?;
         }
         Ok(Self {
-            worker: Worker::new(log.snapshots(), data.clone(), disk.clone(), dir()),
+            worker: Worker::new(log.snapshots(), files, disk.clone(), dir()),
             applied: file.map_or(0, |file| file.last.index.0),
             disk,
             log,
@@ -177,7 +187,7 @@ impl Node {
         })
     }
 
-    fn restart(self, keep: Keep) -> std::io::Result<Self> {
+    fn restart(self, keep: Keep) -> Result<Self, LoadError> {
         let disk = self.disk.clone();
         disk.kill();
         drop(self);
@@ -199,8 +209,14 @@ impl Node {
         }
     }
 
-    fn run(&mut self, job: WorkerJob<Storage>) -> Option<WorkerResult<Storage>> {
-        self.worker.run(Task::Job(job), &|| false)
+    fn run(&mut self, job: WorkerJob<Backend>) -> Option<WorkerResult<Backend>> {
+        self.worker.run(job, &|| false)
+    }
+
+    fn run_in_store(&mut self, job: StoreJob) -> Option<WorkerResult<Backend>> {
+        // One worker does the jobs of all lanes here.
+        let lane = Lane::Receive;
+        self.run(WorkerJob::Backend { lane, job })
     }
 
     /// Takes a checkpoint, records it, and removes the garbage. None after a failure.
@@ -213,9 +229,8 @@ impl Node {
         let head = Box::new(head(self.applied));
         let image = self.store.store_image();
         match self.run(WorkerJob::Take {
-            head,
+            request: SnapshotRequest { head, garbage },
             image,
-            garbage,
         })? {
             WorkerResult::Taken { finished, .. } => self.record(&finished.ok()?),
             _ => None,
@@ -227,7 +242,7 @@ impl Node {
             .commit(Batch::new().install_snapshot(finished))
             .ok()?;
         let recorded = Index(finished.id().index);
-        self.run(WorkerJob::Storage(StoreJob::RemoveRetired { recorded }));
+        self.run_in_store(StoreJob::RemoveRetired { recorded });
         Some(snapshot_file(finished.id()))
     }
 
@@ -269,24 +284,78 @@ impl Node {
         blocks
     }
 
-    fn write(&mut self, file: SnapshotFile, received: Received<Box<Store>>) -> Written {
-        match self.run(WorkerJob::Write {
-            file,
-            run: 1,
-            received,
-        }) {
-            Some(WorkerResult::Written { written, .. }) => written,
-            _ => panic!("nothing was written"),
+    /// Runs a job on the file of a snapshot. None if the disk is full.
+    fn write(&mut self, job: WorkerJob<Backend>) -> Option<Written> {
+        let Some(WorkerResult::Written { written, .. }) = self.run(job) else {
+            panic!("nothing was written");
+        };
+        match written {
+            Written::Failed { is_full: true, .. } => None,
+            Written::Failed { why, .. } => panic!("{why}"),
+            written => Some(written),
         }
+    }
+
+    /// Runs a job on the items of a checkpoint. None if the disk is full.
+    fn store_items(&mut self, job: StoreJob) -> Option<ItemsStored> {
+        let Some(WorkerResult::Backend(StoreResult::Items(_, stored))) = self.run_in_store(job)
+        else {
+            panic!("nothing was stored");
+        };
+        match stored {
+            Err(error) if is_full(&error) => None,
+            stored => Some(stored.unwrap()),
+        }
+    }
+
+    /// Fetches the file of a checkpoint, and looks for its items. None if the disk is full.
+    fn begin_transfer(&mut self, from: &mut Node, file: SnapshotFile) -> Option<ItemsStored> {
+        let blocks = snapshot_blocks(file);
+        let mut download = Download::new(Object::snapshot(file).name(), blocks, &[MEMBER]);
+        let log_end = None;
+        let written = self.write(WorkerJob::Write {
+            file,
+            transfer: TRANSFER,
+            cluster: head(1).cluster,
+            blocks: from.respond(&mut download, ObjectToRead::Snapshot { file, log_end }),
+        })?;
+
+        match written {
+            Written::Complete { parts: None } => Some(ItemsStored::Durable),
+            Written::Complete { parts: Some(list) } => self.store_items(StoreJob::BeginItems {
+                transfer: TRANSFER,
+                list,
+                store: Box::new(self.store.clone()),
+            }),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Installs the checkpoint if all its items are stored, and returns whether it has.
+    fn end_transfer(&mut self, file: SnapshotFile, stored: Option<&ItemsStored>) -> bool {
+        let finish = WorkerJob::Finish {
+            file,
+            transfer: TRANSFER,
+        };
+        if let Some(ItemsStored::Durable) = stored
+            && let Some(Written::Durable(_, finished)) = self.write(finish)
+        {
+            self.install(&finished);
+            return true;
+        }
+
+        self.run(WorkerJob::Discard);
+        self.run_in_store(StoreJob::SaveItems);
+        false
     }
 
     fn install(&mut self, finished: &FinishedSnapshot) {
         let file = self.record(finished).unwrap();
         self.store = empty();
         self.applied = file.last.index.0;
-        snapshot::restore::<Storage, _>(
+        snapshot::restore(
             &self.log.snapshots(),
-            &self.data,
+            &OpenFiles::from(self.data.clone()),
             file,
             &mut self.store,
             &|| false,
@@ -304,44 +373,38 @@ impl Node {
         mut meanwhile: impl FnMut(&mut Node, &mut Node),
     ) -> (usize, bool) {
         from.run(WorkerJob::Hold { file });
-        let parts = snapshot_blocks(file);
-        let mut download = Download::new(Object::snapshot(file).name(), parts, &[MEMBER]);
-        let log_end = None;
-        let received = Received::File {
-            cluster: head(1).cluster,
-            blocks: from.respond(&mut download, ObjectToRead::Snapshot { file, log_end }),
-            base: Some(Box::new(self.store.clone())),
+        let mut stored = self.begin_transfer(from, file);
+
+        let missing = match &stored {
+            Some(ItemsStored::Missing(ids)) => ids.clone(),
+            _ => Vec::new(),
         };
-        let mut written = self.write(file, received);
+        let object = StoreObject::Items {
+            in_memory_too: false,
+        };
+        let blocks = missing.into_iter().map(item_block);
+        let mut download = Download::new(object.name(), blocks, &[MEMBER]);
 
         let mut item_bytes = 0;
-        if let Written::Lacks(ids) = written.clone() {
-            let object = StoreObject::Items {
-                in_memory_too: false,
-            };
-            download = Download::new(object.name(), ids.into_iter(), &[MEMBER]);
-        }
         for _ in 0..responses {
-            match written {
-                Written::Lacks(_) | Written::Blocks(1..) => {}
-                Written::Whole(..) | Written::Failed { is_full: true, .. } => break,
-                other => panic!("{other:?}"),
+            match stored {
+                Some(ItemsStored::Added(0)) => panic!("no item was added"),
+                Some(ItemsStored::Missing(_) | ItemsStored::Added(_)) => {}
+                Some(ItemsStored::Durable) | None => break,
             }
 
             meanwhile(self, from);
-            let items = ObjectToRead::Storage(StoreObjectToRead::Items { store: None });
+            let items = ObjectToRead::Backend(StoreObjectToRead::Items { store: None });
             let blocks = from.respond(&mut download, items);
             item_bytes += blocks.iter().map(|it| it.content.len()).sum::<usize>();
-            written = self.write(file, Received::Parts(blocks));
+            stored = self.store_items(StoreJob::AddItems {
+                transfer: TRANSFER,
+                blocks,
+            });
         }
 
         from.run(WorkerJob::Release { file });
-        let Written::Whole(_, finished) = written else {
-            self.run(WorkerJob::Discard);
-            return (item_bytes, false);
-        };
-        self.install(&finished);
-        (item_bytes, true)
+        (item_bytes, self.end_transfer(file, stored.as_ref()))
     }
 
     fn data_files(&self) -> Vec<PathBuf> {
@@ -681,7 +744,7 @@ fn no_checkpoint_relies_on_the_items_of_an_incomplete_transfer() {
     assert!(follower.data.catalog.staged_revision().is_some());
     follower.apply((0..40).map(|key| put(key, 1000)));
     follower.checkpoint().unwrap();
-    follower.run(WorkerJob::Storage(StoreJob::RemoveStaged));
+    follower.run_in_store(StoreJob::RemoveStaged);
 
     let follower = follower.restart(Keep::All).unwrap();
     assert_eq!(follower.data_files().len(), leader.data_files().len());
@@ -748,8 +811,10 @@ fn no_damaged_byte_causes_a_wrong_value() {
         let node = match Node::start(disk) {
             Ok(node) => node,
             Err(error) => {
-                let missing = error.downcast::<MissingItems>().unwrap();
-                assert!(missing.damage.unwrap().contains("data-"));
+                let LoadError::MissingParts(missing) = error else {
+                    panic!("{error}");
+                };
+                assert!(missing.absent_file.is_none() && missing.why.contains("data-"));
                 continue;
             }
         };
@@ -796,12 +861,14 @@ fn a_snapshot_that_is_taken_again_keeps_its_form() {
     node.data.config = small;
     let snapshots = node.log.snapshots();
     let disk = node.disk.clone();
-    node.worker = Worker::new(snapshots, node.data.clone(), disk, dir());
+    node.worker = Worker::new(snapshots, node.data.clone().into(), disk, dir());
 
     let taken = node.run(WorkerJob::Take {
-        head: Box::new(head(node.applied)),
+        request: SnapshotRequest {
+            head: Box::new(head(node.applied)),
+            garbage: Garbage::Limit,
+        },
         image: node.store.store_image(),
-        garbage: Garbage::Limit,
     });
     let Some(WorkerResult::Taken { finished, .. }) = taken else {
         panic!("no snapshot was taken");
@@ -865,16 +932,14 @@ fn a_start_refuses_a_damaged_value_only_after_the_node_has_given_up() {
         .rot(&node.data_files()[0], |bytes| bytes[500] ^= 1);
     let mut node = node.restart(Keep::All).unwrap();
     let items = node.store.items().cloned().collect();
-    let loaded = node.run(WorkerJob::Storage(StoreJob::LoadValues { items }));
-    let Some(WorkerResult::Storage(StoreResult::ValuesLoaded(Err(lost)))) = loaded else {
+    let loaded = node.run_in_store(StoreJob::LoadValues { items });
+    let Some(WorkerResult::Backend(StoreResult::ValuesLoaded(Err(lost)))) = loaded else {
         panic!("no value is lost");
     };
     assert_eq!(lost.items.len(), 1);
     let mut node = node.restart(Keep::All).unwrap();
     node.data.verify(|_| true);
-    node.run(WorkerJob::Storage(StoreJob::GiveUpValues {
-        why: String::new(),
-    }));
+    node.run_in_store(StoreJob::GiveUpValues { why: String::new() });
     let error = node.restart(Keep::All).err().unwrap();
     assert!(
         error.to_string().contains("lack 1 of the snapshot's keys"),

@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_node_database::{DatabaseStorage, Host, Proxy, ReadAccess};
+use raft_node_database::{DatabaseBackend, DatabaseFiles, Host, ReadAccess};
+use raft_node_disk::WatchedFiles;
 use raft_node_machine::backup_file::{EncodedState, Summary};
 use raft_node_machine::{Sessions, Validator};
 use raft_node_replica::Exit;
@@ -34,7 +35,7 @@ const READS_MAX: usize = 16;
 /// The pause before a read is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
 
-type Service = AnyService<DatabaseStorage>;
+type Service = AnyService<DatabaseFiles<WatchedFiles>>;
 
 impl Node {
     /// Starts a node that replicates a database with the other nodes in `config.cluster`.
@@ -67,9 +68,8 @@ type Starting = Pin<Box<dyn Future<Output = Result<Handle<Service>, StartError>>
 /// each program.
 #[inline(never)]
 fn start_any(config: NodeConfig, host: Arc<Host>, validator: Validator) -> Starting {
-    let proxy = Proxy::new(host.clone());
-    let storage = DatabaseStorage::new(host.clone());
-    let application = Service::with_storage(proxy, storage, host, validator);
+    let backend = DatabaseBackend::new(host);
+    let application = Service::with_backend(backend, validator);
     #[cfg(feature = "http")]
     let application = raft_node_runtime::Application {
         http: Some(Box::new(raft_node_http::serve)),
@@ -236,8 +236,8 @@ async fn access(
     loop {
         let handle = handle.timeout(deadline.saturating_duration_since(Instant::now()));
         let access = match consistency {
-            Consistency::Linearizable => handle.read(Proxy::read_access).await?,
-            Consistency::Local => handle.read_local(Proxy::read_access).await?,
+            Consistency::Linearizable => handle.read(DatabaseBackend::read_access).await?,
+            Consistency::Local => handle.read_local(DatabaseBackend::read_access).await?,
         };
 
         match access {

@@ -13,7 +13,7 @@ use raft_node_machine::{AnyMachine, Sessions, StateMachine};
 use raft_node_protocol::wire::Encoded;
 use raft_node_replica::Exit;
 use raft_node_runtime::{
-    AnyService, Changes, Handle, MachineOf, NodeConfig, NodeControl, NodeError, StartError,
+    AnyService, BackendOf, Changes, Handle, NodeConfig, NodeControl, NodeError, StartError,
 };
 
 /// Starts nodes, see [`Node::start`].
@@ -124,7 +124,7 @@ impl<M: StateMachine> NodeHandle<M> {
         T: Send + 'static,
         F: FnOnce(&M) -> T + Send + 'static,
     {
-        self.handle.read(|machine| inspect(state_of(machine))).await
+        self.handle.read(|backend| inspect(state_of(backend))).await
     }
 
     /// Reads the state that this node has now. It may lack the newest commands. This asks no other
@@ -142,7 +142,7 @@ impl<M: StateMachine> NodeHandle<M> {
         F: FnOnce(&M) -> T + Send + 'static,
     {
         self.handle
-            .read_local(|machine| inspect(state_of(machine)))
+            .read_local(|backend| inspect(state_of(backend)))
             .await
     }
 
@@ -161,7 +161,7 @@ impl<M: StateMachine> NodeHandle<M> {
         F: FnOnce(&M) -> T + Send + 'static,
     {
         self.handle
-            .follow(|machine| inspect(state_of(machine)))
+            .follow(|backend| inspect(state_of(backend)))
             .await
     }
 
@@ -175,8 +175,11 @@ impl<M: StateMachine> NodeHandle<M> {
     }
 }
 
-fn state_of<M: StateMachine>(machine: &MachineOf<AnyService>) -> &M {
-    machine.downcast_ref().expect("the node runs an `M`")
+fn state_of<M: StateMachine>(backend: &BackendOf<AnyService>) -> &M {
+    backend
+        .machine
+        .downcast_ref()
+        .expect("the node runs an `M`")
 }
 
 impl<M> Clone for NodeHandle<M> {

@@ -34,9 +34,7 @@ use raft_kv_store::backup::{BackupState, BackupWriteError, BackupWriter, Summary
 use raft_kv_store::{Settings, Store, with_sessions};
 use raft_log::{Files, OsFiles};
 use raft_node_machine::wire::SnapshotHead;
-use raft_node_machine::{
-    Image, SessionSettings, Sessions, StateMachine, StateSnapshot, WithSessions,
-};
+use raft_node_machine::{Image, SessionSettings, Sessions, StateMachine, StateSnapshot};
 use raft_node_protocol::wire::Encoded;
 
 use directories::Directories;

@@ -23,7 +23,7 @@ pub(crate) fn limit_data(
     replica: &ReplicaOf<KvService>,
     state_max: u64,
 ) {
-    let store = replica.machine();
+    let store = &replica.backend().machine;
     if !store.limits_data(state_max) || replica.view().role != RoleName::Leader {
         return;
     }

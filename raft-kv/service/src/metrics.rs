@@ -26,9 +26,9 @@ pub(crate) struct StoreMetrics {
 
 impl StoreMetrics {
     pub(crate) fn of(replica: &ReplicaOf<KvService>, size: StateSize, watches: usize) -> Self {
-        let store = replica.machine();
-        let keeper = replica.storage().history();
-        let (data_files, data_file_bytes) = replica.storage().catalog().size();
+        let store = &replica.backend().machine;
+        let keeper = replica.backend().history();
+        let (data_files, data_file_bytes) = replica.backend().catalog().size();
 
         Self {
             data_files: data_files as u64,

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use raft_kv_api::{CommandReply, Header, KvReply, NodeStatus, Readability, Reply, RequestError};
-use raft_kv_files::StoreStorage;
 use raft_kv_files::data::DataConfig;
 use raft_kv_files::history::HistoryConfig;
+use raft_kv_files::{StoreBackend, StoreFiles};
 use raft_kv_store::access::Rules;
 use raft_kv_store::access::need::Need;
-use raft_kv_store::{CLOCK_STEP_MS, Settings, Store, with_sessions};
-use raft_node_machine::Sessions;
+use raft_kv_store::{CLOCK_STEP_MS, Settings, with_sessions};
+use raft_node_disk::WatchedFiles;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::wire::Encoded;
 use raft_node_replica::ticks::TICK;
@@ -57,9 +57,11 @@ impl KvService {
         let data = DataConfig::new(config.value_memory);
         Application {
             service: Arc::new(service),
-            machine: with_sessions(Settings::default()),
-            storage: StoreStorage::new(HistoryConfig::new(config.history_max), data),
-            file_config: data,
+            backend: StoreBackend::new(
+                with_sessions(Settings::default()),
+                HistoryConfig::new(config.history_max),
+                data,
+            ),
             open_files: config.open_files(),
             http,
             http2: false,
@@ -68,8 +70,8 @@ impl KvService {
 }
 
 impl Service for KvService {
-    type Machine = Sessions<Store>;
-    type Storage = StoreStorage;
+    type Backend = StoreBackend;
+    type Files = StoreFiles<WatchedFiles>;
     type Connection = ConnectionWatches;
     type StreamChange = WatchChange;
     type InFlight = InFlight;
@@ -89,19 +91,20 @@ impl Service for KvService {
         },
     ];
 
-    fn rules<'a>(&'a self, store: &'a Sessions<Store>) -> &'a Arc<Rules> {
-        store.rules()
+    fn rules<'a>(&'a self, backend: &'a StoreBackend) -> &'a Arc<Rules> {
+        backend.store().rules()
     }
 
-    fn revision(store: &Sessions<Store>) -> u64 {
-        store.revision()
+    fn revision(backend: &StoreBackend) -> u64 {
+        backend.store().revision()
     }
 
-    fn leads(store: &Sessions<Store>) -> bool {
-        store.leads()
+    fn leads(backend: &StoreBackend) -> bool {
+        backend.store().leads()
     }
 
-    fn authorize_admin(store: &Sessions<Store>, caller: &Caller) -> Result<(), RequestError> {
+    fn authorize_admin(backend: &StoreBackend, caller: &Caller) -> Result<(), RequestError> {
+        let store = &backend.machine;
         store.rules().admit(caller)?;
         // Otherwise, admission has counted it already.
         if store.rules().is_closed() {
@@ -110,7 +113,8 @@ impl Service for KvService {
         Ok(())
     }
 
-    fn authorize_confirm(store: &Sessions<Store>, user: &[u8]) -> Result<(), RequestError> {
+    fn authorize_confirm(backend: &StoreBackend, user: &[u8]) -> Result<(), RequestError> {
+        let store = &backend.machine;
         if !store.rules().is_idle() {
             store.authorize(user, |check| check(Need::KnownUser))?;
         }
@@ -124,7 +128,7 @@ impl Service for KvService {
         replica: &ReplicaOf<Self>,
     ) {
         // This adds long writes of earlier rounds, so it must run before the data limit is checked.
-        waiting.take_turns(batch, replica.machine());
+        waiting.take_turns(batch, &replica.backend().machine);
         limit_data(batch, replica, self.state_max);
     }
 
@@ -145,10 +149,10 @@ impl Service for KvService {
     fn answer_read(
         &self,
         pending: PendingRead<Self>,
-        context: &mut Context<'_, StoreStorage>,
+        context: &mut Context<'_, StoreBackend>,
         has_time: impl FnOnce() -> bool,
     ) -> Option<PendingRead<Self>> {
-        let store: &mut Store = context.machine;
+        let (store, archive) = context.backend.for_reading();
 
         // A follower may have learned only while the read waited that the token was revoked.
         if let Err(error) = store.rules().admit(&pending.caller) {
@@ -162,7 +166,6 @@ impl Service for KvService {
             return None;
         }
 
-        let archive = context.storage.archive();
         let (body, evicted) = reads::read_from_memory(&pending, context.view.term, store, archive);
         let header = header(&context.view, store);
         match body {
@@ -203,9 +206,9 @@ impl Service for KvService {
         change.carry_out(header, replica);
     }
 
-    fn observe(&self, context: &Context<'_, StoreStorage>, readability: Readability) -> bool {
-        let store: &Store = context.machine;
-        let archive = context.storage.archive();
+    fn observe(&self, context: &Context<'_, StoreBackend>, readability: Readability) -> bool {
+        let store = context.backend.store();
+        let archive = context.backend.archive();
         let header = header(&context.view, store);
         self.long_reads.begin(store, archive, context.view);
 
@@ -224,29 +227,33 @@ impl Service for KvService {
         }
     }
 
-    fn stop(&self, context: &Context<'_, StoreStorage>) {
+    fn stop(&self, context: &Context<'_, StoreBackend>) {
         self.watch_streams
-            .stop(header(&context.view, context.machine));
+            .stop(header(&context.view, context.backend.store()));
     }
 
-    fn end(&self, context: &mut Context<'_, StoreStorage>) {
-        self.long_reads.stop(header(&context.view, context.machine));
+    fn end(&self, context: &mut Context<'_, StoreBackend>) {
+        self.long_reads
+            .stop(header(&context.view, context.backend.store()));
     }
 
-    fn add_status(&self, node: &mut NodeStatus, store: &Sessions<Store>) {
+    fn add_status(&self, node: &mut NodeStatus, backend: &StoreBackend) {
+        let store = &backend.machine;
         status::add_store(node, store, self.state_max, self.watch_streams.count());
     }
 
     fn hide_secrets(
         node: &mut NodeStatus,
-        store: &Sessions<Store>,
+        backend: &StoreBackend,
         user: &[u8],
         has_caught_up: bool,
     ) {
+        let store = &backend.machine;
         status::hide_secrets(node, store.rules(), user, has_caught_up);
     }
 
-    fn state_size(&self, store: &Sessions<Store>) -> StateSize {
+    fn state_size(&self, backend: &StoreBackend) -> StateSize {
+        let store = &backend.machine;
         StateSize {
             bytes: store.used_bytes(self.state_max),
             bytes_max: self.state_max,

@@ -248,7 +248,7 @@ impl WatchChange {
 
         let cluster = replica.view().cluster.0;
         let header = Header { cluster, ..header };
-        watches.begin(responder, &caller, watch, replica.machine(), header);
+        watches.begin(responder, &caller, watch, replica.backend().store(), header);
     }
 }
 

@@ -150,7 +150,7 @@ impl Node {
         self.keeper
             .archive()
             .check_files(&self.disk, &mut Unhurried);
-        self.keeper.damaged_files().unwrap().len()
+        self.keeper.damaged_files().len()
     }
 
     pub(crate) fn oldest(&self) -> Revision {

@@ -10,9 +10,7 @@ use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
-use raft_node_disk::StorageFiles;
-use raft_node_machine::{Hosted, StateMachine};
-use raft_node_replica::{NotDone, ReadRequest, Replica, Storage, View, WriteFailure};
+use raft_node_replica::{Backend, NotDone, ReadRequest, Replica, WriteFailure};
 use raft_node_runtime::Inspection;
 
 use crate::clock::Clock;
@@ -20,35 +18,26 @@ use crate::coverage::Marks;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::network::LinkId;
-use crate::node::observed::Observable;
-use crate::node::storage::SimStorage;
+use crate::node::backend::SimBackend;
 use crate::setup::Setup;
 use crate::trace::TraceEvent;
 
 /// The output of the application's state machine.
-pub(crate) type Output<A> = <<A as App>::Machine as StateMachine>::Output;
+pub(crate) type Output<A> = <<A as App>::Backend as Backend>::Output;
 
-/// The state machine as the nodes run it. The checks can look into it.
-pub(crate) type Machine<A> = <<A as App>::Storage as Storage>::Machine;
-
-/// The state of a process that has not opened its data directory yet.
-pub(crate) struct NewState<A: App> {
-    pub(crate) machine: Machine<A>,
-    pub(crate) storage: A::Storage,
-    pub(crate) file_config: <A::Storage as StorageFiles>::FileConfig,
-}
+/// The state of a node, as the code that serves clients sees it.
+pub(crate) type Context<'a, A> = raft_node_runtime::Context<'a, <A as App>::Backend>;
 
 /// The replica of an application's state machine.
-pub(crate) type AppReplica<A> = Replica<<A as App>::Storage, <A as App>::Write, <A as App>::Read>;
+pub(crate) type AppReplica<A> = Replica<<A as App>::Backend, <A as App>::Write, <A as App>::Read>;
 
 /// A state machine, its clients, and the code at the nodes that serves them.
 ///
 /// The key-value store is one application. [`Workload`](crate::Workload) is the interface for
 /// others.
 pub(crate) trait App: Sized {
-    type Machine: Hosted;
-    /// What the state machine keeps beside its snapshot.
-    type Storage: SimStorage<Machine: Observable<Inner = Self::Machine>, Output = Output<Self>>;
+    /// The state of a node.
+    type Backend: SimBackend;
     /// The types that identify who waits for a write, a read or the status of a node.
     type Write;
     type Read;
@@ -56,13 +45,13 @@ pub(crate) trait App: Sized {
 
     /// Creates the state for a node with this disk, and with a release that supports cluster
     /// versions up to `version_max`.
-    fn new_state(
+    fn new_backend(
         &self,
         setup: &Setup,
         host: usize,
         disk: &SimDisk,
         version_max: u16,
-    ) -> NewState<Self>;
+    ) -> Self::Backend;
 
     /// Returns the last entry in the database on this disk, if the state is a database.
     fn applied_on_disk(_: &SimDisk) -> Option<Result<Index, String>> {
@@ -70,12 +59,7 @@ pub(crate) trait App: Sized {
     }
 
     /// Returns a hash of the whole state. Equal states must have equal hashes.
-    fn state_hash(machine: &Self::Machine) -> u64;
-
-    /// Returns the key-value store, if the state machine is one.
-    fn store(_: &Self::Machine) -> Option<&Store> {
-        None
-    }
+    fn state_hash(backend: &Self::Backend) -> u64;
 
     /// Wakes a client at the time that it requested. Each client is woken once at the start.
     fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>);
@@ -172,7 +156,7 @@ pub(crate) trait App: Sized {
     /// A node reports its status.
     fn report_status(
         &mut self,
-        inspection: &Inspection<'_, Self::Storage, Self::Write, Self::Read>,
+        inspection: &Inspection<'_, Self::Backend, Self::Write, Self::Read>,
         waiter: Self::Status,
         sim: &mut Sim<'_, Self>,
     );
@@ -202,25 +186,6 @@ pub(crate) trait App: Sized {
     /// Checks the whole history at the end of a run. Hits the coverage marks that it finds.
     /// `stores` are the key-value stores of the undamaged nodes, with their history files.
     fn check_history(&mut self, stores: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult;
-}
-
-/// The state of a node, as the code that serves clients sees it.
-pub(crate) struct Context<'a, A: App> {
-    pub(crate) machine: &'a mut A::Machine,
-    pub(crate) storage: &'a A::Storage,
-    pub(crate) view: View,
-}
-
-impl<'a, A: App> Context<'a, A> {
-    pub(crate) fn of(replica: &'a mut AppReplica<A>) -> Self {
-        let view = replica.view();
-        let (machine, storage) = replica.machine_and_storage();
-        Self {
-            machine: machine.inner_mut(),
-            storage,
-            view,
-        }
-    }
 }
 
 /// Counts the spans that overlap with another one.

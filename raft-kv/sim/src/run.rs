@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use raft_kv_store::Store;
-use raft_node_replica::Storage;
+use raft_node_replica::Backend;
 
 use crate::app::{App, HistoryResult};
 use crate::coverage::Marks;
@@ -15,10 +15,9 @@ use crate::faults::damage::Data;
 use crate::faults::{Fault, Occurrence};
 use crate::invariants::Violation;
 use crate::network::Endpoint;
+use crate::node::backend::SimBackend;
 use crate::node::host::COMMAND_BYTES_MAX;
-use crate::node::observed::Observable;
 use crate::node::process::Process;
-use crate::node::storage::SimStorage;
 use crate::setup::Setup;
 use crate::trace::Record;
 use crate::world::{Checked, World};
@@ -146,8 +145,8 @@ impl<A: App> World<A> {
         let hosts = self.hosts.iter().filter(|host| !host.damaged);
         let stores = hosts.filter_map(|host| {
             let replica = &host.process.as_ref()?.replica;
-            let store = A::store(replica.machine().inner())?.clone();
-            Some((store, replica.storage().history_keeper()?.archive().clone()))
+            let store = replica.backend().key_value_store()?.clone();
+            Some((store, replica.backend().history_keeper()?.archive().clone()))
         });
         let stores: Vec<_> = stores.collect();
         let result = self.app.check_history(&stores, &mut self.marks);
@@ -165,8 +164,12 @@ impl<A: App> World<A> {
     fn wait_for_history(&mut self, good: &[usize]) -> Checked {
         let may_be_lost = self.setup.may_lose_history();
         let is_settled = |process: &Process<A>| {
-            let keeper = process.replica.storage().history_keeper();
-            let memory = A::store(process.replica.machine().inner()).map(Store::history);
+            let keeper = process.replica.backend().history_keeper();
+            let memory = process
+                .replica
+                .backend()
+                .key_value_store()
+                .map(Store::history);
             keeper.zip(memory).is_none_or(|(keeper, memory)| {
                 let archive = keeper.archive();
                 if may_be_lost {
@@ -487,7 +490,7 @@ impl<A: App> World<A> {
                         .not_found()
                         .map(|it| format!(" ({})", it.what));
                     let replica = &process.replica;
-                    let problem = replica.storage().problem(replica.machine(), view.applied);
+                    let problem = replica.backend().report().problem;
                     let lacks = lacks.or(problem.map(|it| format!(" ({it})")));
                     let lacks = lacks.unwrap_or_default();
                     format!(

@@ -17,7 +17,7 @@ use raft_core::{FetchJob, PersistJob};
 use raft_log::writer::OwnedBatch;
 use raft_log::{Log, Reader, WriteError};
 use raft_log_sim::SimDisk;
-use raft_node_disk::{Directory, StorageFiles, Task, Worker};
+use raft_node_disk::{BackendFiles, Directory, Worker};
 use raft_node_replica::{
     Action, DiskEvent, Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start,
 };
@@ -26,9 +26,9 @@ use crate::node::disk::commit;
 use crate::node::process::next_action;
 
 /// A replica with its disk. `W` and `R` are the waiters of writes and reads.
-pub struct ScriptedNode<S: StorageFiles, W = (), R = ()> {
+pub struct ScriptedNode<D: BackendFiles<SimDisk>, W = (), R = ()> {
     /// The test passes requests and messages directly to it.
-    pub replica: Replica<S, W, R>,
+    pub replica: Replica<D::Backend, W, R>,
     /// The time since the start. The replica learns it in [`Self::advance`].
     pub now: Duration,
     /// How long it takes to apply an entry.
@@ -38,14 +38,14 @@ pub struct ScriptedNode<S: StorageFiles, W = (), R = ()> {
     /// While this is set, writes to the log wait.
     pub is_disk_paused: bool,
     waiting_jobs: Vec<PersistJob>,
-    files: Option<Files<S>>,
-    worker: Option<Worker<S, SimDisk>>,
+    files: Option<Files<D>>,
+    worker: Option<Worker<D, SimDisk>>,
 }
 
-struct Files<S: StorageFiles> {
+struct Files<D: BackendFiles<SimDisk>> {
     log: Log<SimDisk>,
     reader: Reader<SimDisk>,
-    data: S::Open<SimDisk>,
+    data: D,
 }
 
 /// Why a node cannot continue.
@@ -62,14 +62,13 @@ pub enum Stop {
     Exit(#[from] Exit),
 }
 
-impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
-    /// Starts a node from an open data directory. Its jobs go to the test.
+impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
+    /// Starts a node from an open data directory, whose state is loaded. Its jobs go to the test.
     pub fn start(
-        directory: Directory<S, SimDisk>,
+        directory: Directory<D, SimDisk>,
         origin: Origin,
         config: ReplicaConfig,
-        machine: S::Machine,
-        mut storage: S,
+        backend: D::Backend,
     ) -> Result<Self, ReplicaError> {
         let start = Start {
             member: directory.member,
@@ -77,8 +76,7 @@ impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
             origin,
             disk: directory.disk,
         };
-        storage.attach::<SimDisk>(&directory.data);
-        let replica = Replica::start(config, start, machine, storage)?;
+        let replica = Replica::start(config, start, backend)?;
 
         let files = Files {
             log: directory.log,
@@ -92,7 +90,7 @@ impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
     }
 
     /// A node whose disk the test plays. Its jobs and its reads of the log go to the test.
-    pub fn without_disk(replica: Replica<S, W, R>) -> Self {
+    pub fn without_disk(replica: Replica<D::Backend, W, R>) -> Self {
         Self {
             replica,
             now: Duration::ZERO,
@@ -126,7 +124,7 @@ impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
     /// itself, such as messages and answers.
     pub fn settle(
         &mut self,
-        mut script: impl FnMut(&mut Replica<S, W, R>, Action<S, W, R>),
+        mut script: impl FnMut(&mut Replica<D::Backend, W, R>, Action<D::Backend, W, R>),
     ) -> Result<(), Stop> {
         for job in std::mem::take(&mut self.waiting_jobs) {
             self.persist(job)?;
@@ -142,12 +140,15 @@ impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
     }
 
     /// Returns the action if it is for the test.
-    fn carry_out(&mut self, action: Action<S, W, R>) -> Result<Option<Action<S, W, R>>, Stop> {
+    fn carry_out(
+        &mut self,
+        action: Action<D::Backend, W, R>,
+    ) -> Result<Option<Action<D::Backend, W, R>>, Stop> {
         let event = match (action, &self.files, &mut self.worker) {
             (Action::Persist(job), ..) => return self.persist(job).map(|()| None),
             (Action::Fetch(job), Some(files), _) => Some(files.fetch(job)?),
             (Action::Work(job), _, Some(worker)) => {
-                worker.run(Task::Job(job), &|| false).map(DiskEvent::Worker)
+                worker.run(job, &|| false).map(DiskEvent::Worker)
             }
             (Action::Fatal(why), ..) => return Err(Exit::Fatal(why).into()),
             (action, ..) => return Ok(Some(action)),
@@ -178,13 +179,13 @@ impl<S: StorageFiles, W, R> ScriptedNode<S, W, R> {
     }
 }
 
-impl<S: StorageFiles> Files<S> {
-    fn fetch(&self, job: FetchJob) -> Result<DiskEvent<S>, Stop> {
+impl<D: BackendFiles<SimDisk>> Files<D> {
+    fn fetch(&self, job: FetchJob) -> Result<DiskEvent<D::Backend>, Stop> {
         raft_node_disk::fetch(&self.reader, job).map_err(Stop::Read)
     }
 }
 
-impl<S: StorageFiles, W, R> std::fmt::Debug for ScriptedNode<S, W, R> {
+impl<D: BackendFiles<SimDisk>, W, R> std::fmt::Debug for ScriptedNode<D, W, R> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ScriptedNode")
             .field("now", &self.now)

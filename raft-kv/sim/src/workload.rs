@@ -12,11 +12,11 @@ use raft_kv_store::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{AnyMachine, StateMachine};
-use raft_node_replica::{Freshness, InMemory, NotDone, ReadRequest, WriteFailure};
+use raft_node_replica::{Freshness, MemoryBackend, NotDone, ReadRequest, WriteFailure};
 use raft_node_runtime::Inspection;
 
 use crate::app::{
-    App, ClientRequest, Context, Effect, HistoryResult, LocalRequest, NewState, Sim, concurrent,
+    App, ClientRequest, Context, Effect, HistoryResult, LocalRequest, Sim, concurrent,
 };
 use crate::event_queue::Time;
 use crate::invariants::{LINEARIZABILITY, Violation};
@@ -221,24 +221,20 @@ pub(crate) fn nanos(time: Time) -> u64 {
 }
 
 impl<W: Workload> App for Custom<W> {
-    type Machine = Boxed<W>;
-    type Storage = InMemory<Observed<Boxed<W>>>;
+    type Backend = MemoryBackend<Observed<Boxed<W>>>;
     type Write = u64;
     type Read = u64;
     type Status = ();
 
     // The state machine has its own versions.
-    fn new_state(&self, _: &Setup, _: usize, _: &SimDisk, _: u16) -> NewState<Self> {
+    fn new_backend(&self, _: &Setup, _: usize, _: &SimDisk, _: u16) -> Self::Backend {
         let machine = AnyMachine::new(self.workload.machine());
-        NewState {
-            machine: Observed::new(machine, Self::state_hash),
-            storage: InMemory::default(),
-            file_config: (),
-        }
+        let machine = Observed::new(machine, |machine| W::state_hash(unboxed::<W>(machine)));
+        MemoryBackend { machine }
     }
 
-    fn state_hash(machine: &Boxed<W>) -> u64 {
-        W::state_hash(unboxed::<W>(machine))
+    fn state_hash(backend: &Self::Backend) -> u64 {
+        backend.machine.current_hash()
     }
 
     fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
@@ -283,7 +279,7 @@ impl<W: Workload> App for Custom<W> {
     ) {
         match result {
             Ok(()) => self.answer(waiter, sim.now, |workload, ask| {
-                workload.read(unboxed::<W>(context.machine), ask)
+                workload.read(unboxed::<W>(&context.backend.machine.inner), ask)
             }),
             Err(why) => self.refused(waiter, &why),
         }
@@ -303,7 +299,7 @@ impl<W: Workload> App for Custom<W> {
 
     fn report_status(
         &mut self,
-        _: &Inspection<'_, Self::Storage, u64, u64>,
+        _: &Inspection<'_, Self::Backend, u64, u64>,
         (): (),
         _: &mut Sim<'_, Self>,
     ) {

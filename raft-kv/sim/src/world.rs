@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::{FetchJob, HardState};
-use raft_node_disk::Lane;
+use raft_node_replica::Lane;
 
 use crate::app::{App, Effect, LocalRequest, Sim};
 use crate::coverage::{Mark, Marks};

@@ -288,8 +288,8 @@ fn a_wiped_node_and_one_without_a_leader_cannot_elect_one() {
                 BootstrapError::OtherIncarnation { .. }
             ))
         ));
-        assert_eq!(world.replica(1).machine().0.len(), 1);
-        assert_eq!(world.replica(3).machine().0.len(), 1);
+        assert_eq!(world.replica(1).backend().machine.0.len(), 1);
+        assert_eq!(world.replica(3).backend().machine.0.len(), 1);
         world.check();
     }
 }

@@ -75,7 +75,7 @@ fn script(world: &mut World, mut after_step: impl FnMut(&mut World)) {
     let lengths: Vec<usize> = world
         .nodes()
         .into_iter()
-        .map(|node| world.replica(node).machine().0.len())
+        .map(|node| world.replica(node).backend().machine.0.len())
         .collect();
     assert!(
         lengths.iter().all(|length| *length == lengths[0]),

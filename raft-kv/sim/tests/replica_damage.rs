@@ -13,7 +13,7 @@ use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Condition, Grant, Operation, Put};
 use raft_kv_files::data::{DataConfig, LostValues};
 use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryResult};
-use raft_kv_files::{StoreJob, StoreResult, StoreStorage};
+use raft_kv_files::{StoreBackend, StoreFiles, StoreJob, StoreResult};
 use raft_kv_sim::scripted::ScriptedNode;
 use raft_kv_store::large_value::{LARGE_VALUE_BYTES, ValueAddress, ValueFile};
 use raft_kv_store::{Item, Settings, Store, StoreSessions, with_sessions};
@@ -21,11 +21,13 @@ use raft_log::{FinishedSnapshot, Log, Options};
 use raft_log_sim::SimDisk;
 use raft_node_machine::Sessions;
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead, cluster_id};
+use raft_node_replica::fetch::pack;
+use raft_node_replica::objects::Object;
 use raft_node_replica::ticks::{TICK, tick_times};
-use raft_node_replica::wire::SnapshotMessage;
+use raft_node_replica::wire::{FetchMessage, FetchRequest, FetchResponse, SnapshotMessage};
 use raft_node_replica::{
-    Action, DiskEvent, FormedDisk, Freshness, Origin, ReadRequest, Replica, ReplicaConfig, Start,
-    WorkerJob, WorkerResult, Written,
+    Action, Backend, DiskEvent, FormedDisk, Freshness, Origin, PeerMessage, ReadRequest, Replica,
+    ReplicaConfig, Start, WorkerJob, WorkerResult, Written,
 };
 
 use crate::replica_harness::ELECTION_TICKS;
@@ -119,6 +121,19 @@ fn finished_snapshot() -> FinishedSnapshot {
     draft.unwrap().finish().unwrap()
 }
 
+/// The response to a request for blocks of a snapshot. No test reads their content.
+fn zeros_for(request: &FetchRequest) -> PeerMessage {
+    let blocks = pack(request, |block, out| {
+        out.resize(block.minor as usize, 0);
+        true
+    });
+    PeerMessage::Fetch(FetchMessage::Response(FetchResponse {
+        id: request.id,
+        applied: RECEIVED.index.0,
+        blocks,
+    }))
+}
+
 /// A directory with a snapshot at [`OWN`], and no later entries.
 fn disk(voters: u64) -> FormedDisk {
     let voters = (1..=voters).map(|node| (member(node), format!("host{node}:1").into()));
@@ -139,12 +154,14 @@ fn disk(voters: u64) -> FormedDisk {
     }
 }
 
-/// Node 1. No other node answers its messages.
+/// Node 1. No other node answers its messages, except with the file of a snapshot.
 struct Node {
-    scripted: ScriptedNode<StoreStorage>,
+    scripted: ScriptedNode<StoreFiles<SimDisk>>,
     membership: Membership,
     /// For each read that has ended, whether it was answered.
     reads: Vec<bool>,
+    /// The actions that [`Node::run`] has not carried out.
+    ignored: Vec<Action<StoreBackend, (), ()>>,
 }
 
 impl Node {
@@ -154,7 +171,8 @@ impl Node {
             heartbeat_ticks: 3,
             ..Config::new(7)
         };
-        let storage = StoreStorage::new(HistoryConfig::new(HISTORY_BYTES_MAX), DataConfig::new(0));
+        let history = HistoryConfig::new(HISTORY_BYTES_MAX);
+        let backend = StoreBackend::new(machine, history, DataConfig::new(0));
         let membership = disk.initial_membership.clone().unwrap();
         let start = Start {
             member: member(1),
@@ -162,11 +180,12 @@ impl Node {
             origin: Origin::Join,
             disk: Some(disk),
         };
-        let replica = Replica::start(ReplicaConfig::new(core), start, machine, storage);
+        let replica = Replica::start(ReplicaConfig::new(core), start, backend);
         Self {
             scripted: ScriptedNode::without_disk(replica.unwrap()),
             membership,
             reads: Vec::new(),
+            ignored: Vec::new(),
         }
     }
 
@@ -181,18 +200,21 @@ impl Node {
         for _ in 0..ticks {
             self.scripted.advance(TICK);
             let settled = self.scripted.settle(|replica, action| match action {
-                Action::Work(WorkerJob::Storage(StoreJob::LoadValues { items })) => {
+                Action::Work(WorkerJob::Backend {
+                    job: StoreJob::LoadValues { items },
+                    ..
+                }) => {
                     let loaded = items.iter().try_for_each(Item::load_value);
                     let loaded = loaded.map_err(|error| LostValues {
                         items,
                         why: error.to_string(),
                     });
-                    let result = WorkerResult::Storage(StoreResult::ValuesLoaded(loaded));
+                    let result = WorkerResult::Backend(StoreResult::ValuesLoaded(loaded));
                     DiskEvent::Worker(result).pass_to(replica).unwrap();
                 }
                 Action::ReadReady(()) => self.reads.push(true),
                 Action::ReadFailed { .. } => self.reads.push(false),
-                _ => {}
+                other => self.ignored.push(other),
             });
             settled.unwrap();
         }
@@ -235,22 +257,54 @@ impl Node {
         self.scripted
             .replica
             .receive_snapshot_message(member(2), announcement);
+        self.send_file(file);
 
         let head = SnapshotHead {
             cluster: self.scripted.replica.identity().cluster,
             initial_membership: self.membership.clone(),
             snapshot: snapshot.clone(),
         };
-        let written = Written::Whole(Box::new(head), finished_snapshot());
+        let written = Written::Durable(Box::new(head), finished_snapshot());
         let written = WorkerResult::Written {
             file,
-            run: 1,
+            transfer: 1,
             written,
         };
         DiskEvent::Worker(written)
             .pass_to(&mut self.scripted.replica)
             .unwrap();
         self.receive(|id| Message::SnapshotRequest { id, snapshot });
+    }
+
+    /// Plays the leader and the disk, until the node wants to make this file durable.
+    fn send_file(&mut self, file: SnapshotFile) {
+        for _ in 0..4 * ELECTION_TICKS {
+            self.run(1);
+
+            let replica = &mut self.scripted.replica;
+            for action in self.ignored.drain(..) {
+                match action {
+                    Action::Send {
+                        message: PeerMessage::Fetch(FetchMessage::Request(request)),
+                        ..
+                    } if request.object == Object::snapshot(file).name() => {
+                        replica.receive_message(member(2), zeros_for(&request));
+                    }
+                    Action::Work(WorkerJob::Write { transfer, .. }) => {
+                        let written = Written::Complete { parts: None };
+                        let result = WorkerResult::Written {
+                            file,
+                            transfer,
+                            written,
+                        };
+                        DiskEvent::Worker(result).pass_to(replica).unwrap();
+                    }
+                    Action::Work(WorkerJob::Finish { .. }) => return,
+                    _ => {}
+                }
+            }
+        }
+        panic!("the node does not finish the file");
     }
 
     fn read_stale(&mut self) {
@@ -262,7 +316,7 @@ impl Node {
     }
 
     fn is_blocked(&mut self) -> bool {
-        let problem = self.scripted.replica.storage_problem();
+        let problem = self.scripted.replica.backend().report().problem;
         problem.is_some_and(|problem| problem.contains("cannot be applied"))
     }
 }
@@ -293,7 +347,7 @@ fn a_node_that_has_lost_its_state_answers_no_stale_read_until_a_snapshot_is_rest
     node.run(1);
     assert_eq!(node.reads, [false, false, false]);
 
-    drop(node.scripted.replica.snapshot_restored(RECEIVED, state()));
+    node.scripted.replica.snapshot_restored(RECEIVED, state());
     node.read_stale();
     node.run(1);
     assert_eq!(node.reads, [false, false, false, true]);
@@ -307,13 +361,13 @@ fn no_lease_expires_while_the_leader_waits_for_a_lost_value() {
     node.scripted.replica.write(vec![(compare_and_swap(), ())]);
     node.run(3 * TTL_TICKS);
     assert!(node.is_blocked());
-    evict(node.scripted.replica.machine(), File(Some(VALUE)));
+    evict(node.scripted.replica.backend().store(), File(Some(VALUE)));
     node.run(TTL_TICKS / 2);
     let status = node.scripted.replica.status().unwrap();
     assert_eq!(status.applied, status.last.index);
-    assert_eq!(node.scripted.replica.machine().lease_count(), 1);
+    assert_eq!(node.scripted.replica.backend().store().lease_count(), 1);
     node.run(TTL_TICKS);
-    assert_eq!(node.scripted.replica.machine().lease_count(), 0);
+    assert_eq!(node.scripted.replica.backend().store().lease_count(), 0);
 }
 
 #[test]
@@ -333,9 +387,9 @@ fn a_snapshot_ends_the_wait_for_a_lost_value() {
     assert!(node.is_blocked());
     node.receive_snapshot();
     node.run(1);
-    drop(node.scripted.replica.snapshot_restored(RECEIVED, state()));
-    assert_eq!(node.scripted.replica.storage_problem(), None);
-    assert!(!node.scripted.replica.apply_waits_for_disk());
+    node.scripted.replica.snapshot_restored(RECEIVED, state());
+    assert_eq!(node.scripted.replica.backend().report().problem, None);
+    assert!(!node.scripted.replica.backend().status().is_waiting);
 }
 
 /// Its log does not grow meanwhile, so only the snapshot shows that the disk is full.
@@ -345,13 +399,16 @@ fn the_history_gives_way_to_a_snapshot_that_finds_no_space() {
     let (file, _) = snapshot(RECEIVED, &node.membership);
     let failed = |is_full| {
         let why = "it cannot be written".into();
-        let run = 1;
         let written = Written::Failed { why, is_full };
-        WorkerResult::Written { file, run, written }
+        WorkerResult::Written {
+            file,
+            transfer: 1,
+            written,
+        }
     };
     let opened = StoreResult::History(HistoryResult::Opened(Ok(Vec::new())));
     for (result, gives_way) in [
-        (WorkerResult::Storage(opened), false),
+        (WorkerResult::Backend(opened), false),
         (failed(false), false),
         (failed(true), true),
     ] {
@@ -359,7 +416,7 @@ fn the_history_gives_way_to_a_snapshot_that_finds_no_space() {
         event.pass_to(&mut node.scripted.replica).unwrap();
         node.run(TTL_TICKS);
         assert_eq!(
-            node.scripted.replica.storage().history().bytes_max() == 0,
+            node.scripted.replica.backend().history().bytes_max() == 0,
             gives_way
         );
     }

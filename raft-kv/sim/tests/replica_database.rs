@@ -10,8 +10,8 @@ use raft_kv_sim::scripted::ScriptedNode;
 use raft_kv_sim::{Chain, DatabaseWorkload};
 use raft_log::Options;
 use raft_log_sim::SimDisk;
-use raft_node_database::{DATABASE_DIR, Database, DatabaseStorage, Host, Proxy};
-use raft_node_disk::{StorageFiles, open_with};
+use raft_node_database::{DATABASE_DIR, Database, DatabaseBackend, DatabaseFiles, Host};
+use raft_node_disk::{load_state, open_with};
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, Custom};
@@ -30,7 +30,7 @@ fn dir() -> &'static Path {
 }
 
 struct Node {
-    scripted: ScriptedNode<DatabaseStorage>,
+    scripted: ScriptedNode<DatabaseFiles<SimDisk>>,
     disk: SimDisk,
 }
 
@@ -39,6 +39,7 @@ impl Node {
         let disk = SimDisk::new();
         let engine_disk = disk.clone();
         let host = Host::new(move |dir| Chain::open(&engine_disk, dir, id));
+        let mut backend = DatabaseBackend::new(host);
 
         let options = Options {
             segment_bytes: 8192,
@@ -47,9 +48,9 @@ impl Node {
             ..Options::default()
         };
         let incarnation = || Incarnation(id);
-        let directory = open_with(disk.clone(), dir(), id, options, host.clone(), incarnation);
+        let directory = open_with(disk.clone(), dir(), id, options, &backend, incarnation);
         let directory = directory.unwrap();
-        <DatabaseStorage as StorageFiles>::start::<SimDisk>(&directory.data, None).unwrap();
+        load_state(&disk, &directory, dir(), &mut backend).unwrap();
 
         let config = ReplicaConfig::new(Config {
             election_timeout_ticks: ELECTION_TICKS,
@@ -57,9 +58,7 @@ impl Node {
             ..Config::new(id)
         });
         let origin = Origin::Bootstrap(initial_members(1..=3));
-        let proxy = Proxy::new(host.clone());
-        let storage = DatabaseStorage::new(host);
-        let mut scripted = ScriptedNode::start(directory, origin, config, proxy, storage).unwrap();
+        let mut scripted = ScriptedNode::start(directory, origin, config, backend).unwrap();
         scripted.start_worker(disk.clone(), dir());
         Self { scripted, disk }
     }

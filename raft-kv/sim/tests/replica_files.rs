@@ -11,18 +11,18 @@ use raft_core::{
 };
 use raft_kv_api::wire::{encode_command, split_command};
 use raft_kv_api::{Command, FileKind, Operation, Put};
-use raft_kv_files::data::{DataConfig, DataFiles, VALUE_MEMORY_BYTES};
+use raft_kv_files::data::{DataConfig, VALUE_MEMORY_BYTES};
 use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryTask, HistoryWorker};
-use raft_kv_files::{HoldsStore, StoreJob, StoreResult, StoreStorage};
+use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles, StoreJob, StoreResult};
 use raft_kv_sim::scripted::ScriptedNode;
 use raft_kv_store::{Settings, Store};
 use raft_log::{Files, Options};
 use raft_log_sim::SimDisk;
-use raft_node_disk::{Directory, StorageFiles, Task, Worker, open_with};
+use raft_node_disk::{BackendFiles, Directory, Worker, open_with};
 use raft_node_machine::wire::{SnapshotHead, cluster_id};
 use raft_node_replica::{
-    Action, DiskEvent, FoundDamage, Garbage, Origin, Replica, ReplicaConfig, Start, WorkerJob,
-    WorkerResult,
+    Action, Backend, DiskEvent, FoundDamage, Garbage, Origin, Replica, ReplicaConfig,
+    SnapshotRequest, Start, WorkerJob, WorkerResult,
 };
 
 const MEMBER: MemberId = MemberId {
@@ -32,7 +32,7 @@ const MEMBER: MemberId = MemberId {
 const HISTORY: HistoryConfig = HistoryConfig::new(HISTORY_BYTES_MAX);
 const DATA: DataConfig = DataConfig::new(VALUE_MEMORY_BYTES);
 
-type Storage = StoreStorage<Store>;
+type OpenFiles = StoreFiles<SimDisk, Store>;
 
 fn dir() -> &'static Path {
     Path::new("/data")
@@ -50,7 +50,7 @@ fn put(key: impl Into<Bytes>, value: Vec<u8>) -> Operation {
 }
 
 /// The data files of a checkpoint with this number of keys, each with 1000 bytes.
-fn data_files(config: DataConfig, keys: u8) -> DataFiles<SimDisk> {
+fn data_files(config: DataConfig, keys: u8) -> OpenFiles {
     let mut store = empty_store();
     for key in 0..keys {
         let operation = put(format!("k{key:04}"), vec![key; 1000]);
@@ -74,17 +74,17 @@ fn data_files(config: DataConfig, keys: u8) -> DataFiles<SimDisk> {
         ..Options::default()
     };
     let disk = SimDisk::new();
-    let opened =
-        open_with::<Storage, _>(disk.clone(), dir(), 1, options, config, || Incarnation(1));
-    let Directory { log, data, .. } = opened.unwrap();
+    let backend = StoreBackend::new(empty_store(), HISTORY, config);
+    let opened = open_with(disk.clone(), dir(), 1, options, &backend, || Incarnation(1));
+    let Directory::<OpenFiles, _> { log, data, .. } = opened.unwrap();
 
-    let mut worker = Worker::<Storage, _>::new(log.snapshots(), data.clone(), disk, dir());
-    let job = WorkerJob::Take {
+    let mut worker = Worker::new(log.snapshots(), data.clone(), disk, dir());
+    let request = SnapshotRequest {
         head: Box::new(head),
-        image: store.store_image(),
         garbage: Garbage::Limit,
     };
-    let taken = worker.run(Task::Job(job), &|| false);
+    let image = store.store_image();
+    let taken = worker.run(WorkerJob::Take { request, image }, &|| false);
     assert!(matches!(
         taken,
         Some(WorkerResult::Taken {
@@ -97,7 +97,7 @@ fn data_files(config: DataConfig, keys: u8) -> DataFiles<SimDisk> {
 
 /// A replica that is the only voter, and whose log is always durable.
 struct LoneReplica {
-    scripted: ScriptedNode<Storage>,
+    scripted: ScriptedNode<OpenFiles>,
     /// The tasks that wait for the disk.
     history_tasks: Vec<HistoryTask>,
     /// How many snapshots it has begun. None of them ends.
@@ -123,8 +123,8 @@ impl LoneReplica {
             disk: None,
         };
 
-        let storage = Storage::new(history, data);
-        let replica = Replica::start(config, start, empty_store(), storage).unwrap();
+        let backend = StoreBackend::new(empty_store(), history, data);
+        let replica = Replica::start(config, start, backend).unwrap();
         Self {
             scripted: ScriptedNode::without_disk(replica),
             history_tasks: Vec::new(),
@@ -146,7 +146,10 @@ impl LoneReplica {
             node.advance(now - node.now);
             node.replica.write(vec![(operation.clone(), ())]);
             let settled = node.settle(|_, action| match action {
-                Action::Work(WorkerJob::Storage(StoreJob::History(task))) => {
+                Action::Work(WorkerJob::Backend {
+                    job: StoreJob::History(task),
+                    ..
+                }) => {
                     self.history_tasks.push(task);
                 }
                 Action::Work(WorkerJob::Take { .. }) => self.snapshots += 1,
@@ -162,7 +165,7 @@ impl LoneReplica {
 fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
     let mut node = LoneReplica::start(10, HISTORY, DATA);
     node.write_during(1..=30);
-    assert!(node.snapshots == 0 && node.scripted.replica.machine().revision() > 20);
+    assert!(node.snapshots == 0 && node.scripted.replica.backend().store().revision() > 20);
 
     let disk = SimDisk::new();
     disk.create_dir(dir()).unwrap();
@@ -170,7 +173,7 @@ fn a_snapshot_waits_until_the_changes_that_it_lacks_are_in_files() {
     for second in 31..=40 {
         for task in node.history_tasks.drain(..) {
             if let Some(result) = worker.run(task, &|| false) {
-                let result = WorkerResult::Storage(StoreResult::History(result));
+                let result = WorkerResult::Backend(StoreResult::History(result));
                 let event = DiskEvent::Worker(result);
                 event.pass_to(&mut node.scripted.replica).unwrap();
             }
@@ -193,10 +196,10 @@ fn commands_go_on_while_a_checkpoint_waits_for_the_history_until_they_fill_the_m
     };
     let mut node = LoneReplica::start(10, history, data);
     node.write_during(1..=40);
-    assert!(node.snapshots == 0 && node.scripted.replica.machine().revision() > 30);
+    assert!(node.snapshots == 0 && node.scripted.replica.backend().store().revision() > 30);
     node.write_during(41..=600);
     assert_eq!(node.snapshots, 1);
-    assert!(node.scripted.replica.apply_waits_for_disk());
+    assert!(node.scripted.replica.backend().status().is_waiting);
 }
 
 /// Deletions take so little space in the log that the next regular checkpoint may never come.
@@ -208,8 +211,8 @@ fn files_that_are_far_larger_than_the_state_cause_a_checkpoint() {
     };
     for (keys, checkpoints) in [(5, 0), (50, 1)] {
         let mut node = LoneReplica::start(1000, HISTORY, config);
-        let storage = node.scripted.replica.storage_mut();
-        storage.attach::<SimDisk>(&data_files(config, keys));
+        let backend = node.scripted.replica.backend_mut();
+        data_files(config, keys).attach(backend, None).unwrap();
 
         // Fewer writes than the history in memory holds, so nothing waits for its files.
         node.write_during(1..=3);

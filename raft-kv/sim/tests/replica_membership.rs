@@ -67,8 +67,12 @@ fn same_state(world: &World, nodes: &[u64]) {
     for &node in nodes {
         let one = world.replica(node);
         let other = world.replica(nodes[0]);
-        assert_eq!(one.machine(), other.machine(), "node {node}");
-        assert!(!one.machine().0.is_empty());
+        assert_eq!(
+            one.backend().machine,
+            other.backend().machine,
+            "node {node}"
+        );
+        assert!(!one.backend().machine.0.is_empty());
     }
 }
 

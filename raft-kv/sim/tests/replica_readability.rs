@@ -116,7 +116,7 @@ fn a_new_node_shows_nothing_until_it_has_the_state() {
     add(&mut world, new);
 
     // It loses the leader when it has a part of the state.
-    while world.replica(4).machine().0.is_empty() {
+    while world.replica(4).backend().machine.0.is_empty() {
         if !world.deliver_next() {
             world.tick();
         }

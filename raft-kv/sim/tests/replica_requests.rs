@@ -43,7 +43,7 @@ fn clusters_of_one_three_and_five_write_and_read() {
         assert_eq!(world.answer_of(read), Some(&Answer::Read(10)));
         for node in world.nodes() {
             assert_eq!(
-                world.replica(node).machine().0.len(),
+                world.replica(node).backend().machine.0.len(),
                 10,
                 "node {node} of {nodes}"
             );
@@ -98,10 +98,10 @@ fn a_round_applies_only_the_entries_for_which_it_has_time() {
     let tickets = world.write(leader, WRITES_MAX);
     let mut rounds = 0;
     while world.answer_of(tickets[WRITES_MAX - 1]).is_none() {
-        let before = world.replica(leader).machine().0.len();
+        let before = world.replica(leader).backend().machine.0.len();
         world.settle();
         let replica = world.replica(leader);
-        let applied = replica.machine().0.len() - before;
+        let applied = replica.backend().machine.0.len() - before;
         assert!((1..10).contains(&applied), "{applied} entries in one round");
         // It takes new requests when it has applied everything.
         assert_eq!(replica.takes_requests(), !replica.has_work_left());
@@ -114,7 +114,7 @@ fn a_round_applies_only_the_entries_for_which_it_has_time() {
 #[test]
 fn time_in_which_the_leader_takes_no_requests_hardly_counts() {
     let (mut world, leader) = formed(1);
-    let passed_ms = |world: &World| world.replica(leader).machine().2;
+    let passed_ms = |world: &World| world.replica(leader).backend().machine.2;
     world.pace = Duration::from_millis(1);
     world.write(leader, WRITES_MAX);
     world.run(1);
@@ -185,7 +185,11 @@ fn an_isolated_leader_reports_unknown_outcomes_and_serves_no_reads() {
     world.run(3 * ELECTION_TICKS);
     // Its last entries were replaced by those of the new leader.
     for node in world.nodes() {
-        assert_eq!(world.replica(node).machine().0.len(), 1, "node {node}");
+        assert_eq!(
+            world.replica(node).backend().machine.0.len(),
+            1,
+            "node {node}"
+        );
     }
     world.check();
 }
@@ -231,7 +235,7 @@ fn every_node_stops_before_a_command_that_it_cannot_apply() {
     );
     for node in world.nodes().into_iter().filter(|node| world.is_up(*node)) {
         assert_eq!(
-            world.replica(node).machine().0.len(),
+            world.replica(node).backend().machine.0.len(),
             1,
             "only what came before it"
         );
@@ -254,7 +258,7 @@ fn a_restarted_node_applies_its_log_and_catches_up() {
     world.start(follower);
     world.run(6 * ELECTION_TICKS);
     assert_eq!(
-        world.replica(follower).machine().0.len(),
+        world.replica(follower).backend().machine.0.len(),
         200,
         "far more than a leader keeps in memory here"
     );

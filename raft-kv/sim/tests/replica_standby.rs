@@ -344,7 +344,10 @@ fn a_wiped_voter_rejoins_only_when_it_is_a_standby() {
     assert!(!status(&world).membership.contains(new));
     becomes(&mut world, 2 * SOON, &[1, 2, 4]);
     assert_eq!(standby_members(&world), [new]);
-    assert_eq!(world.replica(3).machine(), world.replica(1).machine());
+    assert_eq!(
+        world.replica(3).backend().machine,
+        world.replica(1).backend().machine
+    );
 }
 
 #[test]

@@ -11,10 +11,10 @@ use raft_node_replica::wire::{
     BlockId, FetchMessage, FetchRequest, FetchRequestId, SnapshotMessage, SnapshotProgress,
 };
 use raft_node_replica::{
-    Action, FormedDisk, InMemory, Origin, PeerEvent, PeerMessage, ReplicaConfig, Start,
+    Action, FormedDisk, MemoryBackend, Origin, PeerEvent, PeerMessage, ReplicaConfig, Start,
 };
 
-use crate::replica_harness::{ELECTION_TICKS, Tally, TestReplica, World, initial_members};
+use crate::replica_harness::{ELECTION_TICKS, TestReplica, World, initial_members};
 
 const LONG: u32 = 20 * ELECTION_TICKS;
 
@@ -443,8 +443,7 @@ fn a_node_without_a_log_still_knows_who_may_lead_and_get_copies() {
         }),
     };
     let config = ReplicaConfig::new(Config::new(1));
-    let mut damaged =
-        TestReplica::start(config, start, Tally::default(), InMemory::default()).unwrap();
+    let mut damaged = TestReplica::start(config, start, MemoryBackend::default()).unwrap();
     // Its empty log does not show the removal.
     assert!(!damaged.listens_to(NodeId(4)) && damaged.listens_to(member.node));
     let wiped = MemberId {

@@ -1,7 +1,6 @@
 //! The cluster version in clusters with two releases.
 
 use raft_core::{ChangeStep, MemberRole, MembershipChange};
-use raft_node_machine::StateMachine;
 use raft_node_replica::{Fatal, NotDone};
 
 use crate::replica_harness::{ELECTION_TICKS, World};
@@ -38,9 +37,7 @@ fn restart(world: &mut World, node: u64, version_max: u16) {
 
 fn versions(world: &World) -> Vec<u16> {
     let nodes = world.nodes().into_iter().filter(|node| world.is_up(*node));
-    nodes
-        .map(|node| world.replica(node).machine().version())
-        .collect()
+    nodes.map(|node| world.replica(node).version()).collect()
 }
 
 fn lead_with(world: &mut World, node: u64) {

@@ -8,9 +8,9 @@ use raft_core::{
 };
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, KeyRange, Operation, Put, Query};
-use raft_kv_files::StoreStorage;
 use raft_kv_files::data::{DataConfig, VALUE_MEMORY_BYTES};
 use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig};
+use raft_kv_files::{StoreBackend, StoreFiles};
 use raft_kv_sim::scripted::{ScriptedNode, Stop};
 use raft_kv_store::backup::{Backup, BackupState};
 use raft_kv_store::{Settings, StoreSessions, with_sessions};
@@ -104,15 +104,18 @@ fn restore_backup(disk: &SimDisk, incarnation: u64) -> Result<RestoredState, Str
 
 /// The only node of a cluster, run by the test's thread.
 struct SingleNode {
-    scripted: ScriptedNode<StoreStorage>,
+    scripted: ScriptedNode<StoreFiles<SimDisk>>,
 }
 
 impl SingleNode {
     fn start(disk: &SimDisk) -> Result<Self, DirectoryError> {
         let data = DataConfig::new(VALUE_MEMORY_BYTES);
-        let directory = open_with(disk.clone(), dir(), 1, options(), data, || Incarnation(99))?;
-        let mut machine = with_sessions(Settings::default());
-        let loaded = load_state::<StoreStorage, _>(disk, &directory, dir(), &mut machine)?;
+        let history = HistoryConfig::new(HISTORY_BYTES_MAX);
+        let mut backend = StoreBackend::new(with_sessions(Settings::default()), history, data);
+
+        let incarnation = || Incarnation(99);
+        let directory = open_with(disk.clone(), dir(), 1, options(), &backend, incarnation)?;
+        let loaded = load_state(disk, &directory, dir(), &mut backend)?;
         let origin = match loaded {
             Some(LoadedState {
                 restored,
@@ -129,9 +132,7 @@ impl SingleNode {
             heartbeat_ticks: 3,
             ..Config::new(1)
         });
-        let storage = StoreStorage::new(HistoryConfig::new(HISTORY_BYTES_MAX), data);
-        let mut scripted =
-            ScriptedNode::start(directory, origin, config, machine, storage).unwrap();
+        let mut scripted = ScriptedNode::start(directory, origin, config, backend).unwrap();
         scripted.start_worker(disk.clone(), dir());
         Ok(Self { scripted })
     }
@@ -157,7 +158,7 @@ impl SingleNode {
 
     /// Checks the state of a restored cluster.
     fn check(&self) {
-        let store = self.scripted.replica.machine();
+        let store = &self.scripted.replica.backend().machine;
         for key in ["a", "b"] {
             let query = Query::new(KeyRange::Key(key.into()));
             assert_eq!(store.query(&query, 1 << 20).unwrap().count, 1, "{key}");

@@ -84,8 +84,12 @@ impl BackupContent for BackupState {
         base: Option<&Self>,
     ) -> Result<Self, BackupError> {
         // One reader decodes the state, and the other fetches large values later.
-        let (values, mut reader) =
-            read_leaving_values(input.reader()?, input.reader()?, VALUE_MEMORY_BYTES);
+        let (values, mut reader) = read_leaving_values(
+            BufReader::with_capacity(BUFFER_BYTES, input.reader()?),
+            0,
+            input.reader()?,
+            VALUE_MEMORY_BYTES,
+        );
         input.read_head(&mut reader)?;
 
         let mut store = with_sessions(Settings::default());
@@ -144,14 +148,14 @@ impl BackupContent for BackupState {
 }
 
 /// Prepares to restore a store that leaves its large values in a snapshot file, except for this
-/// size of them. Takes two new readers of that file.
+/// size of them. `reader` reads its payload from `offset` on.
 pub fn read_leaving_values<F: Files>(
-    reader: SnapshotReader<F>,
-    other: SnapshotReader<F>,
+    reader: impl io::Read,
+    offset: u64,
+    file: SnapshotReader<F>,
     memory_bytes: u64,
 ) -> (ValuesInFile, impl io::Read) {
-    let reader = BufReader::with_capacity(BUFFER_BYTES, reader);
-    ValuesInFile::new(Arc::new(Payload(other)), reader, memory_bytes)
+    ValuesInFile::new(Arc::new(Payload(file)), reader, offset, memory_bytes)
 }
 
 struct Payload<F: Files>(SnapshotReader<F>);

@@ -133,6 +133,17 @@ impl StateMachine for Store {
     }
 }
 
+impl Store {
+    /// Loads the keys of the operations that are applied next into the processor's caches.
+    pub fn prefetch<'a>(&self, operations: impl Iterator<Item = &'a [u8]>) {
+        let keys: Vec<&[u8]> = operations.filter_map(wire::key_put).collect();
+        // A single command gains nothing, because it waits for memory anyway.
+        if keys.len() > 1 {
+            self.keys.prefetch(&keys);
+        }
+    }
+}
+
 impl Hosted for Store {
     type Image = Box<Self>;
 
@@ -176,14 +187,6 @@ impl Hosted for Store {
 
     fn needs_users(&self) -> bool {
         self.rules.is_closed()
-    }
-
-    fn prefetch(&self, operations: &mut dyn Iterator<Item = &[u8]>) {
-        let keys: Vec<&[u8]> = operations.filter_map(wire::key_put).collect();
-        // A single command gains nothing, because it waits for memory anyway.
-        if keys.len() > 1 {
-            self.keys.prefetch(&keys);
-        }
     }
 }
 

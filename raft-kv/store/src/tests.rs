@@ -7,7 +7,6 @@ use raft_kv_api::{
     PutReply, Refusal, Relation, Revoke, SetClusterVersion, SortBy, Step, StepReply, Transaction,
     TransactionReply,
 };
-use raft_node_machine::Hosted;
 
 use super::data_share::DataBytes;
 use super::item::Item;

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use raft_core::Index;
 use raft_kv_api::*;
 use raft_kv_store::{Settings, Store};
-use raft_node_machine::{Image, Sessions, WithSessions};
+use raft_node_machine::{Image, Sessions};
 
 use crate::machine::{
     Client, Machine, bytes, changes_of, delete, prefix, put, read, step_delete, step_put, transact,

@@ -44,7 +44,7 @@ async fn a_leader_steps_down_if_it_cannot_load_a_value_for_a_command() {
     let old = hang_leader(&cluster, "read", "data-").await;
     let put = cluster.client.put("k", "new").previous().await.unwrap();
     assert_eq!(put.previous.unwrap().value, VALUE[..]);
-    is_replaced(&cluster, old, "thread value-load waits to read").await;
+    is_replaced(&cluster, old, "thread state-read waits to read").await;
 
     cluster.heal(old);
     cluster.becomes_healthy(old).await;
@@ -132,7 +132,7 @@ async fn a_read_that_hangs_on_all_voters_causes_no_election() {
         let put = tokio::spawn(async move { client.put("k", "new").previous().await });
 
         cluster.nodes[&leader].says(STAYS);
-        cluster.shows(leader, "thread value-load", HANGING).await;
+        cluster.shows(leader, "thread state-read", HANGING).await;
         assert!(cluster.status(leader).await.is_leader());
 
         (1..=count).for_each(|id| cluster.heal(id));
@@ -170,7 +170,7 @@ async fn a_leader_steps_down_if_many_changes_wait_for_a_history_file() {
     let old = hang_leader(&cluster, "write", "history-").await;
     // The newest 16 MiB are part of the state, and 32 MiB may wait.
     cluster.write(52, MIB).await;
-    is_replaced(&cluster, old, "thread history waits to write").await;
+    is_replaced(&cluster, old, "thread state-write waits to write").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -212,7 +212,7 @@ async fn a_node_stops_if_the_sync_of_any_file_fails() {
 async fn a_file_that_cannot_be_written_is_reported_until_it_can() {
     for (name, words, task) in [
         ("data-", "cannot take a snapshot", "snapshot"),
-        ("history-", "cannot save the history", "history"),
+        ("history-", "cannot save the history", "state"),
     ] {
         let cluster = Cluster::working(1, 20).await;
         cluster.inject(1, "write", name, IO_ERROR);

@@ -20,10 +20,15 @@ impl Catalog {
             .collect()
     }
 
-    /// Whether a file with this name is in use, or may be needed after a crash.
-    pub(crate) fn has_file(&self, name: &str) -> bool {
-        let files = self.for_reading();
-        files.iter().any(|file| file.blocks.path.ends_with(name))
+    /// Like [`damaged_files`](Self::damaged_files), with those that only a start after a crash
+    /// needs.
+    pub(crate) fn unrepaired_files(&self) -> Vec<(PathBuf, String)> {
+        let lists = self.lists();
+        let retired = lists.retired.iter().map(|(_, file)| file);
+        let files = lists.in_use.iter().chain(retired);
+        files
+            .filter_map(|file| file.blocks.known_damage())
+            .collect()
     }
 }
 

@@ -106,7 +106,7 @@ impl ItemReceiver {
     pub(crate) fn begin<F: Files>(
         ids: &ItemIds,
         data: &DataFiles<F>,
-        store: Option<&Store>,
+        store: &Store,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<(Self, Vec<ItemId>)> {
         let mut missing: Vec<ItemId> = ids.iter().collect();
@@ -132,7 +132,7 @@ impl ItemReceiver {
         remove_items(&mut missing, &receiver.unsaved);
 
         // The node has applied them since its last checkpoint.
-        let mut applied = store.map_or_else(Vec::new, |store| items_in(store, &missing));
+        let mut applied = items_in(store, &missing);
         applied.retain(|item| item.value_location().is_none_or(|it| it.is_in_memory));
         remove_items(&mut missing, &applied);
         for item in applied {

@@ -38,12 +38,13 @@ impl Keeper {
         })
     }
 
-    /// The path and the damage of each file that is known to be damaged. None during a compaction,
-    /// because the file that it replaces looks damaged.
-    pub fn damaged_files(&self) -> Option<Vec<(PathBuf, String)>> {
+    /// The path and the damage of each file that is known to be damaged.
+    pub fn damaged_files(&self) -> Vec<(PathBuf, String)> {
+        // A compaction replaces the oldest file, which looks damaged meanwhile.
         let is_compacting = matches!(self.pending, Some(Pending::Compact));
-        let files = self.archive.files().iter().chain(self.archive.damaged());
-        (!is_compacting).then(|| files.filter_map(|file| file.known_damage()).collect())
+        let files = self.archive.files().iter().skip(is_compacting.into());
+        let files = files.chain(self.archive.damaged());
+        files.filter_map(|file| file.known_damage()).collect()
     }
 }
 

@@ -22,7 +22,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 
 use raft_core::{Index, LogId};
-use raft_node_machine::{Hosted, Image as _};
+use raft_node_machine::Image as _;
 
 use crate::Image;
 use crate::loan::Loan;

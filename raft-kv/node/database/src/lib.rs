@@ -14,11 +14,12 @@
 //! | module | runs | job |
 //! | --- | --- | --- |
 //! | `database`, `batch`, `image` | | what a program implements |
-//! | `storage`, `proxy` | in the node loop | decide what to apply, offer and fetch; no I/O |
-//! | `host`, `records`, `loan` | on threads | use the open database |
+//! | `backend` | in the node loop | decide what to apply, offer and fetch; no I/O |
+//! | `host`, `records`, `loan`, `read_access` | on threads | use the open database |
 //! | `files` | on threads | do the jobs, and replace the files of the database |
 //! | `manifest`, `objects`, `backup` | | formats |
 
+mod backend;
 mod backup;
 mod batch;
 mod database;
@@ -29,19 +30,18 @@ mod image;
 mod loan;
 mod manifest;
 mod objects;
-mod proxy;
+mod read_access;
 mod records;
-mod storage;
 #[cfg(test)]
 mod testing;
 
+pub use backend::{DatabaseBackend, Job, JobResult, Object};
 pub use batch::{Batch, Command, Record};
 pub use database::{Database, Fault, Scan};
 pub use files::{DATABASE_DIR, DatabaseFiles, DatabaseWorker};
 pub use host::Host;
 pub use image::Image;
-pub use proxy::{Proxy, ReadAccess};
-pub use storage::{DatabaseStorage, Job, JobResult, Object};
+pub use read_access::ReadAccess;
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

@@ -6,23 +6,23 @@ use std::path::Path;
 
 use raft_log::{Files, OpenError, Reader, SUPERBLOCK, SnapshotId, SnapshotReadError, Snapshots};
 use raft_node_protocol::FileKind;
-use raft_node_replica::{FoundDamage, convert};
+use raft_node_replica::{Backend, FoundDamage, convert};
 
 use crate::repair::describe;
-use crate::{NodeFiles, StorageFiles, lacks_resources, members_file, system};
+use crate::{BackendFiles, CheckDepth, NodeFiles, lacks_resources, members_file, system};
 
 /// A check pauses after this many bytes.
 pub const BURST_BYTES: u64 = 1 << 20;
 
 /// What only the node loop knows about the files.
-pub struct ExpectedFiles<S: StorageFiles> {
-    /// The files that the storage knows.
-    pub storage: S::Expected,
+pub struct ExpectedFiles<B: Backend> {
+    /// The files that the backend knows.
+    pub backend: B::FileList,
     /// Whether the node has had the time to write the file `members`.
     pub has_members: bool,
 }
 
-/// What a check reports. The storage marks the damage of its files in its own lists instead.
+/// What a check reports. The backend marks the damage of its files in its own lists instead.
 pub enum Finding {
     Damage(FoundDamage),
     MembersIntact,
@@ -41,12 +41,12 @@ pub trait CheckObserver: Progress {
     fn found(&mut self, finding: Finding);
 }
 
-impl<S: StorageFiles> NodeFiles<S> {
+impl<D: BackendFiles> NodeFiles<D> {
     /// Reads all files in the directory, at the pace of the observer.
     pub fn check_all(
         &self,
         dir: &Path,
-        expected: &ExpectedFiles<S>,
+        expected: &ExpectedFiles<D::Backend>,
         observer: &mut impl CheckObserver,
     ) {
         system::empty_cache(dir);
@@ -64,7 +64,8 @@ impl<S: StorageFiles> NodeFiles<S> {
         }
         observer.add_files(log_files as u64);
 
-        S::check_files(&self.data, &expected.storage, observer);
+        self.data
+            .check(&expected.backend, CheckDepth::Content(observer));
     }
 }
 

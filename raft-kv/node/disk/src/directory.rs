@@ -4,28 +4,27 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::ErrorKind;
 use std::path::Path;
 
-use raft_core::{Boot, Incarnation, MemberId, NodeId};
+use raft_core::{Boot, Incarnation, LogId, MemberId, NodeId};
 use raft_log::{
-    Failure, Files, Log, OpenError, Options, OsFiles, Reader, SnapshotReader, TrimmedTail,
-    peek_identity, peek_identity_with,
+    Files, Log, OpenError, Options, Reader, Recovery, SnapshotReader, TrimmedTail, peek_identity,
+    peek_identity_with,
 };
-use raft_node_machine::StateMachine;
 use raft_node_replica::wire::{self, DirectoryIdentity};
-use raft_node_replica::{FormedDisk, FoundDamage};
+use raft_node_replica::{Backend, FormedDisk, FoundDamage};
 use tracing::{info, warn};
 
 use crate::repair::{self, Found};
 use crate::{
-    DirectoryError, LoadedState, StorageFiles, WatchedFiles, check, members_file, recovered,
-    restored_state, snapshot, space, system, verify,
+    BackendFiles, DirectoryError, LoadError, LoadedState, WatchedFiles, check, members_file,
+    recovered, restored_state, snapshot, space, system, verify,
 };
 
 /// An open data directory.
-pub struct Directory<S: StorageFiles, F: Files = OsFiles> {
+pub struct Directory<D, F: Files> {
     pub log: Log<F>,
     pub reader: Reader<F>,
-    /// The files of the storage.
-    pub data: S::Open<F>,
+    /// The files of the backend.
+    pub data: D,
     pub member: MemberId,
     pub boot: Boot,
     /// Whether the directory was created from a backup.
@@ -33,22 +32,21 @@ pub struct Directory<S: StorageFiles, F: Files = OsFiles> {
     pub disk: Option<FormedDisk>,
     /// Whether this start has repaired damage.
     pub repaired: bool,
-    /// The damaged files that this start has found, apart from those that the storage lists.
+    /// The damaged files that this start has found, apart from those that the backend lists.
     pub damage: Vec<FoundDamage>,
     /// The incomplete write that was removed from the end of the log, if there was one.
     pub trimmed: Option<TrimmedTail>,
 }
 
-/// Opens the data directory of node `id`, or creates it, and loads its state into a new state
-/// machine. The new boot number is durable when this returns.
-pub fn open<S: StorageFiles>(
+/// Opens the data directory of node `id`, or creates it, and loads its state into a new backend.
+/// The new boot number is durable when this returns.
+pub fn open<D: BackendFiles>(
     files: &WatchedFiles,
     dir: &Path,
     id: u64,
     segment_bytes: u64,
-    config: S::FileConfig,
-    machine: &mut S::Machine,
-) -> Result<(Directory<S, WatchedFiles>, Option<LoadedState>), DirectoryError> {
+    backend: &mut D::Backend,
+) -> Result<(Directory<D, WatchedFiles>, Option<LoadedState>), DirectoryError> {
     // The start writes these files again, whether they are damaged or not.
     let superblock = raft_log::check_superblock(files, dir).err();
     let superblock = superblock.filter(|error| matches!(error, OpenError::Corrupt { .. }));
@@ -58,9 +56,9 @@ pub fn open<S: StorageFiles>(
         files,
         dir,
         id,
-        (log_options(segment_bytes), config),
+        log_options(segment_bytes),
         draw_incarnation(),
-        machine,
+        backend,
     )?;
     let superblock = superblock.as_ref().and_then(check::damage_of_log);
     directory
@@ -81,14 +79,14 @@ pub fn open<S: StorageFiles>(
 }
 
 /// Calls [`open_with`] and [`load_state`]. If they find damage, repairs it and calls them again.
-pub fn load<S: StorageFiles, F: Files>(
+pub fn load<D: BackendFiles<F>, F: Files>(
     files: &F,
     dir: &Path,
     id: u64,
-    (options, config): (Options, S::FileConfig),
+    options: Options,
     incarnation: Incarnation,
-    machine: &mut S::Machine,
-) -> Result<(Directory<S, F>, Option<LoadedState>), DirectoryError> {
+    backend: &mut D::Backend,
+) -> Result<(Directory<D, F>, Option<LoadedState>), DirectoryError> {
     // If the state turns out to be damaged, `recover` can use what the log no longer needs.
     let options = Options {
         defers_cleanup: true,
@@ -99,24 +97,11 @@ pub fn load<S: StorageFiles, F: Files>(
     let mut repairs = 0;
     let mut damaged_files = Vec::new();
     loop {
-        let opened = open_with::<S, F>(
-            files.clone(),
-            dir,
-            id,
-            options.clone(),
-            config.clone(),
-            draw,
-        );
+        let opened = open_with::<D, F>(files.clone(), dir, id, options.clone(), backend, draw);
         let loaded = opened.and_then(|mut directory| {
             directory.repaired = repairs > 0;
             directory.damage.clone_from(&damaged_files);
-            let loaded = load_state(files, &directory, dir, machine)?;
-
-            let cluster = directory.disk.as_ref().map(|disk| disk.cluster);
-            S::start(&directory.data, cluster).map_err(|source| DirectoryError::OtherState {
-                dir: dir.to_path_buf(),
-                source,
-            })?;
+            let loaded = load_state(files, &directory, dir, backend)?;
 
             let cleaned = directory.log.clean_up();
             cleaned.map_err(|source| DirectoryError::Open {
@@ -126,32 +111,32 @@ pub fn load<S: StorageFiles, F: Files>(
             Ok((directory, loaded))
         });
 
-        // The repair of the log does not look at the storage, which may need a second one.
-        let damage = loaded.as_ref().err().and_then(Found::in_error::<S>);
-        let Some(damage) = damage.filter(|it| repairs < 1 + usize::from(it.is_in_storage)) else {
+        // The repair of the log does not look at the backend, which may need a second one.
+        let damage = loaded.as_ref().err().and_then(Found::in_error);
+        let Some(damage) = damage.filter(|it| repairs < 1 + usize::from(it.is_in_backend)) else {
             return loaded;
         };
 
         if let Err(error) = &loaded {
-            damaged_files.extend(verify::damage_at_start::<S, F>(files, dir, error));
+            damaged_files.extend(verify::damage_at_start(files, dir, error));
         }
         repair::repair(files.clone(), dir, NodeId(id), options.clone(), &damage)?;
         repairs += 1;
-        // It may contain the start of a damaged snapshot.
-        *machine = machine.empty();
+        // The repair may have given up the snapshot.
+        backend.install(backend.empty_state());
     }
 }
 
 /// Opens a data directory, or creates it. This sets the identity in `options`.
 /// `incarnation` is called only for a new directory.
-pub fn open_with<S: StorageFiles, F: Files>(
+pub fn open_with<D: BackendFiles<F>, F: Files>(
     files: F,
     dir: &Path,
     id: u64,
     options: Options,
-    config: S::FileConfig,
+    backend: &D::Backend,
     incarnation: impl FnOnce() -> Incarnation,
-) -> Result<Directory<S, F>, DirectoryError> {
+) -> Result<Directory<D, F>, DirectoryError> {
     let failed = |source| DirectoryError::Open {
         dir: dir.to_path_buf(),
         source,
@@ -166,7 +151,7 @@ pub fn open_with<S: StorageFiles, F: Files>(
             restored: false,
         },
     };
-    open_as(files, dir, &identity, options, config)
+    open_as(files, dir, &identity, options, backend)
 }
 
 /// Decodes the identity of a directory, which must be that of node `given`.
@@ -205,28 +190,38 @@ fn snapshot_damage<F: Files>(log: &Log<F>, dir: &Path) -> Option<DirectoryError>
     })
 }
 
-/// Like [`open_with`], with a given identity.
-pub(crate) fn open_as<S: StorageFiles, F: Files>(
+/// Opens the log of a directory, which must have this identity unless it is new.
+pub(crate) fn open_log<F: Files>(
     files: F,
     dir: &Path,
     identity: &DirectoryIdentity,
     options: Options,
-    config: S::FileConfig,
-) -> Result<Directory<S, F>, DirectoryError> {
-    let failed = |source| DirectoryError::Open {
-        dir: dir.to_path_buf(),
-        source,
-    };
-
-    // The log refuses a directory with another identity.
+) -> Result<(Log<F>, Recovery), DirectoryError> {
     let options = Options {
         identity: wire::encode_identity(identity).to_vec(),
         ..options
     };
-    let (log, recovery) = Log::open_with(files.clone(), dir, options).map_err(failed)?;
+    Log::open_with(files, dir, options).map_err(|source| DirectoryError::Open {
+        dir: dir.to_path_buf(),
+        source,
+    })
+}
+
+/// Like [`open_with`], with a given identity.
+fn open_as<D: BackendFiles<F>, F: Files>(
+    files: F,
+    dir: &Path,
+    identity: &DirectoryIdentity,
+    options: Options,
+    backend: &D::Backend,
+) -> Result<Directory<D, F>, DirectoryError> {
+    let (log, recovery) = open_log(files.clone(), dir, identity, options)?;
     let recorded_members = members_file::read(&files, dir);
-    let data = S::open(files, dir, identity.incarnation, config);
-    let data = data.map_err(|failure| storage_failure(dir, failure))?;
+    let data = D::open(files, dir, identity.incarnation, backend);
+    let data = data.map_err(|failure| DirectoryError::Open {
+        dir: dir.to_path_buf(),
+        source: OpenError::Io(failure),
+    })?;
 
     let reader = log.reader();
     let snapshots = log.snapshots();
@@ -274,13 +269,6 @@ pub(crate) fn open_as<S: StorageFiles, F: Files>(
     })
 }
 
-fn storage_failure(dir: &Path, failure: Failure) -> DirectoryError {
-    DirectoryError::Open {
-        dir: dir.to_path_buf(),
-        source: OpenError::Io(failure),
-    }
-}
-
 /// The settings of the log. The identity is set when the directory is opened.
 pub fn log_options(segment_bytes: u64) -> Options {
     Options {
@@ -291,59 +279,58 @@ pub fn log_options(segment_bytes: u64) -> Options {
     }
 }
 
-/// Loads the snapshot in the directory, if there is one, into a new state machine. In a restored
-/// directory without a cluster, loads the restored state instead and returns it.
-pub fn load_state<S: StorageFiles, F: Files>(
+/// Loads the state in the directory into a backend that has applied nothing, and gives it its
+/// files. Returns the restored state of a directory that has no cluster yet.
+pub fn load_state<D: BackendFiles<F>, F: Files>(
     files: &F,
-    directory: &Directory<S, F>,
+    directory: &Directory<D, F>,
     dir: &Path,
-    machine: &mut S::Machine,
+    backend: &mut D::Backend,
 ) -> Result<Option<LoadedState>, DirectoryError> {
-    let Some(disk) = &directory.disk else {
-        return if directory.restored {
-            restored_state::load::<S, F>(files, dir, &directory.data, machine).map(Some)
-        } else {
-            Ok(None)
-        };
-    };
+    let Directory { data, disk, .. } = directory;
+    let mut restored = None;
 
-    if directory.restored {
+    if directory.restored && disk.is_some() {
         // A crash may have left the file.
         restored_state::remove(files, dir);
+    } else if directory.restored {
+        let mut state = backend.empty_state();
+        restored = Some(restored_state::load(files, dir, data, &mut state)?);
+        backend.install(state);
     }
 
-    let Some((file, _)) = &disk.snapshot else {
-        // The node will receive a snapshot, and must know which of its parts it can still read.
-        if disk.hard_state.claim.is_some() {
-            S::find_damage(&directory.data);
-            S::mark_damaged(&directory.data).map_err(|failure| storage_failure(dir, failure))?;
-        }
-        return Ok(None);
-    };
-
-    // Nothing can cancel this, because the node has not started yet.
-    let snapshots = directory.log.snapshots();
-    let data = &directory.data;
-    let Err(source) = snapshot::restore::<S, F>(&snapshots, data, *file, machine, &|| false) else {
-        return Ok(None);
-    };
-
-    let error = snapshot_damage(&directory.log, dir).unwrap_or_else(|| {
-        let dir = dir.to_path_buf();
-        let last = file.last;
-        match source.kind() {
-            // The file is sound, but it holds the state of another program.
-            ErrorKind::Unsupported => DirectoryError::OtherState { dir, source },
-            _ => DirectoryError::Snapshot { dir, last, source },
-        }
-    });
-
-    // After a repair, the node must not rely on these files when it receives a snapshot. Another
-    // failure, such as a release that is too old, must not make the next start give them up.
-    if Found::in_error::<S>(&error).is_some() {
-        S::mark_damaged(data).map_err(|failure| storage_failure(dir, failure))?;
+    if let Some((file, _)) = disk.as_ref().and_then(|disk| disk.snapshot.as_ref()) {
+        let mut state = backend.empty_state();
+        let log = &directory.log;
+        // Nothing can cancel this, because the node has not started yet.
+        snapshot::restore(&log.snapshots(), data, *file, &mut state, &|| false)
+            .map_err(|error| not_loaded(error, file.last, log, dir))?;
+        backend.install(state);
     }
-    Err(error)
+
+    data.attach(backend, disk.as_ref())?;
+    Ok(restored)
+}
+
+/// Explains why the snapshot at `last` was not loaded.
+fn not_loaded<F: Files>(error: LoadError, last: LogId, log: &Log<F>, dir: &Path) -> DirectoryError {
+    if let Some(damage) = snapshot_damage(log, dir) {
+        return damage;
+    }
+
+    let dir = dir.to_path_buf();
+    match error {
+        LoadError::MissingParts(source) => DirectoryError::MissingParts { dir, last, source },
+        LoadError::Write(failure) => DirectoryError::Open {
+            dir,
+            source: OpenError::Io(failure),
+        },
+        // The file is sound, but it holds the state of another program.
+        LoadError::Io(source) if source.kind() == ErrorKind::Unsupported => {
+            DirectoryError::OtherState { dir, source }
+        }
+        LoadError::Io(source) => DirectoryError::Snapshot { dir, last, source },
+    }
 }
 
 /// Whether the directory contains no data of a node yet.

@@ -6,7 +6,7 @@ use raft_core::{LogId, NodeId};
 use raft_log::OpenError;
 use raft_node_protocol::wire::DecodeError;
 
-use crate::{DiskError, NoRepair};
+use crate::{DiskError, MissingParts, NoRepair};
 
 /// Why the node cannot use a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +57,16 @@ pub enum DirectoryError {
         last: LogId,
         /// The cause.
         source: std::io::Error,
+    },
+    /// Other files lack parts of that snapshot, also after a repair.
+    #[error("data directory {}: the snapshot at {last}, which the log depends on, is incomplete: {source}; replace this node, using an empty directory", dir.display())]
+    MissingParts {
+        /// The data directory.
+        dir: PathBuf,
+        /// The last entry in the snapshot.
+        last: LogId,
+        /// What is missing.
+        source: Box<MissingParts>,
     },
     /// The state machine does not support the state in the snapshot, or the database does not
     /// belong to the log.

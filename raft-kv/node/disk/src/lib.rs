@@ -10,18 +10,19 @@
 //! - [`Worker`] runs the jobs of the replica, such as those on [`snapshot`] files.
 //! - [`NodeFiles`] checks the files of a running node, and [`verify`] those of a stopped one.
 //! - [`restore_with`] creates a directory from a backup.
-//! - [`StorageFiles`] adds the files that a state keeps beside its snapshot.
+//! - [`BackendFiles`] loads and saves the state of a backend.
 
 #![allow(missing_docs)]
 
+mod backend_files;
 mod check;
 mod directory;
 mod error;
-mod in_memory;
 mod io_errors;
 mod log_reader;
 mod marker_file;
 pub mod members_file;
+mod memory;
 mod names;
 mod object_reader;
 mod recovered;
@@ -30,30 +31,32 @@ mod restore;
 pub mod restored_state;
 pub mod snapshot;
 mod space;
-mod storage_files;
 mod system;
 pub mod verify;
 mod watched_files;
 mod worker;
 
+pub use backend_files::{
+    BackendFiles, BackendWorker, CheckDepth, LoadError, MissingParts, StateReader, StateSource,
+    TakeError,
+};
 pub use check::{BURST_BYTES, CheckObserver, ExpectedFiles, Finding, Progress, check};
 pub use directory::{
     Directory, draw_incarnation, is_new, load, load_state, log_options, open, open_with,
 };
 pub use error::DirectoryError;
-pub use in_memory::InMemoryWorker;
 pub use io_errors::{is_full, lacks_resources};
 pub use log_reader::fetch;
 pub use marker_file::write_marker;
+pub use memory::MemoryFiles;
 pub use names::{DirectoryLost, NodeFiles, OpenedDirectory};
 pub use recovered::{DiskError, recovered};
 pub use repair::{NoRepair, safe_metadata};
 pub use restore::{NotRestored, REVISION_JUMP, Restored, restore_with};
 pub use restored_state::LoadedState;
 pub use space::{DiskSpace, space};
-pub use storage_files::{MissingParts, PartReceiver, StorageFiles, StorageWorker, TakeError};
 pub use watched_files::{Call, Waits, WatchedFile, WatchedFiles};
-pub use worker::{Lane, Task, Worker, log_result};
+pub use worker::{Worker, log_result};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

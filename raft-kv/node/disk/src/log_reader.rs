@@ -3,13 +3,13 @@
 use raft_core::{FetchJob, Index};
 use raft_log::{Files, ReadError, Reader};
 use raft_node_protocol::FileKind;
-use raft_node_replica::{DiskEvent, FoundDamage, Storage, convert};
+use raft_node_replica::{Backend, DiskEvent, FoundDamage, convert};
 
 /// Reads log entries. Returns none if they were truncated or compacted since the request.
-pub fn fetch<F: Files, S: Storage>(
+pub fn fetch<F: Files, B: Backend>(
     reader: &Reader<F>,
     job: FetchJob,
-) -> Result<DiskEvent<S>, String> {
+) -> Result<DiskEvent<B>, String> {
     let id = job.id;
     let mut records = match reader.read(job.from.0, job.bytes_max) {
         Ok(records) => records,

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 
 use raft_log::{Files, Reader, SUPERBLOCK, SnapshotReadError, Snapshots};
 use raft_node_protocol::FileKind;
-use raft_node_replica::{DiskEvent, FoundDamage, Storage, convert};
+use raft_node_replica::{Backend, DiskEvent, FoundDamage, convert};
 
 use crate::check::{check_members, members_finding};
-use crate::{ExpectedFiles, Finding, StorageFiles, WatchedFiles, system};
+use crate::{BackendFiles, CheckDepth, ExpectedFiles, Finding, WatchedFiles, system};
 
 /// Tells whether the data directory was deleted or replaced. The log writes to open files, so
 /// writes succeed until it needs a new one.
@@ -42,7 +42,7 @@ impl OpenedDirectory {
     }
 
     /// A failure to write or read the log. A lost directory is the better reason.
-    pub fn failed<S: Storage>(&self, why: String) -> DiskEvent<S> {
+    pub fn failed<B: Backend>(&self, why: String) -> DiskEvent<B> {
         if self.is_lost() {
             DiskEvent::DirectoryLost(self.path.clone())
         } else {
@@ -56,31 +56,21 @@ impl OpenedDirectory {
 pub struct DirectoryLost(pub PathBuf);
 
 /// The files of a running node.
-pub struct NodeFiles<S: StorageFiles> {
+#[derive(Clone)]
+pub struct NodeFiles<D> {
     pub files: WatchedFiles,
     pub reader: Reader<WatchedFiles>,
     pub snapshots: Snapshots<WatchedFiles>,
-    /// The files of the storage.
-    pub data: S::Open<WatchedFiles>,
+    /// The files of the backend.
+    pub data: D,
 }
 
-impl<S: StorageFiles> Clone for NodeFiles<S> {
-    fn clone(&self) -> Self {
-        Self {
-            files: self.files.clone(),
-            reader: self.reader.clone(),
-            snapshots: self.snapshots.clone(),
-            data: self.data.clone(),
-        }
-    }
-}
-
-impl<S: StorageFiles> NodeFiles<S> {
+impl<D: BackendFiles> NodeFiles<D> {
     /// Checks that all files still have their names.
     pub fn check_names(
         &self,
         dir: &OpenedDirectory,
-        expected: &ExpectedFiles<S>,
+        expected: &ExpectedFiles<D::Backend>,
         mut report: impl FnMut(Finding),
     ) -> Result<(), DirectoryLost> {
         if self.files.watch("find", &dir.path, || dir.is_lost()) {
@@ -96,7 +86,7 @@ impl<S: StorageFiles> NodeFiles<S> {
             report(members_finding(checked));
         }
 
-        S::check_names(&self.data, &expected.storage);
+        self.data.check(&expected.backend, CheckDepth::Names);
         Ok(())
     }
 

@@ -14,28 +14,23 @@ use raft_node_replica::fetch::pack;
 use raft_node_replica::wire::{
     self, EntryRun, FetchRequest, INVENTORY_MAX, Inventory, ListedSnapshot,
 };
-use raft_node_replica::{LogEnd, ObjectToRead};
+use raft_node_replica::{Backend, LogEnd, ObjectToRead};
 
-use crate::{StorageFiles, StorageWorker};
+use crate::BackendWorker;
 
 /// No part of a snapshot file is longer.
 const PART_BYTES_MAX: u32 = 4096;
 /// About how many bytes of entries are read at once.
 const ENTRY_BYTES: usize = 256 << 10;
 
-pub(crate) struct ObjectReader<S: StorageFiles, F: Files> {
+pub(crate) struct ObjectReader<F: Files> {
     files: F,
     dir: PathBuf,
     snapshots: Snapshots<F>,
     /// The announced snapshots. They stay readable when newer ones replace them.
-    held: BTreeMap<SnapshotFile, HeldSnapshot<S, F>>,
+    held: BTreeMap<SnapshotFile, SnapshotReader<F>>,
     /// What the files had when the log ended there.
     remains: Option<(LogEnd, Remains<F>)>,
-}
-
-struct HeldSnapshot<S: StorageFiles, F: Files> {
-    reader: SnapshotReader<F>,
-    parts: <S::Worker<F> as StorageWorker<S, F>>::Held,
 }
 
 /// The blocks for a response.
@@ -45,7 +40,7 @@ pub(crate) struct ReadBlocks {
     pub(crate) error: Option<String>,
 }
 
-impl<S: StorageFiles, F: Files> ObjectReader<S, F> {
+impl<F: Files> ObjectReader<F> {
     pub(crate) fn new(files: F, dir: &Path, snapshots: Snapshots<F>) -> Self {
         Self {
             files,
@@ -56,13 +51,10 @@ impl<S: StorageFiles, F: Files> ObjectReader<S, F> {
         }
     }
 
-    /// Keeps a snapshot and its parts open. If it cannot be opened, this node has no copy.
-    pub(crate) fn hold(&mut self, file: SnapshotFile, storage: &S::Worker<F>) {
-        // The parts come first. A snapshot is removed before them, so if it can still be opened,
-        // they are held.
-        let parts = storage.hold();
+    /// Keeps a snapshot open. If it cannot be opened, this node has no copy.
+    pub(crate) fn hold(&mut self, file: SnapshotFile) {
         if let Ok(reader) = self.snapshots.open(&snapshot_id(file)) {
-            self.held.insert(file, HeldSnapshot { reader, parts });
+            self.held.insert(file, reader);
         }
     }
 
@@ -70,11 +62,11 @@ impl<S: StorageFiles, F: Files> ObjectReader<S, F> {
         self.held.remove(&file);
     }
 
-    pub(crate) fn read(
+    pub(crate) fn read<B: Backend>(
         &mut self,
         request: &FetchRequest,
-        object: ObjectToRead<S::Object>,
-        storage: &S::Worker<F>,
+        object: ObjectToRead<B::Object>,
+        backend: &impl BackendWorker<B, F>,
     ) -> ReadBlocks {
         let mut error = None;
         let blocks = match object {
@@ -93,10 +85,7 @@ impl<S: StorageFiles, F: Files> ObjectReader<S, F> {
                     true
                 })
             }
-            ObjectToRead::Storage(object) => {
-                let held = self.held.values().map(|held| &held.parts);
-                storage.read(request, object, held)
-            }
+            ObjectToRead::Backend(object) => backend.read_blocks(request, object),
             ObjectToRead::Unknown => pack(request, |_, _| false),
         };
         ReadBlocks { blocks, error }
@@ -126,7 +115,7 @@ impl<S: StorageFiles, F: Files> ObjectReader<S, F> {
 
         let opened;
         let reader = match self.held.get(&file) {
-            Some(held) => Some(&held.reader),
+            Some(held) => Some(held),
             None => {
                 opened = self.snapshots.open(&id);
                 if let Err(SnapshotReadError::Io(failure)) = &opened {

@@ -11,7 +11,7 @@ use raft_node_replica::{FormedDisk, encode_fallback};
 use tracing::warn;
 
 use crate::directory::decode_identity;
-use crate::{DirectoryError, DiskError, StorageFiles, recovered};
+use crate::{DirectoryError, DiskError, recovered};
 
 /// Why a damaged data directory was not repaired.
 #[derive(Debug, thiserror::Error)]
@@ -66,13 +66,13 @@ pub(crate) struct Found {
     what: String,
     /// Whether a whole file is missing.
     is_missing: bool,
-    /// Whether the storage lacks parts of the snapshot. Then that counts as damaged.
-    pub(crate) is_in_storage: bool,
+    /// Whether the backend lacks parts of the snapshot. Then that counts as damaged.
+    pub(crate) is_in_backend: bool,
 }
 
 impl Found {
     /// None if the error has another cause.
-    pub(crate) fn in_error<S: StorageFiles>(error: &DirectoryError) -> Option<Self> {
+    pub(crate) fn in_error(error: &DirectoryError) -> Option<Self> {
         match error {
             DirectoryError::Open {
                 source: damage @ OpenError::Corrupt { what, .. },
@@ -83,7 +83,7 @@ impl Found {
                     what,
                     Damage::SuperblockMissing | Damage::SegmentMissing | Damage::SnapshotMissing
                 ),
-                is_in_storage: false,
+                is_in_backend: false,
             }),
             // A bad sector is damage too, and a repair can read the rest of the file. Other I/O
             // errors say nothing about the content.
@@ -93,16 +93,13 @@ impl Found {
             } if failure.is_bad_sector() => Some(Self {
                 what: format!("{}: {}", failure.file.display(), failure.source),
                 is_missing: false,
-                is_in_storage: false,
+                is_in_backend: false,
             }),
-            DirectoryError::Snapshot { source, .. } => {
-                let missing = S::missing_parts(source)?;
-                Some(Self {
-                    what: missing.why,
-                    is_missing: missing.absent_file.is_some(),
-                    is_in_storage: true,
-                })
-            }
+            DirectoryError::MissingParts { source, .. } => Some(Self {
+                what: source.why.clone(),
+                is_missing: source.absent_file.is_some(),
+                is_in_backend: true,
+            }),
             _ => None,
         }
     }
@@ -133,7 +130,7 @@ pub(crate) fn repair<F: Files>(
         },
     };
 
-    let salvage = if found.is_in_storage {
+    let salvage = if found.is_in_backend {
         Salvage::open_without_snapshot(files, dir)
     } else {
         Salvage::open_with(files, dir)

@@ -11,21 +11,20 @@ use std::path::{Path, PathBuf};
 use raft_core::{Incarnation, LogId, NodeId, Raft};
 use raft_log::{FileHandle, Files, Options, SnapshotEncoder, SnapshotReader, peek_identity_with};
 use raft_node_machine::StateSnapshot;
-use raft_node_machine::backup_file::EncodedState;
 use raft_node_machine::wire::{self, RestoredState, RestoredStateHead};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::wire::DirectoryIdentity;
-use raft_node_replica::{InMemory, convert};
+use raft_node_replica::{Backend, convert};
 
-use crate::directory::open_as;
-use crate::{DirectoryError, StorageFiles};
+use crate::directory::open_log;
+use crate::{BackendFiles, DirectoryError, LoadError, StateReader, StateSource};
 
 /// The name of the file. The log ignores it.
 const NAME: &str = "restored.state";
 /// The name while the file is being written.
 const UNFINISHED_NAME: &str = "restored.state.part";
 /// Size of the buffers for reading and writing.
-pub(crate) const BUFFER_BYTES: usize = 256 << 10;
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// A restored state that was loaded into the state machine.
 pub struct LoadedState {
@@ -62,10 +61,8 @@ pub(crate) fn create<F: Files>(
         incarnation,
         restored: true,
     };
-    // The open log locks the directory until the file has its final name. A new directory has
-    // no files of a storage.
-    let directory =
-        open_as::<InMemory<EncodedState>, F>(files.clone(), dir, &identity, options, ())?;
+    // The open log locks the directory until the file has its final name.
+    let (log, _) = open_log(files.clone(), dir, &identity, options)?;
 
     // The log of the new cluster begins after this entry, in the first term.
     let last = LogId {
@@ -77,9 +74,7 @@ pub(crate) fn create<F: Files>(
         source,
     };
     let file = write(files, dir, (head, last), image).map_err(failed)?;
-    directory
-        .log
-        .close()
+    log.close()
         .map_err(|error| failed(io::Error::other(error)))?;
     Ok(RestoredState {
         source: head.source,
@@ -122,11 +117,11 @@ fn write<F: Files>(
 /// # Errors
 /// [`DirectoryError::Unfinished`] if the file is missing, or [`DirectoryError::RestoredState`] if
 /// it cannot be read.
-pub(crate) fn load<S: StorageFiles, F: Files>(
+pub(crate) fn load<D: BackendFiles<F>, F: Files>(
     files: &F,
     dir: &Path,
-    data: &S::Open<F>,
-    machine: &mut S::Machine,
+    data: &D,
+    state: &mut <D::Backend as Backend>::State,
 ) -> Result<LoadedState, DirectoryError> {
     let open = || SnapshotReader::open_file(files, &dir.join(NAME));
     let (reader, other) = match open().and_then(|reader| Ok((reader, open()?))) {
@@ -139,23 +134,38 @@ pub(crate) fn load<S: StorageFiles, F: Files>(
         Err(error) => return Err(unreadable(dir, io::Error::other(error))),
     };
 
-    let file = convert::snapshot_file(reader.id());
-    let reader = S::prepare_restored_state(data, reader, other, machine);
-    let restore = |from: &mut dyn Read| S::read_restored_state(data, file.last, from, machine);
-    read(file, reader, restore).map_err(|source| unreadable(dir, source))
+    read(reader, other, data, state).map_err(|source| unreadable(dir, source))
 }
 
-fn read(
-    file: wire::SnapshotFile,
-    mut reader: impl Read,
-    restore: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+/// Takes two readers of the file.
+fn read<D: BackendFiles<F>, F: Files>(
+    reader: SnapshotReader<F>,
+    other: SnapshotReader<F>,
+    data: &D,
+    state: &mut <D::Backend as Backend>::State,
 ) -> io::Result<LoadedState> {
+    let file = convert::snapshot_file(reader.id());
+    // The limit counts the bytes of the head.
+    let mut reader = io::BufReader::with_capacity(BUFFER_BYTES, reader).take(u64::MAX);
     let RestoredStateHead {
         source_cluster: _,
         source,
         initial_members,
     } = wire::read_restored_state_head(&mut reader)?;
-    restore(&mut reader)?;
+
+    let from = StateReader {
+        last: file.last,
+        source: StateSource::Backup {
+            file: Box::new(other),
+            offset: u64::MAX - reader.limit(),
+        },
+        content: &mut reader,
+        is_cancelled: &|| false,
+    };
+    data.load(from, state).map_err(|error| match error {
+        LoadError::Io(error) => error,
+        other => io::Error::other(other),
+    })?;
 
     // Only an attempt to read more shows whether this is the end.
     let left = io::copy(&mut reader.take(1), &mut io::sink())?;

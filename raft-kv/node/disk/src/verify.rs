@@ -3,31 +3,26 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use raft_core::Incarnation;
 use raft_log::inspect::Inspection;
 use raft_log::{Damage, Files, OpenError, OsFiles, Salvage, SnapshotReadError, SnapshotReader};
 use raft_node_protocol::FileKind;
 pub use raft_node_replica::FoundDamage;
 
 use crate::check::{check_members, damage_of_log};
-use crate::{DirectoryError, StorageFiles, members_file, restored_state, safe_metadata};
+use crate::{DirectoryError, members_file, restored_state, safe_metadata};
 
-/// What an intact log says about the other files. `P` is a [`StorageFiles::PartList`].
+/// What an intact log says about the other files.
 #[derive(Debug)]
-pub struct IntactLog<P> {
-    /// That of the directory.
-    pub incarnation: Incarnation,
-    /// The parts of its snapshot that the storage keeps, if there are any.
-    pub parts: Option<P>,
+pub struct IntactLog {
     /// Whether the node has certainly written the file `members`.
     pub has_members: bool,
     /// Whether the newest membership has only one voter.
     pub has_one_voter: bool,
 }
 
-/// The damage in the files of a storage.
+/// The damage in the files of a backend.
 #[derive(Debug, Default)]
-pub struct StorageFindings {
+pub struct BackendFindings {
     /// One for each file.
     pub files: Vec<FoundDamage>,
     /// Whether a file is damaged of which it is unknown whether a start needs it.
@@ -52,15 +47,15 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Reads all files that the log has not verified. `log` is the result of that.
+    /// Reads all other files, after the log and the backend have verified theirs.
     #[must_use]
-    pub fn of<S: StorageFiles>(
+    pub fn of(
         inspection: &Inspection,
         dir: &Path,
-        log: Result<&IntactLog<S::PartList>, &OpenError>,
+        log: Result<&IntactLog, &OpenError>,
+        of_backend: BackendFindings,
     ) -> Self {
         let mut findings = Self::default();
-        let names = OsFiles.list(dir).unwrap_or_default();
 
         let errors = match log {
             Ok(_) => Vec::from_iter(raft_log::check_superblock(&OsFiles, dir).err()),
@@ -71,7 +66,7 @@ impl Findings {
         findings.lacks_file = errors().any(is_missing_or_foreign);
         findings.needs_others = log.is_err() && !loses_nothing(Salvage::open(dir));
 
-        findings.add_storage(dir, S::verify(dir, &names, log.ok()));
+        findings.add_backend(dir, of_backend);
         findings.add_restored_state(dir);
 
         let members = check_members(&OsFiles, dir, log.is_ok_and(|log| log.has_members));
@@ -84,7 +79,7 @@ impl Findings {
         findings
     }
 
-    fn add_storage(&mut self, dir: &Path, found: StorageFindings) {
+    fn add_backend(&mut self, dir: &Path, found: BackendFindings) {
         self.files.extend(found.files);
         self.lacks_file |= found.lacks_file;
         self.needs_others |= found.may_lack_parts;
@@ -125,7 +120,7 @@ impl Findings {
 }
 
 /// The damaged files of a directory that has failed to open with this error.
-pub(crate) fn damage_at_start<S: StorageFiles, F: Files>(
+pub(crate) fn damage_at_start<F: Files>(
     files: &F,
     dir: &Path,
     error: &DirectoryError,
@@ -136,10 +131,8 @@ pub(crate) fn damage_at_start<S: StorageFiles, F: Files>(
             let others = inspection.map(|it| it.damaged_files()).unwrap_or_default();
             one_for_each_file([source].into_iter().chain(&others))
         }
-        // The storage will list its damaged files, but not the missing ones.
-        DirectoryError::Snapshot { source, .. } => {
-            Vec::from_iter(S::missing_parts(source).and_then(|missing| missing.absent_file))
-        }
+        // The backend will list its damaged files, but not the missing ones.
+        DirectoryError::MissingParts { source, .. } => Vec::from_iter(source.absent_file.clone()),
         _ => Vec::new(),
     }
 }

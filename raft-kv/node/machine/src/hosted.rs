@@ -10,10 +10,10 @@ use raft_node_protocol::wire::Encoded;
 
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
-/// A state machine as [`Sessions`](crate::Sessions) and replicas run it. Programs do not implement
-/// this: [`AnyMachine`] does it for them.
+/// A state machine as [`Sessions`](crate::Sessions) runs it. Programs do not implement this:
+/// [`AnyMachine`] does it for them.
 pub trait Hosted: StateMachine + Sized {
-    /// The state at one moment. Its type lets a storage write parts of it to files of their own.
+    /// The state at one moment. Its type lets a backend write parts of it to files of their own.
     type Image: Image;
 
     /// A number that tells the snapshots of this state machine from those of others.
@@ -47,12 +47,6 @@ pub trait Hosted: StateMachine + Sized {
     /// Whether only users with a name may send commands. The default is no.
     fn needs_users(&self) -> bool {
         false
-    }
-
-    /// Announces the commands that are applied next, in this order, so that the state machine can
-    /// load the data of all of them at once. It must not change the state.
-    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
-        let _ = commands;
     }
 }
 

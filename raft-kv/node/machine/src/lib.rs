@@ -21,8 +21,7 @@ pub mod wire_format;
 
 pub use hosted::{AnyMachine, Hosted, Image, Validator};
 pub use sessions::{
-    AppliedCommand, EntryReply, SessionSettings, Sessions, SessionsImage, WithSessions,
-    hash_of_snapshot,
+    AppliedCommand, EntryReply, SessionSettings, Sessions, SessionsImage, hash_of_snapshot,
 };
 pub use state::{Machine, OldState, State, StateError, assert_convertible, assert_deterministic};
 pub use state_machine::{ApplyError, StateMachine, StateSnapshot};

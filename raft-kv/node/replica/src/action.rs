@@ -8,18 +8,18 @@ use raft_core::{
     Outcome, PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
 };
 use raft_node_machine::ApplyError;
-use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
+use raft_node_machine::wire::SnapshotFile;
 use raft_node_protocol::MemberAddresses;
 
 use crate::bootstrap::{BootstrapError, NodeAddresses};
 use crate::fetch::Block;
 use crate::wire::{FetchRequest, PeerMessage};
-use crate::{ObjectToRead, Storage};
+use crate::{Backend, ObjectToRead, SnapshotRequest};
 
 /// An action for the node loop. `W` and `R` are the waiters of writes and reads.
 #[derive(Debug)]
 #[must_use = "every action must be carried out"]
-pub enum Action<S: Storage, W, R> {
+pub enum Action<B: Backend, W, R> {
     /// Send a message to another node. It may be lost.
     Send {
         /// The receiver.
@@ -33,15 +33,7 @@ pub enum Action<S: Storage, W, R> {
     /// Read entries from the log. Then call [`Replica::fetched`](crate::Replica::fetched).
     Fetch(FetchJob),
     /// Do this on another thread.
-    Work(WorkerJob<S>),
-    /// Read this snapshot, to which the log refers, into an
-    /// [empty](raft_node_machine::StateMachine::empty) state machine, on another thread. Then call
-    /// [`Replica::snapshot_restored`](crate::Replica::snapshot_restored). If that fails, the node
-    /// must stop.
-    Restore {
-        /// The file to read.
-        file: SnapshotFile,
-    },
+    Work(WorkerJob<B>),
     /// Compact the log: a snapshot covers these entries.
     CompactLog {
         /// The last entry to remove.
@@ -61,7 +53,7 @@ pub enum Action<S: Storage, W, R> {
         /// The position of its entry in the log.
         at: LogId,
         /// The result.
-        output: S::Output,
+        output: B::Output,
     },
     /// A membership change has ended.
     Changed {
@@ -95,18 +87,27 @@ pub enum Action<S: Storage, W, R> {
 
 /// Work on files, which may wait for the disk.
 #[must_use = "every job must be done"]
-pub enum WorkerJob<S: Storage> {
+pub enum WorkerJob<B: Backend> {
     /// Write a snapshot: its head, then the image. Call
     /// [`Replica::snapshot_taken`](crate::Replica::snapshot_taken) when it is durable, or has
     /// failed.
     Take {
-        /// The start of the file.
-        head: Box<SnapshotHead>,
+        /// What the replica has asked for.
+        request: SnapshotRequest,
         /// The state.
-        image: S::Image,
-        /// What to do with garbage in the files of the storage.
-        garbage: Garbage,
+        image: B::Image,
     },
+    /// Read the snapshot that the log refers to. Then call
+    /// [`Replica::snapshot_restored`](crate::Replica::snapshot_restored). If that fails, the node
+    /// must stop.
+    Restore {
+        /// The file to read.
+        file: SnapshotFile,
+        /// An empty state. The present one stays in use until this one is complete.
+        state: B::State,
+    },
+    /// Drop the state that a snapshot has replaced. This may take long.
+    Forget(B::State),
     /// Read the blocks that a member asks for. That may be this node.
     Read {
         /// The member.
@@ -114,7 +115,7 @@ pub enum WorkerJob<S: Storage> {
         /// Its request.
         request: FetchRequest,
         /// The object that the request names.
-        object: ObjectToRead<S::Object>,
+        object: ObjectToRead<B::Object>,
     },
     /// Keep a snapshot and its parts readable until [`WorkerJob::Release`], also if a newer
     /// one replaces them.
@@ -138,9 +139,18 @@ pub enum WorkerJob<S: Storage> {
         /// The snapshot.
         file: SnapshotFile,
         /// The number of this transfer, to pass back with the result.
-        run: u64,
+        transfer: u64,
+        /// The cluster that the snapshot must belong to.
+        cluster: ClusterId,
         /// The blocks.
-        received: Received<S::Base>,
+        blocks: Vec<Block>,
+    },
+    /// Make the complete file of that snapshot durable, and give it its name.
+    Finish {
+        /// The snapshot.
+        file: SnapshotFile,
+        /// The number of this transfer, to pass back with the result.
+        transfer: u64,
     },
     /// Remove the incomplete file of the snapshot that this node was fetching.
     Discard,
@@ -152,29 +162,55 @@ pub enum WorkerJob<S: Storage> {
         membership: Membership,
     },
     /// Work on the files that the state keeps beside its snapshot.
-    Storage(S::Job),
+    Backend {
+        /// The thread.
+        lane: Lane,
+        /// The work.
+        job: B::Job,
+    },
 }
 
-impl<S: Storage> fmt::Debug for WorkerJob<S> {
-    /// Leaves out the state and the blocks.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl<B: Backend> WorkerJob<B> {
+    /// The thread that does it.
+    pub fn lane(&self) -> Lane {
         match self {
-            Self::Take { head, garbage, .. } => {
-                write!(f, "Take({}, {garbage:?})", head.snapshot.last)
-            }
-            Self::Read { to, request, .. } => write!(f, "Read({to}, {request:?})"),
-            Self::Hold { file } => write!(f, "Hold({})", file.last),
-            Self::Release { file } => write!(f, "Release({})", file.last),
-            Self::Verify { file } => write!(f, "Verify({})", file.last),
-            Self::Write { file, run, .. } => write!(f, "Write({}, {run})", file.last),
-            Self::Discard => f.write_str("Discard"),
-            Self::RecordMembers { at, .. } => write!(f, "RecordMembers({at})"),
-            Self::Storage(job) => job.fmt(f),
+            Self::Take { .. } | Self::Verify { .. } => Lane::Take,
+            Self::Read { .. } | Self::Hold { .. } | Self::Release { .. } => Lane::Send,
+            Self::Write { .. }
+            | Self::Finish { .. }
+            | Self::Discard
+            | Self::Restore { .. }
+            | Self::Forget(_)
+            | Self::RecordMembers { .. } => Lane::Receive,
+            Self::Backend { lane, .. } => *lane,
         }
     }
 }
 
-/// What a snapshot does with the garbage in the files of the storage.
+impl<B: Backend> fmt::Debug for WorkerJob<B> {
+    /// Leaves out the state and the blocks.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Take { request, .. } => {
+                let SnapshotRequest { head, garbage } = request;
+                write!(f, "Take({}, {garbage:?})", head.snapshot.last)
+            }
+            Self::Restore { file, .. } => write!(f, "Restore({})", file.last),
+            Self::Forget(_) => f.write_str("Forget"),
+            Self::Read { to, request, .. } => write!(f, "Read({to}, {request:?})"),
+            Self::Hold { file } => write!(f, "Hold({})", file.last),
+            Self::Release { file } => write!(f, "Release({})", file.last),
+            Self::Verify { file } => write!(f, "Verify({})", file.last),
+            Self::Write { file, transfer, .. } => write!(f, "Write({}, {transfer})", file.last),
+            Self::Finish { file, transfer } => write!(f, "Finish({}, {transfer})", file.last),
+            Self::Discard => f.write_str("Discard"),
+            Self::RecordMembers { at, .. } => write!(f, "RecordMembers({at})"),
+            Self::Backend { job, .. } => job.fmt(f),
+        }
+    }
+}
+
+/// What a snapshot does with the garbage in the files of the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Garbage {
     /// It removes only as much as is worth the cost.
@@ -183,20 +219,42 @@ pub enum Garbage {
     Remove,
 }
 
-/// Blocks of a snapshot that have arrived.
-#[derive(Debug)]
-pub enum Received<B> {
-    /// The next blocks of its file.
-    File {
-        /// The cluster that the snapshot must belong to.
-        cluster: ClusterId,
-        /// The blocks.
-        blocks: Vec<Block>,
-        /// With the last block: see [`Storage::base`].
-        base: Option<B>,
-    },
-    /// The next of the parts that this node lacks.
-    Parts(Vec<Block>),
+/// The threads for jobs. Jobs of one lane run in their order, and do not delay those of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Takes and verifies snapshots, with a low priority.
+    Take,
+    /// Reads blocks for members.
+    Send,
+    /// Receives and restores snapshots, and frees memory.
+    Receive,
+    /// Only for the backend: saves what has happened between snapshots.
+    StateWrite,
+    /// Only for the backend: reads its files.
+    StateRead,
+}
+
+impl Lane {
+    /// All lanes, in the order of their declaration.
+    pub const ALL: [Self; 5] = [
+        Self::Take,
+        Self::Send,
+        Self::Receive,
+        Self::StateWrite,
+        Self::StateRead,
+    ];
+
+    /// The name of its thread.
+    #[must_use]
+    pub fn thread_name(self) -> &'static str {
+        match self {
+            Self::Take => "snapshot-take",
+            Self::Send => "block-read",
+            Self::Receive => "snapshot-receive",
+            Self::StateWrite => "state-write",
+            Self::StateRead => "state-read",
+        }
+    }
 }
 
 /// Why a request was certainly not carried out.
@@ -285,6 +343,20 @@ pub enum Notice {
         to: MemberId,
         /// The reason.
         why: &'static str,
+    },
+    /// The backend could not store the state of a snapshot that this node fetches.
+    SnapshotNotStored {
+        /// The last entry of the snapshot.
+        last: LogId,
+        /// The reason.
+        why: String,
+    },
+    /// The backend has saved one of its files.
+    StateSaved,
+    /// The backend could not save one of its files, and tries again later.
+    StateNotSaved {
+        /// What has failed, and why.
+        why: String,
     },
     /// Another node has supplied parts of the state that are damaged here.
     PartsRepaired {

@@ -5,6 +5,7 @@
 #![allow(missing_docs)]
 
 mod action;
+mod backend;
 pub mod bootstrap;
 pub mod convert;
 pub mod fetch;
@@ -12,7 +13,6 @@ pub mod objects;
 mod parts;
 mod replica;
 pub mod route;
-mod storage;
 pub mod ticks;
 pub mod unstarted;
 pub mod wire;
@@ -25,7 +25,11 @@ pub mod repair {
 }
 
 pub use action::{
-    Action, Exit, Fatal, Garbage, NotDone, Notice, Received, View, WorkerJob, WriteFailure,
+    Action, Exit, Fatal, Garbage, Lane, NotDone, Notice, View, WorkerJob, WriteFailure,
+};
+pub use backend::{
+    Backend, BackendReport, BackendStatus, Context, IncomingSnapshot, MemoryBackend, NotReceived,
+    Priority, SnapshotRequest, StateOfSnapshot, WithSessions, apply_entry, panic_message,
 };
 pub use parts::addresses::addresses;
 pub use parts::defragment::Defragmentation;
@@ -33,11 +37,10 @@ pub use parts::fetch_server::{LogEnd, ObjectToRead};
 pub use parts::reads::ReadRequest;
 pub use parts::standby::{pause_replacements, standbys};
 pub use raft_node_protocol::Freshness;
+pub use replica::Replica;
 pub use replica::events::{DiskEvent, FoundDamage, PeerEvent, WorkerResult, Written};
 pub use replica::persist::encode_fallback;
 pub use replica::start::{FormedDisk, Origin, REPLACE_AFTER, ReplicaConfig, ReplicaError, Start};
-pub use replica::{Replica, panic_message};
-pub use storage::{Context, InMemory, StateOfSnapshot, Storage, Turn};
 pub use wire::PeerMessage;
 
 #[cfg(doctest)]

@@ -3,7 +3,7 @@
 //! # Format
 //!
 //! The name of an object is an [`Object`], encoded with postcard. Its variants say what the blocks
-//! are. Names that begin with 3 or more belong to the [storage](crate::Storage::object_to_read).
+//! are. Names that begin with 3 or more belong to the [backend](crate::Backend::object_to_read).
 //!
 //! Segments differ between members, and so are no objects. A node never fetches its term, its vote
 //! or its incarnation.
@@ -73,7 +73,7 @@ impl Object {
         name.expect("memory takes every name").into()
     }
 
-    /// None if the name belongs to an object of the storage, or of a newer release.
+    /// None if the name belongs to an object of the backend, or of a newer release.
     #[must_use]
     pub fn with_name(name: &[u8]) -> Option<Self> {
         let (object, rest) = postcard::take_from_bytes(name).ok()?;

@@ -8,32 +8,30 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use raft_node_disk::StorageFiles;
-use raft_node_machine::{
-    AnyMachine, EntryReply, SessionSettings, Sessions, Validator, WithSessions,
-};
+use raft_node_disk::{BackendFiles, MemoryFiles};
+use raft_node_machine::{AnyMachine, EntryReply, SessionSettings, Sessions, Validator};
 use raft_node_protocol::access::{ADMIN, Caller};
 use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{
     Command, Custom, Header, Never, Opaque, Request, RequestError, SessionReply, validate_numbers,
 };
-use raft_node_replica::InMemory;
+use raft_node_replica::{MemoryBackend, WithSessions};
 
 use crate::clients::admission::{Admission, Admitted};
 use crate::clients::requests::{Context, PendingRead};
 use crate::clients::responder::{Outlet, Responder};
 use crate::clients::response::{PreparedResponse, for_applied};
 use crate::launch::Application;
-use crate::service::{Access, Admit, MachineOf, ReplicaOf, Service};
+use crate::service::{Access, Admit, BackendOf, ReplicaOf, Service};
 
 /// Limit on the output of a command, in bytes.
 const OUTPUT_BYTES_MAX: usize = 2 << 20;
 
 /// Runs a boxed state machine or database, so that a node is compiled only once for all of them.
-pub struct AnyService<T = InMemory<Sessions<AnyMachine>>> {
+pub struct AnyService<T = MemoryFiles<Sessions<AnyMachine>>> {
     /// Connections check commands with it, because only the node loop has the state machine.
     validator: Arc<Validator>,
-    storage: PhantomData<fn(&T)>,
+    files: PhantomData<fn(&T)>,
 }
 
 impl<T> fmt::Debug for AnyService<T> {
@@ -47,30 +45,23 @@ impl AnyService {
     pub fn application(machine: AnyMachine) -> Application<Self> {
         let validator = machine.validator();
         let machine = Sessions::new(machine, SessionSettings::default());
-        Self::with_storage(machine, InMemory::default(), (), validator)
+        Self::with_backend(MemoryBackend { machine }, validator)
     }
 }
 
 impl<T> AnyService<T>
 where
-    T: StorageFiles<Machine: WithSessions, Output = EntryReply> + Send,
+    T: BackendFiles<Backend: WithSessions>,
 {
-    /// Like [`application`](AnyService::application), with any storage.
-    pub fn with_storage(
-        machine: T::Machine,
-        storage: T,
-        file_config: T::FileConfig,
-        validator: Validator,
-    ) -> Application<Self> {
+    /// Like [`application`](AnyService::application), with any backend.
+    pub fn with_backend(backend: T::Backend, validator: Validator) -> Application<Self> {
         let service = Self {
             validator: Arc::new(validator),
-            storage: PhantomData,
+            files: PhantomData,
         };
         Application {
             service: Arc::new(service),
-            machine,
-            storage,
-            file_config,
+            backend,
             open_files: 0,
             http: None,
             http2: false,
@@ -132,29 +123,29 @@ impl<T: 'static> Admit for AnyService<T> {
 
 impl<T> Service for AnyService<T>
 where
-    T: StorageFiles<Machine: WithSessions, Output = EntryReply> + Send,
+    T: BackendFiles<Backend: WithSessions>,
 {
-    type Machine = T::Machine;
-    type Storage = T;
+    type Backend = T::Backend;
+    type Files = T;
     type Connection = ();
     type StreamChange = Infallible;
     type InFlight = Infallible;
     type Writes = ();
     type Turn = Infallible;
 
-    fn rules<'a>(&'a self, _: &'a MachineOf<Self>) -> &'a Arc<Validator> {
+    fn rules<'a>(&'a self, _: &'a BackendOf<Self>) -> &'a Arc<Validator> {
         &self.validator
     }
 
-    fn revision(_: &MachineOf<Self>) -> u64 {
+    fn revision(_: &BackendOf<Self>) -> u64 {
         0
     }
 
-    fn leads(_: &MachineOf<Self>) -> bool {
+    fn leads(_: &BackendOf<Self>) -> bool {
         false
     }
 
-    fn authorize_admin(_: &MachineOf<Self>, _: &Caller) -> Result<(), RequestError> {
+    fn authorize_admin(_: &BackendOf<Self>, _: &Caller) -> Result<(), RequestError> {
         // The rights never change, so those that admission has checked are in force.
         Ok(())
     }
@@ -170,7 +161,7 @@ where
     fn answer_read(
         &self,
         read: PendingRead<Self>,
-        _: &mut Context<'_, Self::Storage>,
+        _: &mut Context<'_, Self::Backend>,
         _: impl FnOnce() -> bool,
     ) -> Option<PendingRead<Self>> {
         match read.request {}

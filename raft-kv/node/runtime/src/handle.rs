@@ -30,7 +30,7 @@ use crate::control::{NodeControl, NodeError, Shared};
 use crate::launch::{Application, Running, StartError, launch};
 use crate::monitoring::{LogTail, MonitorRequest};
 use crate::node_loop::inbox::LocalEvent;
-use crate::service::{Admit, MachineOf, Service};
+use crate::service::{Admit, BackendOf, Service};
 
 /// How long a request may take by default, all attempts together. An election takes one to two
 /// seconds.
@@ -150,7 +150,7 @@ impl<S: Service> Handle<S> {
     pub async fn read<T, F>(&self, inspect: F) -> Result<T, HandleError<S>>
     where
         T: Send + 'static,
-        F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
+        F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
     {
         self.read_with(Freshness::LinearizableHere, inspect).await
     }
@@ -159,7 +159,7 @@ impl<S: Service> Handle<S> {
     pub async fn read_local<T, F>(&self, inspect: F) -> Result<T, HandleError<S>>
     where
         T: Send + 'static,
-        F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
+        F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
     {
         self.read_with(Freshness::Stale, inspect).await
     }
@@ -172,7 +172,7 @@ impl<S: Service> Handle<S> {
     ) -> Result<T, HandleError<S>>
     where
         T: Send + 'static,
-        F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
+        F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
     {
         let deadline = Instant::now() + self.control.timeout;
         loop {
@@ -202,13 +202,13 @@ impl<S: Service> Handle<S> {
     ) -> Result<T, Option<(F, NotDone)>>
     where
         T: Send + 'static,
-        F: FnOnce(&MachineOf<S>) -> T + Send + 'static,
+        F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
     {
         let (sender, answer) = oneshot::channel();
-        let waiter = ClientRead::<S>::Process(Box::new(move |machine| {
+        let waiter = ClientRead::<S>::Process(Box::new(move |backend| {
             // A panic in `inspect` belongs to the caller, and must not end the node.
-            let _ = sender.send(match machine {
-                Ok(machine) => Ok(catch_unwind(AssertUnwindSafe(|| inspect(machine)))),
+            let _ = sender.send(match backend {
+                Ok(backend) => Ok(catch_unwind(AssertUnwindSafe(|| inspect(backend)))),
                 Err(why) => Err((inspect, why)),
             });
         }));
@@ -282,15 +282,15 @@ impl Handle<AnyService> {
     pub async fn follow<T, F>(&self, inspect: F) -> Result<(T, Changes), NodeError>
     where
         T: Send + 'static,
-        F: FnOnce(&MachineOf<AnyService>) -> T + Send + 'static,
+        F: FnOnce(&BackendOf<AnyService>) -> T + Send + 'static,
     {
         let readability = self.readability.clone();
-        let inspect = |machine: &MachineOf<AnyService>| {
+        let inspect = |backend: &BackendOf<AnyService>| {
             let changes = Changes {
-                commands: Some(machine.follow()),
+                commands: Some(backend.machine.follow()),
                 readability,
             };
-            (inspect(machine), changes)
+            (inspect(backend), changes)
         };
         self.read(inspect).await
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use raft_core::{Identity, Membership, NodeId, Raft};
 use raft_net_tcp::{BindError, Listener, Secured};
-use raft_node_disk::{Directory, DirectoryError, LoadedState, StorageFiles, WatchedFiles};
+use raft_node_disk::{BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
 use raft_node_replica::{
@@ -32,7 +32,7 @@ use crate::port::listen::Source;
 use crate::port::network::network_with;
 use crate::port::security::NodeSecurity;
 use crate::random;
-use crate::service::{MachineOf, ReplicaOf, Service};
+use crate::service::{ReplicaOf, Service};
 use crate::threads::DiskThreads;
 use crate::threads::handshakes;
 use crate::threads::marker_file::MarkerFile;
@@ -49,10 +49,8 @@ const REMOVED_FILE: &str = "removed";
 pub struct Application<S: Service> {
     pub service: Arc<S>,
     /// It must not have applied anything, because the node applies the whole log to it.
-    pub machine: MachineOf<S>,
-    pub storage: S::Storage,
-    pub file_config: <S::Storage as StorageFiles>::FileConfig,
-    /// The most files that the storage keeps open. Connections leave them to it.
+    pub backend: S::Backend,
+    /// The most files that the backend keeps open. Connections leave them to it.
     pub open_files: u64,
     /// Without it, the node refuses HTTP connections.
     pub http: Option<ServeHttp<S>>,
@@ -75,7 +73,7 @@ pub(crate) struct Running<S: Service> {
 /// A node that has loaded its state, but has no connections and no threads yet.
 struct Loaded<S: Service> {
     replica: ReplicaOf<S>,
-    directory: Directory<S::Storage, WatchedFiles>,
+    directory: Directory<S::Files, WatchedFiles>,
     files: WatchedFiles,
     /// Whether the directory holds a restored state.
     is_restored: bool,
@@ -88,9 +86,7 @@ pub(crate) async fn launch<S: Service>(
 ) -> Result<Running<S>, StartError> {
     let Application {
         service,
-        machine,
-        storage,
-        file_config,
+        backend,
         open_files,
         http,
         http2,
@@ -106,11 +102,11 @@ pub(crate) async fn launch<S: Service>(
     let security = Arc::new(NodeSecurity::load(&config, versions)?);
     let network = network_with(&config, open_files);
     let connections_max = network.client.connections_max;
-    let (clients, closer) = Clients::new(&config, service, &machine, connections_max);
+    let (clients, closer) = Clients::new(&config, service, &backend, connections_max);
 
     // Check the address before anything is created on the disk.
     let source = Source::of(&config).await?;
-    let loaded = load(&config, machine, storage, file_config).await?;
+    let loaded = load(&config, backend).await?;
 
     let endpoint = Endpoint {
         source,
@@ -124,15 +120,12 @@ pub(crate) async fn launch<S: Service>(
 /// Opens the data directory, and starts the replica on it.
 async fn load<S: Service>(
     config: &NodeConfig,
-    machine: MachineOf<S>,
-    mut storage: S::Storage,
-    file_config: <S::Storage as StorageFiles>::FileConfig,
+    backend: S::Backend,
 ) -> Result<Loaded<S>, StartError> {
     let replica_config = replica_config(config, config.core(random())?);
     let files = WatchedFiles::default();
-    let (mut directory, restored, machine) =
-        open_directory::<S::Storage>(config, files.clone(), file_config, machine).await?;
-    storage.attach(&directory.data);
+    let (mut directory, restored, backend) =
+        open_directory::<S::Files>(config, files.clone(), backend).await?;
 
     let is_restored = restored.is_some();
     let start = Start {
@@ -141,7 +134,7 @@ async fn load<S: Service>(
         origin: origin(restored, config),
         disk: directory.disk.take(),
     };
-    let replica = Replica::start(replica_config, start, machine, storage)?;
+    let replica = Replica::start(replica_config, start, backend)?;
     Ok(Loaded {
         replica,
         directory,
@@ -368,13 +361,12 @@ fn handshake_policy<S: Service>(
 }
 
 /// Opens the data directory, or creates it if the settings name a cluster. Loads the snapshot or
-/// the restored state into the state machine.
-async fn open_directory<T: StorageFiles>(
+/// the restored state into the backend.
+async fn open_directory<T: BackendFiles>(
     config: &NodeConfig,
     files: WatchedFiles,
-    file_config: T::FileConfig,
-    mut machine: T::Machine,
-) -> Result<(Directory<T, WatchedFiles>, Option<LoadedState>, T::Machine), StartError> {
+    mut backend: T::Backend,
+) -> Result<(Directory<T, WatchedFiles>, Option<LoadedState>, T::Backend), StartError> {
     // Check this before anything is created on the disk.
     let nowhere = config.cluster.is_empty() && !config.join;
     if nowhere && raft_node_disk::is_new(&config.data_dir)? {
@@ -387,11 +379,11 @@ async fn open_directory<T: StorageFiles>(
     // Loading a large state takes long, and must not block the tasks of the runtime.
     let opened = tokio::task::spawn_blocking(move || {
         let (directory, loaded) =
-            raft_node_disk::open::<T>(&files, &dir, id, segment_bytes, file_config, &mut machine)?;
-        Ok::<_, DirectoryError>((directory, loaded, machine))
+            raft_node_disk::open::<T>(&files, &dir, id, segment_bytes, &mut backend)?;
+        Ok::<_, DirectoryError>((directory, loaded, backend))
     });
     let opened = opened.await;
-    let (directory, loaded, machine) =
+    let (directory, loaded, backend) =
         opened.map_err(|error| StartError::Thread(io::Error::other(error)))??;
 
     match &loaded {
@@ -402,7 +394,7 @@ async fn open_directory<T: StorageFiles>(
         }
         None => {}
     }
-    Ok((directory, loaded, machine))
+    Ok((directory, loaded, backend))
 }
 
 /// Whether only programs on this machine can reach the node at its address in `cluster`. Such a

@@ -57,7 +57,7 @@ pub use port::http::{HttpPort, ServeHttp};
 pub use port::network::network;
 pub use port::security::NodeSecurity;
 pub use raft_net_tcp::{BindError, Remote, Tunnel};
-pub use service::{Access, Admit, ErrorOf, MachineOf, ReplicaOf, Service};
+pub use service::{Access, Admit, BackendOf, ErrorOf, ReplicaOf, Service};
 pub use threads::disk_use::{Cached, DiskUse};
 pub use threads::runtime::RuntimeThread;
 

@@ -7,14 +7,13 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use raft_node_disk::StorageFiles;
-use raft_node_machine::{EntryReply, WithSessions};
+use raft_node_disk::BackendFiles;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{
     Command, Header, NodeStatus, Protocol, Readability, Request, RequestError,
 };
-use raft_node_replica::Replica;
+use raft_node_replica::{Replica, WithSessions};
 
 use crate::clients::admission::{Admission, Admitted};
 use crate::clients::metrics::Kind;
@@ -23,10 +22,10 @@ use crate::clients::responder::{Outlet, Responder};
 use crate::clients::response::PreparedResponse;
 use crate::monitoring::{Figure, Gauge, StateSize};
 
-/// The replicated state of a node: the state machine inside its sessions.
-pub type MachineOf<S> = <S as Service>::Machine;
+/// The replicated state of a node.
+pub type BackendOf<S> = <S as Service>::Backend;
 /// The replica of a node.
-pub type ReplicaOf<S> = Replica<<S as Service>::Storage, ClientWrite<S>, ClientRead<S>>;
+pub type ReplicaOf<S> = Replica<<S as Service>::Backend, ClientWrite<S>, ClientRead<S>>;
 /// Why a request to a node has failed.
 pub type ErrorOf<A> = RequestError<<<A as Admit>::Protocol as Protocol>::Error>;
 
@@ -94,15 +93,15 @@ pub trait Admit: Debug + Send + Sync + Sized + 'static {
     }
 }
 
-/// An application on a node: its state machine and its storage, and how it serves clients.
+/// An application on a node: its state with its files, and how it serves clients.
 ///
 /// The node loop and all connections share it. The functions that get the state run in the node
 /// loop, and must not wait.
 pub trait Service: Admit {
-    /// The state machine, with its sessions.
-    type Machine: WithSessions;
-    /// What the state keeps beside its snapshot.
-    type Storage: StorageFiles<Machine = MachineOf<Self>, Output = EntryReply> + Send;
+    /// The replicated state.
+    type Backend: WithSessions;
+    /// What it keeps in the data directory.
+    type Files: BackendFiles<Backend = Self::Backend>;
     /// The streams of one connection. It is dropped when the connection ends.
     type Connection: Send + Sync;
     /// A request about a stream, on its way to the node loop.
@@ -120,19 +119,19 @@ pub trait Service: Admit {
     // The state, as connections see it.
 
     /// The rules in force. A change must replace the `Arc`.
-    fn rules<'a>(&'a self, machine: &'a MachineOf<Self>) -> &'a Arc<Self::Rules>;
+    fn rules<'a>(&'a self, backend: &'a BackendOf<Self>) -> &'a Arc<Self::Rules>;
 
     /// The revision in the header of every response.
-    fn revision(machine: &MachineOf<Self>) -> u64;
+    fn revision(backend: &BackendOf<Self>) -> u64;
 
     /// See [`Observed::leads`](crate::Observed::leads).
-    fn leads(machine: &MachineOf<Self>) -> bool;
+    fn leads(backend: &BackendOf<Self>) -> bool;
 
     /// Checks whether a client may administer the cluster, according to this state.
-    fn authorize_admin(machine: &MachineOf<Self>, caller: &Caller) -> Result<(), ErrorOf<Self>>;
+    fn authorize_admin(backend: &BackendOf<Self>, caller: &Caller) -> Result<(), ErrorOf<Self>>;
 
     /// Checks whether a user may get the answer to [`Request::Confirm`], according to this state.
-    fn authorize_confirm(_machine: &MachineOf<Self>, _user: &[u8]) -> Result<(), ErrorOf<Self>> {
+    fn authorize_confirm(_backend: &BackendOf<Self>, _user: &[u8]) -> Result<(), ErrorOf<Self>> {
         Ok(())
     }
 
@@ -175,7 +174,7 @@ pub trait Service: Admit {
     fn answer_read(
         &self,
         read: PendingRead<Self>,
-        context: &mut Context<'_, Self::Storage>,
+        context: &mut Context<'_, Self::Backend>,
         has_time: impl FnOnce() -> bool,
     ) -> Option<PendingRead<Self>>;
 
@@ -203,7 +202,7 @@ pub trait Service: Admit {
 
     /// Called after each round. Returns whether it should be called again soon, even if nothing
     /// happens.
-    fn observe(&self, _context: &Context<'_, Self::Storage>, _readability: Readability) -> bool {
+    fn observe(&self, _context: &Context<'_, Self::Backend>, _readability: Readability) -> bool {
         false
     }
 
@@ -213,28 +212,28 @@ pub trait Service: Admit {
     }
 
     /// Called once, when the node starts to shut down. Open requests are still answered.
-    fn stop(&self, _context: &Context<'_, Self::Storage>) {}
+    fn stop(&self, _context: &Context<'_, Self::Backend>) {}
 
     /// Called after the last round, to refuse the requests that are left.
-    fn end(&self, _context: &mut Context<'_, Self::Storage>) {}
+    fn end(&self, _context: &mut Context<'_, Self::Backend>) {}
 
     // Reports.
 
     /// Completes the status of the node. Clients may ask without a pause, so it must be fast.
-    fn add_status(&self, _node: &mut NodeStatus, _machine: &MachineOf<Self>) {}
+    fn add_status(&self, _node: &mut NodeStatus, _backend: &BackendOf<Self>) {}
 
     /// Removes from the status what a user may not see. For `has_caught_up`, see
     /// [`Observed`](crate::Observed).
     fn hide_secrets(
         _node: &mut NodeStatus,
-        _machine: &MachineOf<Self>,
+        _backend: &BackendOf<Self>,
         _user: &[u8],
         _has_caught_up: bool,
     ) {
     }
 
     /// How close the state is to its limits. Called once a second.
-    fn state_size(&self, _machine: &MachineOf<Self>) -> StateSize {
+    fn state_size(&self, _backend: &BackendOf<Self>) -> StateSize {
         StateSize::default()
     }
 

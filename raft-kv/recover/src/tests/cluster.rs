@@ -11,8 +11,8 @@ use raft_core::{
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Operation};
 use raft_kv_files::data::DataConfig;
-use raft_kv_files::history::{HistoryTask, HistoryWorker};
-use raft_kv_files::{HoldsStore, StoreStorage, take_snapshot};
+use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryTask, HistoryWorker};
+use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles, take_snapshot};
 use raft_kv_store::backup::Summary;
 use raft_kv_store::{self as store, Item, Settings, Store};
 use raft_log::{Batch, Options, Record};
@@ -60,6 +60,10 @@ fn empty() -> Sessions<Store> {
     store::with_sessions(Settings::default())
 }
 
+fn backend(data: DataConfig) -> StoreBackend {
+    StoreBackend::new(empty(), HistoryConfig::new(HISTORY_BYTES_MAX), data)
+}
+
 /// Replaces the summary of a backup that is not written.
 pub(super) fn summary(head: &SnapshotHead) -> Summary {
     Summary {
@@ -82,7 +86,7 @@ fn apply(state: &mut Sessions<Store>, entry: &Entry) {
 }
 
 pub(super) struct Node {
-    directory: Directory<StoreStorage, SimDisk>,
+    directory: Directory<StoreFiles<SimDisk>, SimDisk>,
     /// It has its own items, because they know their files.
     state: Sessions<Store>,
     /// The first revision that is in no history file.
@@ -109,14 +113,16 @@ impl Cluster {
         let disk = SimDisk::new();
         let voters = (0..size).map(|node| (member(node), Bytes::from("a:1")));
         let membership = Membership::of_voters(voters).unwrap();
+        let backend = backend(data);
         let node = |node| {
             let MemberId {
                 node: id,
                 incarnation,
             } = member(node);
-            let opened = disk::open_with(disk.clone(), &dir(node), id.0, options(), data, || {
-                incarnation
-            });
+            let opened =
+                disk::open_with(disk.clone(), &dir(node), id.0, options(), &backend, || {
+                    incarnation
+                });
             let directory = opened.unwrap();
             members_file::write(&disk, &dir(node), Index(1), &membership).unwrap();
 
@@ -258,6 +264,7 @@ impl Cluster {
         };
 
         let Directory { log, data, .. } = directory;
+        let data = &data.data;
         let snapshots = log.snapshots();
         let image = state.store_image();
         let taken = take_snapshot(&snapshots, data, &head, image, Garbage::Limit, &|| false);
@@ -309,14 +316,13 @@ impl Cluster {
             node: id,
             incarnation,
         } = member(node);
-        let settings = (options(), CHECKPOINTS);
-        let loaded = disk::load::<StoreStorage, _>(
+        let loaded = disk::load::<StoreFiles<SimDisk>, _>(
             disk,
             &dir(node),
             id.0,
-            settings,
+            options(),
             incarnation,
-            &mut empty(),
+            &mut backend(CHECKPOINTS),
         );
         let Ok((directory, _)) = loaded else {
             return false;

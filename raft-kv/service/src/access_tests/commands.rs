@@ -161,13 +161,13 @@ fn a_command_needs_the_rights_to_all_of_its_parts() {
                         node.write(ADMIN, Operation::Put(put(key), vec![])).unwrap();
                     }
                 }
-                let before = node.machine.revision();
+                let before = node.backend.machine.revision();
                 let refused = node.write("web", operation.clone());
                 assert!(
                     is_forbidden(&refused),
                     "{name} without {missing}: {refused:?}"
                 );
-                assert_eq!(node.machine.revision(), before, "{name}");
+                assert_eq!(node.backend.machine.revision(), before, "{name}");
                 answers.push(refused);
             }
             assert_eq!(
@@ -178,9 +178,11 @@ fn a_command_needs_the_rights_to_all_of_its_parts() {
         for stranger in ["other", "stranger", ""] {
             let mut node = Node::closed(&all);
             // A stranger gets no session. The leader's own commands have none either.
-            let refused =
-                node.machine
-                    .execute_for(raft_core::Index(99), stranger.as_bytes(), &operation);
+            let refused = node.backend.machine.execute_for(
+                raft_core::Index(99),
+                stranger.as_bytes(),
+                &operation,
+            );
             let refused = matches!(refused, CommandReply::Refused(Refusal::Forbidden(_)));
             assert!(refused, "{name}, by {stranger:?}");
         }

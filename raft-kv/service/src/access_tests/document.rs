@@ -182,8 +182,7 @@ async fn a_token_that_is_revoked_while_a_read_waits_reads_nothing() {
     let application = KvService::application(&StoreConfig::default(), None);
     let mut context = Context {
         view: node.view(),
-        machine: &mut node.machine,
-        storage: &application.storage,
+        backend: &mut node.backend,
     };
     let waiting = (application.service).answer_read(pending, &mut context, || true);
     assert!(waiting.is_none());
@@ -217,7 +216,7 @@ fn a_follower_passes_reads_on_while_rights_are_tried_out() {
 #[test]
 fn open_access_counts_what_would_be_refused() {
     let mut node = Node::closed(&["rw:/web"]);
-    let mut access = node.machine.rules().access().clone();
+    let mut access = node.backend.machine.rules().access().clone();
     access.closed = false;
     node.set_access(access.clone());
     let write = |key| Operation::Put(put(key), vec![]);
@@ -259,17 +258,24 @@ fn a_snapshot_contains_the_users() {
     node.write("web", Operation::Grant(Grant::new(5000)))
         .unwrap();
     let mut written = Vec::new();
-    node.machine.snapshot().write_to(&mut written).unwrap();
-    let mut restored = node.machine.empty();
-    let last = LogId::new(node.machine.applied().0, 1);
+    node.backend
+        .machine
+        .snapshot()
+        .write_to(&mut written)
+        .unwrap();
+    let mut restored = node.backend.machine.empty();
+    let last = LogId::new(node.backend.machine.applied().0, 1);
     restored.restore(last, &mut &written[..]).unwrap();
-    assert_eq!(restored.state_hash(), node.machine.state_hash());
-    assert_eq!(restored.rules().access(), node.machine.rules().access());
-    assert!(!Arc::ptr_eq(restored.rules(), node.machine.rules()));
+    assert_eq!(restored.state_hash(), node.backend.machine.state_hash());
+    assert_eq!(
+        restored.rules().access(),
+        node.backend.machine.rules().access()
+    );
+    assert!(!Arc::ptr_eq(restored.rules(), node.backend.machine.rules()));
     assert_eq!(restored.leases_for(b"other", 0).count(), 0);
     assert_eq!(restored.leases_for(b"web", 0).count(), 1);
     let header = status::header(&node.view(), &restored);
-    assert_eq!(header.revision, node.machine.revision());
+    assert_eq!(header.revision, node.backend.machine.revision());
     // The owner of the file can read it anyway.
     restored.open_access();
     assert!(!restored.rules().is_closed());

@@ -19,21 +19,29 @@ use bytes::Bytes;
 use raft_core::{ClusterId, LogId, NodeId, RoleName, Term};
 use raft_kv_api::access::{ADMIN, Caller};
 use raft_kv_api::*;
+use raft_kv_files::StoreBackend;
 use raft_kv_store::{Settings, Store, decode_reply, with_sessions};
-use raft_node_machine::{Sessions, StateMachine};
+use raft_node_machine::StateMachine;
 use raft_node_replica::View;
 use raft_node_runtime::{Admission, Admitted, Observed, Service, decode};
 
 use crate::reads::read_store;
 use crate::watchers::Watchers;
-use crate::{KvService, WatchRequest};
+use crate::{KvService, StoreConfig, WatchRequest};
 
 /// A node with its clients.
 struct Node {
-    machine: Sessions<Store>,
+    backend: StoreBackend,
     /// The session and the last number of each user.
     sessions: BTreeMap<String, (u64, u64)>,
     watchers: Watchers<u64>,
+}
+
+/// Its store keeps no changes for history files, because these tests write none.
+fn backend() -> StoreBackend {
+    let mut backend = KvService::application(&StoreConfig::default(), None).backend;
+    backend.machine = with_sessions(Settings::default());
+    backend
 }
 
 fn caller(user: &str) -> Caller {
@@ -86,14 +94,14 @@ impl Node {
 
     fn open() -> Self {
         Self {
-            machine: with_sessions(Settings::default()),
+            backend: backend(),
             sessions: BTreeMap::new(),
             watchers: Watchers::default(),
         }
     }
 
     fn set_access(&mut self, access: Access) -> CommandReply {
-        let version = self.machine.rules().version();
+        let version = self.backend.machine.rules().version();
         let set = Operation::SetAccess(SetAccess::new(version, &access));
         self.write(ADMIN, set).unwrap()
     }
@@ -104,14 +112,14 @@ impl Node {
             node: NodeId(1),
             term: Term(1),
             role: RoleName::Leader,
-            applied: self.machine.applied(),
+            applied: self.backend.machine.applied(),
             hears_leader: true,
         }
     }
 
     fn apply_any(&mut self, command: &Bytes) -> Reply {
-        let at = LogId::new(self.machine.applied().0 + 1, 1);
-        decode_reply(&self.machine.apply(at, command).unwrap()).unwrap()
+        let at = LogId::new(self.backend.machine.applied().0 + 1, 1);
+        decode_reply(&self.backend.machine.apply(at, command).unwrap()).unwrap()
     }
 
     /// Applies a command that must reach the store.
@@ -176,7 +184,7 @@ impl Node {
         let body: Bytes = wire::encode_request(request).concat().into();
         let admission = Admission::<KvService> {
             caller: caller.ok_or(RequestError::Unauthenticated)?,
-            rules: self.machine.rules(),
+            rules: self.backend.machine.rules(),
             observed: observed(leads),
         };
         admission.admit(wire::command_in(&body), decode(&body)?)
@@ -200,7 +208,7 @@ impl Node {
                 let user = caller.unwrap().user.clone();
                 read_store(
                     term,
-                    &mut self.machine,
+                    &mut self.backend.machine,
                     &Default::default(),
                     &user,
                     &request,
@@ -209,11 +217,11 @@ impl Node {
                 .map(Some)
             }
             Admitted::Confirm { .. } => {
-                KvService::authorize_confirm(&self.machine, &caller.unwrap().user)?;
+                KvService::authorize_confirm(&self.backend, &caller.unwrap().user)?;
                 Ok(Some(Reply::Confirmed))
             }
             Admitted::Stream(WatchRequest::Begin(watch)) => {
-                let store: &Store = &self.machine;
+                let store: &Store = &self.backend.machine;
                 let begun = self.watchers.begin((1, 1), caller.unwrap(), watch, store);
                 begun.map(|()| None)
             }

@@ -53,7 +53,7 @@ fn a_user_can_neither_use_nor_inspect_the_lease_of_another() {
     };
     assert_eq!(shown(&mut node), ["/web"]);
     // Without the right to read a key, its owner does not see its name any more.
-    let mut access = node.machine.rules().access().clone();
+    let mut access = node.backend.machine.rules().access().clone();
     access.users.insert("web".into(), user(&["w:/web"]));
     node.set_access(access);
     assert!(shown(&mut node).is_empty());
@@ -69,7 +69,7 @@ fn a_taken_right_also_covers_the_keys_of_leases() {
         let bound = Put { lease, ..put(key) };
         node.write("web", Operation::Put(bound, vec![])).unwrap();
     }
-    let mut access = node.machine.rules().access().clone();
+    let mut access = node.backend.machine.rules().access().clone();
     access
         .users
         .insert("web".into(), user(&["r:/shared*", "rw:/web"]));
@@ -96,7 +96,7 @@ fn a_taken_right_also_covers_the_keys_of_leases() {
 #[test]
 fn one_user_cannot_take_all_leases() {
     let mut node = Node::open();
-    node.machine = with_sessions(Settings {
+    node.backend.machine = with_sessions(Settings {
         leases_max: 8,
         ..Settings::default()
     });
@@ -197,7 +197,7 @@ fn while_access_is_open_a_lease_goes_only_to_a_user_with_rights_to_its_keys() {
 fn a_session_belongs_to_its_user() {
     for closed in [false, true] {
         let mut node = Node::closed(&["rw:/web"]);
-        let mut access = node.machine.rules().access().clone();
+        let mut access = node.backend.machine.rules().access().clone();
         access.closed = closed;
         node.set_access(access);
         let secret = Operation::Put(
@@ -230,7 +230,7 @@ fn a_session_belongs_to_its_user() {
                 let command = wire::encode_command(&retry(other, operation));
                 assert_eq!(node.apply_any(&command), expired, "{other:?}");
                 let (sender, _) = wire::split_command(&command).unwrap();
-                assert_eq!(node.machine.known(sender), None, "{other:?}");
+                assert_eq!(node.backend.machine.known(sender), None, "{other:?}");
             }
         }
         let retried = node.apply(&wire::encode_command(&retry("web", Some(secret))));

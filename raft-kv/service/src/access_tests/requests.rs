@@ -233,7 +233,7 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
     let refuses = |node: &Node, observed, user: &str, request: &Request| {
         let admission = Admission::<KvService> {
             caller: &caller(user),
-            rules: node.machine.rules(),
+            rules: node.backend.machine.rules(),
             observed,
         };
         let admitted = admission.authorize(request);
@@ -258,7 +258,7 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
         ] {
             assert!(refuses(&node, started, ADMIN, request), "{request:?}");
             assert!(!refuses(&node, observed(false), ADMIN, request));
-            let is_closed = node.machine.rules().is_closed();
+            let is_closed = node.backend.machine.rules().is_closed();
             assert_eq!(refuses(&node, isolated, ADMIN, request), is_closed);
         }
         // These are checked against the state that answers them.
@@ -290,7 +290,9 @@ fn a_watch_ends_when_its_right_is_taken_away() {
     }));
     node.ask(Some(&caller("web")), &watch).unwrap();
     let notifications = |node: &mut Node| {
-        let (notifications, _) = node.watchers.poll(&node.machine, &Default::default(), 0);
+        let (notifications, _) = node
+            .watchers
+            .poll(&node.backend.machine, &Default::default(), 0);
         let bodies = notifications.into_iter().map(|(_, sent)| sent.body);
         bodies.collect::<Vec<_>>()
     };
@@ -303,7 +305,7 @@ fn a_watch_ends_when_its_right_is_taken_away() {
         "{changes:?}"
     );
     // Another change of the document does not disturb it.
-    let mut access = node.machine.rules().access().clone();
+    let mut access = node.backend.machine.rules().access().clone();
     access.roles.insert("new".into(), Role::default());
     node.set_access(access.clone());
     assert!(notifications(&mut node).is_empty());

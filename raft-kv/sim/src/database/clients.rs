@@ -9,7 +9,7 @@ use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
-use raft_node_database::{DATABASE_DIR, Database, DatabaseStorage, Host, Proxy};
+use raft_node_database::{DATABASE_DIR, Database, DatabaseBackend, Host};
 use raft_node_machine::EntryReply;
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, Custom, SessionId, SessionReply};
@@ -18,7 +18,7 @@ use raft_node_runtime::Inspection;
 
 use super::{DatabaseWorkload, Input, Output};
 use crate::app::{
-    App, ClientRequest, Context, Effect, HistoryResult, LocalRequest, NewState, Sim, concurrent,
+    App, ClientRequest, Context, Effect, HistoryResult, LocalRequest, Sim, concurrent,
 };
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -265,29 +265,24 @@ impl<W: DatabaseWorkload> Client<W> {
 }
 
 impl<W: DatabaseWorkload> App for Clients<W> {
-    type Machine = Proxy;
-    type Storage = DatabaseStorage;
+    type Backend = DatabaseBackend;
     type Write = Waiter;
     type Read = Waiter;
     type Status = ();
 
-    fn new_state(&self, setup: &Setup, host: usize, disk: &SimDisk, _: u16) -> NewState<Self> {
+    fn new_backend(&self, setup: &Setup, host: usize, disk: &SimDisk, _: u16) -> Self::Backend {
         let disk = disk.clone();
         let random = setup.seed.rotate_left(8) ^ host as u64;
         let host = Host::new(move |dir| W::open(&disk, dir, random));
-        NewState {
-            machine: Proxy::new(host.clone()),
-            storage: DatabaseStorage::new(host.clone()),
-            file_config: host,
-        }
+        DatabaseBackend::new(host)
     }
 
     /// Returns 0 while the database cannot be read.
-    fn state_hash(proxy: &Proxy) -> u64 {
+    fn state_hash(backend: &DatabaseBackend) -> u64 {
         let read = |access: raft_node_database::ReadAccess| {
             access.read::<W::Database, _>(W::content_hash)?.ok()
         };
-        proxy.read_access().and_then(read).unwrap_or(0)
+        backend.read_access().and_then(read).unwrap_or(0)
     }
 
     fn applied_on_disk(disk: &SimDisk) -> Option<Result<Index, String>> {
@@ -360,7 +355,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
             return;
         };
 
-        let access = context.machine.read_access().filter(|_| result.is_ok());
+        let access = context.backend.read_access().filter(|_| result.is_ok());
         let read = |reader: &_| self.workload.read(reader, ask);
         let Some(Ok(answer)) = access.and_then(|it| it.read::<W::Database, _>(read)) else {
             return self.retry(waiter, result.as_ref().err(), sim);
@@ -384,7 +379,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
     fn report_status(
         &mut self,
-        _: &Inspection<'_, DatabaseStorage, Waiter, Waiter>,
+        _: &Inspection<'_, DatabaseBackend, Waiter, Waiter>,
         (): (),
         _: &mut Sim<'_, Self>,
     ) {

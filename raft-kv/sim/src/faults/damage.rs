@@ -15,9 +15,9 @@ use super::Fault;
 use super::damage_aimed::critical_records;
 use crate::app::App;
 use crate::coverage::Mark;
+use crate::node::backend::{OpenFiles, SimBackend};
 use crate::node::database::is_of_database;
 use crate::node::host::dir;
-use crate::node::storage::{OpenFiles, SimStorage};
 use crate::world::{Checked, Event, Heal, World};
 
 /// How far a machine has recovered from damage.
@@ -90,10 +90,10 @@ impl<A: App> World<A> {
         &mut self,
         host: usize,
         before: Data,
-        data: &OpenFiles<A::Storage>,
+        data: &OpenFiles<A::Backend>,
     ) {
         if matches!(before, Data::Damaged { .. })
-            && (self.setup.has_database || damage_in::<A::Storage>(data).is_some())
+            && (self.setup.has_database || damage_in::<A::Backend>(data).is_some())
         {
             self.hosts[host].data = before;
             let epoch = self.hosts[host].epoch;
@@ -187,20 +187,20 @@ impl<A: App> World<A> {
 
     fn has_damaged_data_file(&self, host: usize) -> bool {
         let process = self.hosts[host].process.as_ref();
-        process.is_some_and(|process| damage_in::<A::Storage>(&process.snapshots.data).is_some())
+        process.is_some_and(|process| damage_in::<A::Backend>(&process.snapshots.data).is_some())
     }
 
     /// Lets a running node check its files, again and again until it has replaced them.
     pub(super) fn check_files(&mut self, host: usize, epoch: u64) {
         let found = self.find_damage(host);
-        let in_storage = self.has_damaged_data_file(host) || self.lacks_database(host);
+        let in_backend = self.has_damaged_data_file(host) || self.lacks_database(host);
         let Some(process) = self.process(host, epoch) else {
             return;
         };
 
         // A retired file is needed again if the node starts from the snapshot before.
-        let catalog = process.replica.storage().data_catalog();
-        let is_replaced = !in_storage && catalog.and_then(Catalog::oldest_retirement).is_none();
+        let catalog = process.replica.backend().data_catalog();
+        let is_replaced = !in_backend && catalog.and_then(Catalog::oldest_retirement).is_none();
         if found.is_empty() && is_replaced {
             self.note_claim(host);
             return self.hit(Mark::ReplacedWhileRunning);
@@ -242,8 +242,8 @@ impl<A: App> World<A> {
         };
 
         let files = self.hosts[host].disk.clone();
-        let mut state = self.new_state(host);
-        let options = (self.log_options(), state.file_config);
+        let mut backend = self.new_backend(host);
+        let options = self.log_options();
 
         // Half of the attempts are interrupted, if there are such faults.
         if self.faults_active && self.setup.faults.has(Fault::Power) && self.rngs.disk.bool() {
@@ -252,17 +252,22 @@ impl<A: App> World<A> {
         }
 
         let id = host as u64 + 1;
-        match raft_node_disk::load::<A::Storage, _>(
+        match raft_node_disk::load::<OpenFiles<A::Backend>, _>(
             &files,
             dir(),
             id,
             options,
             Incarnation(1),
-            &mut state.machine,
+            &mut backend,
         ) {
             Ok((directory, _)) if directory.repaired => self.hit(Mark::Repaired),
             // The ordinary start handles a snapshot of a newer release.
-            Ok(_) | Err(DirectoryError::Snapshot { .. } | DirectoryError::OtherState { .. }) => {}
+            Ok(_)
+            | Err(
+                DirectoryError::Snapshot { .. }
+                | DirectoryError::MissingParts { .. }
+                | DirectoryError::OtherState { .. },
+            ) => {}
             Err(DirectoryError::Damaged {
                 why: NoRepair::Full { .. },
                 ..
@@ -303,7 +308,7 @@ pub(super) fn is_history(file: &Path) -> bool {
 }
 
 /// Lets a node check its data files.
-fn damage_in<S: SimStorage>(files: &OpenFiles<S>) -> Option<String> {
+fn damage_in<S: SimBackend>(files: &OpenFiles<S>) -> Option<String> {
     let data = S::data_files(files)?;
     data.verify(|_| true);
     data.catalog.damage()

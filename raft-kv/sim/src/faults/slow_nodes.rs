@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use raft_node_replica::Backend;
+
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::faults::Fault;
@@ -55,7 +57,7 @@ impl<A: App> World<A> {
 
         let waits = applied < self.checks.commit(host)
             && !replica.has_work_left()
-            && !replica.apply_waits_for_disk();
+            && !replica.backend().status().is_waiting;
         // Durable entries may have left the memory, and reading them takes time.
         let reads = || replica.status().is_some_and(|it| applied < it.durable);
         hold(

@@ -10,7 +10,6 @@
 use std::time::Duration;
 
 use raft_core::Raft;
-use raft_node_machine::StateMachine;
 use raft_node_protocol::release::CLUSTER_VERSION_MAX;
 
 use crate::app::App;
@@ -129,7 +128,7 @@ impl<A: App> World<A> {
             let process = self.hosts[host].process.as_ref();
             !self.hosts[host].member.is_some_and(belongs)
                 || process.is_some_and(|process| {
-                    process.replica.machine().version() >= process.replica.release().version_max
+                    process.replica.version() >= process.replica.release().version_max
                 })
         })
     }

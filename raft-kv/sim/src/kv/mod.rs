@@ -26,20 +26,18 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv_api::{MemberAddresses, Reply, Response, TTL_MS_MIN, wire};
 use raft_kv_client::raw::machine::{Ask, End};
-use raft_kv_files::StoreStorage;
+use raft_kv_files::StoreBackend;
 use raft_kv_files::history::Archive;
 use raft_kv_service::reads::{StoreRead, read_store};
 use raft_kv_service::{KvService, status};
 use raft_kv_store::{Settings, Store};
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
-use raft_node_machine::{EntryReply, SessionSettings, Sessions, WithSessions};
+use raft_node_machine::{EntryReply, SessionSettings, Sessions};
 use raft_node_replica::{NotDone, WriteFailure};
 use raft_node_runtime::{Inspection, for_command, status_of_node};
 
-use crate::app::{
-    App, ClientRequest, Context, Effect, HistoryResult, NewState, OutgoingFrame, Sim,
-};
+use crate::app::{App, ClientRequest, Context, Effect, HistoryResult, OutgoingFrame, Sim};
 use crate::clock::{Clock, Clocks};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -138,7 +136,8 @@ impl Kv {
     /// Checks an answer before it is sent (I21).
     fn note_shown(&mut self, context: &Context<'_, Self>, user: &[u8], response: &Response) {
         if let Ok(reply) = &response.body
-            && let Err(leak) = rights::check_shown(context.machine.rules().access(), user, reply)
+            && let Err(leak) =
+                rights::check_shown(context.backend.store().rules().access(), user, reply)
         {
             self.leak.get_or_insert(leak);
         }
@@ -219,28 +218,20 @@ fn long_ttl_ms(setup: &Setup) -> u64 {
 }
 
 impl App for Kv {
-    type Machine = Sessions<Store>;
-    type Storage = StoreStorage<Observed<Sessions<Store>>>;
+    type Backend = StoreBackend<Observed<Sessions<Store>>>;
     type Write = Waiter;
     type Read = (Waiter, Bytes, StoreRead);
     type Status = Waiter;
 
-    fn new_state(&self, setup: &Setup, _: usize, _: &SimDisk, version_max: u16) -> NewState<Self> {
+    fn new_backend(&self, setup: &Setup, _: usize, _: &SimDisk, version_max: u16) -> Self::Backend {
         let store = Store::supporting(self.settings, version_max);
         let sessions = Sessions::new(store, SessionSettings::default());
-        NewState {
-            machine: Observed::new(sessions, Self::state_hash),
-            storage: StoreStorage::new(setup.tuning.history, setup.tuning.data),
-            file_config: setup.tuning.data,
-        }
+        let machine = Observed::new(sessions, Sessions::state_hash);
+        StoreBackend::new(machine, setup.tuning.history, setup.tuning.data)
     }
 
-    fn state_hash(store: &Sessions<Store>) -> u64 {
-        store.state_hash()
-    }
-
-    fn store(machine: &Sessions<Store>) -> Option<&Store> {
-        Some(machine)
+    fn state_hash(backend: &Self::Backend) -> u64 {
+        backend.machine.current_hash()
     }
 
     fn wake(&mut self, client: usize, sim: &mut Sim<'_, Self>) {
@@ -339,8 +330,8 @@ impl App for Kv {
         sim: &mut Sim<'_, Self>,
     ) {
         let term = context.view.term;
-        let archive = context.storage.archive();
-        let body = read_store(term, context.machine, archive, &user, &asking, result);
+        let (store, archive) = context.backend.for_reading();
+        let body = read_store(term, store, archive, &user, &asking, result);
         let response = Response {
             header: header(context),
             body,
@@ -352,11 +343,11 @@ impl App for Kv {
 
     fn report_status(
         &mut self,
-        inspection: &Inspection<'_, Self::Storage, Waiter, (Waiter, Bytes, StoreRead)>,
+        inspection: &Inspection<'_, Self::Backend, Waiter, (Waiter, Bytes, StoreRead)>,
         waiter: Waiter,
         sim: &mut Sim<'_, Self>,
     ) {
-        let store = &inspection.replica.machine().inner;
+        let store = &inspection.replica.backend().machine.inner;
         let header = status::header(&inspection.replica.view(), store);
         let mut node = status_of_node(inspection);
         node.hashes = store

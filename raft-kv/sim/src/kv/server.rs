@@ -25,7 +25,7 @@ use crate::network::LinkId;
 use crate::random::{Purpose, stream};
 
 pub(super) fn header(context: &Context<'_, Kv>) -> Header {
-    status::header(&context.view, context.machine)
+    status::header(&context.view, context.backend.store())
 }
 
 /// The client connections of a node, and the members that it announces to them.
@@ -154,11 +154,11 @@ impl Kv {
         let caller = self.caller(link);
         let admission = Admission::<KvService> {
             caller: &caller,
-            rules: context.machine.rules(),
+            rules: context.backend.store().rules(),
             observed: Observed {
                 header: header(context),
-                cluster_version: context.machine.cluster_version(),
-                leads: context.machine.leads(),
+                cluster_version: context.backend.store().cluster_version(),
+                leads: context.backend.store().leads(),
                 hears_leader: context.view.hears_leader,
                 // Nodes without certificates have no users.
                 has_caught_up: caller.user.is_empty() || context.view.hears_leader,
@@ -184,7 +184,7 @@ impl Kv {
                 ClientRequest::HangUp
             }
             Ok(Admitted::Stream(WatchRequest::Begin(watch))) => {
-                let store = &**context.machine;
+                let store = context.backend.store();
                 match self.watching.begin(host, waiter, &caller, watch, store) {
                     Ok(()) => ClientRequest::Watch,
                     Err(error) => answer_at_once(waiter, &refused(context, error)),
@@ -239,7 +239,7 @@ impl Kv {
         let now_ms = u64::try_from(sim.now.as_millis()).unwrap_or(u64::MAX);
         let watchers = &mut self.watching.nodes[host];
         let (notifications, mut more) =
-            watchers.poll(context.machine, context.storage.archive(), now_ms);
+            watchers.poll(context.backend.store(), context.backend.archive(), now_ms);
 
         // The result counts in the next round. Until then, the watch may end or lose its rights.
         if let Some(read) = watchers.take_read() {

@@ -363,7 +363,7 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let context = Context::of(&mut process.replica);
+        let context = Context::<A>::of(&mut process.replica);
         match self.app.on_request(&context, id, frame) {
             ClientRequest::Write(command, waiter) => process.inbox.writes.push((command, waiter)),
             ClientRequest::Read(request) => process.inbox.reads.push(request),

@@ -10,16 +10,16 @@ use std::time::Duration;
 use raft_core::LogId;
 use raft_log_sim::{Fault as DiskFault, Keep, Operation};
 use raft_node_database::DATABASE_DIR;
-use raft_node_disk::{Progress, StorageFiles};
-use raft_node_replica::{Fatal, Storage, WorkerResult};
+use raft_node_disk::{BackendFiles, CheckDepth, Progress};
+use raft_node_replica::{Backend, Fatal, WorkerResult};
 
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::faults::Fault;
 use crate::invariants::hold;
+use crate::node::backend::SimBackend;
 use crate::node::disk::lost_power;
 use crate::node::host::dir;
-use crate::node::observed::Observable;
 use crate::world::{Checked, World};
 
 const KEEPS_STATE: &str = "I28 a database is intact, and not behind the snapshot";
@@ -85,14 +85,14 @@ impl<A: App> World<A> {
     pub(crate) fn check_installed_database(
         &self,
         host: usize,
-        result: Option<&WorkerResult<A::Storage>>,
+        result: Option<&WorkerResult<A::Backend>>,
     ) -> Checked {
         let machine = &self.hosts[host];
-        let (Some(process), Some(WorkerResult::Storage(result))) = (&machine.process, result)
+        let (Some(process), Some(WorkerResult::Backend(result))) = (&machine.process, result)
         else {
             return Ok(());
         };
-        if A::Storage::outcome(result) != Some(Ok(())) {
+        if !A::Backend::has_installed_database(result) {
             return Ok(());
         }
 
@@ -118,7 +118,7 @@ impl<A: App> World<A> {
     pub(crate) fn check_database_result(
         &self,
         host: usize,
-        result: Option<&WorkerResult<A::Storage>>,
+        result: Option<&WorkerResult<A::Backend>>,
     ) -> Checked {
         let Some(WorkerResult::Fatal(Fatal::Database(why))) = result else {
             return Ok(());
@@ -156,12 +156,12 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let damage = process.replica.storage().damaged_files();
+        let damage = process.replica.backend().report().damaged_files;
         hold(damage.is_empty() || machine.damaged, KEEPS_STATE, || {
             format!("node {} reports {damage:?}", host + 1)
         })?;
 
-        for (index, hash) in process.replica.machine().compared_hashes() {
+        for (index, hash) in process.replica.backend().compared_hashes() {
             self.checks.on_state(host, index, hash)?;
         }
         Ok(())
@@ -174,9 +174,10 @@ impl<A: App> World<A> {
             return false;
         };
 
-        let storage = process.replica.storage();
-        A::Storage::check_files(&process.snapshots.data, &storage.expected(), &mut Unpaced);
-        storage.is_blocked() || !storage.damaged_files().is_empty()
+        let backend = process.replica.backend();
+        let depth = CheckDepth::Content(&mut Unpaced);
+        process.snapshots.data.check(&backend.file_list(), depth);
+        backend.status().is_blocked || !backend.report().damaged_files.is_empty()
     }
 
     /// Checks L11: the members among these nodes get intact databases with equal content.
@@ -189,7 +190,7 @@ impl<A: App> World<A> {
             let members: Vec<usize> = world.members_among(hosts).into_iter().flatten().collect();
             let processes = members.iter().flat_map(|&host| &world.hosts[host].process);
             let hashes: BTreeSet<u64> = processes
-                .map(|process| A::state_hash(process.replica.machine().inner()))
+                .map(|process| A::state_hash(process.replica.backend()))
                 .collect();
 
             world.have_caught_up(hosts)

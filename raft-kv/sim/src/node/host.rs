@@ -4,20 +4,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{ClusterId, Config, Incarnation, LogId, MemberId, NodeId, SnapshotPolicy};
-use raft_kv_files::data::MissingItems;
+use raft_core::{Config, Incarnation, LogId, MemberId, NodeId, SnapshotPolicy};
 use raft_kv_store::StoreSnapshotError;
 use raft_log::{Log, OpenError, Options};
 use raft_log_sim::{Keep, SimDisk};
-use raft_node_disk::{Directory, DirectoryError, StorageFiles, snapshot};
+use raft_node_disk::{BackendFiles, Directory, DirectoryError, LoadError, snapshot};
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::fetch::FetchConfig;
 use raft_node_replica::ticks::ticks_in;
-use raft_node_replica::{FormedDisk, Origin, Replica, ReplicaConfig, Start, convert};
+use raft_node_replica::{Backend, FormedDisk, Origin, Replica, ReplicaConfig, Start, convert};
 use raft_node_runtime::{HandshakePolicy, SharedHandshakePolicy};
 
-use crate::app::{App, Machine, NewState};
+use crate::app::App;
 use crate::clock::Clock;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
@@ -25,11 +24,10 @@ use crate::faults::damage::Data;
 use crate::faults::standby::REPLACE_AFTER_TIMEOUTS;
 use crate::invariants::{StoredLog, hold};
 use crate::network::Endpoint;
+use crate::node::backend::{OpenFiles, SimBackend};
 use crate::node::database::is_injected;
 use crate::node::disk::lost_power;
-use crate::node::observed::Observable;
 use crate::node::process::Process;
-use crate::node::storage::OpenFiles;
 use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
@@ -155,17 +153,16 @@ impl<A: App> World<A> {
         let options = self.log_options();
         let id = host as u64 + 1;
         let fresh = Incarnation(self.rngs.nodes.u64(1..));
-        let state = self.new_state(host);
-        let config = state.file_config.clone();
-        match raft_node_disk::open_with(files, dir(), id, options, config, || fresh) {
-            Ok(directory) => self.start_process(host, directory, state),
+        let backend = self.new_backend(host);
+        match raft_node_disk::open_with(files, dir(), id, options, &backend, || fresh) {
+            Ok(directory) => self.start_process(host, directory, backend),
             Err(error) => self.on_open_error(host, &error),
         }
     }
 
-    pub(crate) fn new_state(&self, host: usize) -> NewState<A> {
+    pub(crate) fn new_backend(&self, host: usize) -> A::Backend {
         let machine = &self.hosts[host];
-        (self.app).new_state(&self.setup, host, &machine.disk, machine.version_max)
+        (self.app).new_backend(&self.setup, host, &machine.disk, machine.version_max)
     }
 
     pub(crate) fn log_options(&self) -> Options {
@@ -219,8 +216,8 @@ impl<A: App> World<A> {
     fn start_process(
         &mut self,
         host: usize,
-        directory: Directory<A::Storage, SimDisk>,
-        state: NewState<A>,
+        directory: Directory<OpenFiles<A::Backend>, SimDisk>,
+        mut backend: A::Backend,
     ) -> Checked {
         self.check_end_of_log(host, directory.trimmed.is_some())?;
         let Directory {
@@ -251,7 +248,6 @@ impl<A: App> World<A> {
         }
 
         let snapshot = disk.as_ref().and_then(|disk| disk.snapshot.clone());
-        let cluster = disk.as_ref().map(|disk| disk.cluster);
         let held_log = disk.as_ref().map_or_else(Vec::new, starts_of_terms);
         let start = Start {
             member,
@@ -262,13 +258,8 @@ impl<A: App> World<A> {
 
         let config = self.replica_config();
         let file = snapshot.map(|(file, _)| file);
-        let NewState {
-            mut machine,
-            mut storage,
-            ..
-        } = state;
-        let is_loaded = self.restore_machine(host, &log, &data, file, &mut machine)?
-            && self.start_storage(host, &data, cluster, file)?;
+        let is_loaded = self.restore_state(host, &log, &data, file, &mut backend)?
+            && self.attach_files(host, &data, start.disk.as_ref(), &mut backend)?;
         if !is_loaded {
             // Damage to values or to a database would go unnoticed at the next start.
             if self.setup.tuning.has_large_values || self.setup.has_database {
@@ -278,8 +269,7 @@ impl<A: App> World<A> {
         }
 
         self.follow_damaged_values(host, before, &data);
-        storage.attach::<SimDisk>(&data);
-        let replica = Replica::start(config, start, machine, storage);
+        let replica = Replica::start(config, start, backend);
         let replica = replica.map_err(|error| crate::invariants::Violation {
             invariant: "a node starts after a crash",
             what: format!("node {} does not start: {error}", host + 1),
@@ -346,15 +336,19 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Opens the database, if there is one. Returns false if the disk fails.
-    fn start_storage(
+    /// Gives the backend its files, which opens a database. Returns false if the disk fails.
+    fn attach_files(
         &mut self,
         host: usize,
-        data: &OpenFiles<A::Storage>,
-        cluster: Option<ClusterId>,
-        snapshot: Option<SnapshotFile>,
+        data: &OpenFiles<A::Backend>,
+        log: Option<&FormedDisk>,
+        backend: &mut A::Backend,
     ) -> Checked<bool> {
-        if let Err(error) = A::Storage::start::<SimDisk>(data, cluster) {
+        if let Err(error) = data.attach(backend, log) {
+            if let DirectoryError::Open { .. } = error {
+                return self.on_open_error(host, &error).map(|()| false);
+            }
+
             let why = error.to_string();
             hold(is_injected(&why), "a node starts after a crash", || {
                 format!("node {} does not start: {why}", host + 1)
@@ -363,31 +357,31 @@ impl<A: App> World<A> {
             return Ok(false);
         }
 
-        if let Some(file) = snapshot {
+        if let Some((file, _)) = log.and_then(|log| log.snapshot.as_ref()) {
             self.check_database_at_start(host, file.last)?;
         }
         Ok(true)
     }
 
-    /// Restores the snapshot into a new state machine. Returns false if it cannot be read.
-    fn restore_machine(
+    /// Restores the snapshot into a new backend. Returns false if it cannot be read.
+    fn restore_state(
         &mut self,
         host: usize,
         log: &Log<SimDisk>,
-        data: &OpenFiles<A::Storage>,
+        data: &OpenFiles<A::Backend>,
         snapshot: Option<SnapshotFile>,
-        machine: &mut Machine<A>,
+        backend: &mut A::Backend,
     ) -> Checked<bool> {
         let Some(file) = snapshot else {
             return Ok(true);
         };
 
-        let restored =
-            snapshot::restore::<A::Storage, _>(&log.snapshots(), data, file, machine, &|| false);
+        let mut state = backend.empty_state();
+        let restored = snapshot::restore(&log.snapshots(), data, file, &mut state, &|| false);
         if let Err(error) = restored {
             let why = error.to_string();
             // Unless the machine has lost power, nothing explains this.
-            if MissingItems::in_error(&error).is_some() && !lost_power(&why) {
+            if matches!(error, LoadError::MissingParts(_)) && !lost_power(&why) {
                 return Err(crate::invariants::Violation {
                     invariant: "I25 the data files have all items of the snapshot",
                     what: format!("node {} does not start: {why}", host + 1),
@@ -395,7 +389,7 @@ impl<A: App> World<A> {
             }
 
             // After a downgrade, the snapshot may have a newer version.
-            if needs_newer_release(&error) {
+            if matches!(&error, LoadError::Io(error) if needs_newer_release(error)) {
                 self.record(Some(host), TraceEvent::Refused { why: why.clone() });
                 self.hosts[host].disk.kill();
                 self.too_old(host, &why)?;
@@ -405,9 +399,10 @@ impl<A: App> World<A> {
             return Ok(false);
         }
 
-        if let Some(hash) = machine.current_hash() {
+        if let Some(hash) = A::Backend::hash_of(&state) {
             self.checks.on_restored(host, file.last, hash)?;
         }
+        backend.install(state);
         self.hit(Mark::SnapshotRestored);
         Ok(true)
     }

@@ -3,6 +3,7 @@
 //! The node is the production code. Only its tokio tasks are replaced: the node loop (`process`),
 //! the log writer (`disk`) and the snapshot threads (`snapshots`).
 
+pub(crate) mod backend;
 pub(crate) mod database;
 pub(crate) mod disk;
 pub(crate) mod host;
@@ -12,4 +13,3 @@ pub(crate) mod process;
 pub(crate) mod requests;
 mod shutdown;
 pub(crate) mod snapshots;
-pub(crate) mod storage;

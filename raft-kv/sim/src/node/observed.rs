@@ -3,11 +3,10 @@
 use std::io;
 
 use bytes::Bytes;
-use raft_core::{Index, LogId, Term};
+use raft_core::{LogId, Term};
 use raft_kv_files::{HoldsStore, StoreImage};
 use raft_kv_store::Store;
-use raft_node_database::Proxy;
-use raft_node_machine::{ApplyError, Hosted, StateMachine, StateSnapshot, WithSessions};
+use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
 use raft_node_protocol::release::Release;
 
 /// An applied entry.
@@ -18,52 +17,6 @@ pub(crate) struct AppliedEntry {
     pub(crate) state_hash: u64,
     /// The command, if the entry has one.
     pub(crate) command: Option<Bytes>,
-}
-
-/// A state machine in a node loop, as the checks see it.
-pub(crate) trait Observable {
-    /// The state machine of the application.
-    type Inner;
-
-    fn inner(&self) -> &Self::Inner;
-
-    fn inner_mut(&mut self) -> &mut Self::Inner;
-
-    /// Returns the entries that it has applied since the last call.
-    fn take_fresh(&mut self) -> Vec<AppliedEntry>;
-
-    /// Returns the hash of the current state, if the node loop has the state.
-    fn current_hash(&self) -> Option<u64>;
-
-    /// Otherwise, returns the hashes that other threads have computed after some entries.
-    fn compared_hashes(&self) -> Vec<(Index, u64)> {
-        Vec::new()
-    }
-}
-
-/// Another thread applies the entries to a database.
-impl Observable for Proxy {
-    type Inner = Self;
-
-    fn inner(&self) -> &Self {
-        self
-    }
-
-    fn inner_mut(&mut self) -> &mut Self {
-        self
-    }
-
-    fn take_fresh(&mut self) -> Vec<AppliedEntry> {
-        Vec::new()
-    }
-
-    fn current_hash(&self) -> Option<u64> {
-        None
-    }
-
-    fn compared_hashes(&self) -> Vec<(Index, u64)> {
-        self.hashes()
-    }
 }
 
 /// Wraps a state machine and records the entries that it applies.
@@ -83,6 +36,15 @@ impl<S> Observed<S> {
         }
     }
 
+    /// Returns the entries that it has applied since the last call.
+    pub(crate) fn take_fresh(&mut self) -> Vec<AppliedEntry> {
+        std::mem::take(&mut self.fresh)
+    }
+
+    pub(crate) fn current_hash(&self) -> u64 {
+        (self.hash)(&self.inner)
+    }
+
     fn note(&mut self, at: LogId, command: Option<Bytes>) {
         let state_hash = (self.hash)(&self.inner);
         self.fresh.push(AppliedEntry {
@@ -90,26 +52,6 @@ impl<S> Observed<S> {
             state_hash,
             command,
         });
-    }
-}
-
-impl<S> Observable for Observed<S> {
-    type Inner = S;
-
-    fn inner(&self) -> &S {
-        &self.inner
-    }
-
-    fn inner_mut(&mut self) -> &mut S {
-        &mut self.inner
-    }
-
-    fn take_fresh(&mut self) -> Vec<AppliedEntry> {
-        std::mem::take(&mut self.fresh)
-    }
-
-    fn current_hash(&self) -> Option<u64> {
-        Some((self.hash)(&self.inner))
     }
 }
 
@@ -153,18 +95,6 @@ impl<S: StateMachine> StateMachine for Observed<S> {
 
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
         self.inner.restore(at, from)
-    }
-}
-
-impl<S: Hosted> Hosted for Observed<S> {
-    type Image = S::Image;
-
-    fn image(&self) -> S::Image {
-        self.inner.image()
-    }
-
-    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
-        self.inner.prefetch(commands);
     }
 }
 

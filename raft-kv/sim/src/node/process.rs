@@ -13,7 +13,7 @@ use raft_log::{Log, Reader};
 use raft_log_sim::SimDisk;
 use raft_node_replica::wire::PingMessage;
 use raft_node_replica::{
-    Action, DiskEvent, NotDone, PeerEvent, PeerMessage, ReadRequest, Replica, Storage, WriteFailure,
+    Action, Backend, DiskEvent, NotDone, PeerEvent, PeerMessage, ReadRequest, Replica, WriteFailure,
 };
 use raft_node_runtime::{Inspection, SharedHandshakePolicy};
 
@@ -23,17 +23,17 @@ use crate::event_queue::Time;
 use crate::invariants::Violation;
 use crate::network::Channel;
 use crate::network::peers::PeerLink;
-use crate::node::observed::{AppliedEntry, Observable};
+use crate::node::backend::{OpenFiles, SimBackend};
+use crate::node::observed::AppliedEntry;
 use crate::node::requests::Taken;
 use crate::node::snapshots::Snapshots;
-use crate::node::storage::OpenFiles;
 use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 
 /// What has arrived since the last round.
 pub(crate) struct Inbox<A: App> {
-    pub(crate) disk: Vec<DiskEvent<A::Storage>>,
+    pub(crate) disk: Vec<DiskEvent<A::Backend>>,
     /// Whether the process is told to stop.
     pub(crate) stop: bool,
     pub(crate) heard: Vec<PeerEvent>,
@@ -53,7 +53,7 @@ pub(crate) struct Process<A: App> {
     pub(crate) replica: AppReplica<A>,
     pub(crate) log: Log<SimDisk>,
     pub(crate) reader: Reader<SimDisk>,
-    pub(crate) snapshots: Snapshots<A::Storage>,
+    pub(crate) snapshots: Snapshots<A::Backend>,
     pub(crate) handshake: SharedHandshakePolicy,
     pub(crate) inbox: Inbox<A>,
     pub(crate) peers: BTreeMap<Channel, PeerLink>,
@@ -87,7 +87,7 @@ impl<A: App> Process<A> {
     pub(crate) fn new(
         replica: AppReplica<A>,
         log: Log<SimDisk>,
-        data: OpenFiles<A::Storage>,
+        data: OpenFiles<A::Backend>,
         disk: SimDisk,
         reader: Reader<SimDisk>,
         handshake: SharedHandshakePolicy,
@@ -138,7 +138,7 @@ impl<A: App> Process<A> {
 }
 
 /// Takes the next action of a replica. Whenever that reads the clock, the clock moves by `pace`.
-pub(crate) fn next_action<S: Storage, W, R>(
+pub(crate) fn next_action<S: Backend, W, R>(
     replica: &mut Replica<S, W, R>,
     clock: &Cell<Duration>,
     pace: Duration,
@@ -244,7 +244,7 @@ impl<A: App> World<A> {
         self.end_shutdown(host)
     }
 
-    fn on_disk_event(&mut self, host: usize, event: DiskEvent<A::Storage>) -> Checked {
+    fn on_disk_event(&mut self, host: usize, event: DiskEvent<A::Backend>) -> Checked {
         let restored = self.note_disk_event(host, &event);
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
@@ -378,7 +378,7 @@ impl<A: App> World<A> {
             return Vec::new();
         };
 
-        let fresh = process.replica.machine_mut().take_fresh();
+        let fresh = process.replica.backend_mut().take_fresh();
         let now = self.events.now();
         for entry in &fresh {
             let leader = self.checks.leader(entry.at.term);
@@ -473,7 +473,7 @@ impl<A: App> World<A> {
     pub(crate) fn carry_out_action(
         &mut self,
         host: usize,
-        action: Action<A::Storage, A::Write, A::Read>,
+        action: Action<A::Backend, A::Write, A::Read>,
     ) -> Checked {
         match action {
             Action::Send { to, message } => return self.send_message(host, to, message),
@@ -487,7 +487,6 @@ impl<A: App> World<A> {
                     .schedule_in(delay, Event::ReadDone { host, epoch, job });
             }
             Action::Work(job) => self.start_job(host, job),
-            Action::Restore { file } => self.start_restore(host, file),
             Action::CompactLog { up_to } => return self.compact_log(host, up_to),
             Action::RetireSegments => return self.retire_segments(host),
             Action::Peers(nodes) => self.update_peers(host, nodes),
@@ -575,7 +574,7 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let mut context = Context::of(&mut process.replica);
+        let mut context = Context::<A>::of(&mut process.replica);
         let mut effects = Vec::new();
         let mut sim = crate::app::Sim {
             now: self.events.now(),

@@ -8,32 +8,29 @@ use raft_kv_files::history::HistoryResult;
 use raft_kv_files::{StoreJob, StoreResult};
 use raft_log::Log;
 use raft_log_sim::SimDisk;
-use raft_node_disk::{Lane, Task, Worker};
-use raft_node_machine::StateMachine;
-use raft_node_machine::wire::SnapshotFile;
+use raft_node_disk::Worker;
 use raft_node_replica::wire::{SnapshotMessage, SnapshotProgress};
-use raft_node_replica::{DiskEvent, Exit, Received, WorkerJob, WorkerResult, Written};
+use raft_node_replica::{DiskEvent, Exit, Lane, WorkerJob, WorkerResult, Written};
 
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::Violation;
+use crate::node::backend::{OpenFiles, SimBackend};
 use crate::node::disk::lost_power;
 use crate::node::host::dir;
-use crate::node::observed::Observable;
-use crate::node::storage::{OpenFiles, SimStorage};
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 
 /// The snapshot threads of a process.
-pub(crate) struct Snapshots<S: SimStorage> {
-    worker: Worker<S, SimDisk>,
+pub(crate) struct Snapshots<S: SimBackend> {
+    worker: Worker<S::Files, SimDisk>,
     pub(crate) data: OpenFiles<S>,
-    lanes: [VecDeque<Task<S>>; 5],
+    lanes: [VecDeque<WorkerJob<S>>; 5],
     /// The leader that was last told about the progress of a transfer.
     reported_to: Option<NodeId>,
 }
 
-impl<S: SimStorage> Snapshots<S> {
+impl<S: SimBackend> Snapshots<S> {
     pub(crate) fn new(log: &Log<SimDisk>, data: OpenFiles<S>, disk: SimDisk) -> Self {
         Self {
             worker: Worker::new(log.snapshots(), data.clone(), disk, dir()),
@@ -45,28 +42,17 @@ impl<S: SimStorage> Snapshots<S> {
 }
 
 impl<A: App> World<A> {
-    pub(crate) fn start_job(&mut self, host: usize, job: WorkerJob<A::Storage>) {
-        match &job {
-            WorkerJob::Write {
-                received: Received::Parts(_),
-                ..
-            } => self.hit(Mark::ItemsFetched),
-            WorkerJob::Storage(job) => match A::Storage::store_job(job) {
+    pub(crate) fn start_job(&mut self, host: usize, job: WorkerJob<A::Backend>) {
+        if let WorkerJob::Backend { job, .. } = &job {
+            match A::Backend::store_job(job) {
+                Some(StoreJob::AddItems { .. }) => self.hit(Mark::ItemsFetched),
                 Some(StoreJob::LoadValues { .. }) => self.hit(Mark::ValuesLoaded),
                 Some(StoreJob::RemoveRetired { .. }) => self.hit(Mark::DataFilesRemoved),
                 _ => {}
-            },
-            _ => {}
+            }
         }
 
-        self.add_task(host, Task::Job(job));
-    }
-
-    pub(crate) fn start_restore(&mut self, host: usize, file: SnapshotFile) {
-        if let Some(process) = &self.hosts[host].process {
-            let machine = process.replica.machine().empty();
-            self.add_task(host, Task::Restore { file, machine });
-        }
+        self.add_task(host, job);
     }
 
     pub(crate) fn note_progress(&mut self, host: usize, leader: NodeId, message: &SnapshotMessage) {
@@ -88,11 +74,11 @@ impl<A: App> World<A> {
         let Some(process) = machine.process.as_mut().filter(|_| !machine.damaged) else {
             return Ok(());
         };
-        let Some(keeper) = process.replica.storage().history_keeper() else {
+        let Some(keeper) = process.replica.backend().history_keeper() else {
             return Ok(());
         };
-        let store = process.replica.machine().inner();
-        let Some(store) = A::store(store).filter(|_| keeper.bytes_max() == u64::MAX) else {
+        let store = process.replica.backend().key_value_store();
+        let Some(store) = store.filter(|_| keeper.bytes_max() == u64::MAX) else {
             return Ok(());
         };
 
@@ -130,7 +116,7 @@ impl<A: App> World<A> {
     }
 
     /// Adds a task to the queue of its thread.
-    pub(crate) fn add_task(&mut self, host: usize, task: Task<A::Storage>) {
+    pub(crate) fn add_task(&mut self, host: usize, task: WorkerJob<A::Backend>) {
         let lane = task.lane();
         let Some(process) = &mut self.hosts[host].process else {
             return;
@@ -147,8 +133,8 @@ impl<A: App> World<A> {
         let epoch = self.hosts[host].epoch;
         let operations = match lane {
             // These write a whole file and sync several times.
-            Lane::Take | Lane::StorageWrite => 4,
-            Lane::Send | Lane::Receive | Lane::StorageRead => 1,
+            Lane::Take | Lane::StateWrite => 4,
+            Lane::Send | Lane::Receive | Lane::StateRead => 1,
         };
 
         let delay = self.disk_time_of(host, operations);
@@ -161,7 +147,7 @@ impl<A: App> World<A> {
         let next =
             (self.process(host, epoch)).and_then(|it| it.snapshots.lanes[lane as usize].front());
         let installs_database = match next {
-            Some(Task::Job(WorkerJob::Storage(job))) => A::Storage::installs_database(job),
+            Some(WorkerJob::Backend { job, .. }) => A::Backend::installs_database(job),
             _ => false,
         };
         if installs_database {
@@ -210,26 +196,26 @@ impl<A: App> World<A> {
     pub(crate) fn note_disk_event(
         &mut self,
         host: usize,
-        event: &DiskEvent<A::Storage>,
+        event: &DiskEvent<A::Backend>,
     ) -> Option<(LogId, Option<u64>)> {
         match event {
             DiskEvent::Full(false) => self.hit(Mark::DiskFull),
             DiskEvent::Worker(WorkerResult::Taken {
                 finished: Ok(_), ..
             }) => self.hit(Mark::SnapshotTaken),
-            DiskEvent::Worker(WorkerResult::Storage(result)) => {
+            DiskEvent::Worker(WorkerResult::Backend(result)) => {
                 if let Some(StoreResult::History(HistoryResult::Received(Ok(Some(_))))) =
-                    A::Storage::store_result(result)
+                    A::Backend::store_result(result)
                 {
                     self.hit(Mark::HistoryFetched);
                 }
             }
             DiskEvent::Worker(WorkerResult::Written {
-                written: Written::Whole(..),
+                written: Written::Durable(..),
                 ..
             }) if !self.hears_leader(host) => self.hit(Mark::SnapshotRepaired),
-            DiskEvent::Worker(WorkerResult::Restored { last, machine }) => {
-                return Some((*last, machine.current_hash()));
+            DiskEvent::Worker(WorkerResult::Restored { last, state }) => {
+                return Some((*last, A::Backend::hash_of(state)));
             }
             _ => {}
         }
@@ -255,7 +241,7 @@ impl<A: App> World<A> {
 }
 
 /// Returns why a task failed, if the node continues without its result.
-fn failure<S: SimStorage>(answer: &WorkerResult<S>) -> Option<String> {
+fn failure<S: SimBackend>(answer: &WorkerResult<S>) -> Option<String> {
     // A power loss during a task shows only in the text of its error, which `run_task` checks.
     match answer {
         WorkerResult::Taken {
@@ -269,7 +255,7 @@ fn failure<S: SimStorage>(answer: &WorkerResult<S>) -> Option<String> {
             written: Written::Failed { why, .. },
             ..
         } => Some(why.clone()),
-        WorkerResult::NotTaken { cause: result, .. } | WorkerResult::Storage(result) => {
+        WorkerResult::NotTaken { cause: result, .. } | WorkerResult::Backend(result) => {
             failure_of_store(S::store_result(result)?)
         }
         _ => None,
@@ -281,7 +267,8 @@ fn failure_of_store(result: &StoreResult) -> Option<String> {
         StoreResult::LacksValues(lost) | StoreResult::ValuesLoaded(Err(lost)) => {
             Some(lost.why.clone())
         }
-        StoreResult::History(
+        StoreResult::Items(_, Err(why))
+        | StoreResult::History(
             HistoryResult::Opened(Err(why))
             | HistoryResult::Written(Err(why))
             | HistoryResult::Received(Err(why)),

@@ -14,13 +14,13 @@ use raft_core::{Config, Incarnation, Index, LogId, MemberId, Message, NodeId, Ro
 use raft_kv_sim::scripted::{ScriptedNode, Stop};
 use raft_log::{OpenError, Options};
 use raft_log_sim::{Fault, Keep, SimDisk};
-use raft_node_disk::{DirectoryError, open_with};
-use raft_node_machine::{ApplyError, Hosted, StateMachine, StateSnapshot};
+use raft_node_disk::{DirectoryError, MemoryFiles, open_with};
+use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
 use raft_node_protocol::release::Release;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{
-    Action, Exit, Fatal, Freshness, InMemory, Notice, Origin, PeerEvent, PeerMessage, ReadRequest,
-    Replica, ReplicaConfig, WorkerJob, WriteFailure,
+    Action, Exit, Fatal, Freshness, MemoryBackend, Notice, Origin, PeerEvent, PeerMessage,
+    ReadRequest, Replica, ReplicaConfig, WorkerJob, WriteFailure,
 };
 
 pub const ELECTION_TICKS: u32 = 10;
@@ -46,14 +46,6 @@ impl PartialEq for Tally {
 fn raises(command: &[u8]) -> Option<u16> {
     let text = std::str::from_utf8(command).ok()?;
     text.strip_prefix("raise ")?.parse().ok()
-}
-
-impl Hosted for Tally {
-    type Image = StateSnapshot;
-
-    fn image(&self) -> StateSnapshot {
-        self.snapshot()
-    }
 }
 
 impl StateMachine for Tally {
@@ -106,8 +98,8 @@ impl StateMachine for Tally {
     }
 }
 
-pub type TestReplica = Replica<InMemory<Tally>, u64, u64>;
-pub type Live = ScriptedNode<InMemory<Tally>, u64, u64>;
+pub type TestReplica = Replica<MemoryBackend<Tally>, u64, u64>;
+pub type Live = ScriptedNode<MemoryFiles<Tally>, u64, u64>;
 
 /// The outcome of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -303,6 +295,10 @@ impl World {
         host.fatal = None;
         host.peers.clear();
 
+        let version_max = self.version_max.get(&node).copied().unwrap_or_default();
+        let machine = Tally(Vec::new(), version_max, 0);
+        let backend = MemoryBackend { machine };
+
         let options = Options {
             segment_bytes: 4096,
             record_bytes_max: 1024,
@@ -313,7 +309,14 @@ impl World {
             host.lives += 1;
             Incarnation(node * 1000 + host.lives)
         };
-        let opened = open_with(host.disk.clone(), dir(), node, options, (), incarnation);
+        let opened = open_with(
+            host.disk.clone(),
+            dir(),
+            node,
+            options,
+            &backend,
+            incarnation,
+        );
         let mut directory = opened.map_err(|error| match error {
             DirectoryError::Open {
                 source: OpenError::Io(_),
@@ -331,10 +334,8 @@ impl World {
         } else {
             Origin::Bootstrap(host.initial_members.clone())
         };
-        let version_max = self.version_max.get(&node).copied().unwrap_or_default();
-        let machine = Tally(Vec::new(), version_max, 0);
         let config = self.config.clone();
-        let live = Live::start(directory, origin, config, machine, InMemory::default());
+        let live = Live::start(directory, origin, config, backend);
         host.live = Some(live.map_err(|error| Refusal::Other(error.to_string()))?);
         Ok(())
     }
@@ -493,7 +494,7 @@ impl World {
         &mut self,
         node: u64,
         replica: &TestReplica,
-        action: Action<InMemory<Tally>, u64, u64>,
+        action: Action<MemoryBackend<Tally>, u64, u64>,
     ) {
         match action {
             Action::Send { to, message } => self.post(replica.identity().member, to, &message),
@@ -504,7 +505,7 @@ impl World {
             Action::Written { waiter, at, .. } => self.answer(waiter, Answer::Written(at)),
             Action::WriteFailed { waiter, why } => self.answer(waiter, Answer::WriteFailed(why)),
             Action::ReadReady(waiter) => {
-                self.answer(waiter, Answer::Read(replica.machine().0.len()));
+                self.answer(waiter, Answer::Read(replica.backend().machine.0.len()));
             }
             Action::ReadFailed { waiter, .. } => self.answer(waiter, Answer::ReadFailed),
             Action::Changed { id, outcome } => self.changes.push((node, id, outcome)),
@@ -633,7 +634,9 @@ impl World {
         let states: Vec<(u64, &Tally)> = self
             .hosts
             .iter()
-            .filter_map(|(node, host)| Some((*node, host.live.as_ref()?.replica.machine())))
+            .filter_map(|(node, host)| {
+                Some((*node, &host.live.as_ref()?.replica.backend().machine))
+            })
             .collect();
         let longest = &states
             .iter()

@@ -8,7 +8,6 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use raft_kv_api::{counted, escape_json};
-use raft_kv_files::StoreStorage;
 use raft_kv_store::ItemIds;
 use raft_log::inspect::{InspectError, Inspection, Verified};
 use raft_log::{OpenError, OsFiles, OwnedRecord, Position, ReadError};
@@ -139,13 +138,15 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     let inspection = open(&flags.dir)?;
     let format = flags.output;
 
-    let (line, log) = match inspection.verify().map(|mut verified| node(&mut verified)) {
+    let (line, findings) = match inspection
+        .verify()
+        .map(|mut verified| node(&mut verified, &inspection, &flags.dir))
+    {
         Ok(Ok(found)) => found,
         Ok(Err(message)) => return refused(format, true, message, json!({ "code": "not_a_node" })),
         Err(error) => return unreadable(format, &inspection, &flags.dir, &error),
     };
 
-    let findings = Findings::of::<StoreStorage>(&inspection, &flags.dir, Ok(&log));
     let Some(first) = findings.files.first() else {
         return printed(line.print(&mut io::stdout().lock(), format));
     };
@@ -168,7 +169,12 @@ fn unreadable(
         return refused(format, false, error.to_string(), damage(error));
     }
 
-    let findings = Findings::of::<StoreStorage>(inspection, dir, Err(error));
+    let findings = Findings::of(
+        inspection,
+        dir,
+        Err(error),
+        raft_kv_files::verify(dir, None),
+    );
     damaged(format, &findings, damage(error))
 }
 
@@ -226,8 +232,12 @@ fn damage(error: &OpenError) -> Value {
     }
 }
 
-/// Checks an intact log like `serve`, and returns the summary.
-fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog<ItemIds>), String> {
+/// Checks an intact log like `serve`, and then the other files. Returns the summary too.
+fn node(
+    verified: &mut Verified<OsFiles>,
+    inspection: &Inspection,
+    dir: &Path,
+) -> Result<(Line, Findings), String> {
     if is_foreign(&verified.identity) {
         let identity = foreign(&verified.identity);
         return Err(format!(
@@ -252,14 +262,14 @@ fn node(verified: &mut Verified<OsFiles>) -> Result<(Line, IntactLog<ItemIds>), 
     })?;
 
     let log = IntactLog {
-        incarnation: identity.incarnation,
-        parts: ids,
         // A node writes the file some time after it has applied the first entry.
         has_members: recovery.clean && disk.as_ref().is_some_and(|it| it.hard_state.commit.0 > 2),
         has_one_voter: disk.as_ref().is_some_and(FormedDisk::has_one_voter),
     };
 
-    Ok((summary(verified, &identity, disk), log))
+    let of_store = raft_kv_files::verify(dir, Some((identity.incarnation, ids.as_ref())));
+    let findings = Findings::of(inspection, dir, Ok(&log), of_store);
+    Ok((summary(verified, &identity, disk), findings))
 }
 
 /// The line that describes the intact log of a node.

@@ -40,16 +40,17 @@ pub struct ValuesInFile {
 }
 
 impl ValuesInFile {
-    /// `reader` reads the content of `file` from its start. Use only the returned reader from now
+    /// `reader` reads the content of `file` at `offset`. Use only the returned reader from now
     /// on, without a buffer around it.
     pub fn new(
         file: Arc<dyn ValueFile>,
         reader: impl io::Read,
+        offset: u64,
         memory_bytes: u64,
     ) -> (Self, impl io::Read) {
         let values = Self {
             file,
-            position: Arc::default(),
+            position: Arc::new(offset.into()),
             memory_left: memory_bytes,
         };
         let position = values.position.clone();

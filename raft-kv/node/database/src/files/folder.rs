@@ -24,7 +24,7 @@ pub const DATABASE_DIR: &str = "database";
 #[derive(Clone, Debug)]
 pub(super) struct Folder<F> {
     pub(super) files: F,
-    data_dir: PathBuf,
+    pub(super) data_dir: PathBuf,
     pub(super) current: PathBuf,
     pub(super) staged: PathBuf,
     complete: PathBuf,

@@ -8,20 +8,18 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use raft_core::{ClusterId, Incarnation, LogId};
+use raft_core::{ClusterId, Incarnation, Index, LogId};
 use raft_log::{FileHandle, Files};
-use raft_node_disk::{Lane, Progress, StorageFiles};
-use raft_node_machine::StateMachine;
-use raft_node_protocol::{DISK_IS_FULL, FileKind};
-use raft_node_replica::FoundDamage;
+use raft_node_disk::{
+    BackendFiles, CheckDepth, DirectoryError, LoadError, StateReader, StateSource,
+};
+use raft_node_replica::FormedDisk;
 use tracing::{info, warn};
 
-use crate::backup::{CHUNK_BYTES, read_file_list};
+use crate::backup::{CHUNK_BYTES, read_file_list, read_reference};
 use crate::engine::Failure;
 use crate::records::Position;
-use crate::storage::Done;
-use crate::{DatabaseStorage, Fault, Host, Job, JobResult, Proxy};
+use crate::{DatabaseBackend, Fault, Host};
 pub use folder::DATABASE_DIR;
 use folder::Folder;
 pub use worker::DatabaseWorker;
@@ -35,7 +33,7 @@ pub struct DatabaseFiles<F> {
 
 impl<F: Files> DatabaseFiles<F> {
     /// Opens the database, or creates it. `cluster` is the one that the log belongs to.
-    fn open(&self, cluster: Option<ClusterId>) -> Result<Position, Failure> {
+    fn open_database(&self, cluster: Option<ClusterId>) -> Result<Position, Failure> {
         let Self { folder, host } = self;
         let open = || {
             self.finish_replacement()?;
@@ -93,106 +91,72 @@ impl<F: Files> DatabaseFiles<F> {
     }
 }
 
-impl StorageFiles for DatabaseStorage {
-    type FileConfig = Arc<Host>;
-    type Open<F: Files> = DatabaseFiles<F>;
-    type Worker<F: Files> = DatabaseWorker<F>;
-    type PartList = ();
-    type Expected = ();
+impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
+    type Backend = DatabaseBackend;
+    type Worker = DatabaseWorker<F>;
 
-    const WRITE_NAME: &'static str = "database";
-    const READ_NAME: &'static str = "database-scan";
-
-    // Starting.
-
-    fn open<F: Files>(
+    /// The database itself is opened when it is known which cluster it must belong to.
+    fn open(
         files: F,
         dir: &Path,
         _: Incarnation,
-        host: Arc<Host>,
-    ) -> Result<DatabaseFiles<F>, raft_log::Failure> {
-        let folder = Folder::new(files, dir);
-        Ok(DatabaseFiles { folder, host })
+        backend: &DatabaseBackend,
+    ) -> Result<Self, raft_log::Failure> {
+        Ok(Self {
+            folder: Folder::new(files, dir),
+            host: backend.host.clone(),
+        })
     }
 
-    fn start<F: Files>(data: &DatabaseFiles<F>, cluster: Option<ClusterId>) -> io::Result<()> {
-        match data.open(cluster) {
+    fn load(&self, from: StateReader<'_, F>, last: &mut Index) -> Result<(), LoadError> {
+        match from.source {
+            StateSource::Snapshot { .. } => read_reference(from.last, from.content)?,
+            StateSource::Backup { .. } => self
+                .restore(from.last, from.content)
+                .map_err(io::Error::from)?,
+        }
+        *last = from.last.index;
+        Ok(())
+    }
+
+    fn attach(
+        &self,
+        backend: &mut DatabaseBackend,
+        log: Option<&FormedDisk>,
+    ) -> Result<(), DirectoryError> {
+        match self.open_database(log.map(|log| log.cluster)) {
             Ok(Position { applied, .. }) => info!(%applied, "database opened"),
-            Err(failure) if failure.fault == Fault::Other => return Err(failure.into()),
+            Err(failure) if failure.fault == Fault::Other => {
+                return Err(DirectoryError::OtherState {
+                    dir: self.folder.data_dir.clone(),
+                    source: failure.into(),
+                });
+            }
             // The log runs meanwhile. The node waits for space, or fetches another database.
             Err(failure) => warn!("{}", failure.why),
         }
+
+        backend.set_position(self.host.position());
         Ok(())
     }
-
-    fn attach<F: Files>(&mut self, data: &DatabaseFiles<F>) {
-        self.set_position(data.host.position());
-    }
-
-    /// Such a snapshot belongs to another program, so the proxy will refuse it.
-    fn decode_parts(_: Bytes) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn read_restored_state<F: Files>(
-        data: &DatabaseFiles<F>,
-        at: LogId,
-        from: &mut dyn Read,
-        proxy: &mut Proxy,
-    ) -> io::Result<()> {
-        data.restore(at, from)?;
-        proxy.skip(at);
-        Ok(())
-    }
-
-    // Jobs.
-
-    fn lane(Job(work): &Job) -> Lane {
-        work.lane()
-    }
-
-    fn outcome(JobResult(done): &JobResult) -> Option<Result<(), String>> {
-        match done {
-            Done::Synced(Err(failure)) | Done::Opened(Err(failure)) | Done::Step(Err(failure)) => {
-                Some(Err(failure.why.clone()))
-            }
-            Done::Synced(Ok(_)) | Done::Opened(Ok(_)) | Done::Step(Ok(_)) => Some(Ok(())),
-            Done::Applied(_) | Done::NotApplied { .. } | Done::Hashed(_) | Done::Offered(_) => None,
-        }
-    }
-
-    // Checks.
-
-    fn expected(&self) {}
 
     /// The scan does not keep to the pace of the check. While it runs, most engines cannot reuse
     /// the space of old pages.
-    fn check_files<F: Files>(data: &DatabaseFiles<F>, (): &(), progress: &mut dyn Progress) {
-        let host = &data.host;
-        let scanned = host
-            .begin_scan()
-            .and_then(|scan| host.finish_scan(scan, &|| false));
-        match scanned {
+    fn check(&self, (): &(), depth: CheckDepth<'_>) {
+        // Only the engine knows which names it needs.
+        let CheckDepth::Content(progress) = depth else {
+            return;
+        };
+
+        let scan = self.host.begin_scan();
+        match scan.and_then(|scan| self.host.finish_scan(scan, &|| false)) {
             Ok(_) => progress.add_files(1),
-            // The storage learns of damage from the host.
+            // The backend learns of damage from the host.
             Err(failure) => warn!(error = failure.why, "cannot check the database"),
         }
     }
 
-    /// This line raises the alarm NOSPACE, as a full disk of the log does.
-    fn file_problem(&self) -> Option<String> {
-        self.is_full().then(|| DISK_IS_FULL.to_owned())
-    }
-
-    fn damaged_files(&self) -> Vec<FoundDamage> {
-        let found = |why| {
-            let what = format!("the directory `{DATABASE_DIR}`: {why}");
-            FoundDamage::new(FileKind::Database, Path::new(DATABASE_DIR), what)
-        };
-        self.damage().map(found).into_iter().collect()
-    }
-
-    fn is_repaired(&self, _: &FoundDamage) -> bool {
-        self.damage().is_none()
+    fn worker(&self) -> DatabaseWorker<F> {
+        DatabaseWorker::new(self.clone())
     }
 }

@@ -1,6 +1,6 @@
-//! Does the jobs of the storage.
+//! Does the jobs of the backend.
 
-use std::io::{self, ErrorKind};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -8,23 +8,23 @@ use bytes::Bytes;
 use raft_core::{ClusterId, Entries, Index};
 use raft_log::{Files, FinishedSnapshot, Snapshots};
 use raft_node_disk::snapshot::write_draft;
-use raft_node_disk::{PartReceiver, StorageWorker, TakeError};
-use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
+use raft_node_disk::{BackendWorker, TakeError};
+use raft_node_machine::wire::{SnapshotFile, encode_snapshot_head};
 use raft_node_replica::fetch::pack;
-use raft_node_replica::wire::{BlockId, FetchRequest};
-use raft_node_replica::{Fatal, Garbage, WorkerResult};
+use raft_node_replica::wire::FetchRequest;
+use raft_node_replica::{Fatal, SnapshotRequest, WorkerResult};
 use tracing::{info, warn};
 
 use super::DatabaseFiles;
 use super::staging::{Staging, Survey};
+use crate::backend::{Done, Offered, Readable, Step, StepDone, Work};
 use crate::backup::write_reference;
 use crate::engine::Failure;
 use crate::host::PendingScan;
 use crate::manifest::{Manifest, hash};
 use crate::objects::{Offer, PIECE_BYTES};
 use crate::records::Position;
-use crate::storage::{Done, Offered, Readable, Step, StepDone, Work};
-use crate::{DatabaseStorage, Fault, Job, JobResult, Object};
+use crate::{DatabaseBackend, Fault, Job, JobResult, Object};
 
 /// Works on the database, on one thread. The database is closed when any worker is dropped.
 pub struct DatabaseWorker<F: Files> {
@@ -35,6 +35,14 @@ pub struct DatabaseWorker<F: Files> {
 }
 
 impl<F: Files> DatabaseWorker<F> {
+    pub(super) fn new(data: DatabaseFiles<F>) -> Self {
+        Self {
+            data,
+            survey: None,
+            staging: None,
+        }
+    }
+
     fn work(&mut self, work: Work, is_cancelled: &dyn Fn() -> bool) -> Result<Option<Done>, Fatal> {
         Ok(Some(match work {
             Work::Apply {
@@ -89,7 +97,7 @@ impl<F: Files> DatabaseWorker<F> {
     }
 
     fn open(&mut self, cluster: ClusterId) -> Result<Result<Position, Failure>, Fatal> {
-        let opened = unless_fatal(self.data.open(Some(cluster)))?;
+        let opened = unless_fatal(self.data.open_database(Some(cluster)))?;
         if opened.as_ref().is_err_and(|it| it.fault == Fault::Full) {
             self.remove_staged();
         }
@@ -231,7 +239,7 @@ impl<F: Files> DatabaseWorker<F> {
         drop(store);
 
         self.data.replace_by_staged()?;
-        let position = self.data.open(Some(cluster))?;
+        let position = self.data.open_database(Some(cluster))?;
         info!(applied = %position.applied, "database replaced");
         Ok(position)
     }
@@ -266,34 +274,23 @@ fn unless_fatal<T>(result: Result<T, Failure>) -> Result<Result<T, Failure>, Fat
     }
 }
 
-impl<F: Files> StorageWorker<DatabaseStorage, F> for DatabaseWorker<F> {
-    type Held = ();
-
-    fn new(data: DatabaseFiles<F>) -> Self {
-        Self {
-            data,
-            survey: None,
-            staging: None,
-        }
-    }
-
+impl<F: Files> BackendWorker<DatabaseBackend, F> for DatabaseWorker<F> {
     fn run(
         &mut self,
         Job(work): Job,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Option<WorkerResult<DatabaseStorage>> {
+    ) -> Option<WorkerResult<DatabaseBackend>> {
         match self.work(work, is_cancelled) {
-            Ok(done) => Some(WorkerResult::Storage(JobResult(done?))),
+            Ok(done) => Some(WorkerResult::Backend(JobResult(done?))),
             Err(fatal) => Some(WorkerResult::Fatal(fatal)),
         }
     }
 
-    fn take(
+    fn write_snapshot(
         &self,
         snapshots: &Snapshots<F>,
-        head: &SnapshotHead,
+        SnapshotRequest { head, .. }: &SnapshotRequest,
         (): (),
-        _: Garbage,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<FinishedSnapshot, TakeError<JobResult>> {
         // After the compaction, only the database has these entries.
@@ -309,14 +306,10 @@ impl<F: Files> StorageWorker<DatabaseStorage, F> for DatabaseWorker<F> {
         finished.map_err(TakeError::Io)
     }
 
-    fn hold(&self) {}
+    /// Any newer image serves a snapshot too.
+    fn hold(&mut self, _: &BTreeSet<SnapshotFile>) {}
 
-    fn read<'a>(
-        &self,
-        request: &FetchRequest,
-        Object(object): Object,
-        _: impl Iterator<Item = &'a ()>,
-    ) -> Bytes {
+    fn read_blocks(&self, request: &FetchRequest, Object(object): Object) -> Bytes {
         pack(request, |block, out| match &object {
             Readable::Answer(answer) => {
                 out.extend(answer.encode());
@@ -329,16 +322,6 @@ impl<F: Files> StorageWorker<DatabaseStorage, F> for DatabaseWorker<F> {
             }
             Readable::Blocks(offered) => read_block(offered, block.major, out),
         })
-    }
-
-    fn receive(
-        &self,
-        (): &(),
-        _: Option<&()>,
-        _: &dyn Fn() -> bool,
-    ) -> io::Result<(Box<dyn PartReceiver>, Vec<BlockId>)> {
-        let what = "it holds the state of another program";
-        Err(io::Error::new(ErrorKind::Unsupported, what))
     }
 }
 

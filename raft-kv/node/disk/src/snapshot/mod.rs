@@ -9,12 +9,11 @@ use std::io::{self, Read, Write};
 
 use raft_core::LogId;
 use raft_log::{Files, SnapshotWriter, Snapshots};
-use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotFile, SnapshotHead};
 use raft_node_replica::convert::snapshot_id;
-use raft_node_replica::panic_message;
+use raft_node_replica::{Backend, panic_message};
 
-use crate::StorageFiles;
+use crate::{BackendFiles, LoadError, StateReader, StateSource};
 pub(crate) use receive::Receiver;
 
 /// Creates the snapshot at an entry, and lets a function write its payload. The file has its space
@@ -85,14 +84,6 @@ pub fn read_head<F: Files>(
     check_head(wire::read_snapshot_head(&mut reader)?, file)
 }
 
-/// Reads everything of a snapshot that comes before the state.
-fn read_head_and_parts<S: StorageFiles>(
-    from: &mut dyn Read,
-) -> io::Result<(SnapshotHead, Option<S::PartList>)> {
-    let (head, list) = wire::read_head_and_ids(from)?;
-    Ok((head, list.map(S::decode_parts).transpose()?))
-}
-
 fn check_head(head: SnapshotHead, file: SnapshotFile) -> io::Result<SnapshotHead> {
     if head.snapshot.last == file.last {
         return Ok(head);
@@ -106,42 +97,47 @@ fn check_head(head: SnapshotHead, file: SnapshotFile) -> io::Result<SnapshotHead
 }
 
 /// Turns a panic of the state machine into an error, so that the thread survives it.
-pub(crate) fn catch_panic<T>(run: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn catch_panic<E: From<io::Error>>(
+    run: impl FnOnce() -> Result<(), E>,
+) -> Result<(), E> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let message = panic_message(&*panic);
-        Err(io::Error::other(format!(
-            "the state machine panicked: {message}"
-        )))
+        Err(io::Error::other(format!("the state machine panicked: {message}")).into())
     })
 }
 
-/// Restores a snapshot into a state machine that has applied nothing. This verifies the whole file.
-pub fn restore<S: StorageFiles, F: Files>(
+/// Reads a snapshot into an empty state. This verifies the whole file.
+pub fn restore<D: BackendFiles<F>, F: Files>(
     snapshots: &Snapshots<F>,
-    data: &S::Open<F>,
+    data: &D,
     file: SnapshotFile,
-    machine: &mut S::Machine,
+    state: &mut <D::Backend as Backend>::State,
     is_cancelled: &dyn Fn() -> bool,
-) -> io::Result<()> {
+) -> Result<(), LoadError> {
     let mut reader = snapshots
         .open(&snapshot_id(file))
         .map_err(io::Error::other)?;
-    let (head, parts) = read_head_and_parts::<S>(&mut reader)?;
+    let (head, parts) = wire::read_head_and_ids(&mut reader)?;
     check_head(head, file)?;
-    S::prepare_restore(data, file, parts, machine, is_cancelled)?;
 
     let watched = Cancellable {
         inner: reader,
         is_cancelled,
     };
     let mut reader = io::BufReader::with_capacity(64 << 10, watched);
-    catch_panic(|| machine.restore(file.last, &mut reader))?;
+    let from = StateReader {
+        last: file.last,
+        content: &mut reader,
+        source: StateSource::Snapshot { parts },
+        is_cancelled,
+    };
+    catch_panic(|| data.load(from, state))?;
 
     // The rest would be missing in the state, so this node would differ from the others.
     let left = io::copy(&mut reader.by_ref().take(1), &mut io::sink())?;
     if left > 0 {
         let what = "the state machine did not read its whole snapshot";
-        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, what).into());
     }
     Ok(())
 }

@@ -57,19 +57,6 @@ pub struct Sessions<S> {
     changes: OnceLock<broadcast::Sender<AppliedCommand>>,
 }
 
-/// A state machine with its sessions, as a node runs it.
-pub trait WithSessions: Hosted<Output = EntryReply> {
-    /// How many sessions are open.
-    fn session_count(&self) -> usize;
-
-    /// Hashes of the state after some of the last entries, ascending.
-    fn hashes(&self) -> Vec<(Index, u64)>;
-
-    /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
-    /// replies may contain values that were deleted long ago.
-    fn backup(&self) -> Self::Image;
-}
-
 /// A command that the state machine has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedCommand {
@@ -96,7 +83,7 @@ pub struct SessionSettings {
     /// Default 10,000.
     pub sessions_max: u64,
     /// How far a command's number may be ahead of the oldest one that the client has no reply to. A
-    /// session keeps at most this many replies. Default 1024.
+    /// session keeps at most this many replies. Default 4,096.
     pub outstanding_max: u64,
     /// The most bytes of replies that one session keeps. A larger reply is sent once, and a retry
     /// gets [`SessionReply::Forgotten`]. Default 2 MiB, so that one of the largest value fits.
@@ -205,6 +192,19 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         whole_hash(self.applied, self.table.hash(), self.machine.state_hash())
     }
 
+    /// Hashes of the state after some of the last entries, ascending. If the state machine has a
+    /// cheap hash, the last one is of the state as it is.
+    #[must_use]
+    pub fn hashes(&self) -> Vec<(Index, u64)> {
+        let mut hashes: BTreeMap<Index, u64> = self.compared.get().copied().into_iter().collect();
+        // Without a cheap hash, there are only those of comparisons.
+        if self.machine.state_hash() != 0 {
+            hashes.extend(self.recent_hashes.iter().copied());
+            hashes.insert(self.applied, self.state_hash());
+        }
+        hashes.into_iter().collect()
+    }
+
     /// Hashes the state for a comparison. This may take long, so a thread does it.
     fn hash_for_comparison(&mut self) {
         if self.machine.state_hash() != 0 {
@@ -253,6 +253,19 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         self.recent_hashes.clear();
         self.compared = Arc::default();
         image::read_tag(from, S::SNAPSHOT_TAG)
+    }
+
+    /// A cheap copy of the whole state, for a snapshot.
+    #[must_use]
+    pub fn image(&self) -> SessionsImage<S::Image> {
+        self.image_with(self.table.clone())
+    }
+
+    /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
+    /// replies may contain values that were deleted long ago.
+    #[must_use]
+    pub fn backup(&self) -> SessionsImage<S::Image> {
+        self.image_with(Table::new(self.table.settings()))
     }
 
     fn image_with(&self, table: Table) -> SessionsImage<S::Image> {
@@ -462,40 +475,6 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
         self.restore_sessions(at, from)?;
         self.machine.restore(at, from)
-    }
-}
-
-impl<S: Hosted<Output = Encoded>> Hosted for Sessions<S> {
-    type Image = SessionsImage<S::Image>;
-
-    fn image(&self) -> Self::Image {
-        self.image_with(self.table.clone())
-    }
-
-    fn prefetch(&self, commands: &mut dyn Iterator<Item = &[u8]>) {
-        self.machine
-            .prefetch(&mut commands.filter_map(wire::operation_in));
-    }
-}
-
-impl<S: Hosted<Output = Encoded>> WithSessions for Sessions<S> {
-    fn session_count(&self) -> usize {
-        self.table.len()
-    }
-
-    /// If the state machine has a cheap hash, the last one is of the state as it is.
-    fn hashes(&self) -> Vec<(Index, u64)> {
-        let mut hashes: BTreeMap<Index, u64> = self.compared.get().copied().into_iter().collect();
-        // Without a cheap hash, there are only those of comparisons.
-        if self.machine.state_hash() != 0 {
-            hashes.extend(self.recent_hashes.iter().copied());
-            hashes.insert(self.applied, self.state_hash());
-        }
-        hashes.into_iter().collect()
-    }
-
-    fn backup(&self) -> Self::Image {
-        self.image_with(Table::new(self.table.settings()))
     }
 }
 

@@ -48,7 +48,7 @@ impl Damage {
             // This also writes both copies of the superblock.
             (FileKind::Superblock, _) => self.retire_segments(local, out),
             (FileKind::Members, _) => record_members_again(local, out),
-            // The storage knows the damage of its files.
+            // The backend knows the damage of its files.
             _ => {}
         }
     }

@@ -1,5 +1,5 @@
 //! Defragmentation frees the disk space of everything that is compacted, at once. Without it, a
-//! node keeps some garbage in the files of its storage, because removing all of it costs more.
+//! node keeps some garbage in the files of its backend, because removing all of it costs more.
 
 use raft_core::Index;
 

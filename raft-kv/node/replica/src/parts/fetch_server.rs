@@ -9,7 +9,7 @@ use raft_node_machine::wire::SnapshotFile;
 use super::{LocalNode, Outbox};
 use crate::objects::Object;
 use crate::wire::{BlockId, FetchRequest, FetchRequestId, FetchResponse};
-use crate::{Storage, WorkerJob};
+use crate::{Backend, WorkerJob};
 
 /// The most requests of one member that wait for the disk: two full windows. It repeats those beyond.
 const QUEUED_MAX: usize = 128;
@@ -29,8 +29,8 @@ pub enum ObjectToRead<O> {
     Inventory {
         log_end: LogEnd,
     },
-    /// An object of the storage.
-    Storage(O),
+    /// An object of the backend.
+    Backend(O),
     /// This node has no such object.
     Unknown,
 }
@@ -53,14 +53,13 @@ type Subject = (Bytes, Option<BlockId>);
 
 impl FetchServer {
     /// Lets a thread read the blocks that a member asks for. That may be this node.
-    pub(crate) fn respond<S: Storage>(
+    pub(crate) fn respond<B: Backend>(
         &mut self,
         to: MemberId,
         request: FetchRequest,
-        storage: &mut S,
-        machine: &S::Machine,
+        backend: &mut B,
         local: &LocalNode,
-        out: &mut impl Outbox<Storage = S>,
+        out: &mut impl Outbox<Backend = B>,
     ) {
         // A member repeats a request that takes long. The response to the first one still counts.
         let subject = (request.object.clone(), request.blocks.first().copied());
@@ -69,7 +68,7 @@ impl FetchServer {
         if self.queued.get(&to.node).is_some_and(is_busy) {
             return;
         }
-        let Some(object) = object_to_read(&request.object, storage, machine, local) else {
+        let Some(object) = object_to_read(&request.object, backend, local) else {
             return;
         };
 
@@ -104,15 +103,14 @@ impl FetchServer {
 }
 
 /// None if the node cannot tell now whether it has blocks of the object.
-fn object_to_read<S: Storage>(
+fn object_to_read<B: Backend>(
     name: &[u8],
-    storage: &mut S,
-    machine: &S::Machine,
+    backend: &mut B,
     local: &LocalNode,
-) -> Option<ObjectToRead<S::Object>> {
+) -> Option<ObjectToRead<B::Object>> {
     let raft = local.raft()?;
     let Some(object) = Object::with_name(name) else {
-        return storage.object_to_read(name, machine);
+        return backend.object(name);
     };
 
     // A scan of the log is only for repairs without a leader. A leader disturbs clients less.
@@ -140,7 +138,6 @@ fn object_to_read<S: Storage>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::InMemory;
     use crate::parts::testing::{Actions, Cluster, Probe, file, member, node};
 
     const ID: FetchRequestId = FetchRequestId { boot: 1, number: 0 };
@@ -154,14 +151,7 @@ mod tests {
             bytes_max: 100,
         };
         let mut out = Actions::new();
-        server.respond(
-            member(3),
-            request,
-            &mut InMemory::default(),
-            &Probe::default(),
-            local,
-            &mut out,
-        );
+        server.respond(member(3), request, &mut Probe::backend(), local, &mut out);
         !out.is_empty()
     }
 

@@ -62,8 +62,14 @@ pub(crate) struct LocalNode {
     pub(crate) stopped: bool,
     /// Whether clients cannot connect.
     pub(crate) is_port_unusable: bool,
-    /// Whether the storage cannot serve them.
-    pub(crate) is_storage_unusable: bool,
+    /// Whether the backend cannot serve them.
+    pub(crate) is_backend_unusable: bool,
+    /// Whether the backend has been asked for a snapshot that has no result yet.
+    pub(crate) is_taking_snapshot: bool,
+    /// Whether the disk has no space for the log.
+    pub(crate) is_log_full: bool,
+    /// Whether a received snapshot has found no space, and the backend has not learned that yet.
+    pub(crate) snapshot_lacked_space: bool,
 }
 
 impl LocalNode {
@@ -85,7 +91,10 @@ impl LocalNode {
             leaderless_ticks: 0,
             stopped: false,
             is_port_unusable: false,
-            is_storage_unusable: false,
+            is_backend_unusable: false,
+            is_taking_snapshot: false,
+            is_log_full: false,
+            snapshot_lacked_space: false,
         }
     }
 
@@ -124,7 +133,7 @@ impl LocalNode {
 
     /// Tells the core whether clients cannot use this node, for either reason.
     pub(crate) fn report_unusable(&mut self) {
-        let is_unusable = self.is_port_unusable || self.is_storage_unusable;
+        let is_unusable = self.is_port_unusable || self.is_backend_unusable;
         if let Some(core) = self.raft_mut() {
             core.set_unusable(is_unusable);
         }

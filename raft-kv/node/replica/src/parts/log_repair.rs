@@ -12,9 +12,10 @@ use bytes::Buf;
 use raft_core::{Entry, LogId, MemberId, NodeId, Raft};
 use raft_node_machine::wire::decode_payload;
 
-use super::snapshot_transfer::{NotReceived, Receiver};
+use super::snapshot_transfer::Receiver;
 use super::snapshots::Snapshots;
 use super::{LocalNode, Outbox};
+use crate::NotReceived;
 use crate::fetch::{Block, Download};
 use crate::objects::Object;
 use crate::route::{Inventories, OwnLog, Route};

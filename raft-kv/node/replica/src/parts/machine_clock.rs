@@ -4,9 +4,9 @@
 //! So this time counts only when the leader takes requests again, and then only a small part of it.
 
 use raft_core::RoleName;
-use raft_node_machine::StateMachine;
 
 use super::LocalNode;
+use crate::Backend;
 use crate::ticks::TICK;
 
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl MachineClock {
     pub(crate) fn tick(
         &mut self,
         elapsed_ticks: u32,
-        machine: &mut impl StateMachine,
+        backend: &mut impl Backend,
         local: &mut LocalNode,
     ) {
         self.ticks = self.ticks.saturating_add(elapsed_ticks);
@@ -44,7 +44,7 @@ impl MachineClock {
         let term = local.term();
         let leads = local.role() == RoleName::Leader && local.applied_term == term;
 
-        let commands = machine.tick(leads.then_some(term), elapsed_ms);
+        let commands = backend.tick(leads.then_some(term), elapsed_ms);
         if let Some(core) = local.raft_mut()
             && !commands.is_empty()
         {
@@ -64,14 +64,14 @@ mod tests {
         let mut cluster = Cluster::new();
         let local = cluster.leader();
         let mut clock = MachineClock::default();
-        let mut machine = Probe::default();
+        let mut backend = Probe::backend();
 
         for (takes_requests, ticks) in [(true, 3), (false, 500), (true, 1), (true, 1)] {
             clock.note_round(takes_requests);
-            clock.tick(ticks, &mut machine, local);
+            clock.tick(ticks, &mut backend, local);
         }
         assert_eq!(
-            machine.ticks,
+            backend.machine.ticks,
             [30, 100, 10].map(|ms| (Some(local.term()), ms))
         );
     }
@@ -82,10 +82,10 @@ mod tests {
         let local = cluster.leader();
         local.applied_term = raft_core::Term::ZERO;
         let mut clock = MachineClock::default();
-        let mut machine = Probe::default();
+        let mut backend = Probe::backend();
 
         clock.note_round(true);
-        clock.tick(1, &mut machine, local);
-        assert_eq!(machine.ticks, [(None, 10)]);
+        clock.tick(1, &mut backend, local);
+        assert_eq!(backend.machine.ticks, [(None, 10)]);
     }
 }

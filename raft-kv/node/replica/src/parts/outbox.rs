@@ -4,17 +4,17 @@ use std::collections::VecDeque;
 
 use raft_core::{Envelope, NodeId};
 
-use crate::{Action, Notice, PeerMessage, Storage, WorkerJob};
+use crate::{Action, Backend, Notice, PeerMessage, WorkerJob};
 
 /// The queue of actions. A part names only those of its types that it uses.
 pub(crate) trait Outbox {
-    type Storage: Storage;
+    type Backend: Backend;
     /// The waiter of a write.
     type Write;
     /// The waiter of a read.
     type Read;
 
-    fn push(&mut self, action: Action<Self::Storage, Self::Write, Self::Read>);
+    fn push(&mut self, action: Action<Self::Backend, Self::Write, Self::Read>);
 
     fn send(&mut self, to: NodeId, message: PeerMessage) {
         self.push(Action::Send { to, message });
@@ -24,7 +24,7 @@ pub(crate) trait Outbox {
         self.send(envelope.to.node, PeerMessage::Raft(envelope));
     }
 
-    fn start_job(&mut self, job: WorkerJob<Self::Storage>) {
+    fn start_job(&mut self, job: WorkerJob<Self::Backend>) {
         self.push(Action::Work(job));
     }
 
@@ -33,12 +33,12 @@ pub(crate) trait Outbox {
     }
 }
 
-impl<S: Storage, W, R> Outbox for VecDeque<Action<S, W, R>> {
-    type Storage = S;
+impl<B: Backend, W, R> Outbox for VecDeque<Action<B, W, R>> {
+    type Backend = B;
     type Write = W;
     type Read = R;
 
-    fn push(&mut self, action: Action<S, W, R>) {
+    fn push(&mut self, action: Action<B, W, R>) {
         self.push_back(action);
     }
 }

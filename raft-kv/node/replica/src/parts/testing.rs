@@ -9,17 +9,17 @@ use raft_core::{
     Membership, MembershipChange, NodeId, Raft, Recovered, RoleName, Term,
 };
 use raft_node_machine::wire::{SnapshotFile, cluster_id};
-use raft_node_machine::{ApplyError, Hosted, StateMachine, StateSnapshot};
+use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
 
 use super::LocalNode;
 use super::local_node::{Member, Phase};
-use crate::{Action, InMemory, Notice, PeerMessage, ReplicaConfig};
+use crate::{Action, MemoryBackend, Notice, PeerMessage, ReplicaConfig};
 
 /// The election timeout of all nodes, in ticks.
 pub(crate) const TIMEOUT: u32 = 100;
 
 /// An outbox whose waiters are numbers.
-pub(crate) type Actions = VecDeque<Action<InMemory<Probe>, u32, u32>>;
+pub(crate) type Actions = VecDeque<Action<MemoryBackend<Probe>, u32, u32>>;
 
 /// A state machine without a state, which records the time that it gets.
 #[derive(Debug, Default)]
@@ -56,11 +56,9 @@ impl StateMachine for Probe {
     }
 }
 
-impl Hosted for Probe {
-    type Image = StateSnapshot;
-
-    fn image(&self) -> StateSnapshot {
-        self.snapshot()
+impl Probe {
+    pub(crate) fn backend() -> MemoryBackend<Self> {
+        MemoryBackend::default()
     }
 }
 

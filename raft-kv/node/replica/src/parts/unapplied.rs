@@ -35,6 +35,14 @@ impl Unapplied {
         self.tasks.is_empty()
     }
 
+    /// The entries of all tasks, in order.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entries> {
+        self.tasks.iter().filter_map(|task| match task {
+            Task::Apply(entries) => Some(entries),
+            Task::TakeSnapshot(_) => None,
+        })
+    }
+
     /// Removes the next task, and returns it with the end of the time for it. None if this round
     /// has no more time.
     pub(crate) fn next(&mut self, now: Duration) -> Option<(Task, Duration)> {

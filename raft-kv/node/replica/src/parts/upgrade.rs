@@ -6,7 +6,7 @@
 //! member must have answered lately. A node that does not support the version in force cannot be
 //! added, and no node can be added while the version may be about to rise. So only one case is
 //! left: a member that is restarted with an older release at that moment. It stops before the entry
-//! (see [`StateMachine::apply`]).
+//! (see [`raft_node_machine::StateMachine::apply`]).
 //!
 //! An earlier leader may have appended such an entry too. It then comes before this leader's no-op,
 //! or is truncated (paper §5.3). So once an entry of its own term is applied, a leader knows all of
@@ -17,13 +17,12 @@ use std::collections::BTreeMap;
 use raft_core::{
     Boot, ChangeStep, MemberId, Membership, MembershipChange, Outcome, ProposalId, RoleName, Status,
 };
-use raft_node_machine::StateMachine;
 use raft_node_protocol::release::Release;
 
 use super::local_node::Phase;
 use super::{LocalNode, Outbox};
 use crate::unstarted::{UNSTARTED, started_members};
-use crate::{NotDone, Notice};
+use crate::{Backend, NotDone, Notice};
 
 /// The number of nodes whose release is remembered: all possible members, and some others.
 const HEARD_MAX: usize = 2 * Membership::MEMBERS_MAX;
@@ -164,8 +163,8 @@ impl Upgrade {
     }
 
     /// Proposes the next version if every member supports it.
-    pub(crate) fn raise_version(&mut self, machine: &impl StateMachine, local: &mut LocalNode) {
-        let in_force = machine.version();
+    pub(crate) fn raise_version(&mut self, backend: &impl Backend, local: &mut LocalNode) {
+        let in_force = backend.status().version;
         if self.ticks_until_upgrade(in_force, local) > 0 {
             return;
         }
@@ -179,7 +178,7 @@ impl Upgrade {
             return;
         }
 
-        let command = machine.upgrade_command(version);
+        let command = backend.upgrade_command(version);
         let core = local.raft_mut();
         if let (Some(command), Some(core)) = (command, core)
             && let Ok(ids) = core.propose(vec![command])
@@ -317,7 +316,7 @@ mod tests {
         let mut upgrade = heard([2, 2], local);
         let mut out = Actions::new();
 
-        upgrade.raise_version(&Probe::default(), local);
+        upgrade.raise_version(&Probe::backend(), local);
         assert!(upgrade.is_raising(1, local));
 
         upgrade.note_version(1, 2, &mut out);
@@ -332,7 +331,7 @@ mod tests {
         let mut upgrade = heard([2, 1], local);
         upgrade.hear_release(member(3), Boot(1), release(2), local);
 
-        upgrade.raise_version(&Probe::default(), local);
+        upgrade.raise_version(&Probe::backend(), local);
         assert_eq!(
             upgrade.holds_version_back(1, local).unwrap(),
             "node 3 runs release r1, which supports up to version 1"
@@ -347,7 +346,7 @@ mod tests {
         let local = cluster.leader();
         let mut upgrade = heard([2, 2], local);
 
-        upgrade.raise_version(&Probe::default(), local);
+        upgrade.raise_version(&Probe::backend(), local);
         assert_eq!(
             upgrade.holds_version_back(1, local).unwrap(),
             "node 3 does not answer"

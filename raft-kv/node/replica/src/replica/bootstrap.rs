@@ -5,7 +5,6 @@
 //! it begins with, are durable here.
 
 use raft_core::{Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
-use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{RestoredState, SnapshotHead, cluster_id};
 
 use super::Replica;
@@ -14,12 +13,12 @@ use crate::parts::Outbox;
 use crate::parts::announcer::{announce_to, answer_outdated};
 use crate::parts::local_node::{Member, Phase};
 use crate::parts::wiped::wiped_member;
-use crate::{Fatal, Garbage, PeerMessage, Storage, WorkerJob};
+use crate::{Backend, Fatal, Garbage, PeerMessage};
 
 /// Members connect again after at most five heartbeats, or after this time if that is longer.
 const REDIAL_TICKS_MIN: u32 = 30;
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     /// Passes a message about the bootstrap of a cluster. `from` is the node that the handshake of
     /// the connection named.
     pub fn receive_bootstrap(&mut self, from: MemberId, message: BootstrapMessage) {
@@ -41,7 +40,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
                     Ok(Verdict::Join) => {
                         if bootstrap.restored().is_some() {
                             // The restored state was meant for another cluster.
-                            self.machine = self.machine.empty();
+                            self.replace_state(self.backend.empty_state());
                             self.local.applied = Index::ZERO;
                         }
                         self.local.phase = Phase::Joining;
@@ -258,12 +257,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
         // The core starts only when this snapshot is durable, because its log continues from it.
         self.local.phase = Phase::Restoring(Box::new(head.clone()));
-        let image = S::image(&self.machine);
-        self.actions.start_job(WorkerJob::Take {
-            head: Box::new(head),
-            image,
-            garbage: Garbage::Limit,
-        });
+        self.take_snapshot(head, Garbage::Limit);
     }
 
     /// Whether the next durable snapshot is the first one of a restored cluster.

@@ -15,8 +15,8 @@ use raft_node_protocol::release::Release;
 use super::Replica;
 use crate::bootstrap::NodeAddresses;
 use crate::parts::{Outbox, strangers};
-use crate::wire::{BlockId, FetchRequestId, PeerMessage, PingMessage};
-use crate::{Exit, Fatal, Notice, Storage, convert};
+use crate::wire::{FetchRequestId, PeerMessage, PingMessage};
+use crate::{Backend, Exit, Fatal, Notice, convert};
 
 /// An event from a connection of another node. `from` is the node that its handshake named.
 pub enum PeerEvent {
@@ -36,7 +36,7 @@ pub enum PeerEvent {
 }
 
 /// An event from the threads that use the disk.
-pub enum DiskEvent<S: Storage> {
+pub enum DiskEvent<B: Backend> {
     /// All jobs up to this one are in the log. `took` is the time of the last write and its sync.
     Durable {
         job: JobId,
@@ -66,7 +66,7 @@ pub enum DiskEvent<S: Storage> {
         id: FetchId,
         entries: Vec<Entry>,
     },
-    Worker(WorkerResult<S>),
+    Worker(WorkerResult<B>),
 }
 
 /// Damage in the files of a running node.
@@ -103,8 +103,8 @@ impl FoundDamage {
     }
 }
 
-/// The result of a [`WorkerJob`](crate::WorkerJob), or of restoring a snapshot.
-pub enum WorkerResult<S: Storage> {
+/// The result of a [`WorkerJob`](crate::WorkerJob).
+pub enum WorkerResult<B: Backend> {
     Taken {
         last: LogId,
         finished: Result<FinishedSnapshot, String>,
@@ -117,12 +117,12 @@ pub enum WorkerResult<S: Storage> {
         /// Why a block of a snapshot file is missing.
         error: Option<String>,
     },
-    /// The snapshot was not taken, for a reason that the storage can remove.
+    /// The snapshot was not taken, for a reason that the backend can remove.
     NotTaken {
         last: LogId,
-        cause: S::JobResult,
+        cause: B::JobResult,
     },
-    /// The files of the storage lack parts that this node needs. The next start repairs that.
+    /// The files of the backend lack parts that this node needs. The next start repairs that.
     PartsLost(String),
     Verified {
         file: SnapshotFile,
@@ -130,17 +130,17 @@ pub enum WorkerResult<S: Storage> {
     },
     Written {
         file: SnapshotFile,
-        run: u64,
+        transfer: u64,
         written: Written,
     },
     Restored {
         last: LogId,
-        machine: S::Machine,
+        state: B::State,
     },
     /// The snapshot that the log refers to cannot be restored.
     NotRestored(String),
-    Storage(S::JobResult),
-    /// A job of the storage has failed, and the node cannot go on.
+    Backend(B::JobResult),
+    /// A job of the backend has failed, and the node cannot go on.
     Fatal(Fatal),
     /// The file `members` could not be written, for example because the disk is full.
     MembersNotRecorded {
@@ -155,21 +155,23 @@ pub enum WorkerResult<S: Storage> {
 pub enum Written {
     /// This number of blocks is written. If there was another one, it is not intact.
     Blocks(usize),
-    /// The file is complete, but this node lacks these of the parts that it lists.
-    Lacks(Vec<BlockId>),
-    /// The file is complete and durable.
-    Whole(Box<SnapshotHead>, FinishedSnapshot),
+    /// All blocks are written, but the file has no name yet.
+    Complete {
+        /// The list in its head, if it has one.
+        parts: Option<Bytes>,
+    },
+    /// The file is durable, and has its name.
+    Durable(Box<SnapshotHead>, FinishedSnapshot),
     /// The blocks could not be written, or the file is not the announced one. The file was removed.
     Failed { why: String, is_full: bool },
 }
 
-impl<S: Storage> DiskEvent<S> {
-    /// Passes the event to the replica. Returns the state machine that a snapshot has replaced.
-    /// Dropping it may take long, so the node loop should not do it.
+impl<B: Backend> DiskEvent<B> {
+    /// Passes the event to the replica.
     ///
     /// # Errors
     /// Why the node must stop.
-    pub fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S::Machine>, Exit> {
+    pub fn pass_to<W, R>(self, replica: &mut Replica<B, W, R>) -> Result<(), Exit> {
         match self {
             Self::Durable { job, took } => {
                 replica.delays.note_sync(took, &replica.local);
@@ -199,12 +201,12 @@ impl<S: Storage> DiskEvent<S> {
             Self::Fetched { id, entries } => replica.fetched(id, entries),
             Self::Worker(result) => return result.pass_to(replica),
         }
-        Ok(None)
+        Ok(())
     }
 }
 
-impl<S: Storage> WorkerResult<S> {
-    fn pass_to<W, R>(self, replica: &mut Replica<S, W, R>) -> Result<Option<S::Machine>, Exit> {
+impl<B: Backend> WorkerResult<B> {
+    fn pass_to<W, R>(self, replica: &mut Replica<B, W, R>) -> Result<(), Exit> {
         match self {
             Self::Taken { last, finished } => {
                 let finished = finished.ok();
@@ -226,15 +228,15 @@ impl<S: Storage> WorkerResult<S> {
             Self::Read { to, id, blocks, .. } => replica.on_blocks_read(to, id, blocks),
             Self::NotTaken { last, cause } => {
                 replica.snapshot_taken(last, None);
-                replica.on_storage_result(cause);
+                replica.on_backend_result(cause);
             }
             Self::PartsLost(why) => return Err(Exit::PartsLost(why)),
             Self::Verified { file, sound } => replica.snapshot_verified(file, sound.is_ok()),
-            Self::Written { run, written, .. } => replica.snapshot_written(run, written),
-            Self::Restored { last, machine } => {
-                return Ok(Some(replica.snapshot_restored(last, machine)));
-            }
-            Self::Storage(result) => replica.on_storage_result(result),
+            Self::Written {
+                transfer, written, ..
+            } => replica.snapshot_written(transfer, written),
+            Self::Restored { last, state } => replica.snapshot_restored(last, state),
+            Self::Backend(result) => replica.on_backend_result(result),
             Self::Fatal(why) => return Err(Exit::Fatal(why)),
             Self::MembersNotRecorded { at, membership, .. } => {
                 replica
@@ -243,13 +245,13 @@ impl<S: Storage> WorkerResult<S> {
             }
             Self::NotRestored(why) => return Err(Exit::Snapshot(why)),
         }
-        Ok(None)
+        Ok(())
     }
 }
 
 impl PeerEvent {
     /// Passes the message to the replica.
-    pub fn pass_to<S: Storage, W, R>(self, replica: &mut Replica<S, W, R>) {
+    pub fn pass_to<B: Backend, W, R>(self, replica: &mut Replica<B, W, R>) {
         match self {
             Self::Message { from, message } => replica.receive_message(from, message),
             Self::NodeInfo {
@@ -271,11 +273,11 @@ impl PeerEvent {
     }
 }
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     /// Whether the disk has no space for commands. Then a leader refuses writes, and transfers
     /// leadership if another voter has space. A follower refuses the entries.
     pub fn storage_full(&mut self, full: bool) {
-        self.storage.set_log_full(full);
+        self.local.is_log_full = full;
         if let Some(core) = self.local.raft_mut() {
             core.storage_full(full);
         }

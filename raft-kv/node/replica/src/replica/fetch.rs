@@ -8,9 +8,9 @@ use super::Replica;
 use crate::fetch::{Download, Requester};
 use crate::parts::Outbox;
 use crate::wire::{FetchMessage, FetchRequest, FetchRequestId, FetchResponse};
-use crate::{PeerMessage, Storage};
+use crate::{Backend, PeerMessage, Priority};
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     /// Passes a message about blocks. `from` is the node that the handshake of the connection
     /// named.
     pub(super) fn receive_fetch(&mut self, from: MemberId, message: FetchMessage) {
@@ -35,8 +35,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         self.fetch_server.respond(
             to,
             request,
-            &mut self.storage,
-            &self.machine,
+            &mut self.backend,
             &self.local,
             &mut self.actions,
         );
@@ -59,27 +58,25 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         }
     }
 
-    /// All downloads of this node, the most urgent first.
-    fn downloads(&mut self) -> (&mut Requester, impl Iterator<Item = &mut Download>) {
-        let (urgent, others) = self.storage.downloads();
-        let downloads = urgent
-            .chain(self.log_repair.downloads())
-            .chain(self.receiver.download())
-            .chain(others);
-        (&mut self.requester, downloads)
+    /// Visits all downloads of this node, the most urgent first.
+    fn for_each_download(&mut self, mut visit: impl FnMut(&mut Requester, &mut Download)) {
+        let mut visit = |download: &mut Download| visit(&mut self.requester, download);
+        self.backend.downloads(Priority::High).for_each(&mut visit);
+        self.log_repair.downloads().into_iter().for_each(&mut visit);
+        self.receiver.download().into_iter().for_each(&mut visit);
+        self.backend.downloads(Priority::Low).for_each(&mut visit);
     }
 
     fn on_response(&mut self, from: MemberId, response: &FetchResponse) {
-        let (requester, downloads) = self.downloads();
-        for download in downloads {
-            requester.receive(download, from, response);
-        }
+        self.for_each_download(|requester, download| requester.receive(download, from, response));
     }
 
     /// Uses the blocks that have arrived, and requests more. Returns whether there are downloads.
     pub(super) fn poll_downloads(&mut self) -> bool {
         // Fast path: most nodes lack nothing.
-        if self.local.stopped || self.downloads().1.next().is_none() {
+        let mut has_downloads = false;
+        self.for_each_download(|_, _| has_downloads = true);
+        if self.local.stopped || !has_downloads {
             return false;
         }
 
@@ -89,9 +86,6 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     }
 
     fn use_arrived_blocks(&mut self) {
-        let (storage, _, mut context) = self.storage_in_context();
-        storage.poll_downloads(&mut context);
-
         let is_log_busy = self.backlog.is_log_busy(&self.local);
         self.log_repair.poll(
             is_log_busy,
@@ -100,20 +94,14 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             &mut self.actions,
         );
 
-        if let Some(ended) =
-            self.receiver
-                .poll(&self.storage, &self.machine, &self.local, &mut self.actions)
-        {
-            self.on_repair_snapshot(ended);
-        }
+        self.poll_incoming_snapshot();
     }
 
     fn request_blocks(&mut self) {
         let mut requests = Vec::new();
-        let (requester, downloads) = self.downloads();
-        for download in downloads {
+        self.for_each_download(|requester, download| {
             requests.extend(std::iter::from_fn(|| requester.next_request(download)));
-        }
+        });
 
         for (to, request) in requests {
             if to == self.local.me() {

@@ -4,15 +4,14 @@ use raft_core::{
     ChangeError, LogId, MemberId, MembershipChange, NodeId, ProposalId, RoleName, Status,
     TransferError,
 };
-use raft_node_machine::StateMachine;
 
 use super::Replica;
 use crate::parts::Outbox;
 use crate::parts::standby::{Change, Situation, to_ping};
 use crate::unstarted::binding;
-use crate::{Action, NotDone, Notice, Storage};
+use crate::{Action, Backend, NotDone, Notice};
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     /// Changes the membership, if the one in force is still that of the entry `expect`. The outcome
     /// comes as one [`Action::Changed`] with the returned number.
     ///
@@ -29,9 +28,9 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if let Some(why) = self.refusal() {
             return Err(why);
         }
-        if let Some(why) =
-            self.upgrade
-                .reason_not_to_add(&change, self.machine.version(), &self.local)
+        if let Some(why) = self
+            .upgrade
+            .reason_not_to_add(&change, self.version(), &self.local)
         {
             return Err(why);
         }

@@ -13,6 +13,7 @@
 //! the parts that it concerns, in a fixed order.
 
 mod apply;
+mod backend;
 mod bootstrap;
 pub(crate) mod events;
 mod fetch;
@@ -22,7 +23,6 @@ mod requests;
 mod snapshots;
 pub(crate) mod start;
 mod status;
-mod storage;
 mod time;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -30,8 +30,6 @@ use std::fmt;
 use std::time::Duration;
 
 use raft_core::{Effect, Event, Index, Outcome, ProposalId};
-
-pub use apply::panic_message;
 
 use crate::fetch::Requester;
 use crate::parts::addresses::Addresses;
@@ -56,14 +54,13 @@ use crate::parts::upgrade::Upgrade;
 use crate::parts::wiped::WipedMembers;
 use crate::parts::writes::Writes;
 use crate::parts::{LocalNode, Outbox};
-use crate::{Action, Defragmentation, Fatal, Notice, Storage};
+use crate::{Action, Backend, Defragmentation, Fatal, Notice};
 
 /// A node. `W` and `R` are the waiters of writes and reads.
-pub struct Replica<S: Storage, W, R> {
+pub struct Replica<B: Backend, W, R> {
     local: LocalNode,
-    machine: S::Machine,
-    storage: S,
-    actions: VecDeque<Action<S, W, R>>,
+    backend: B,
+    actions: VecDeque<Action<B, W, R>>,
 
     // Requests.
     writes: Writes<W>,
@@ -104,14 +101,14 @@ pub struct Replica<S: Storage, W, R> {
     tidy_at: u64,
 }
 
-impl<S: Storage, W, R> fmt::Debug for Replica<S, W, R> {
+impl<B: Backend, W, R> fmt::Debug for Replica<B, W, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut replica = f.debug_struct("Replica");
         replica.field("view", &self.view()).finish_non_exhaustive()
     }
 }
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     /// Answers all requests and ignores all events from now on. Actions that were returned before
     /// stay valid.
     pub fn stop(&mut self) {
@@ -123,7 +120,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
     /// The next action. Call it after a batch of events until it returns none. One action may cover
     /// all events since then: for example, one write to the log.
-    pub fn next_action(&mut self) -> Option<Action<S, W, R>> {
+    pub fn next_action(&mut self) -> Option<Action<B, W, R>> {
         loop {
             if let Some(action) = self.actions.pop_front() {
                 return Some(action);
@@ -134,7 +131,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
             self.announcer
                 .announce_membership(&self.addresses, &self.local, &mut self.actions);
-            self.upgrade.raise_version(&self.machine, &mut self.local);
+            self.upgrade.raise_version(&self.backend, &mut self.local);
             // These calls may have added actions.
             if !self.actions.is_empty() {
                 continue;
@@ -161,10 +158,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         match effect {
             Effect::Send(envelope) => self.actions.send_envelope(envelope),
             Effect::Persist(job) => self.on_persist(job),
-            Effect::Apply(job) => {
-                self.storage.on_committed(&job.entries);
-                self.unapplied.push(Task::Apply(job.entries));
-            }
+            Effect::Apply(job) => self.unapplied.push(Task::Apply(job.entries)),
             Effect::FetchLog(job) => self.actions.push_back(Action::Fetch(job)),
             Effect::TakeSnapshot(snapshot) => self.unapplied.push(Task::TakeSnapshot(snapshot)),
             Effect::SendSnapshot(envelope) => {
@@ -216,7 +210,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// Applies entries, and returns the next action that waits until all others are carried out.
     /// Call it when [`Replica::next_action`] returns none. The round ends when both return none.
     /// `now` returns the present time, as for [`Replica::advance`].
-    pub fn next_deferred_action(&mut self, now: impl Fn() -> Duration) -> Option<Action<S, W, R>> {
+    pub fn next_deferred_action(&mut self, now: impl Fn() -> Duration) -> Option<Action<B, W, R>> {
         if self.commit_broadcast.poll(now(), &mut self.local) {
             return self.next_action();
         }
@@ -229,8 +223,8 @@ impl<S: Storage, W, R> Replica<S, W, R> {
 
         self.progress.update(&self.local);
         self.tidy_files();
-        let has_actions = self.poll_storage();
-        if (self.poll_downloads() || has_actions)
+        self.poll_backend();
+        if (self.poll_downloads() || !self.actions.is_empty())
             && let Some(action) = self.next_action()
         {
             return Some(action);
@@ -239,7 +233,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         self.unapplied.end_round();
         self.backlog.note_stall(self.has_backlog(), &self.local);
         // A blocked or stalled leader refuses writes, so its clients can renew nothing.
-        let refuses_writes = self.storage.is_blocked() || self.backlog.is_stalled();
+        let refuses_writes = self.backend.status().is_blocked || self.backlog.is_stalled();
         self.machine_clock
             .note_round(self.takes_requests() && !refuses_writes);
         None
@@ -248,7 +242,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// Whether a round had no time for all entries. Then the next one should follow at once.
     #[must_use]
     pub fn has_work_left(&self) -> bool {
-        !self.unapplied.is_empty() && !self.apply_waits_for_disk()
+        !self.unapplied.is_empty() && !self.backend.status().is_waiting
     }
 
     /// Answers all open requests.

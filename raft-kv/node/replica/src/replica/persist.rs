@@ -7,9 +7,9 @@ use super::Replica;
 use crate::parts::Outbox;
 use crate::parts::local_node::Phase;
 use crate::wire::{self, Fallback, Metadata};
-use crate::{Action, Fatal, Notice, Storage, convert};
+use crate::{Action, Backend, Fatal, Notice, convert};
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     pub(super) fn on_persist(&mut self, job: PersistJob) {
         // Truncating an entry undoes its membership (thesis §4.1).
         let membership_changed = job.truncate_from.is_some()

@@ -7,9 +7,9 @@ use raft_node_protocol::{DISK_HANGS, Readability};
 use super::Replica;
 use crate::parts::reads::{fail_reads, pass_on};
 use crate::parts::writes::refuse_writes;
-use crate::{Freshness, NotDone, ReadRequest, Storage};
+use crate::{Backend, Freshness, NotDone, ReadRequest};
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     /// Whether to pass the clients' requests in the next round. If not, leave them in their queue.
     ///
     /// Messages of other nodes must be passed in any case. The core limits how much they can send
@@ -20,17 +20,21 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             // They are refused, which needs no disk either.
             || self.is_shutting_down()
             // This may last, and operators need the status to learn why.
-            || self.storage.is_blocked()
+            || self.backend.status().is_blocked
             || self.backlog.is_stalled()
     }
 
     pub(super) fn has_backlog(&self) -> bool {
         // Any other node writes nothing for a client. It names the leader, and should do so at
         // once.
-        self.local.role() == RoleName::Leader
-            && (self.backlog.is_log_busy(&self.local)
-                || (!self.unapplied.is_empty() && !S::APPLIES_IN_BACKGROUND)
-                || self.storage.is_behind())
+        if self.local.role() != RoleName::Leader {
+            return false;
+        }
+
+        let backend = self.backend.status();
+        self.backlog.is_log_busy(&self.local)
+            || (!self.unapplied.is_empty() && !backend.is_applying)
+            || backend.is_behind
     }
 
     /// Passes commands to replicate, in order, each with its waiter.
@@ -38,29 +42,31 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         if let Some(why) = self.refusal() {
             return refuse_writes(batch, &why, &mut self.actions);
         }
-        if self.storage.is_blocked() {
-            let why = NotDone::NotNow(self.storage_problem().unwrap_or_default());
+        if self.backend.status().is_blocked {
+            let why = NotDone::NotNow(self.backend.report().problem.unwrap_or_default());
             return refuse_writes(batch, &why, &mut self.actions);
         }
         if self.backlog.is_stalled() {
             let why = NotDone::NotNow(format!("{DISK_HANGS}; see `raft-cli status`"));
             return refuse_writes(batch, &why, &mut self.actions);
         }
-        if self.storage.has_losses() {
-            batch = self.refuse_readers_of_losses(batch);
+
+        let is_refused = |(command, _): &(Bytes, W)| self.backend.check_command(command).is_err();
+        if batch.iter().any(is_refused) {
+            batch = self.refuse_inapplicable(batch);
         }
 
         self.writes
             .admit(batch, &self.addresses, &mut self.local, &mut self.actions);
     }
 
-    /// Returns the other commands. One that reads what the storage has lost would stop the cluster.
-    fn refuse_readers_of_losses(&mut self, batch: Vec<(Bytes, W)>) -> Vec<(Bytes, W)> {
+    /// Refuses the commands that no node could apply, and returns the others.
+    fn refuse_inapplicable(&mut self, batch: Vec<(Bytes, W)>) -> Vec<(Bytes, W)> {
         let mut others = Vec::new();
         for write in batch {
-            match self.storage.refusal_of(&write.0, &self.machine) {
-                Some(why) => refuse_writes(vec![write], &NotDone::Refused(why), &mut self.actions),
-                None => others.push(write),
+            match self.backend.check_command(&write.0) {
+                Err(why) => refuse_writes(vec![write], &NotDone::Refused(why), &mut self.actions),
+                Ok(()) => others.push(write),
             }
         }
         others
@@ -110,7 +116,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     fn is_unfit_follower(&self) -> bool {
         self.local.role() != RoleName::Leader
             && (self.readability() != Readability::Readable
-                || self.storage.is_blocked()
+                || self.backend.status().is_blocked
                 || self.local.raft().is_some_and(Raft::is_disk_stalled))
     }
 

@@ -4,15 +4,16 @@ use raft_core::{LogId, MemberId, Snapshot};
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 
 use super::Replica;
+use crate::parts::Outbox;
 use crate::parts::announcer::announce_members;
 use crate::parts::damage::replace_snapshot;
 use crate::parts::local_node::Phase;
-use crate::parts::snapshot_transfer::{Leader, NotReceived};
+use crate::parts::snapshot_transfer::Leader;
 use crate::parts::snapshots::set_interval_factor;
 use crate::wire::SnapshotMessage;
-use crate::{Action, Fatal, Storage, WorkerJob, Written};
+use crate::{Backend, Fatal, Garbage, NotReceived, SnapshotRequest, WorkerJob, Written};
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     /// The core wants a snapshot of the present state.
     pub(super) fn on_take_snapshot(&mut self, snapshot: Snapshot) {
         assert!(
@@ -37,21 +38,24 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             snapshot,
         };
 
-        // Only a cheap copy. Another thread encodes it.
-        let image = S::image(&self.machine);
-        let job = WorkerJob::Take {
+        let garbage = self.defragmentation.on_snapshot_begun(self.local.applied);
+        self.take_snapshot(head, garbage);
+    }
+
+    pub(super) fn take_snapshot(&mut self, head: SnapshotHead, garbage: Garbage) {
+        self.local.is_taking_snapshot = true;
+        let request = SnapshotRequest {
             head: Box::new(head),
-            image,
-            garbage: self.defragmentation.on_snapshot_begun(self.local.applied),
+            garbage,
         };
 
-        let (storage, machine, mut context) = self.storage_in_context();
-        storage.begin_snapshot(job, machine, &mut context);
+        let (backend, mut context) = self.backend_in_context();
+        backend.take_snapshot(request, &mut context);
     }
 
     /// The snapshot at `last` is durable in this file, or could not be written.
     pub fn snapshot_taken(&mut self, last: LogId, file: Option<SnapshotFile>) {
-        self.storage.end_snapshot();
+        self.local.is_taking_snapshot = false;
         if let Some(file) = file {
             self.set_snapshot_interval_factor(file);
             self.announcements
@@ -82,7 +86,10 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         }
 
         match self.snapshots.file(snapshot.last) {
-            Some(file) => self.actions.push_back(Action::Restore { file }),
+            Some(file) => {
+                let state = self.backend.empty_state();
+                self.actions.start_job(WorkerJob::Restore { file, state });
+            }
             None => self.fail(Fatal::NoFile(snapshot.last)),
         }
 
@@ -94,20 +101,16 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         );
     }
 
-    /// Replaces the state machine by `machine`, which holds the state of this snapshot. Returns the
-    /// old one. Dropping it may take long, so the node loop should not do it.
-    #[must_use = "a large state takes long to be dropped"]
-    pub fn snapshot_restored(&mut self, last: LogId, machine: S::Machine) -> S::Machine {
-        // The replica has stopped meanwhile.
-        if self.local.raft_mut().is_none() {
-            return machine;
+    /// Replaces the state by that of the snapshot at `last`.
+    pub fn snapshot_restored(&mut self, last: LogId, state: B::State) {
+        if self.local.stopped {
+            return;
         }
 
+        self.replace_state(state);
         if let Some(file) = self.snapshots.file(last) {
             self.set_snapshot_interval_factor(file);
         }
-        let before = std::mem::replace(&mut self.machine, machine);
-        self.storage.adopt(&mut self.machine);
         self.local.applied = last.index;
         self.local.applied_term = last.term;
 
@@ -119,7 +122,11 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             let answer = core.snapshot_installed(last);
             self.check_completion(answer);
         }
-        before
+    }
+
+    pub(super) fn replace_state(&mut self, state: B::State) {
+        let replaced = self.backend.install(state);
+        self.actions.start_job(WorkerJob::Forget(replaced));
     }
 
     /// An answer that the core does not accept is a mistake of the node loop.
@@ -130,7 +137,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     }
 
     pub(super) fn set_snapshot_interval_factor(&mut self, file: SnapshotFile) {
-        let factor_min = S::snapshot_interval_factor(&self.machine);
+        let factor_min = self.backend.report().snapshot_interval_factor;
         set_interval_factor(file, factor_min, &mut self.local);
     }
 
@@ -166,12 +173,36 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         }
     }
 
-    /// Passes the result of a [`WorkerJob::Write`].
-    pub(super) fn snapshot_written(&mut self, run: u64, written: Written) {
-        if let Written::Failed { is_full, .. } = written {
-            self.storage.on_receive_failed(is_full);
+    /// Goes on with the snapshot that this node fetches: with its file, and then with its state.
+    pub(super) fn poll_incoming_snapshot(&mut self) {
+        if let Some(ended) = self.receiver.poll(&self.local, &mut self.actions) {
+            self.on_repair_snapshot(ended);
         }
-        if self.local.stopped || !self.receiver.is_current(run) {
+        if !self.receiver.waits_for_state() {
+            return;
+        }
+
+        let (backend, mut context) = self.backend_in_context();
+        let snapshot = context.receiving.expect("a snapshot waits for its state");
+        let state = backend.fetch_state(snapshot, &mut context);
+
+        if self.receiver.is_progress(&state) {
+            self.pings.note_progress();
+        }
+        if let Some(ended) = self
+            .receiver
+            .on_state(state, &self.local, &mut self.actions)
+        {
+            self.on_repair_snapshot(ended);
+        }
+    }
+
+    /// Passes the result of a [`WorkerJob::Write`] or a [`WorkerJob::Finish`].
+    pub(super) fn snapshot_written(&mut self, transfer: u64, written: Written) {
+        if let Written::Failed { is_full, .. } = written {
+            self.local.snapshot_lacked_space |= is_full;
+        }
+        if self.local.stopped || !self.receiver.is_current(transfer) {
             return;
         }
 

@@ -7,7 +7,6 @@ use raft_core::{
     Boot, ClusterId, Config, ConfigError, HardState, Identity, Index, LogId, MemberId, Membership,
     Raft, RecoverError, Recovered, Snapshot, StateMachineKind, Term,
 };
-use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
 use super::{
@@ -20,7 +19,7 @@ use crate::fetch::{FetchConfig, Requester};
 use crate::parts::announcer::announce_members;
 use crate::parts::local_node::{LocalNode, Member, Phase};
 use crate::ticks::ticks_in;
-use crate::{Defragmentation, Storage};
+use crate::{Backend, Defragmentation};
 
 /// How long a voter has to be silent by default, before a standby replaces it.
 pub const REPLACE_AFTER: Duration = Duration::from_secs(15 * 60);
@@ -164,17 +163,12 @@ pub enum ReplicaError {
     Recover(#[from] RecoverError),
 }
 
-impl<S: Storage, W, R> Replica<S, W, R> {
-    /// Starts a replica. `machine` must be empty, or hold the state of the snapshot in `start`.
+impl<B: Backend, W, R> Replica<B, W, R> {
+    /// Starts a replica. `backend` must be empty, or hold the state of the snapshot in `start`.
     ///
     /// # Errors
     /// As [`ReplicaError`] lists them.
-    pub fn start(
-        config: ReplicaConfig,
-        start: Start,
-        machine: S::Machine,
-        storage: S,
-    ) -> Result<Self, ReplicaError> {
+    pub fn start(config: ReplicaConfig, start: Start, backend: B) -> Result<Self, ReplicaError> {
         config.core.validate()?;
         let Start {
             member,
@@ -228,8 +222,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         // The state machine already holds the restored state.
         local.applied = local.applied.max(restored_up_to);
 
-        let mut replica = Self::new(local, machine, storage, file);
-        replica.storage.adopt(&mut replica.machine);
+        let mut replica = Self::new(local, backend, file);
         replica
             .addresses
             .start(addresses, &replica.local, &mut replica.actions);
@@ -247,16 +240,10 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         Ok(replica)
     }
 
-    /// `machine` has the state of `snapshot`.
-    fn new(
-        local: LocalNode,
-        machine: S::Machine,
-        storage: S,
-        snapshot: Option<SnapshotFile>,
-    ) -> Self {
+    /// `backend` has the state of `snapshot`.
+    fn new(local: LocalNode, backend: B, snapshot: Option<SnapshotFile>) -> Self {
         let was_damaged = local.raft().and_then(Raft::claim).is_some();
         Self {
-            storage,
             actions: VecDeque::new(),
             writes: Writes::new(),
             reads: Reads::new(),
@@ -272,7 +259,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             addresses: Addresses::default(),
             announcer: Announcer::default(),
             wiped: WipedMembers::default(),
-            upgrade: Upgrade::new(machine.release()),
+            upgrade: Upgrade::new(backend.release()),
             pings: Pings::default(),
             standbys: Standbys::default(),
             snapshots: Snapshots::new(snapshot),
@@ -285,7 +272,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             defragmentation: Defragmentation::default(),
             tidy_at: 0,
             local,
-            machine,
+            backend,
         }
     }
 }

@@ -1,7 +1,6 @@
 //! What a replica tells about itself.
 
 use raft_core::{Identity, MemberId, NodeId, Raft, Status};
-use raft_node_machine::StateMachine;
 use raft_node_protocol::Readability;
 use raft_node_protocol::release::Release;
 
@@ -10,24 +9,13 @@ use crate::bootstrap::NodeAddresses;
 use crate::parts::local_node::Phase;
 use crate::parts::log_repair::NotFound;
 use crate::parts::strangers;
-use crate::{NotDone, Storage, View};
+use crate::{Backend, NotDone, View};
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     /// The identity of the node. The cluster is unknown until it is formed.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.local.identity
-    }
-
-    /// The state machine, which has applied everything up to [`View::applied`].
-    #[must_use]
-    pub fn machine(&self) -> &S::Machine {
-        &self.machine
-    }
-
-    /// The state machine, for changes to what is not replicated.
-    pub fn machine_mut(&mut self) -> &mut S::Machine {
-        &mut self.machine
     }
 
     /// What every reply contains.
@@ -144,15 +132,14 @@ impl<S: Storage, W, R> Replica<S, W, R> {
     /// for a leader.
     #[must_use]
     pub fn is_raising(&self) -> bool {
-        self.upgrade.is_raising(self.machine.version(), &self.local)
+        self.upgrade.is_raising(self.version(), &self.local)
     }
 
     /// Why the cluster version is lower than this node supports, in words. None if it is not, or if
     /// this node does not lead.
     #[must_use]
     pub fn holds_version_back(&self) -> Option<String> {
-        self.upgrade
-            .holds_version_back(self.machine.version(), &self.local)
+        self.upgrade.holds_version_back(self.version(), &self.local)
     }
 
     /// The time of the last [`Replica::advance`], in ticks.

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use raft_core::ProcessorWait;
-use raft_node_machine::StateMachine;
 
 use super::Replica;
-use crate::Storage;
+use crate::Backend;
 use crate::parts::shutdown::Shutdown;
 use crate::ticks::{tick_times, ticks_in};
 
-impl<S: Storage, W, R> Replica<S, W, R> {
+impl<B: Backend, W, R> Replica<B, W, R> {
     /// Passes the time since the node started, and returns how many ticks have passed since the
     /// last call.
     ///
@@ -49,7 +48,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
         self.damage.tick(local, actions);
 
         self.machine_clock
-            .tick(elapsed_ticks, &mut self.machine, local);
+            .tick(elapsed_ticks, &mut self.backend, local);
         self.reads.tick(elapsed_ticks, actions);
     }
 
@@ -79,10 +78,7 @@ impl<S: Storage, W, R> Replica<S, W, R> {
             .ticks_until_deadline()
             .min(self.reads.ticks_until_deadline())
             .min(self.announcer.ticks_until_announcement(local))
-            .min(
-                self.upgrade
-                    .ticks_until_upgrade(self.machine.version(), local),
-            )
+            .min(self.upgrade.ticks_until_upgrade(self.version(), local))
             .min(until_request)
     }
 

@@ -25,7 +25,7 @@ use super::response::not_done;
 use crate::config::check_address;
 use crate::monitoring::status::member_statuses;
 use crate::peers::FoundNode;
-use crate::service::{ErrorOf, MachineOf, Service};
+use crate::service::{BackendOf, ErrorOf, Service};
 
 /// How long a change waits for an earlier one. After that, the client has to try again.
 const EARLIER_CHANGE_MAX: Duration = Duration::from_millis(500);
@@ -54,8 +54,8 @@ pub(super) async fn run<S: Service>(
 
     // The command has waited for its turn, and a new leader may know old rights.
     let user = caller.clone();
-    read(inbox, Freshness::Linearizable, move |machine| {
-        S::authorize_admin(machine, &user)
+    read(inbox, Freshness::Linearizable, move |backend| {
+        S::authorize_admin(backend, &user)
     })
     .await??;
 
@@ -148,7 +148,7 @@ async fn carry_out<S: Service>(
 pub(super) async fn read<S: Service, T: Send + 'static>(
     inbox: &RequestQueue<S>,
     freshness: Freshness,
-    inspect: impl FnOnce(&MachineOf<S>) -> T + Send + 'static,
+    inspect: impl FnOnce(&BackendOf<S>) -> T + Send + 'static,
 ) -> Result<T, ErrorOf<S>> {
     let (answer, result) = oneshot::channel();
     let read = ReadRequest {

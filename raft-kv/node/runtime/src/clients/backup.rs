@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use raft_log::SnapshotEncoder;
+use raft_node_machine::Image;
 use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
-use raft_node_machine::{Hosted, Image};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, RequestError};
-use raft_node_replica::{Freshness, NotDone};
+use raft_node_replica::{Freshness, NotDone, WithSessions};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -27,7 +27,7 @@ use super::metrics::Traffic;
 use super::requests::{LoopRequest, RequestQueue};
 use super::response::not_done;
 use crate::random;
-use crate::service::{ErrorOf, MachineOf, Service};
+use crate::service::{BackendOf, ErrorOf, Service};
 
 /// Limit on the number of backups at a time. Each may keep old values in memory until it ends.
 const BACKUPS_MAX: usize = 2;
@@ -223,7 +223,7 @@ async fn confirm<S: Service>(
 async fn state<S: Service>(
     inbox: &RequestQueue<S>,
     caller: Caller,
-) -> Result<(SnapshotHead, <MachineOf<S> as Hosted>::Image), ErrorOf<S>> {
+) -> Result<(SnapshotHead, <BackendOf<S> as WithSessions>::Backup), ErrorOf<S>> {
     let (answer, copied) = oneshot::channel();
     // There is no state while a snapshot replaces it.
     let state = ask(inbox, LoopRequest::Backup { caller, answer }, copied).await??;

@@ -30,18 +30,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use raft_node_budget::Budgets;
-use raft_node_machine::StateMachine;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{Header, NodeStatus, Readability, Reply};
-use raft_node_replica::Freshness;
 use raft_node_replica::ticks::ticks_in;
+use raft_node_replica::{Backend, Freshness};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::config::NodeConfig;
 use crate::peers::Dialer;
 use crate::port::security::was_closed;
-use crate::service::{Access, MachineOf, ReplicaOf, Service};
+use crate::service::{Access, BackendOf, ReplicaOf, Service};
 use crate::threads::disk_use::DiskUse;
 use admission::Observed;
 use announcements::Announcements;
@@ -113,13 +112,13 @@ impl<S: Service> Clients<S> {
     pub(crate) fn new(
         config: &NodeConfig,
         service: Arc<S>,
-        machine: &MachineOf<S>,
+        backend: &BackendOf<S>,
         connections_max: usize,
     ) -> (Self, Closer) {
         // Without TLS, and if access was open at the last stop, this node cannot miss any rights.
         let was_closed = was_closed(&config.data_dir);
         let has_caught_up = !config.authenticates() && !was_closed;
-        let has_users = S::access(service.rules(machine)).is_some();
+        let has_users = S::access(service.rules(backend)).is_some();
 
         let (close, closing) = watch::channel(false);
         let (alive, connections) = mpsc::channel(1);
@@ -136,7 +135,7 @@ impl<S: Service> Clients<S> {
             operator: tokio::sync::Mutex::new(()),
             observed: Mutex::new(Observed {
                 header: Header::default(),
-                cluster_version: machine.version(),
+                cluster_version: backend.status().version,
                 leads: false,
                 hears_leader: false,
                 has_caught_up,
@@ -218,20 +217,20 @@ impl<S: Service> Clients<S> {
     /// should be called again soon, even if nothing happens.
     pub(crate) fn observe(
         &self,
-        context: &Context<'_, S::Storage>,
+        context: &Context<'_, S::Backend>,
         readability: Readability,
     ) -> bool {
         self.readability
             .send_if_modified(|known| std::mem::replace(known, readability) != readability);
 
         // If nobody has ever defined a user, there are no rights that a replay could miss.
-        let rules = self.service.rules(context.machine);
+        let rules = self.service.rules(context.backend);
         let has_no_users = !self.was_closed && S::access(rules).is_some_and(|it| it.version == 0);
         let needs_no_leader = has_no_users && readability == Readability::Readable;
         *self.observed() = Observed {
-            header: header::<S>(&context.view, context.machine),
-            cluster_version: context.machine.version(),
-            leads: S::leads(context.machine),
+            header: header::<S>(&context.view, context.backend),
+            cluster_version: context.backend.status().version,
+            leads: S::leads(context.backend),
             hears_leader: context.view.hears_leader,
             has_caught_up: needs_no_leader || self.has_caught_up.load(Ordering::Relaxed),
         };
@@ -249,9 +248,9 @@ impl<S: Service> Clients<S> {
     ) {
         node.disk_bytes = request.disk_bytes;
         let has_caught_up = self.observed().has_caught_up;
-        S::hide_secrets(&mut node, replica.machine(), &request.user, has_caught_up);
+        S::hide_secrets(&mut node, replica.backend(), &request.user, has_caught_up);
 
-        let header = header::<S>(&replica.view(), replica.machine());
+        let header = header::<S>(&replica.view(), replica.backend());
         for responder in request.responders {
             responder.send(header, Ok(Reply::Status(Box::new(node.clone()))));
         }
@@ -259,8 +258,8 @@ impl<S: Service> Clients<S> {
 
     /// Whether only known users may do anything. Then connections need TLS. None if the node does
     /// not know it yet.
-    pub(crate) fn is_closed(&self, machine: &MachineOf<S>) -> Option<bool> {
-        let Some(Access { is_closed, .. }) = S::access(self.service.rules(machine)) else {
+    pub(crate) fn is_closed(&self, backend: &BackendOf<S>) -> Option<bool> {
+        let Some(Access { is_closed, .. }) = S::access(self.service.rules(backend)) else {
             return Some(false);
         };
 

@@ -2,38 +2,33 @@
 
 use bytes::Bytes;
 use raft_core::{LogId, NodeId, Status};
+use raft_node_machine::EntryReply;
 use raft_node_machine::wire::SnapshotHead;
-use raft_node_machine::{EntryReply, Hosted};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{FileCheck, Header, Reply};
-use raft_node_replica::{NotDone, ReadRequest, Replica, Storage, View, WriteFailure};
+use raft_node_replica::{Backend, NotDone, ReadRequest, Replica, View, WithSessions, WriteFailure};
 use tokio::sync::{mpsc, oneshot};
 
 use super::membership_change::MemberCommand;
 use super::responder::Responder;
 use super::response::{for_command, header, not_done};
-use crate::service::{ErrorOf, MachineOf, Service};
+use crate::service::{BackendOf, ErrorOf, Service};
 
 /// The queue of the node loop for requests.
 pub(crate) type RequestQueue<S> = mpsc::Sender<LoopRequest<S>>;
 
 /// The node as an answer sees it. The answer to a read may change what the state machine keeps
 /// besides the replicated state.
-pub struct Context<'a, T: Storage> {
-    pub machine: &'a mut T::Machine,
+pub struct Context<'a, T: Backend> {
+    pub backend: &'a mut T,
     pub view: View,
-    /// What the state keeps beside its snapshot.
-    pub storage: &'a T,
 }
 
-impl<'a, T: Storage> Context<'a, T> {
+impl<'a, T: Backend> Context<'a, T> {
     pub fn of<W, R>(replica: &'a mut Replica<T, W, R>) -> Self {
-        let view = replica.view();
-        let (machine, storage) = replica.machine_and_storage();
         Self {
-            machine,
-            view,
-            storage,
+            view: replica.view(),
+            backend: replica.backend_mut(),
         }
     }
 }
@@ -42,7 +37,7 @@ impl<'a, T: Storage> Context<'a, T> {
 pub type Write<S> = (Bytes, ClientWrite<S>);
 
 /// A copy of the state for a backup. None while a snapshot replaces the state.
-pub(crate) type BackupState<S> = Option<(SnapshotHead, <MachineOf<S> as Hosted>::Image)>;
+pub(crate) type BackupState<S> = Option<(SnapshotHead, <BackendOf<S> as WithSessions>::Backup)>;
 
 /// What the node loop has to do for clients or operators.
 pub(crate) enum LoopRequest<S: Service> {
@@ -125,7 +120,7 @@ pub enum ClientWrite<S: Service> {
 }
 
 /// A function that gets the state, or the reason why it cannot be read.
-pub type ReadCallback<S> = Box<dyn FnOnce(Result<&MachineOf<S>, NotDone>) + Send>;
+pub type ReadCallback<S> = Box<dyn FnOnce(Result<&BackendOf<S>, NotDone>) + Send>;
 
 /// Someone who waits for a read.
 pub enum ClientRead<S: Service> {
@@ -193,7 +188,7 @@ impl<S: Service> ClientRead<S> {
     pub(crate) fn answer(
         self,
         service: &S,
-        context: &mut Context<'_, S::Storage>,
+        context: &mut Context<'_, S::Backend>,
         has_time: impl FnOnce() -> bool,
     ) -> Option<Self> {
         match self {
@@ -203,11 +198,11 @@ impl<S: Service> ClientRead<S> {
                     .map(Self::Client);
             }
             Self::Confirm { user, responder } => {
-                let allowed = S::authorize_confirm(context.machine, &user);
-                let header = header::<S>(&context.view, context.machine);
+                let allowed = S::authorize_confirm(context.backend, &user);
+                let header = header::<S>(&context.view, context.backend);
                 responder.send(header, allowed.map(|()| Reply::Confirmed));
             }
-            Self::Process(inspect) => inspect(Ok(context.machine)),
+            Self::Process(inspect) => inspect(Ok(context.backend)),
         }
         None
     }

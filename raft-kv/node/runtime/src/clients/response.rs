@@ -7,7 +7,7 @@ use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{Header, LeaderHint, Protocol, Reply, RequestError, Response, wire};
 use raft_node_replica::{NotDone, View, WriteFailure};
 
-use crate::service::{MachineOf, Service};
+use crate::service::{BackendOf, Service};
 
 /// A response that waits to be encoded.
 #[derive(Debug)]
@@ -52,8 +52,8 @@ impl<P: Protocol> PreparedResponse<P> {
 }
 
 /// The header of every response.
-pub fn header<S: Service>(view: &View, machine: &MachineOf<S>) -> Header {
-    header_at(view, S::revision(machine))
+pub fn header<S: Service>(view: &View, backend: &BackendOf<S>) -> Header {
+    header_at(view, S::revision(backend))
 }
 
 /// The header of a response from a state with this revision.

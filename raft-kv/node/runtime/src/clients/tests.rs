@@ -51,10 +51,10 @@ fn commands_are_accepted_before_the_first_round_of_the_node_loop() {
 
     let application = AnyService::application(AnyMachine::new(Machine::<Nothing>::default()));
     let config = NodeConfig::joining(1, "", "");
-    let (clients, _closer) = Clients::new(&config, application.service, &application.machine, 1);
+    let (clients, _closer) = Clients::new(&config, application.service, &application.backend, 1);
     let admission = Admission::<AnyService> {
         caller: &Caller::default(),
-        rules: clients.service.rules(&application.machine),
+        rules: clients.service.rules(&application.backend),
         observed: *clients.observed(),
     };
 

@@ -2,10 +2,9 @@
 
 use raft_core::{PeerStatus, RoleName, Status};
 use raft_log::Counters;
-use raft_node_machine::StateMachine;
 use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeStatus};
 use raft_node_replica::ticks::millis;
-use raft_node_replica::{Replica, Storage, convert, standbys};
+use raft_node_replica::{Backend, Replica, convert, standbys};
 
 /// What a node knows of its cluster. See
 /// [`NodeControl::watch_cluster`](crate::NodeControl::watch_cluster).
@@ -23,7 +22,7 @@ pub struct ClusterView {
 }
 
 /// The state of the node for a status report.
-pub struct Inspection<'a, S: Storage, W, R> {
+pub struct Inspection<'a, S: Backend, W, R> {
     pub replica: &'a Replica<S, W, R>,
     pub counters: Counters,
     /// Problems with this node and with others, in words.
@@ -39,7 +38,7 @@ pub struct Inspection<'a, S: Storage, W, R> {
 }
 
 /// The status of a node, without the parts for its state machine and its data directory.
-pub fn status_of_node<S: Storage, W, R>(inspection: &Inspection<'_, S, W, R>) -> NodeStatus {
+pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) -> NodeStatus {
     let replica = inspection.replica;
     let view = replica.view();
     let identity = replica.identity();
@@ -55,7 +54,7 @@ pub fn status_of_node<S: Storage, W, R>(inspection: &Inspection<'_, S, W, R>) ->
         applied: view.applied.0,
         syncs: inspection.counters.syncs,
         version: replica.release().name.clone(),
-        cluster_version: replica.machine().version(),
+        cluster_version: replica.version(),
         cluster_version_max: replica.release().version_max,
         held_back: replica.holds_version_back().unwrap_or_default(),
         election_timeout_ms: millis(replica.election_timeout_ticks().into()),

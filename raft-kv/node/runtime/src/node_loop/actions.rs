@@ -3,19 +3,18 @@
 use raft_core::{Event, PersistJob};
 use raft_log::OsFiles;
 use raft_log::writer::SubmitError;
-use raft_node_disk::{Task, restored_state};
-use raft_node_machine::StateMachine;
+use raft_node_disk::restored_state;
 use raft_node_replica::{Action, Exit, Freshness, Notice, PeerMessage, ReadRequest};
 use tokio::time::Instant;
 
-use super::{NodeLoop, Parts, failures, log};
+use super::{NodeLoop, Parts, log};
 use crate::clients::requests::{ClientRead, ClientWrite, Context};
 use crate::service::Service;
 
 impl<S: Service> NodeLoop<S> {
     pub(super) fn carry_out(
         &mut self,
-        action: Action<S::Storage, ClientWrite<S>, ClientRead<S>>,
+        action: Action<S::Backend, ClientWrite<S>, ClientRead<S>>,
     ) -> Result<(), Exit> {
         match action {
             Action::Send { to, message } => {
@@ -26,13 +25,7 @@ impl<S: Service> NodeLoop<S> {
             }
             Action::Persist(job) => self.persist(job)?,
             Action::Fetch(job) => self.parts.threads.fetches.submit(job),
-            Action::Work(job) => self.parts.threads.workers.submit(Task::Job(job)),
-            Action::Restore { file } => {
-                // The current state machine stays in use until the new one is complete.
-                let machine = self.parts.replica.machine().empty();
-                let task = Task::Restore { file, machine };
-                self.parts.threads.workers.submit(task);
-            }
+            Action::Work(job) => self.parts.threads.workers.submit(job),
             // If the writer has stopped, the next start compacts the log.
             Action::CompactLog { up_to } => drop(self.parts.threads.writer.compact(up_to.0)),
             Action::RetireSegments => self.parts.threads.writer.retire_segments(),
@@ -110,12 +103,8 @@ impl<S: Service> NodeLoop<S> {
         log::notice(notice);
         self.counts.notice(notice);
         self.note_contradiction(notice);
-
-        if let Notice::SnapshotNotSent { to, why } = notice {
-            let why = format!("cannot send a snapshot to node {}: {why}", to.node);
-            let now = self.parts.replica.ticks();
-            self.failures.add(failures::Task::Transfer, why, now);
-        }
+        self.failures
+            .observe_notice(notice, self.parts.replica.ticks());
 
         if let Notice::Formed { .. } = notice
             && let Some(dir) = self.parts.restored_state_in.take()

@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
-use raft_node_disk::{ExpectedFiles, StorageFiles};
+use raft_node_disk::ExpectedFiles;
 use raft_node_protocol::FileCheck;
+use raft_node_replica::Backend;
 use raft_node_replica::ticks::ticks_in;
 
 use super::NodeLoop;
@@ -15,7 +16,7 @@ use crate::threads::checks::CheckJob;
 
 const REGULAR_MIB_PER_SECOND: u32 = 8;
 const OPERATOR_MIB_PER_SECOND: u32 = 64;
-/// The time from the start to the first check, in ticks. A start skips most files of the storage,
+/// The time from the start to the first check, in ticks. A start skips most files of the backend,
 /// and a node may never run for a whole interval.
 const FIRST_CHECK_TICKS: u64 = 60_000;
 /// The shortest pause before a check that only damage has caused, in ticks.
@@ -108,19 +109,19 @@ impl Checks {
 }
 
 impl<S: Service> NodeLoop<S> {
-    pub(super) fn expected_files(&self) -> ExpectedFiles<S::Storage> {
+    pub(super) fn expected_files(&self) -> ExpectedFiles<S::Backend> {
         let replica = &self.parts.replica;
         let members_from = self.checks.members_from;
         ExpectedFiles {
-            storage: replica.storage().expected(),
+            backend: replica.backend().file_list(),
             has_members: members_from.is_some_and(|from| replica.ticks() >= from),
         }
     }
 
     pub(super) fn poll_checks(&mut self) {
-        // The check would miss the files of the storage until the node has listed them.
+        // The check would miss the files of the backend until the node has listed them.
         let replica = &self.parts.replica;
-        if replica.raft().is_some() && !replica.storage().knows_its_files() {
+        if replica.raft().is_some() && !replica.backend().report().knows_its_files {
             return;
         }
 

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 
 use raft_core::Raft;
-use raft_node_disk::StorageFiles;
 use raft_node_protocol::{DamagedFile, FILE_DAMAGED, FileCheck, FileKind, counted};
-use raft_node_replica::{DiskEvent, FoundDamage, WorkerResult, convert};
+use raft_node_replica::{Backend, DiskEvent, FoundDamage, WorkerResult, convert};
 use tracing::{info, warn};
 
 use super::{NodeLoop, Parts};
@@ -151,7 +150,7 @@ fn listed(found: &FoundDamage) -> DamagedFile {
 impl<S: Service> NodeLoop<S> {
     /// Records the damage or the repair that an event reports. Returns whether the replica needs
     /// the event.
-    pub(super) fn observe_damage(&mut self, event: &DiskEvent<S::Storage>) -> bool {
+    pub(super) fn observe_damage(&mut self, event: &DiskEvent<S::Backend>) -> bool {
         match event {
             // Each report orders a write, and these must not pile up behind a call that hangs.
             DiskEvent::Damage(found) if found.kind == FileKind::Members => {
@@ -176,11 +175,7 @@ impl<S: Service> NodeLoop<S> {
                 self.damage.remove_repaired(|it| it.found.snapshot == taken);
             }
             // This may replace a file whose damage is less than a tick old.
-            DiskEvent::Worker(WorkerResult::Storage(result))
-                if S::Storage::may_replace_file(result) =>
-            {
-                self.poll_damage();
-            }
+            DiskEvent::Worker(WorkerResult::Backend(_)) => self.poll_damage(),
             _ => {}
         }
         true
@@ -193,11 +188,11 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// Finds the damage that the storage has marked in its files, and the repairs
-    /// that no event reports.
+    /// Finds the damage that the backend has marked in its files, and the repairs that no event
+    /// reports.
     pub(super) fn poll_damage(&mut self) {
         let replica = &self.parts.replica;
-        for found in replica.storage().damaged_files() {
+        for found in replica.backend().report().damaged_files {
             self.damage.add(found);
         }
 
@@ -222,7 +217,8 @@ fn is_replaced<S: Service>(parts: &Parts<S>, found: &FoundDamage) -> bool {
         }
         FileKind::Snapshot => parts.reader.snapshot().map(convert::snapshot_file) != found.snapshot,
         FileKind::Data | FileKind::History | FileKind::Database => {
-            parts.replica.storage().is_repaired(found)
+            let damaged = parts.replica.backend().report().damaged_files;
+            !damaged.iter().any(|it| it.name == found.name)
         }
         FileKind::Superblock | FileKind::Members => false,
     }

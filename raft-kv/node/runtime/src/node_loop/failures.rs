@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 
 use raft_core::{Index, Raft};
-use raft_node_disk::StorageFiles;
 use raft_node_protocol::TASK_FAILED;
-use raft_node_replica::{DiskEvent, WorkerResult, Written};
+use raft_node_replica::{Backend, DiskEvent, Notice, WorkerResult, Written};
 
 use super::damage::DamagedFiles;
 use crate::monitoring::TaskMetrics;
@@ -24,8 +23,8 @@ pub(super) enum Task {
     Transfer,
     /// Store the snapshot of another node.
     Receive,
-    /// Save the files of the storage.
-    Storage,
+    /// Save the files of the backend.
+    Backend,
     /// Find the files intact.
     Check,
     /// Write a small file or the audit log, or remove any file.
@@ -33,17 +32,15 @@ pub(super) enum Task {
 }
 
 /// The tasks, with their names in the metrics.
-fn tasks(storage_name: &'static str) -> [(Task, &'static str); 7] {
-    [
-        (Task::Snapshot, "snapshot"),
-        (Task::Send, "send"),
-        (Task::Transfer, "transfer"),
-        (Task::Receive, "receive"),
-        (Task::Storage, storage_name),
-        (Task::Check, "check"),
-        (Task::Files, "files"),
-    ]
-}
+const TASKS: [(Task, &str); 7] = [
+    (Task::Snapshot, "snapshot"),
+    (Task::Send, "send"),
+    (Task::Transfer, "transfer"),
+    (Task::Receive, "receive"),
+    (Task::Backend, "state"),
+    (Task::Check, "check"),
+    (Task::Files, "files"),
+];
 
 /// What ends a failure, apart from a success of its task.
 #[derive(Clone, Copy, Debug)]
@@ -85,13 +82,13 @@ impl Failures {
     }
 
     /// Records the failure or the success that an event reports.
-    pub(super) fn observe<S: StorageFiles>(&mut self, event: &DiskEvent<S>, now: u64) {
+    pub(super) fn observe<S: Backend>(&mut self, event: &DiskEvent<S>, now: u64) {
         if let DiskEvent::Worker(result) = event {
             self.observe_result(result, now);
         }
     }
 
-    fn observe_result<S: StorageFiles>(&mut self, result: &WorkerResult<S>, now: u64) {
+    fn observe_result<S: Backend>(&mut self, result: &WorkerResult<S>, now: u64) {
         match result {
             WorkerResult::Taken { last, finished } => match finished {
                 Ok(_) => self.succeed(Task::Snapshot),
@@ -113,23 +110,34 @@ impl Failures {
                 let why = format!("cannot write the file `members`: {why}");
                 self.add(Task::Files, why, now);
             }
-            WorkerResult::Storage(result) => match S::outcome(result) {
-                Some(Ok(())) => self.succeed(Task::Storage),
-                Some(Err(why)) => self.add(Task::Storage, why, now),
-                None => {}
-            },
             _ => {}
         }
     }
 
     fn observe_received(&mut self, written: &Written, last: Index) {
         match written {
-            Written::Blocks(_) | Written::Lacks(_) => {}
-            Written::Whole(..) => self.succeed(Task::Receive),
-            Written::Failed { why, .. } => {
-                let why = format!("cannot store a snapshot, so this node stays behind: {why}");
-                self.add_until(Task::Receive, why, End::Committed(last));
+            Written::Blocks(_) | Written::Complete { .. } => {}
+            Written::Durable(..) => self.succeed(Task::Receive),
+            Written::Failed { why, .. } => self.add_not_stored(why, last),
+        }
+    }
+
+    fn add_not_stored(&mut self, why: &str, last: Index) {
+        let why = format!("cannot store a snapshot, so this node stays behind: {why}");
+        self.add_until(Task::Receive, why, End::Committed(last));
+    }
+
+    /// Records the failure or the success that a notice reports.
+    pub(super) fn observe_notice(&mut self, notice: &Notice, now: u64) {
+        match notice {
+            Notice::SnapshotNotSent { to, why } => {
+                let why = format!("cannot send a snapshot to node {}: {why}", to.node);
+                self.add(Task::Transfer, why, now);
             }
+            Notice::SnapshotNotStored { last, why } => self.add_not_stored(why, last.index),
+            Notice::StateSaved => self.succeed(Task::Backend),
+            Notice::StateNotSaved { why } => self.add(Task::Backend, why.clone(), now),
+            _ => {}
         }
     }
 
@@ -152,12 +160,7 @@ impl Failures {
         })
     }
 
-    /// `storage_name` is the label of [`Task::Storage`].
-    pub(super) fn metrics(
-        &self,
-        storage_name: &'static str,
-        damage: &DamagedFiles,
-    ) -> Vec<TaskMetrics> {
+    pub(super) fn metrics(&self, damage: &DamagedFiles) -> Vec<TaskMetrics> {
         let of_task = |(task, name)| {
             let mut is_failing = self.present.contains_key(&task);
             let mut failures = self.counts.get(&task).copied().unwrap_or(0);
@@ -171,7 +174,7 @@ impl Failures {
                 failures,
             }
         };
-        tasks(storage_name).map(of_task).to_vec()
+        TASKS.map(of_task).to_vec()
     }
 }
 
@@ -197,7 +200,7 @@ mod tests {
 
         failures.expire(None, SHOWN_TICKS + 10);
         assert_eq!(status(&failures).error, "");
-        let mut metrics = failures.metrics("storage", &DamagedFiles::default());
+        let mut metrics = failures.metrics(&DamagedFiles::default());
         let files = metrics.pop().unwrap();
         assert_eq!((files.is_failing, files.failures), (false, 2));
     }

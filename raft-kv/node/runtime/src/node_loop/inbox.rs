@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use raft_node_replica::{DiskEvent, PeerEvent, Storage};
+use raft_node_replica::{Backend, DiskEvent, PeerEvent};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::clients::requests::{LoopRequest, RequestQueue};
@@ -38,7 +38,7 @@ impl QueuedPeerEvent {
     clippy::large_enum_variant,
     reason = "nearly all events are from the disk"
 )]
-pub(crate) enum LocalEvent<T: Storage> {
+pub(crate) enum LocalEvent<T: Backend> {
     Disk(DiskEvent<T>),
     /// A question of the HTTP server. It is not a [`LoopRequest`], because those wait while the
     /// disk lags, and then the answers matter most.
@@ -66,7 +66,7 @@ pub(crate) type LocalQueue<T> = mpsc::UnboundedSender<LocalEvent<T>>;
 pub(crate) struct Inbox<S: Service> {
     pub requests: RequestQueue<S>,
     pub peers: mpsc::Sender<QueuedPeerEvent>,
-    pub local: LocalQueue<S::Storage>,
+    pub local: LocalQueue<S::Backend>,
 }
 
 impl<S: Service> Clone for Inbox<S> {
@@ -92,7 +92,7 @@ impl<S: Service> Inbox<S> {
 pub(crate) struct InboxReceivers<S: Service> {
     pub requests: mpsc::Receiver<LoopRequest<S>>,
     pub peers: mpsc::Receiver<QueuedPeerEvent>,
-    pub local: mpsc::UnboundedReceiver<LocalEvent<S::Storage>>,
+    pub local: mpsc::UnboundedReceiver<LocalEvent<S::Backend>>,
 }
 
 /// Creates the queues of a node.

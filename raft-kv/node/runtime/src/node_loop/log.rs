@@ -18,6 +18,11 @@ pub(super) fn notice(notice: &Notice) {
         Notice::PartsRepaired { count } => {
             info!(count, "received damaged values from other nodes");
         }
+        Notice::SnapshotNotStored { last, why } => {
+            warn!(%last, error = %why, "cannot receive a snapshot");
+        }
+        // The thread that has done the job logs it.
+        Notice::StateSaved | Notice::StateNotSaved { .. } => {}
         Notice::VersionRaised { version } => info!(version, "cluster version changed"),
         Notice::Replacing { voter, standby } => {
             let node = voter.node.0;

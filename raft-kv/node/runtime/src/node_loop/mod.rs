@@ -30,11 +30,12 @@ use std::time::Duration;
 
 use raft_core::ProposalId;
 use raft_log::Reader;
-use raft_node_disk::{Task, WatchedFiles};
-use raft_node_machine::WithSessions;
+use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{Header, Readability};
 use raft_node_replica::ticks::tick_times;
-use raft_node_replica::{Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage};
+use raft_node_replica::{
+    Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage, WithSessions,
+};
 use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
@@ -78,7 +79,7 @@ pub(crate) struct Parts<S: Service> {
     pub(crate) handshake: Arc<HandshakePolicy>,
     pub(crate) files: WatchedFiles,
     pub(crate) reader: Reader<WatchedFiles>,
-    pub(crate) threads: DiskThreads<S::Storage>,
+    pub(crate) threads: DiskThreads<S::Files>,
     /// Set while the data directory holds a restored state. The file with that state is removed
     /// when the cluster is formed.
     pub(crate) restored_state_in: Option<PathBuf>,
@@ -94,7 +95,7 @@ pub(crate) struct Parts<S: Service> {
 
 /// What has arrived since the last round.
 struct Round<S: Service> {
-    local: Vec<LocalEvent<S::Storage>>,
+    local: Vec<LocalEvent<S::Backend>>,
     peers: Vec<QueuedPeerEvent>,
     /// The first request. The others stay in their queue until there is time for them.
     request: Option<LoopRequest<S>>,
@@ -306,8 +307,8 @@ impl<S: Service> NodeLoop<S> {
                     let replica = &self.parts.replica;
                     // Checked against the state that is copied, because the rights may have changed
                     // since admission.
-                    let allowed = S::authorize_admin(replica.machine(), &caller);
-                    let backup = || Some((replica.backup_head()?, replica.machine().backup()));
+                    let allowed = S::authorize_admin(replica.backend(), &caller);
+                    let backup = || Some((replica.backup_head()?, replica.backend().backup()));
                     let _ = answer.send(allowed.map(|()| backup()));
                 }
                 LoopRequest::Change { change, answer } => self.change(change, answer),
@@ -319,7 +320,7 @@ impl<S: Service> NodeLoop<S> {
                     start,
                     answer,
                 } => {
-                    let allowed = S::authorize_admin(self.parts.replica.machine(), &caller);
+                    let allowed = S::authorize_admin(self.parts.replica.backend(), &caller);
                     let _ = answer.send(allowed.map(|()| self.check_for_operator(start)));
                 }
                 // It has begun a round, which is all that it is for.
@@ -346,7 +347,7 @@ impl<S: Service> NodeLoop<S> {
         takes_more.then(|| self.parts.arrivals.requests.try_recv().ok())?
     }
 
-    fn on_disk_event(&mut self, event: DiskEvent<S::Storage>) -> Result<(), Exit> {
+    fn on_disk_event(&mut self, event: DiskEvent<S::Backend>) -> Result<(), Exit> {
         if let DiskEvent::Full(full) = event {
             self.problems.full(full);
         }
@@ -355,11 +356,7 @@ impl<S: Service> NodeLoop<S> {
         }
 
         self.failures.observe(&event, self.parts.replica.ticks());
-        if let Some(replaced) = event.pass_to(&mut self.parts.replica)? {
-            // Dropping the old state may take long, so another thread does it.
-            self.parts.threads.workers.submit(Task::Forget(replaced));
-        }
-        Ok(())
+        event.pass_to(&mut self.parts.replica)
     }
 
     fn on_peer_message(&mut self, message: PeerEvent) {
@@ -420,13 +417,13 @@ impl<S: Service> NodeLoop<S> {
         if replica.has_caught_up() {
             clients.note_caught_up();
         }
-        if let Some(is_closed) = clients.is_closed(replica.machine()) {
+        if let Some(is_closed) = clients.is_closed(replica.backend()) {
             port.security.set_closed(is_closed, files);
         }
         Ok(())
     }
 
-    fn next_action(&mut self) -> Option<Action<S::Storage, ClientWrite<S>, ClientRead<S>>> {
+    fn next_action(&mut self) -> Option<Action<S::Backend, ClientWrite<S>, ClientRead<S>>> {
         let replica = &mut self.parts.replica;
         let started = self.started;
         replica
@@ -437,7 +434,7 @@ impl<S: Service> NodeLoop<S> {
     /// The header of a response at this moment.
     fn header(&self) -> Header {
         let replica = &self.parts.replica;
-        header::<S>(&replica.view(), replica.machine())
+        header::<S>(&replica.view(), replica.backend())
     }
 
     fn begin_shutdown(&mut self) {

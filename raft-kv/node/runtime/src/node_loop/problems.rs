@@ -38,7 +38,7 @@ pub(super) struct Problems {
     lost_entries: Option<String>,
     /// Since when it has waited for these entries without a leader, and whether that was logged.
     no_sender: Option<(u64, bool)>,
-    storage: Option<String>,
+    backend: Option<String>,
     /// Why the node of an unstarted member is refused.
     cannot_join: Option<String>,
     state_size: StateSize,
@@ -202,12 +202,12 @@ impl Problems {
         self.lost_entries = Some(problem);
     }
 
-    /// Records what the storage has lost and no node has supplied, if there is anything.
-    pub(super) fn storage(&mut self, problem: Option<String>) {
-        if let Some(new) = problem.as_ref().filter(|_| problem != self.storage) {
+    /// Records what the backend has lost and no node has supplied, if there is anything.
+    pub(super) fn backend(&mut self, problem: Option<String>) {
+        if let Some(new) = problem.as_ref().filter(|_| problem != self.backend) {
             warn!("{new}");
         }
-        self.storage = problem;
+        self.backend = problem;
     }
 
     /// Records why the node of an unstarted member is refused, if one is.
@@ -286,7 +286,7 @@ impl Problems {
         full.into_iter()
             .chain(slow)
             .chain(self.lost_entries.clone())
-            .chain(self.storage.clone())
+            .chain(self.backend.clone())
             .chain(self.cannot_join.clone())
     }
 }

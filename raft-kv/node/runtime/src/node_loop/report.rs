@@ -1,12 +1,10 @@
 //! What a node reports about itself: its status, its metrics, and problems with other nodes.
 
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
-use raft_node_disk::StorageFiles;
-use raft_node_machine::{StateMachine, WithSessions};
 use raft_node_protocol::{LeaderHint, NodeStatus, Readability, days_until};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::unstarted::{UNSTARTED, started_members};
-use raft_node_replica::{Defragmentation, ReadRequest, Storage, convert, standbys};
+use raft_node_replica::{Backend, Defragmentation, ReadRequest, WithSessions, convert, standbys};
 
 use super::NodeLoop;
 use super::failures::Task;
@@ -48,8 +46,8 @@ impl<S: Service> NodeLoop<S> {
         let replica = &self.parts.replica;
         self.problems
             .lost_entries(replica.raft(), replica.not_found(), ticks);
-        let lost = self.parts.replica.storage_problem();
-        self.problems.storage(lost);
+        let lost = self.parts.replica.backend().report().problem;
+        self.problems.backend(lost);
 
         self.watch_disk(elapsed);
         self.poll_damage();
@@ -82,7 +80,7 @@ impl<S: Service> NodeLoop<S> {
             self.parts.processor.watch_this_thread();
 
             let clients = &self.parts.clients;
-            let size = clients.service.state_size(self.parts.replica.machine());
+            let size = clients.service.state_size(self.parts.replica.backend());
             self.state_size = size;
             self.problems
                 .state_size(size.bytes, size.bytes_max, size.share_percent);
@@ -104,7 +102,7 @@ impl<S: Service> NodeLoop<S> {
     /// Shows the program that runs this node a new leader, its new address, or a new version.
     pub(super) fn update_view(&self) {
         let replica = &self.parts.replica;
-        let version = replica.machine().version();
+        let version = replica.version();
         let is_leader = replica.view().role == RoleName::Leader;
         let leader = replica.leader();
 
@@ -127,10 +125,10 @@ impl<S: Service> NodeLoop<S> {
     }
 
     /// Clients may ask for this without a pause, so it must take only microseconds.
-    fn inspection(&self) -> Inspection<'_, S::Storage, ClientWrite<S>, ClientRead<S>> {
+    fn inspection(&self) -> Inspection<'_, S::Backend, ClientWrite<S>, ClientRead<S>> {
         let problems = self.problems.problems().chain(self.peer_problems());
-        let of_storage = self.parts.replica.storage().file_problem();
-        let damage = self.damage.problems().chain(of_storage);
+        let of_backend = self.parts.replica.backend().report().file_problem;
+        let damage = self.damage.problems().chain(of_backend);
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
         let problems = problems
             .chain(self.watchdog.problem())
@@ -187,13 +185,13 @@ impl<S: Service> NodeLoop<S> {
     /// The status that clients get, without the size of the data directory.
     pub(super) fn status(&self) -> NodeStatus {
         let mut node = status_of_node(&self.inspection());
-        let machine = self.parts.replica.machine();
-        node.hashes = machine
+        let backend = self.parts.replica.backend();
+        node.hashes = backend
             .hashes()
             .into_iter()
             .map(|(at, hash)| (at.0, hash))
             .collect();
-        self.parts.clients.service.add_status(&mut node, machine);
+        self.parts.clients.service.add_status(&mut node, backend);
         node
     }
 
@@ -216,8 +214,8 @@ impl<S: Service> NodeLoop<S> {
             leaders: self.health.leaders(replica.ticks()),
             same_leader_for: self.health.same_leader_for(replica.ticks()),
             behind_for: replica.has_caught_up().then_some(behind_for),
-            is_applying: replica.storage().is_applying(),
-            is_blocked: replica.storage().is_blocked(),
+            is_applying: replica.backend().status().is_applying,
+            is_blocked: replica.backend().status().is_blocked,
             readability: replica.readability(),
             stopping: replica.is_shutting_down(),
         }
@@ -268,9 +266,9 @@ impl<S: Service> NodeLoop<S> {
             repairs: self.damage.repairs(),
             damaged_files: self.damage.unrepaired(),
             hanging_seconds: self.watchdog.hanging_seconds(),
-            tasks: self.failures.metrics(S::Storage::WRITE_NAME, &self.damage),
+            tasks: self.failures.metrics(&self.damage),
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
-            sessions: replica.machine().session_count(),
+            sessions: replica.backend().session_count(),
             traffic: self.parts.clients.traffic.metrics(),
             budgets: self.parts.clients.budgets.metrics(),
             gauges: self.parts.clients.service.gauges(replica, self.state_size),

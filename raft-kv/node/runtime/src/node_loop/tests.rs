@@ -19,7 +19,7 @@ use crate::clients::requests::{BackupState, ReadCallback};
 use crate::config::NodeConfig;
 use crate::launch::{Running, launch};
 use crate::monitoring::MonitorRequest;
-use crate::service::MachineOf;
+use crate::service::BackendOf;
 use crate::threads::spawn_thread;
 
 /// It only takes time.
@@ -54,7 +54,7 @@ type Copied = Result<BackupState<AnyService>, RequestError>;
 
 /// A read that calls `callback` when it is answered.
 fn read(
-    callback: impl FnOnce(Result<&MachineOf<AnyService>, NotDone>) + Send + 'static,
+    callback: impl FnOnce(Result<&BackendOf<AnyService>, NotDone>) + Send + 'static,
 ) -> Request {
     batch(vec![Box::new(callback)])
 }
@@ -141,8 +141,8 @@ async fn a_round_takes_requests_for_a_limited_time() {
 async fn a_node_stops_if_one_of_its_threads_panics() {
     let home = tempfile::tempdir().unwrap();
     let node = start(home.path()).await;
-    spawn_thread("history", node.inbox.local.clone(), || panic!("a bug")).unwrap();
-    let why = "thread history: a bug".into();
+    spawn_thread("state-write", node.inbox.local.clone(), || panic!("a bug")).unwrap();
+    let why = "thread state-write: a bug".into();
     assert_eq!(node.exit.await.unwrap(), Exit::Panicked(why));
 }
 
@@ -150,10 +150,10 @@ async fn a_node_stops_if_one_of_its_threads_panics() {
 fn commands_are_accepted_before_the_first_round_of_the_node_loop() {
     let application = AnyService::application(AnyMachine::new(Nothing));
     let config = NodeConfig::joining(1, "", "");
-    let (clients, _closer) = Clients::new(&config, application.service, &application.machine, 1);
+    let (clients, _closer) = Clients::new(&config, application.service, &application.backend, 1);
     let admission = Admission::<AnyService> {
         caller: &Caller::default(),
-        rules: clients.service.rules(&application.machine),
+        rules: clients.service.rules(&application.backend),
         observed: *clients.observed(),
     };
 

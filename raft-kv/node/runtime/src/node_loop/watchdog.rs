@@ -3,9 +3,10 @@
 //!
 //! `docs/operations.md` lists all waits.
 
-use raft_node_disk::{Call, Lane, StorageFiles};
+use raft_node_disk::Call;
 use raft_node_protocol::DISK_HANGS;
 use raft_node_replica::ticks::tick_times;
+use raft_node_replica::{Backend, Lane};
 use tracing::{info, warn};
 
 use super::NodeLoop;
@@ -30,29 +31,13 @@ pub(super) struct Watchdog {
     check_names_at: u64,
 }
 
-/// The work in the background that requests wait for at present.
-#[derive(Clone, Copy, Debug)]
-struct Awaited {
-    take: bool,
-    storage_write: bool,
-}
-
-impl Awaited {
-    /// Whether requests wait for the thread with this name.
-    fn includes<T: StorageFiles>(self, thread: &str) -> bool {
-        match Lane::of_thread::<T>(thread) {
-            Some(lane) => self.includes_lane(lane),
-            None => !UNAWAITED_THREADS.contains(&thread),
-        }
-    }
-
-    fn includes_lane(self, lane: Lane) -> bool {
-        match lane {
-            Lane::Take => self.take,
-            Lane::StorageWrite => self.storage_write,
-            Lane::Receive => false,
-            Lane::Send | Lane::StorageRead => true,
-        }
+/// Whether requests wait for the thread with this name. `writers` are the lanes that write, and
+/// that they wait for at present.
+fn is_awaited(thread: &str, writers: &[Lane]) -> bool {
+    match Lane::ALL.into_iter().find(|it| it.thread_name() == thread) {
+        Some(Lane::Send | Lane::StateRead) => true,
+        Some(writer) => writers.contains(&writer),
+        None => !UNAWAITED_THREADS.contains(&thread),
     }
 }
 
@@ -86,16 +71,11 @@ impl<S: Service> NodeLoop<S> {
     /// Looks at the calls in progress, after the clock has moved on by `elapsed` ticks.
     pub(super) fn watch_disk(&mut self, elapsed: u32) {
         let replica = &mut self.parts.replica;
-        let storage = replica.storage();
-        let machine = replica.machine();
-        let awaited = Awaited {
-            take: storage.holds_requests(Lane::Take, machine),
-            storage_write: storage.holds_requests(Lane::StorageWrite, machine),
-        };
+        let writers = replica.backend().report().awaited_lanes;
 
         // A node that sleeps always wakes up slightly late, so a pause is longer than that.
         let awake = elapsed.min(2 * replica.sleep_ticks_max());
-        let is_awaited = |thread: &str| awaited.includes::<S::Storage>(thread);
+        let is_awaited = |thread: &str| is_awaited(thread, &writers);
         let waits = self.parts.files.advance(awake, is_awaited);
 
         replica.set_disk_wait(waits.held_ticks);
@@ -117,14 +97,10 @@ mod tests {
 
     #[test]
     fn a_writer_in_the_background_counts_only_while_its_backlog_holds_up_requests() {
-        let awaited = |take, storage_write| {
-            let awaited = Awaited {
-                take,
-                storage_write,
-            };
-            [Lane::Take, Lane::StorageWrite].map(|lane| awaited.includes_lane(lane))
+        let awaited = |writer| {
+            [Lane::Take, Lane::StateWrite].map(|lane| is_awaited(lane.thread_name(), &[writer]))
         };
-        assert_eq!(awaited(true, false), [true, false]);
-        assert_eq!(awaited(false, true), [false, true]);
+        assert_eq!(awaited(Lane::Take), [true, false]);
+        assert_eq!(awaited(Lane::StateWrite), [false, true]);
     }
 }

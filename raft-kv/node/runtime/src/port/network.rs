@@ -12,7 +12,7 @@ use crate::system;
 /// file stops it.
 const FILES_RESERVED: u64 = 200;
 
-/// Network settings for a node. Its storage keeps at most `open_files` files open.
+/// Network settings for a node. Its backend keeps at most `open_files` files open.
 pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp::NetworkConfig {
     let mut net = network(config.election_timeout, config.heartbeat);
     let open_files_max = system::open_files_max().unwrap_or(1 << 20);

@@ -7,17 +7,17 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use raft_node_disk::{
-    BURST_BYTES, CheckObserver, DirectoryLost, ExpectedFiles, Finding, NodeFiles, OpenedDirectory,
-    Progress, StorageFiles,
+    BURST_BYTES, BackendFiles, CheckObserver, DirectoryLost, ExpectedFiles, Finding, NodeFiles,
+    OpenedDirectory, Progress,
 };
-use raft_node_replica::{DiskEvent, Storage};
+use raft_node_replica::{Backend, DiskEvent};
 
 use super::on_demand::OnDemandThread;
 use super::spawn_thread;
 use crate::node_loop::inbox::{CheckEvent, LocalEvent, LocalQueue};
 
 /// The order for a check. It ends the one in progress.
-pub(crate) struct CheckJob<T: StorageFiles> {
+pub(crate) struct CheckJob<T: Backend> {
     pub(crate) number: u64,
     /// The check reads at most this many MiB a second.
     pub(crate) mib_per_second: u32,
@@ -26,18 +26,18 @@ pub(crate) struct CheckJob<T: StorageFiles> {
 
 /// Checks that the files are still there. Each check has a thread of its own, because it is short,
 /// and an idle node does one every few seconds.
-pub(crate) struct NameChecks<T: StorageFiles> {
+pub(crate) struct NameChecks<T: BackendFiles> {
     node: NodeFiles<T>,
     dir: Arc<OpenedDirectory>,
-    events: LocalQueue<T>,
+    events: LocalQueue<T::Backend>,
     last: Option<JoinHandle<()>>,
 }
 
-impl<T: StorageFiles> NameChecks<T> {
+impl<T: BackendFiles> NameChecks<T> {
     pub(crate) fn new(
         node: NodeFiles<T>,
         dir: Arc<OpenedDirectory>,
-        events: LocalQueue<T>,
+        events: LocalQueue<T::Backend>,
     ) -> Self {
         Self {
             node,
@@ -48,7 +48,7 @@ impl<T: StorageFiles> NameChecks<T> {
     }
 
     /// Starts a check, unless the last one still waits for the disk.
-    pub(crate) fn start(&mut self, expected: ExpectedFiles<T>) {
+    pub(crate) fn start(&mut self, expected: ExpectedFiles<T::Backend>) {
         if self.last.as_ref().is_some_and(|last| !last.is_finished()) {
             return;
         }
@@ -70,7 +70,7 @@ impl<T: StorageFiles> NameChecks<T> {
     }
 }
 
-fn event_of<T: Storage>(finding: Finding) -> LocalEvent<T> {
+fn event_of<T: Backend>(finding: Finding) -> LocalEvent<T> {
     match finding {
         Finding::MembersIntact => LocalEvent::Check(CheckEvent::MembersIntact),
         Finding::Damage(found) => LocalEvent::Disk(DiskEvent::Damage(found)),
@@ -78,11 +78,11 @@ fn event_of<T: Storage>(finding: Finding) -> LocalEvent<T> {
 }
 
 /// The thread that reads all files.
-pub(crate) fn file_checks<T: StorageFiles>(
+pub(crate) fn file_checks<T: BackendFiles>(
     node: NodeFiles<T>,
     dir: PathBuf,
-    events: LocalQueue<T>,
-) -> OnDemandThread<CheckJob<T>, T> {
+    events: LocalQueue<T::Backend>,
+) -> OnDemandThread<CheckJob<T::Backend>, T::Backend> {
     OnDemandThread::new("file-check", events.clone(), move |first, jobs| {
         let mut next = Some(first);
         while let Some(job) = next {
@@ -104,7 +104,7 @@ pub(crate) fn file_checks<T: StorageFiles>(
 }
 
 /// A check in progress.
-struct Run<'a, T: StorageFiles> {
+struct Run<'a, T: Backend> {
     job: &'a CheckJob<T>,
     jobs: &'a mpsc::Receiver<CheckJob<T>>,
     events: &'a LocalQueue<T>,
@@ -115,7 +115,7 @@ struct Run<'a, T: StorageFiles> {
     next: Option<CheckJob<T>>,
 }
 
-impl<T: StorageFiles> Run<'_, T> {
+impl<T: Backend> Run<'_, T> {
     fn report(&self, has_read_all: bool) {
         self.send(LocalEvent::Check(CheckEvent::Progress {
             number: self.job.number,
@@ -131,13 +131,13 @@ impl<T: StorageFiles> Run<'_, T> {
     }
 }
 
-impl<T: StorageFiles> CheckObserver for Run<'_, T> {
+impl<T: Backend> CheckObserver for Run<'_, T> {
     fn found(&mut self, finding: Finding) {
         self.send(event_of(finding));
     }
 }
 
-impl<T: StorageFiles> Progress for Run<'_, T> {
+impl<T: Backend> Progress for Run<'_, T> {
     fn add_bytes(&mut self, bytes: u64) -> bool {
         let bursts = (self.bytes + bytes) / BURST_BYTES - self.bytes / BURST_BYTES;
         self.bytes += bytes;

@@ -6,14 +6,14 @@ use raft_core::{FetchJob, Index, JobId};
 use raft_log::writer::{Completion, Writer, WriterOptions};
 use raft_log::{Log, Reader, Space};
 use raft_node_disk::{OpenedDirectory, WatchedFiles};
-use raft_node_replica::{DiskEvent, Storage};
+use raft_node_replica::{Backend, DiskEvent};
 
 use super::on_demand::OnDemandThread;
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
 
 /// Starts the thread that writes the log. It reports through `answers` what is durable, and whether
 /// it failed.
-pub(crate) fn spawn_writer<T: Storage>(
+pub(crate) fn spawn_writer<T: Backend>(
     log: Log<WatchedFiles>,
     dir: Arc<OpenedDirectory>,
     answers: LocalQueue<T>,
@@ -53,7 +53,7 @@ pub(crate) fn spawn_writer<T: Storage>(
 }
 
 /// The thread that reads the log.
-pub(crate) fn reader<T: Storage>(
+pub(crate) fn reader<T: Backend>(
     reader: Reader<WatchedFiles>,
     dir: Arc<OpenedDirectory>,
     answers: LocalQueue<T>,

@@ -22,8 +22,8 @@ use std::thread::{self, JoinHandle};
 use raft_core::FetchJob;
 use raft_log::Log;
 use raft_log::writer::Writer;
-use raft_node_disk::{NodeFiles, OpenedDirectory, StorageFiles, WatchedFiles};
-use raft_node_replica::{DiskEvent, Storage, panic_message};
+use raft_node_disk::{BackendFiles, NodeFiles, OpenedDirectory, WatchedFiles};
+use raft_node_replica::{Backend, DiskEvent, panic_message};
 
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
 use checks::{CheckJob, NameChecks};
@@ -31,23 +31,23 @@ use on_demand::OnDemandThread;
 use workers::Workers;
 
 /// The threads that read and write the data directory. Each ends when its field is dropped.
-pub(crate) struct DiskThreads<T: StorageFiles> {
-    pub(crate) workers: Workers<T>,
-    pub(crate) fetches: OnDemandThread<FetchJob, T>,
+pub(crate) struct DiskThreads<T: BackendFiles> {
+    pub(crate) workers: Workers<T::Backend>,
+    pub(crate) fetches: OnDemandThread<FetchJob, T::Backend>,
     /// Starts a check that reads all files.
-    pub(crate) checks: OnDemandThread<CheckJob<T>, T>,
+    pub(crate) checks: OnDemandThread<CheckJob<T::Backend>, T::Backend>,
     pub(crate) name_checks: NameChecks<T>,
     /// The last field, because dropping it waits for the disk.
     pub(crate) writer: Writer<WatchedFiles>,
 }
 
-impl<T: StorageFiles> DiskThreads<T> {
+impl<T: BackendFiles> DiskThreads<T> {
     pub(crate) fn spawn(
         path: &Path,
         files: &WatchedFiles,
         log: Log<WatchedFiles>,
-        data: T::Open<WatchedFiles>,
-        events: &LocalQueue<T>,
+        data: T,
+        events: &LocalQueue<T::Backend>,
     ) -> io::Result<Self> {
         let dir = Arc::new(OpenedDirectory::new(path.to_owned())?);
         let node = NodeFiles {
@@ -68,7 +68,7 @@ impl<T: StorageFiles> DiskThreads<T> {
 }
 
 /// Starts a thread that the node cannot do without. If it panics, the node stops.
-pub(crate) fn spawn_thread<T: Storage>(
+pub(crate) fn spawn_thread<T: Backend>(
     name: &'static str,
     events: LocalQueue<T>,
     work: impl FnOnce() + Send + 'static,
@@ -81,7 +81,7 @@ pub(crate) fn spawn_thread<T: Storage>(
 }
 
 /// Stops the node, because the thread with this name cannot do its work.
-fn report_end<T: Storage>(events: &LocalQueue<T>, name: &str, why: &str) {
+fn report_end<T: Backend>(events: &LocalQueue<T>, name: &str, why: &str) {
     let why = format!("thread {name}: {why}");
     // This fails only if the node has stopped.
     let _ = events.send(LocalEvent::Disk(DiskEvent::Panicked(why)));

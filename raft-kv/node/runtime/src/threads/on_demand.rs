@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use raft_node_replica::Storage;
+use raft_node_replica::Backend;
 
 use super::{report_end, spawn_thread};
 use crate::node_loop::inbox::LocalQueue;
@@ -20,7 +20,7 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 type Work<J> = Box<dyn FnMut(J, &Receiver<J>) + Send>;
 
 /// The queue of a thread. After it is dropped, the thread does the remaining jobs, and ends.
-pub(crate) struct OnDemandThread<J, T: Storage> {
+pub(crate) struct OnDemandThread<J, T: Backend> {
     name: &'static str,
     idle_max: Duration,
     events: LocalQueue<T>,
@@ -41,7 +41,7 @@ struct Runner<J> {
     work: Work<J>,
 }
 
-impl<J: Send + 'static, T: Storage> OnDemandThread<J, T> {
+impl<J: Send + 'static, T: Backend> OnDemandThread<J, T> {
     /// If `work` panics, or no thread can be started, `events` learns of it, and the node stops.
     pub(crate) fn new(
         name: &'static str,

@@ -1,5 +1,5 @@
-//! The five threads for the tasks that wait for the disk: on snapshots, on the files of the
-//! storage, and repairs. Each runs only while it has tasks. The simulator calls [`Worker::run`]
+//! The five threads for the jobs that wait for the disk: on snapshots, on the files of the
+//! backend, and repairs. Each runs only while it has jobs. The simulator calls [`Worker::run`]
 //! directly.
 
 use std::cell::Cell;
@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use raft_node_disk::{Lane, NodeFiles, StorageFiles, Task, WatchedFiles, Worker, log_result};
-use raft_node_replica::{DiskEvent, Storage};
+use raft_node_disk::{BackendFiles, NodeFiles, WatchedFiles, Worker, log_result};
+use raft_node_replica::{Backend, DiskEvent, Lane, WorkerJob};
 
 use super::on_demand::OnDemandThread;
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
@@ -17,12 +17,12 @@ use crate::system;
 
 /// The threads, as the node loop sees them. Their queues need no limit: the node
 /// writes one file of each kind at a time, and each member has a limited number of requests.
-pub(crate) struct Workers<T: Storage> {
-    lanes: [OnDemandThread<Task<T>, T>; 5],
+pub(crate) struct Workers<T: Backend> {
+    lanes: [OnDemandThread<WorkerJob<T>, T>; 5],
     stopping: Stopping,
 }
 
-/// Cancels all tasks when it is dropped, even if the node ends without calling [`Workers::stop`].
+/// Cancels all jobs when it is dropped, even if the node ends without calling [`Workers::stop`].
 struct Stopping(Arc<AtomicBool>);
 
 impl Drop for Stopping {
@@ -31,51 +31,47 @@ impl Drop for Stopping {
     }
 }
 
-impl<T: StorageFiles> Workers<T> {
-    pub(crate) fn new(node: &NodeFiles<T>, dir: &Path, answers: &LocalQueue<T>) -> Self {
+impl<T: Backend> Workers<T> {
+    pub(crate) fn new(
+        node: &NodeFiles<impl BackendFiles<Backend = T>>,
+        dir: &Path,
+        answers: &LocalQueue<T>,
+    ) -> Self {
         let stopping = Arc::new(AtomicBool::new(false));
 
-        // A thread for each lane, so that a long task does not delay the others.
+        // A thread for each lane, so that a long job does not delay the others.
         let thread = |lane: Lane| {
             let node = node.clone();
             let mut worker = Worker::new(node.snapshots, node.data, node.files, dir);
             let answers = answers.clone();
             let stopping = stopping.clone();
 
-            OnDemandThread::new(lane.thread_name::<T>(), answers.clone(), move |task, _| {
+            OnDemandThread::new(lane.thread_name(), answers.clone(), move |job, _| {
                 // Taking a snapshot can wait, but requests cannot.
                 if lane == Lane::Take {
                     lower_priority();
                 }
-                run_task(&mut worker, task, &answers, &stopping);
+                run_job(&mut worker, job, &answers, &stopping);
             })
         };
 
         Self {
-            // In the order of `Lane`.
-            lanes: [
-                Lane::Take,
-                Lane::Send,
-                Lane::Receive,
-                Lane::StorageWrite,
-                Lane::StorageRead,
-            ]
-            .map(thread),
+            lanes: Lane::ALL.map(thread),
             stopping: Stopping(stopping),
         }
     }
 
-    /// Queues a task for its thread.
-    pub(crate) fn submit(&self, task: Task<T>) {
+    /// Queues a job for its thread.
+    pub(crate) fn submit(&self, job: WorkerJob<T>) {
         let [take, send, receive, write, read] = &self.lanes;
-        let lane = match task.lane() {
+        let lane = match job.lane() {
             Lane::Take => take,
             Lane::Send => send,
             Lane::Receive => receive,
-            Lane::StorageWrite => write,
-            Lane::StorageRead => read,
+            Lane::StateWrite => write,
+            Lane::StateRead => read,
         };
-        lane.submit(task);
+        lane.submit(job);
     }
 
     /// Stops the threads. Incomplete files are removed. Another log may be opened in the directory
@@ -88,9 +84,9 @@ impl<T: StorageFiles> Workers<T> {
     }
 }
 
-fn run_task<T: StorageFiles>(
-    worker: &mut Worker<T, WatchedFiles>,
-    task: Task<T>,
+fn run_job<T: Backend>(
+    worker: &mut Worker<impl BackendFiles<Backend = T>, WatchedFiles>,
+    job: WorkerJob<T>,
     answers: &LocalQueue<T>,
     stopping: &AtomicBool,
 ) {
@@ -100,7 +96,7 @@ fn run_task<T: StorageFiles>(
     }
 
     let begun = Instant::now();
-    if let Some(answer) = worker.run(task, &is_cancelled)
+    if let Some(answer) = worker.run(job, &is_cancelled)
         && !is_cancelled()
     {
         log_result(&answer, begun.elapsed());

@@ -168,7 +168,7 @@ impl Announcements {
             SnapshotProgress::DiskFull => Ended::Failed("the disk of the follower is full"),
             SnapshotProgress::NotStored => Ended::Failed("the follower could not store it"),
             SnapshotProgress::NotFound => {
-                // So this node's copy is damaged too. The storage finds its damage by reading.
+                // So this node's copy is damaged too. The backend finds its damage by reading.
                 if self.is_suspect(file) {
                     out.start_job(WorkerJob::Verify { file });
                 }

@@ -1,6 +1,6 @@
 //! Brings a snapshot to a follower that needs compacted entries. The leader only announces it. The
-//! follower [fetches](crate::fetch) the file, and then the parts that it lacks. It asks other
-//! followers first, so that the leader stays free for the clients.
+//! follower [fetches](crate::fetch) the file, and its backend then gets what else it lacks. It
+//! asks other followers first, so that the leader stays free for the clients.
 //!
 //! ```text
 //! leader                       follower
@@ -18,7 +18,7 @@ mod announce;
 mod receive;
 
 pub(crate) use announce::Announcements;
-pub(crate) use receive::{Leader, NotReceived, Receiver};
+pub(crate) use receive::{Leader, Receiver};
 
 /// After this number of election timeouts without a message, the other side counts as silent.
 const PATIENCE_TIMEOUTS: u64 = 4;

@@ -1,39 +1,52 @@
-//! Fetches a snapshot: first its file, and then those of the parts that it lists which this node
-//! lacks. A leader has announced it, or a repair needs it.
+//! Fetches a snapshot that a leader has announced, or that a repair needs.
+//!
+//! The file gets its name only when the backend has made the rest of the state durable. The next
+//! start may use a snapshot as soon as it has a name, and a node that has acknowledged one counts
+//! as a node that has its state.
 
-use raft_core::{Index, LogId, MemberId, NodeId, Raft, Term};
-use raft_log::FinishedSnapshot;
-use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
+use raft_core::{Index, MemberId, NodeId, Raft, Term};
+use raft_node_machine::wire::SnapshotFile;
 
 use super::PATIENCE_TIMEOUTS;
-use crate::fetch::{Block, Download, NotFound};
+use crate::fetch::{Block, Download};
 use crate::objects::{Object, snapshot_blocks};
 use crate::parts::snapshots::Snapshots;
 use crate::parts::{LocalNode, Outbox};
 use crate::wire::{PeerMessage, SnapshotMessage, SnapshotProgress};
-use crate::{Received, StateOfSnapshot, Storage, WorkerJob, Written};
+use crate::{IncomingSnapshot, NotReceived, StateOfSnapshot, WorkerJob, Written};
+
+const IN_PROGRESS: &str = "a transfer is in progress";
 
 /// The snapshot that is being fetched.
 #[derive(Debug)]
 struct Receiving {
-    file: SnapshotFile,
-    /// The number of this transfer. It tells the results of its writes from those of earlier ones.
-    run: u64,
-    /// The leader that has announced the snapshot last. None if only a repair needs it.
-    leader: Option<Leader>,
-    /// The preferred one first.
-    sources: Vec<MemberId>,
+    snapshot: IncomingSnapshot,
+    /// The term of the leader that has announced it last.
+    term: Term,
     stage: Stage,
     download: Download,
-    /// The number of blocks that a thread is writing.
-    writing: Option<usize>,
-    /// The number of blocks that are written.
+    /// The number of blocks of the file that are written.
     written: u64,
-    /// The progress of a storage that fetches its state by itself.
-    storage_steps: u64,
-    /// When the snapshot was last announced, or blocks were written, in ticks since the start.
+    /// The progress of the backend.
+    backend_steps: u64,
+    /// When the snapshot was last announced, or there was progress, in ticks since the start.
     active_at: u64,
     replay: Replay,
+}
+
+/// The steps of a transfer, in their order. The first two alternate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// It waits for blocks of the file.
+    FetchingFile,
+    /// A thread writes this number of them.
+    Writing(usize),
+    /// The node applies its own log first. That may bring much of the state.
+    Replaying,
+    /// The backend gets what it lacks.
+    FetchingState,
+    /// A thread makes the file durable.
+    Finishing,
 }
 
 /// How far this node has applied its own log.
@@ -44,62 +57,23 @@ struct Replay {
     advanced_at: u64,
 }
 
+impl Replay {
+    /// Whether this node has committed entries left to apply, and has applied one within an
+    /// election timeout. A replay that is stuck must not delay the snapshot.
+    fn goes_on(&mut self, commit: Index, local: &LocalNode) -> bool {
+        if local.applied > self.applied {
+            self.applied = local.applied;
+            self.advanced_at = local.ticks;
+        }
+        local.applied < commit && local.ticks < self.advanced_at + local.timeouts(1)
+    }
+}
+
 /// The sender of an announcement.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Leader {
     pub(crate) member: MemberId,
     pub(crate) term: Term,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    File,
-    Parts,
-}
-
-/// Why a snapshot was given up.
-#[derive(Clone, Debug)]
-pub(crate) struct NotReceived {
-    pub(crate) why: String,
-    /// The members that do not respond.
-    pub(crate) silent: Vec<NodeId>,
-    /// What the leader is told.
-    progress: SnapshotProgress,
-}
-
-impl NotReceived {
-    fn not_stored(why: String, is_full: bool) -> Self {
-        let progress = if is_full {
-            SnapshotProgress::DiskFull
-        } else {
-            SnapshotProgress::NotStored
-        };
-        Self {
-            why,
-            silent: Vec::new(),
-            progress,
-        }
-    }
-}
-
-impl Receiving {
-    /// Whether these blocks complete the file.
-    fn is_end_of_file(&self, blocks: &[Block]) -> bool {
-        let ends_file = |last: &Block| last.id.major + u64::from(last.id.minor) == self.file.bytes;
-        self.stage == Stage::File && blocks.last().is_some_and(ends_file)
-    }
-
-    fn not_received<S: Storage>(&self, NotFound { block, silent }: NotFound) -> NotReceived {
-        let part = match self.stage {
-            Stage::File => format!("its block at byte {}", block.major),
-            Stage::Parts => S::describe_part(block),
-        };
-        NotReceived {
-            why: format!("no node has sent a readable copy of {part}"),
-            silent,
-            progress: SnapshotProgress::NotFound,
-        }
-    }
 }
 
 /// The end of a transfer that no leader has announced. The caller passes it to the repair.
@@ -114,15 +88,13 @@ pub(crate) struct Receiver {
 }
 
 impl Receiver {
-    /// The last entry of the snapshot that is being fetched, and its sources.
-    pub(crate) fn receiving(&self) -> Option<(LogId, &[MemberId])> {
-        let receiving = self.receiving.as_ref()?;
-        Some((receiving.file.last, &receiving.sources))
+    pub(crate) fn receiving(&self) -> Option<&IncomingSnapshot> {
+        self.receiving.as_ref().map(|it| &it.snapshot)
     }
 
     /// Whether this is the number of the transfer in progress.
-    pub(crate) fn is_current(&self, run: u64) -> bool {
-        self.receiving.as_ref().is_some_and(|it| it.run == run)
+    pub(crate) fn is_current(&self, transfer: u64) -> bool {
+        self.receiving().is_some_and(|it| it.transfer == transfer)
     }
 
     pub(crate) fn download(&mut self) -> Option<&mut Download> {
@@ -141,9 +113,8 @@ impl Receiver {
         let Some(commit) = local.raft().map(Raft::commit) else {
             return;
         };
-        let earlier = self.receiving.as_ref().and_then(|it| it.leader);
-        let is_deposed =
-            from.term < local.term() || earlier.is_some_and(|leader| from.term < leader.term);
+        let earlier = self.receiving.as_ref();
+        let is_deposed = from.term < local.term() || earlier.is_some_and(|it| from.term < it.term);
         if is_deposed {
             return;
         }
@@ -155,8 +126,9 @@ impl Receiver {
         // The leader comes last, because the clients need it.
         sources.push(from.member);
         let receiving = self.begin_receiving(file, &sources, local, out);
-        receiving.leader = Some(from);
-        let blocks = receiving.written + receiving.storage_steps;
+        receiving.snapshot.leader = Some(from.member.node);
+        receiving.term = from.term;
+        let blocks = receiving.written + receiving.backend_steps;
         report_progress(
             from.member.node,
             file,
@@ -173,7 +145,9 @@ impl Receiver {
         local: &LocalNode,
         out: &mut impl Outbox,
     ) {
-        self.begin_receiving(file, sources, local, out).leader = None;
+        let receiving = self.begin_receiving(file, sources, local, out);
+        receiving.snapshot.leader = None;
+        receiving.term = Term::ZERO;
     }
 
     /// Begins to fetch a snapshot instead of any other one, or continues with more sources.
@@ -184,7 +158,7 @@ impl Receiver {
         local: &LocalNode,
         out: &mut impl Outbox,
     ) -> &mut Receiving {
-        if (self.receiving.as_ref()).is_some_and(|receiving| receiving.file != file) {
+        if self.receiving().is_some_and(|it| it.file != file) {
             self.end_receiving(out);
         }
 
@@ -196,15 +170,19 @@ impl Receiver {
             self.transfers += 1;
             let blocks = snapshot_blocks(file);
             Receiving {
-                file,
-                run: self.transfers,
-                leader: None,
-                sources: Vec::new(),
-                stage: Stage::File,
+                snapshot: IncomingSnapshot {
+                    file,
+                    transfer: self.transfers,
+                    sources: Vec::new(),
+                    leader: None,
+                    parts: None,
+                    timeout_ticks: local.timeouts(PATIENCE_TIMEOUTS),
+                },
+                term: Term::ZERO,
+                stage: Stage::FetchingFile,
                 download: Download::new(Object::snapshot(file).name(), blocks, &[]),
-                writing: None,
                 written: 0,
-                storage_steps: 0,
+                backend_steps: 0,
                 active_at: 0,
                 replay,
             }
@@ -213,192 +191,157 @@ impl Receiver {
         for &source in sources {
             receiving.download.add_source(source);
         }
-        receiving.sources = sources.to_vec();
+        receiving.snapshot.sources = sources.to_vec();
         receiving.active_at = local.ticks;
         receiving
     }
 
-    /// Writes the blocks that have arrived, or gives up.
-    pub(crate) fn poll<S: Storage>(
-        &mut self,
-        storage: &S,
-        machine: &S::Machine,
-        local: &LocalNode,
-        out: &mut impl Outbox<Storage = S>,
-    ) -> Option<ForRepair> {
-        let patience = local.timeouts(PATIENCE_TIMEOUTS);
-        let commit = local.raft().map_or(Index::ZERO, Raft::commit);
-        let is_replaying = self.is_replaying(commit, local) && S::has_files(machine);
+    /// Takes the next step, or gives up.
+    pub(crate) fn poll(&mut self, local: &LocalNode, out: &mut impl Outbox) -> Option<ForRepair> {
         let receiving = self.receiving.as_mut()?;
-        if receiving.writing.is_some() {
-            return None;
-        }
+        let commit = local
+            .raft()
+            .expect("only a member fetches snapshots")
+            .commit();
+        let is_replaying = receiving.replay.goes_on(commit, local);
 
         // A repair ends its transfer itself.
-        let is_idle = local.ticks >= receiving.active_at + 2 * patience;
-        let is_abandoned = is_idle && receiving.leader.is_some();
-        if is_abandoned || receiving.file.last.index <= commit {
-            self.end_receiving(out);
-            return None;
-        }
+        let snapshot = &receiving.snapshot;
+        let is_idle = local.ticks >= receiving.active_at + 2 * snapshot.timeout_ticks;
+        let is_abandoned = is_idle && snapshot.leader.is_some();
 
-        let blocks: Vec<Block> = receiving.download.arrived().collect();
-        // The end of the file decides which parts are fetched. The log may still bring many.
-        if is_replaying && receiving.is_end_of_file(&blocks) {
-            return None;
-        }
-        // A node that has acknowledged a snapshot counts as one that has its state.
-        if receiving.is_end_of_file(&blocks) {
-            match storage.state_of_snapshot(receiving.file.last) {
-                StateOfSnapshot::Present => {}
-                StateOfSnapshot::Coming(steps) => {
-                    receiving.storage_steps = steps;
-                    return None;
-                }
-                StateOfSnapshot::Unavailable { why, is_full } => {
-                    return self.give_up_receiving(NotReceived::not_stored(why, is_full), out);
-                }
-            }
-        }
-        if !blocks.is_empty() {
-            self.write_received(blocks, machine, local, out);
-            return None;
-        }
-
-        // A leader that goes on announcing the snapshot may just have a slow connection.
-        let waits_for_leader = |it: &NotFound| {
-            (receiving.leader).is_some_and(|leader| it.silent.contains(&leader.member.node))
-        };
-        if let Some(not_found) = receiving.download.not_found(patience)
-            && !waits_for_leader(&not_found)
-        {
-            let not_received = receiving.not_received::<S>(not_found);
-            return self.give_up_receiving(not_received, out);
+        match receiving.stage {
+            Stage::Writing(_) | Stage::Finishing => {}
+            _ if is_abandoned || snapshot.file.last.index <= commit => self.end_receiving(out),
+            Stage::FetchingFile => return self.write_arrived(local, out),
+            Stage::Replaying if !is_replaying => receiving.stage = Stage::FetchingState,
+            Stage::Replaying | Stage::FetchingState => {}
         }
         None
     }
 
-    /// Whether this node has committed entries left to apply, and has applied one within an
-    /// election timeout. A replay that is stuck must not delay the snapshot.
-    fn is_replaying(&mut self, commit: Index, local: &LocalNode) -> bool {
-        let timeout = local.timeouts(1);
-        let Some(Receiving { replay, .. }) = &mut self.receiving else {
-            return false;
-        };
-
-        if local.applied > replay.applied {
-            replay.applied = local.applied;
-            replay.advanced_at = local.ticks;
+    /// Writes the blocks that have arrived. Gives up if no source has the next one.
+    fn write_arrived(&mut self, local: &LocalNode, out: &mut impl Outbox) -> Option<ForRepair> {
+        let receiving = self.receiving.as_mut().expect(IN_PROGRESS);
+        let blocks: Vec<Block> = receiving.download.arrived().collect();
+        if blocks.is_empty() {
+            let not_found = receiving.snapshot.not_found(&receiving.download)?;
+            let what = format!("its block at byte {}", not_found.block.major);
+            return self.conclude(Err(NotReceived::not_found(&what, not_found)), out);
         }
-        local.applied < commit && local.ticks < replay.advanced_at + timeout
-    }
 
-    fn write_received<S: Storage>(
-        &mut self,
-        blocks: Vec<Block>,
-        machine: &S::Machine,
-        local: &LocalNode,
-        out: &mut impl Outbox<Storage = S>,
-    ) {
-        let Some(receiving) = &mut self.receiving else {
-            return;
-        };
-        receiving.writing = Some(blocks.len());
-
-        let file = receiving.file;
-        let received = match receiving.stage {
-            Stage::File => {
-                let is_last = receiving.is_end_of_file(&blocks);
-                Received::File {
-                    cluster: local.identity.cluster,
-                    blocks,
-                    base: is_last.then(|| S::base(machine)).flatten(),
-                }
-            }
-            Stage::Parts => Received::Parts(blocks),
-        };
-
-        let run = receiving.run;
+        receiving.stage = Stage::Writing(blocks.len());
         out.start_job(WorkerJob::Write {
-            file,
-            run,
-            received,
+            file: receiving.snapshot.file,
+            transfer: receiving.snapshot.transfer,
+            cluster: local.identity.cluster,
+            blocks,
         });
+        None
     }
 
-    /// Passes the result of a [`WorkerJob::Write`] of the [current](Self::is_current) transfer.
-    pub(crate) fn on_written<S: Storage>(
+    /// Passes the result of a job of the [current](Self::is_current) transfer.
+    pub(crate) fn on_written(
         &mut self,
         written: Written,
         snapshots: &mut Snapshots,
         local: &LocalNode,
-        out: &mut impl Outbox<Storage = S>,
+        out: &mut impl Outbox,
     ) -> Option<ForRepair> {
-        let receiving = self.receiving.as_mut()?;
-        let count = receiving.writing.take().unwrap_or(0);
+        let receiving = self.receiving.as_mut().expect(IN_PROGRESS);
         receiving.active_at = local.ticks;
 
-        match written {
-            Written::Blocks(intact) => {
+        match (receiving.stage, written) {
+            (Stage::Writing(count), Written::Blocks(intact)) => {
                 receiving.written += intact as u64;
                 receiving.download.accept(intact);
                 if intact < count {
                     receiving.download.reject();
                 }
+                receiving.stage = Stage::FetchingFile;
                 None
             }
-            Written::Lacks(parts) => {
-                let name = S::parts_object(receiving.leader.is_none());
-                receiving.download = Download::new(name, parts.into_iter(), &receiving.sources);
-                receiving.stage = Stage::Parts;
+            (Stage::Writing(count), Written::Complete { parts }) => {
                 receiving.written += count as u64;
+                receiving.download.accept(count);
+                receiving.snapshot.parts = parts;
+                receiving.stage = Stage::Replaying;
                 None
             }
-            Written::Whole(head, finished) => {
-                self.on_snapshot_complete(*head, finished, snapshots, out)
+            (Stage::Finishing, Written::Durable(head, finished)) => {
+                snapshots.on_received(receiving.snapshot.file, *head, finished);
+                self.conclude(Ok(()), out)
             }
-            Written::Failed { why, is_full } => {
-                self.give_up_receiving(NotReceived::not_stored(why, is_full), out)
+            (Stage::Writing(_) | Stage::Finishing, Written::Failed { why, is_full }) => {
+                self.conclude(Err(NotReceived::not_stored(why, is_full)), out)
             }
+            (stage, _) => panic!("no job with this result runs in the stage {stage:?}"),
         }
     }
 
-    /// The snapshot is durable, and belongs to this cluster.
-    fn on_snapshot_complete(
+    /// Whether the next step is that of the backend.
+    pub(crate) fn waits_for_state(&self) -> bool {
+        let receiving = self.receiving.as_ref();
+        receiving.is_some_and(|it| it.stage == Stage::FetchingState)
+    }
+
+    /// Whether the backend has got further since its last answer.
+    pub(crate) fn is_progress(&self, state: &StateOfSnapshot) -> bool {
+        let before = self.receiving.as_ref().expect(IN_PROGRESS).backend_steps;
+        matches!(state, StateOfSnapshot::Coming(steps) if *steps > before)
+    }
+
+    /// Passes an answer of the backend.
+    pub(crate) fn on_state(
         &mut self,
-        head: SnapshotHead,
-        finished: FinishedSnapshot,
-        snapshots: &mut Snapshots,
+        state: StateOfSnapshot,
+        local: &LocalNode,
         out: &mut impl Outbox,
     ) -> Option<ForRepair> {
-        let Receiving { file, leader, .. } = self.receiving.take()?;
-        snapshots.on_received(file, head, finished);
+        let is_progress = self.is_progress(&state);
+        let receiving = self.receiving.as_mut().expect(IN_PROGRESS);
+        assert_eq!(receiving.stage, Stage::FetchingState);
+        if is_progress {
+            receiving.active_at = local.ticks;
+        }
 
-        let Some(leader) = leader else {
-            return Some(Ok(()));
-        };
-        report_progress(leader.member.node, file, SnapshotProgress::Complete, out);
+        match state {
+            StateOfSnapshot::Coming(steps) => receiving.backend_steps = steps,
+            StateOfSnapshot::Present => {
+                let IncomingSnapshot { file, transfer, .. } = receiving.snapshot;
+                receiving.stage = Stage::Finishing;
+                out.start_job(WorkerJob::Finish { file, transfer });
+            }
+            StateOfSnapshot::Unavailable(why) => return self.conclude(Err(why), out),
+        }
         None
     }
 
-    fn give_up_receiving(
+    /// Ends the transfer, and reports its result to the leader or to the repair.
+    fn conclude(
         &mut self,
-        not_received: NotReceived,
+        result: Result<(), NotReceived>,
         out: &mut impl Outbox,
     ) -> Option<ForRepair> {
-        let &Receiving { file, leader, .. } = self.receiving.as_ref()?;
-        self.end_receiving(out);
+        let snapshot = self.receiving.take().expect(IN_PROGRESS).snapshot;
+        if result.is_err() {
+            out.start_job(WorkerJob::Discard);
+        }
 
-        let Some(leader) = leader else {
-            return Some(Err(not_received));
+        let Some(leader) = snapshot.leader else {
+            return Some(result);
         };
-        report_progress(leader.member.node, file, not_received.progress, out);
+        let progress = match result {
+            Ok(()) => SnapshotProgress::Complete,
+            Err(not_received) => not_received.progress,
+        };
+        report_progress(leader, snapshot.file, progress, out);
         None
     }
 
     /// Whether a snapshot is being fetched that no leader has announced.
     pub(crate) fn is_receiving_for_repair(&self) -> bool {
-        (self.receiving.as_ref()).is_some_and(|receiving| receiving.leader.is_none())
+        self.receiving().is_some_and(|it| it.leader.is_none())
     }
 
     pub(crate) fn end_receiving(&mut self, out: &mut impl Outbox) {
@@ -421,8 +364,7 @@ fn report_progress(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::InMemory;
-    use crate::parts::testing::{Actions, Probe, file, member, node, sent, summary};
+    use crate::parts::testing::{Actions, file, member, node, sent, summary};
 
     /// Passes an announcement of node 1.
     fn announce(receiver: &mut Receiver, index: u64, term: u64, local: &LocalNode) -> Vec<String> {
@@ -440,6 +382,10 @@ mod tests {
             &mut out,
         );
         summary(&mut out)
+    }
+
+    fn set_stage(receiver: &mut Receiver, stage: Stage) {
+        receiver.receiving.as_mut().unwrap().stage = stage;
     }
 
     fn disk_is_full() -> Written {
@@ -475,10 +421,25 @@ mod tests {
         repairing.receive_for_repair(file(9), &[member(1)], &local, &mut out);
 
         local.ticks += 2 * local.timeouts(PATIENCE_TIMEOUTS);
-        announced.poll(&InMemory::default(), &Probe::default(), &local, &mut out);
-        repairing.poll(&InMemory::default(), &Probe::default(), &local, &mut out);
+        announced.poll(&local, &mut out);
+        repairing.poll(&local, &mut out);
         assert!(announced.receiving().is_none());
         assert!(repairing.is_receiving_for_repair());
+    }
+
+    #[test]
+    fn a_file_is_finished_only_when_its_state_is_present() {
+        let local = node(2);
+        let mut receiver = Receiver::default();
+        let mut out = Actions::new();
+        announce(&mut receiver, 9, 5, &local);
+        set_stage(&mut receiver, Stage::FetchingState);
+
+        receiver.on_state(StateOfSnapshot::Coming(3), &local, &mut out);
+        assert!(out.is_empty() && receiver.waits_for_state());
+
+        receiver.on_state(StateOfSnapshot::Present, &local, &mut out);
+        assert_eq!(summary(&mut out), [format!("Finish({}, 1)", file(9).last)]);
     }
 
     #[test]
@@ -489,6 +450,7 @@ mod tests {
         let mut out = Actions::new();
 
         announce(&mut receiver, 9, 5, &local);
+        set_stage(&mut receiver, Stage::Writing(1));
         assert!(
             receiver
                 .on_written(disk_is_full(), &mut snapshots, &local, &mut out)
@@ -501,6 +463,7 @@ mod tests {
         assert_eq!(sent(&mut out), [(1, PeerMessage::Snapshot(report))]);
 
         receiver.receive_for_repair(file(9), &[member(1)], &local, &mut out);
+        set_stage(&mut receiver, Stage::Writing(1));
         let ended = receiver.on_written(disk_is_full(), &mut snapshots, &local, &mut out);
         assert_eq!(ended.unwrap().unwrap_err().why, "no space");
         assert_eq!(summary(&mut out), ["Discard"]);

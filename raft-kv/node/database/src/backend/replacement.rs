@@ -13,7 +13,7 @@ use std::iter;
 use raft_core::{Index, MemberId};
 use raft_node_replica::fetch::{Block, Download};
 
-use super::{Replica, Step, StepDone, Work};
+use super::{Context, Step, StepDone, Work};
 use crate::engine::Failure;
 use crate::objects::{Answer, Name, Offer, PIECE_BYTES, block_id};
 use crate::records::Position;
@@ -91,18 +91,18 @@ impl Replacement {
         &mut self,
         may_close: bool,
         steps: &mut u64,
-        replica: &mut Replica<'_>,
+        context: &mut Context<'_>,
     ) -> Result<(), Failure> {
         match &mut self.stage {
-            Stage::Pausing(until) if replica.ticks() >= *until => self.ask(replica),
+            Stage::Pausing(until) if context.ticks() >= *until => self.ask(context),
             Stage::Asking(download) => {
                 let answer = download.arrived().next();
-                if answer.is_none() && download.not_found(replica.patience_ticks()).is_none() {
+                if answer.is_none() && download.not_found(context.patience_ticks()).is_none() {
                     return Ok(());
                 }
                 *steps += 1;
                 let answer = answer.and_then(|block| Answer::decode(&block.content));
-                self.on_answer(answer, may_close, replica)
+                self.on_answer(answer, may_close, context)
             }
             Stage::Manifest(offer, download, manifest) => {
                 let pieces: Vec<Block> = download.arrived().collect();
@@ -112,42 +112,42 @@ impl Replacement {
                     return Err(Failure::other("the manifest is longer than announced"));
                 }
                 if !download.is_complete() {
-                    return check_source(download, replica);
+                    return check_source(download, context);
                 }
 
                 let offer = *offer;
                 let manifest = std::mem::take(manifest).into();
-                Work::Replace(Step::Plan { offer, manifest }).start(replica);
+                Work::Replace(Step::Plan { offer, manifest }).start(context);
                 self.stage = Stage::Planning(offer);
                 Ok(())
             }
             Stage::Blocks { download, .. } if download.is_complete() => {
-                let cluster = replica.cluster();
+                let cluster = context.cluster();
                 let needed = self.needed;
-                Work::Replace(Step::Install { cluster, needed }).start(replica);
-                self.stage = Stage::Installing(replica.ticks());
+                Work::Replace(Step::Install { cluster, needed }).start(context);
+                self.stage = Stage::Installing(context.ticks());
                 Ok(())
             }
             Stage::Blocks { download, writing } if writing.is_none() => {
                 let blocks: Vec<Block> = download.arrived().collect();
                 if blocks.is_empty() {
-                    return check_source(download, replica);
+                    return check_source(download, context);
                 }
                 *writing = Some(blocks.len());
-                Work::Replace(Step::Write(blocks)).start(replica);
+                Work::Replace(Step::Write(blocks)).start(context);
                 Ok(())
             }
             Stage::Surveying(since) | Stage::Installing(since) => {
-                *steps += u64::from(replica.ticks() < *since + replica.timeouts(READING_TIMEOUTS));
+                *steps += u64::from(context.ticks() < *since + context.timeouts(READING_TIMEOUTS));
                 Ok(())
             }
             Stage::Pausing(_) | Stage::Planning(_) | Stage::Blocks { .. } => Ok(()),
         }
     }
 
-    fn ask(&mut self, replica: &Replica<'_>) -> Result<(), Failure> {
+    fn ask(&mut self, context: &Context<'_>) -> Result<(), Failure> {
         let needed = self.needed.0;
-        self.asked_at.get_or_insert(replica.ticks());
+        self.asked_at.get_or_insert(context.ticks());
         self.stage = Stage::Asking(self.fetch(Name::Offer { needed }, iter::once(0))?);
         Ok(())
     }
@@ -157,10 +157,10 @@ impl Replacement {
         &mut self,
         answer: Option<Answer>,
         may_close: bool,
-        replica: &mut Replica<'_>,
+        context: &mut Context<'_>,
     ) -> Result<(), Failure> {
-        let now = replica.ticks();
-        let gives_up_at = self.asked_at.unwrap_or(now) + replica.timeouts(READING_TIMEOUTS);
+        let now = context.ticks();
+        let gives_up_at = self.asked_at.unwrap_or(now) + context.timeouts(READING_TIMEOUTS);
 
         self.stage = match answer {
             Some(Answer::Ready(offer)) if self.has_closed => {
@@ -170,14 +170,14 @@ impl Replacement {
             }
             Some(Answer::Ready(Offer { block_bytes, .. })) if may_close => {
                 self.has_closed = true;
-                Work::Replace(Step::Survey { block_bytes }).start(replica);
+                Work::Replace(Step::Survey { block_bytes }).start(context);
                 Stage::Surveying(now)
             }
-            Some(_) if now < gives_up_at => Stage::Pausing(now + replica.timeouts(1) / 20 + 1),
+            Some(_) if now < gives_up_at => Stage::Pausing(now + context.timeouts(1) / 20 + 1),
             Some(_) | None => {
                 self.sources.pop_front();
                 self.asked_at = None;
-                return self.ask(replica);
+                return self.ask(context);
             }
         };
         Ok(())
@@ -224,8 +224,8 @@ impl Replacement {
 }
 
 /// Fails if the source is silent, or no longer has the image.
-fn check_source(download: &Download, replica: &Replica<'_>) -> Result<(), Failure> {
-    match download.not_found(replica.patience_ticks()) {
+fn check_source(download: &Download, context: &Context<'_>) -> Result<(), Failure> {
+    match download.not_found(context.patience_ticks()) {
         Some(_) => Err(Failure::other("the member has stopped sending its image")),
         None => Ok(()),
     }

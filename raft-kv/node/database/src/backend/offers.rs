@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_core::ClusterId;
 
-use super::{Replica, Work};
+use super::{Context, Work};
 use crate::Image;
 use crate::loan::Loan;
 use crate::manifest::Manifest;
@@ -83,30 +83,30 @@ impl Offers {
         Some(offered.clone())
     }
 
-    pub(super) fn poll(&mut self, is_usable: bool, replica: &mut Replica<'_>) {
-        let now = replica.ticks();
-        let idle_max = replica.timeouts(IDLE_TIMEOUTS);
+    pub(super) fn poll(&mut self, is_usable: bool, context: &mut Context<'_>) {
+        let now = context.ticks();
+        let idle_max = context.timeouts(IDLE_TIMEOUTS);
         let has_ended = |(offered, asked_at): &mut (Arc<Offered>, u64)| {
             !is_usable || offered.is_spoiled.load(Ordering::Relaxed) || now >= *asked_at + idle_max
         };
         for (offered, _) in self.images.extract_if(.., has_ended) {
-            Work::Forget(offered).start(replica);
+            Work::Forget(offered).start(context);
         }
 
         // A member that has to wait asks again.
         let is_wanted = std::mem::take(&mut self.is_wanted);
         if is_wanted && is_usable && !self.is_preparing && self.images.len() < IMAGES_MAX {
             self.is_preparing = true;
-            Work::Offer.start(replica);
+            Work::Offer.start(context);
         }
     }
 
-    pub(super) fn on_offered(&mut self, offered: Option<Arc<Offered>>, replica: &Replica<'_>) {
+    pub(super) fn on_offered(&mut self, offered: Option<Arc<Offered>>, context: &Context<'_>) {
         self.is_preparing = false;
         self.is_wanted = false;
         match offered {
-            Some(offered) => self.images.push((offered, replica.ticks())),
-            None => self.refuses_until = replica.ticks() + replica.timeouts(IDLE_TIMEOUTS),
+            Some(offered) => self.images.push((offered, context.ticks())),
+            None => self.refuses_until = context.ticks() + context.timeouts(IDLE_TIMEOUTS),
         }
     }
 }

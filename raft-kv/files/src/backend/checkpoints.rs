@@ -6,7 +6,6 @@ use std::path::PathBuf;
 
 use raft_core::{Index, LogId, Raft};
 use raft_kv_store::Store;
-use raft_node_replica::WorkerJob;
 
 use super::Context;
 use crate::data::{Catalog, DataConfig};
@@ -78,7 +77,7 @@ impl Checkpoints {
         let is_needed =
             context.receiving().is_some() || context.raft().and_then(Raft::claim).is_some();
         if !is_needed && store.revision() >= staged {
-            context.start_job(WorkerJob::Storage(StoreJob::RemoveStaged));
+            StoreJob::RemoveStaged.start(context);
         }
     }
 
@@ -90,7 +89,7 @@ impl Checkpoints {
     ) {
         if self.removed_for < recorded {
             self.removed_for = recorded;
-            context.start_job(WorkerJob::Storage(StoreJob::RemoveRetired { recorded }));
+            StoreJob::RemoveRetired { recorded }.start(context);
         }
     }
 

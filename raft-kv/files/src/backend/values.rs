@@ -7,8 +7,8 @@ use bytes::Bytes;
 use raft_core::{Entry, Index, Payload};
 use raft_kv_store::large_value::LostValue;
 use raft_kv_store::{Item, ItemId, Store};
+use raft_node_replica::Notice;
 use raft_node_replica::fetch::Download;
-use raft_node_replica::{Notice, WorkerJob};
 
 use super::Context;
 use super::value_repair::ValueRepair;
@@ -26,6 +26,8 @@ const RETRY_TICKS: u64 = 50;
 pub(super) struct Values {
     /// Whether the state has ever exceeded the memory for values, or a value has been evicted.
     pub(super) may_have_evicted: bool,
+    /// The entry whose values were loaded last.
+    next_entry: Index,
     is_loading: bool,
     blocked: Option<Blocked>,
     /// The damaged values that searches have not found, and their keys.
@@ -60,10 +62,10 @@ impl Values {
         self.lost_keys.clear();
     }
 
-    /// Whether the next entry waits for values. `ticks` is the time since the start.
-    pub(super) fn delays_apply(&self, ticks: u64) -> bool {
+    /// Whether the next entry waits for values.
+    pub(super) fn delays_apply(&self) -> bool {
         let retry_at = self.blocked.as_ref().and_then(|blocked| blocked.retry_at);
-        self.is_loading || retry_at.is_some_and(|at| at > ticks)
+        self.is_loading || retry_at.is_some()
     }
 
     /// Returns whether an entry can be applied now. If not, begins to load the values that it
@@ -95,10 +97,11 @@ impl Values {
             return true;
         }
 
+        self.next_entry = entry.id.index;
         self.is_loading = true;
         let by_id = items.iter().map(|item| (item.id(), item.clone()));
         self.loaded.extend(by_id);
-        context.start_job(WorkerJob::Storage(StoreJob::LoadValues { items }));
+        StoreJob::LoadValues { items }.start(context);
         false
     }
 
@@ -139,12 +142,18 @@ impl Values {
         self.repair.as_mut().map(|repair| &mut repair.download)
     }
 
-    /// Uses the values that have arrived.
-    pub(super) fn poll_repair(&mut self, context: &mut Context<'_, impl HoldsStore>) {
-        let ended = self.repair.take_if(|repair| {
+    /// Ends a pause that is over, and uses the values that have arrived.
+    pub(super) fn poll(&mut self, context: &mut Context<'_, impl HoldsStore>) {
+        if let Some(blocked) = &mut self.blocked
+            && blocked.retry_at.is_some_and(|at| at <= context.ticks())
+        {
+            blocked.retry_at = None;
+        }
+
+        if let Some(repair) = &mut self.repair {
             repair.advance(context.patience_ticks());
-            repair.download.is_complete()
-        });
+        }
+        let ended = self.repair.take_if(|repair| repair.download.is_complete());
         let Some(repair) = ended else { return };
 
         if repair.repaired > 0 {
@@ -188,29 +197,30 @@ impl Values {
             blocked.overtaken += 1;
             if blocked.overtaken == OVERTAKEN_MAX {
                 let why = blocked.why.clone();
-                context.start_job(WorkerJob::Storage(StoreJob::GiveUpValues { why }));
+                StoreJob::GiveUpValues { why }.start(context);
             }
         }
     }
 
+    /// Whether the next entry waits for a value that no node has supplied.
+    #[inline]
+    pub(super) fn is_blocked(&self) -> bool {
+        self.blocked.is_some() && self.blocking().is_some()
+    }
+
     /// The value that the next entry waits for, if no node has supplied it.
-    pub(super) fn blocking(&self) -> Option<LostValue> {
+    fn blocking(&self) -> Option<LostValue> {
         self.blocked.as_ref()?;
         self.loaded.values().find_map(Item::lost_value)
     }
 
-    /// Whether some values may be lost.
-    pub(super) fn has_lost(&self) -> bool {
-        !self.lost.is_empty()
-    }
-
     /// Describes a lost value, and says what an operator can do.
-    pub(super) fn problem(&self, store: &Store, applied: Index) -> Option<String> {
+    pub(super) fn problem(&self, store: &Store) -> Option<String> {
         const NO_COPY: &str = "and no node that answers has a copy";
         if let Some(lost) = self.blocking() {
             return Some(format!(
                 "entry {} cannot be applied, because it reads the damaged value of \"{}\", {NO_COPY}. Start all nodes. If that does not help, stop them and give all their data directories to `raft-kv recover`",
-                applied.next(),
+                self.next_entry,
                 lost.key.escape_ascii()
             ));
         }
@@ -230,6 +240,10 @@ impl Values {
 
     /// A lost value that a command may read. Then no node could apply it.
     pub(super) fn lost_for(&self, command: &Bytes, store: &Store) -> Option<LostValue> {
+        // Fast path: most stores have lost nothing.
+        if self.lost.is_empty() {
+            return None;
+        }
         store.lost_value_for(command, &self.lost_keys)
     }
 }

@@ -2,26 +2,26 @@
 //!
 //! ```text
 //!  passed by the replica │ in the database │ in the running batch │ for the next batch
-//!                        └──────────────────── the queue ───────────────────────────┘
+//!                        └─────────────── the replica's queue ───────────────────────┘
 //! ```
 //!
 //! One batch runs at a time. It takes all entries that were committed while the last one ran. The
 //! core limits the queue, because it hands out only so much that the replica has not passed.
 
 use std::collections::VecDeque;
+use std::task::Poll;
 
 use raft_core::{Entries, Index, LogId};
 use raft_node_machine::EntryReply;
-use raft_node_replica::{Fatal, Turn};
+use raft_node_replica::Fatal;
 
-use super::{Replica, Work};
+use super::{Context, Work};
 use crate::files::DATABASE_DIR;
 use crate::host::Applied;
 use crate::records::Position;
 
 #[derive(Default)]
 pub(super) struct Applying {
-    queue: VecDeque<Entries>,
     /// The replies to the commands that the replica has not passed yet.
     replies: VecDeque<(Index, EntryReply)>,
     is_running: bool,
@@ -36,10 +36,6 @@ pub(super) struct Applying {
 }
 
 impl Applying {
-    pub(super) fn push(&mut self, entries: Entries) {
-        self.queue.push_back(entries);
-    }
-
     pub(super) fn is_running(&self) -> bool {
         self.is_running
     }
@@ -65,24 +61,28 @@ impl Applying {
         self.wake();
     }
 
-    /// Decides on the next entry. `applied` is the last one in the database, if that is usable.
-    pub(super) fn turn(&mut self, at: LogId, applied: Option<LogId>) -> Turn<EntryReply> {
+    /// The reply to the next entry. `applied` is the last one in the database, if that is usable.
+    pub(super) fn reply(
+        &mut self,
+        at: LogId,
+        applied: Option<LogId>,
+    ) -> Poll<Result<Option<EntryReply>, Fatal>> {
         if let Some((_, fatal)) = self.unknown_command.take_if(|(entry, _)| *entry == at) {
-            return Turn::Stop(fatal);
+            return Poll::Ready(Err(fatal));
         }
         let Some(applied) = applied.filter(|applied| at.index <= applied.index) else {
             self.is_awaited = true;
-            return Turn::Wait;
+            return Poll::Pending;
         };
 
         // Both are committed entries, so they are on one branch (paper §5.4.3).
         let is_last = at.index == applied.index;
         if at.term > applied.term || (is_last && at != applied) {
-            return Turn::Stop(Fatal::Database(format!(
+            return Poll::Ready(Err(Fatal::Database(format!(
                 "it has applied entry {applied}, which contradicts entry {at} of the log. The \
                  other members may run on old copies of their data directories. If they are right, \
                  move the directory `{DATABASE_DIR}` away, and start the node again"
-            )));
+            ))));
         }
 
         // A snapshot has covered the earlier ones.
@@ -92,26 +92,19 @@ impl Applying {
             .is_some()
         {}
         let reply = self.replies.pop_front_if(|(index, _)| *index == at.index);
-        Turn::Applied(reply.map(|(_, reply)| reply))
+        Poll::Ready(Ok(reply.map(|(_, reply)| reply)))
     }
 
     /// Starts the next batch. `usable` is the position of the database, if it is usable.
-    pub(super) fn poll(&mut self, usable: Option<Position>, replica: &mut Replica<'_>) {
-        let passed = replica.applied();
-        while self
-            .queue
-            .pop_front_if(|entries| last_of(entries) <= passed)
-            .is_some()
-        {}
-
-        let is_paused = (self.full.as_ref()).is_some_and(|(_, until)| replica.ticks() < *until);
+    pub(super) fn poll(&mut self, usable: Option<Position>, context: &mut Context<'_>) {
+        let is_paused = (self.full.as_ref()).is_some_and(|(_, until)| context.ticks() < *until);
         let may_begin = !self.is_running && !is_paused && self.unknown_command.is_none();
         let Some(position) = usable.filter(|_| may_begin) else {
             return;
         };
 
         let is_new = |entries: &&Entries| last_of(entries) > position.applied.index;
-        let entries: Vec<Entries> = self.queue.iter().filter(is_new).cloned().collect();
+        let entries: Vec<Entries> = context.committed().filter(is_new).cloned().collect();
         if entries.is_empty() {
             // The commit of the last batch has succeeded after all.
             self.full = None;
@@ -120,14 +113,14 @@ impl Applying {
 
         self.is_running = true;
         let batch = Work::Apply {
-            cluster: replica.cluster(),
+            cluster: context.cluster(),
             entries,
             may_compare: !self.is_hashing,
         };
-        batch.start(replica);
+        batch.start(context);
     }
 
-    pub(super) fn on_applied(&mut self, applied: Applied, replica: &mut Replica<'_>) {
+    pub(super) fn on_applied(&mut self, applied: Applied, context: &mut Context<'_>) {
         let Applied { outcome, scan, .. } = applied;
         self.is_running = false;
         self.full = None;
@@ -140,13 +133,13 @@ impl Applying {
 
         if let Some(scan) = scan {
             self.is_hashing = true;
-            Work::Hash(scan).start(replica);
+            Work::Hash(scan).start(context);
         }
     }
 
-    pub(super) fn on_not_applied(&mut self, full: Option<String>, replica: &Replica<'_>) {
+    pub(super) fn on_not_applied(&mut self, full: Option<String>, context: &Context<'_>) {
         self.is_running = false;
-        self.full = full.map(|why| (why, replica.ticks() + replica.timeouts(1) / 2));
+        self.full = full.map(|why| (why, context.ticks() + context.timeouts(1) / 2));
         self.wake();
     }
 

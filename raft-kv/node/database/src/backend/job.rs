@@ -1,15 +1,14 @@
-//! The jobs that the storage gives to threads, and their results.
+//! The jobs that the backend gives to threads, and their results.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Entries, Index};
-use raft_node_disk::Lane;
-use raft_node_replica::WorkerJob;
 use raft_node_replica::fetch::Block;
+use raft_node_replica::{Lane, Notice};
 
-use super::{Offered, Replica};
+use super::{Context, Offered};
 use crate::engine::Failure;
 use crate::host::{Applied, PendingScan};
 use crate::objects::Offer;
@@ -78,18 +77,50 @@ pub(crate) enum StepDone {
 }
 
 impl Work {
-    pub(super) fn start(self, replica: &mut Replica<'_>) {
-        replica.start_job(WorkerJob::Storage(Job(self)));
+    pub(super) fn start(self, context: &mut Context<'_>) {
+        context.start_job(self.lane(), Job(self));
     }
 
     /// Only the jobs that commands wait for anyway share their thread.
-    pub(crate) fn lane(&self) -> Lane {
+    fn lane(&self) -> Lane {
         match self {
-            Self::Apply { .. } | Self::Sync => Lane::StorageWrite,
-            Self::Hash(_) | Self::Offer | Self::Forget(_) => Lane::StorageRead,
+            Self::Apply { .. } | Self::Sync => Lane::StateWrite,
+            Self::Hash(_) | Self::Offer | Self::Forget(_) => Lane::StateRead,
             Self::Open(_) | Self::Replace(_) | Self::EndReplacement | Self::RemoveStaged => {
                 Lane::Receive
             }
+        }
+    }
+}
+
+impl Job {
+    /// Whether it makes fetched files the database.
+    #[must_use]
+    pub fn installs_database(&self) -> bool {
+        matches!(self.0, Work::Replace(Step::Install { .. }))
+    }
+}
+
+impl JobResult {
+    /// Whether fetched files have become the database.
+    #[must_use]
+    pub fn has_installed_database(&self) -> bool {
+        matches!(self.0, Done::Step(Ok(StepDone::Installed(_))))
+    }
+}
+
+impl Done {
+    /// What the status learns about the files, if anything.
+    pub(super) fn notice(&self) -> Option<Notice> {
+        match self {
+            Self::Synced(Err(failure)) | Self::Opened(Err(failure)) | Self::Step(Err(failure)) => {
+                let why = failure.why.clone();
+                Some(Notice::StateNotSaved { why })
+            }
+            Self::Synced(Ok(_)) | Self::Opened(Ok(_)) | Self::Step(Ok(_)) => {
+                Some(Notice::StateSaved)
+            }
+            Self::Applied(_) | Self::NotApplied { .. } | Self::Hashed(_) | Self::Offered(_) => None,
         }
     }
 }

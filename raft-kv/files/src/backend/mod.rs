@@ -1,0 +1,498 @@
+//! The store as the backend of a replica. It decides what to do with its files, without I/O.
+//!
+//! The [`Keeper`] has the history files, `checkpoints.rs` the data files, and `values.rs` the
+//! values that are only there. `transfer.rs` fetches the items of another member's checkpoint.
+
+mod checkpoints;
+mod transfer;
+mod value_repair;
+mod values;
+
+use std::task::Poll;
+use std::{io, iter, mem};
+
+use bytes::Bytes;
+use raft_core::{Entry, Index, Payload, Term};
+use raft_kv_api::Revision;
+use raft_kv_store::Store;
+use raft_node_disk::is_full;
+use raft_node_machine::{Sessions, SessionsImage};
+use raft_node_protocol::FileKind;
+use raft_node_protocol::release::Release;
+use raft_node_protocol::wire::operation_in;
+use raft_node_replica::fetch::Download;
+use raft_node_replica::ticks::tick_times;
+use raft_node_replica::{
+    Backend, BackendReport, BackendStatus, Fatal, IncomingSnapshot, Lane, Notice, ObjectToRead,
+    Priority, SnapshotRequest, StateOfSnapshot, WithSessions, apply_entry,
+};
+
+use crate::data::{Catalog, DataConfig};
+use crate::history::{Archive, HistoryConfig, HistoryResult, Keeper};
+use crate::objects::StoreObject;
+use crate::verify::found_damage;
+use crate::{HoldsStore, ItemsStored, StoreImage, StoreJob, StoreObjectToRead, StoreResult};
+use checkpoints::Checkpoints;
+use transfer::ItemTransfer;
+use values::Values;
+
+/// The number of entries whose keys are loaded into the processor's caches together.
+const PREFETCHED: usize = 32;
+/// The interval between two looks for data files to remove or replace, in ticks.
+const TIDY_TICKS: u64 = 10;
+/// While a checkpoint is taken, a node applies at most the size of this many files. Otherwise, new
+/// values could fill the memory faster than checkpoints evict them.
+const UNSAVED_FILES_MAX: u64 = 2;
+/// The interval between snapshots grows by the configured one for each this many keys.
+const KEYS_PER_INTERVAL: usize = 1 << 19;
+
+type Context<'a, M> = raft_node_replica::Context<'a, StoreBackend<M>>;
+
+/// The key-value store with its files. `M` is the state that contains it.
+pub struct StoreBackend<M = Sessions<Store>> {
+    pub machine: M,
+    history: Keeper,
+    history_config: HistoryConfig,
+    pub(crate) data_config: DataConfig,
+    checkpoints: Checkpoints,
+    values: Values,
+    transfer: Option<ItemTransfer>,
+    /// While a snapshot is taken: the size of the entries that were applied since.
+    unsaved_bytes: Option<u64>,
+    waiting: Option<WaitingSnapshot>,
+    /// The last entry that this round has prepared for.
+    prepared: Index,
+    /// When to look at the data files again, in ticks since the start.
+    tidy_at: u64,
+}
+
+/// A snapshot that is written when the history before a revision is in files.
+struct WaitingSnapshot {
+    before: Revision,
+    request: SnapshotRequest,
+    image: StoreImage,
+}
+
+impl<M: HoldsStore> StoreBackend<M> {
+    /// Creates it. It knows no data files until they are
+    /// [attached](raft_node_disk::BackendFiles::attach).
+    #[must_use]
+    pub fn new(mut machine: M, history: HistoryConfig, data: DataConfig) -> Self {
+        // The store keeps its changes until they are in files.
+        machine.store_mut().keep_history();
+        Self {
+            machine,
+            history: Keeper::new(history),
+            history_config: history,
+            data_config: data,
+            checkpoints: Checkpoints::default(),
+            values: Values::default(),
+            transfer: None,
+            unsaved_bytes: None,
+            waiting: None,
+            prepared: Index::ZERO,
+            tidy_at: 0,
+        }
+    }
+
+    /// The store.
+    pub fn store(&self) -> &Store {
+        self.machine.store()
+    }
+
+    /// The store and its history files. A read may change what the store does not replicate.
+    pub fn for_reading(&mut self) -> (&mut Store, &Archive) {
+        (self.machine.store_mut(), self.history.archive())
+    }
+
+    /// The keeper of the history files.
+    pub fn history(&self) -> &Keeper {
+        &self.history
+    }
+
+    /// The history files, to answer a client.
+    pub fn archive(&self) -> &Archive {
+        self.history.archive()
+    }
+
+    /// The list of the data files.
+    pub fn catalog(&self) -> &Catalog {
+        &self.checkpoints.catalog
+    }
+
+    pub(crate) fn set_catalog(&mut self, catalog: Catalog) {
+        self.checkpoints.catalog = catalog;
+    }
+
+    fn awaited_lanes(&self) -> Vec<Lane> {
+        let mut lanes = Vec::new();
+        if self.apply_waits_for_checkpoint() {
+            lanes.push(Lane::Take);
+        }
+        // Many changes wait for it, or old revisions cannot be read until it has stored them.
+        if self.history.has_backlog() || self.archive().is_fetching(self.store().history()) {
+            lanes.push(Lane::StateWrite);
+        }
+        lanes
+    }
+
+    /// Whether so much was applied during a checkpoint that the next entry waits for its end.
+    fn apply_waits_for_checkpoint(&self) -> bool {
+        let unsaved_max = UNSAVED_FILES_MAX * self.data_config.file_bytes;
+        // A checkpoint may wait for the history for minutes, after many keys were deleted.
+        self.waiting.is_none()
+            && self.values.may_have_evicted
+            && self.unsaved_bytes.is_some_and(|bytes| bytes > unsaved_max)
+    }
+
+    /// Does what is needed once for several entries.
+    fn prepare(&mut self, first: &Entry, following: &[Entry]) {
+        // Values can be evicted although the state fits into the memory, because the newest history
+        // needs some of it.
+        self.values.may_have_evicted =
+            self.values.may_have_evicted || self.catalog().may_have_evicted();
+
+        let following = following.iter().take(PREFETCHED - 1);
+        self.prepared = first.id.index.plus(following.len() as u64);
+        let entries = iter::once(first).chain(following);
+        let operations = entries.filter_map(|entry| match &entry.payload {
+            Payload::Command(command) => operation_in(command),
+            Payload::Noop | Payload::Membership(_) => None,
+        });
+        self.store().prefetch(operations);
+    }
+
+    fn on_history_result(&mut self, result: HistoryResult, context: &mut Context<'_, M>) {
+        match &result {
+            HistoryResult::Opened(Ok(_))
+            | HistoryResult::Written(Ok(_))
+            | HistoryResult::Compacted(Ok(_))
+            | HistoryResult::Received(Ok(Some(_))) => context.notify(Notice::StateSaved),
+            HistoryResult::Opened(Err(error))
+            | HistoryResult::Written(Err(error))
+            | HistoryResult::Compacted(Err(error))
+            | HistoryResult::Received(Err(error)) => {
+                let why = format!("cannot save the history: {error}");
+                context.notify(Notice::StateNotSaved { why });
+            }
+            HistoryResult::Received(Ok(None)) | HistoryResult::Removed => {}
+        }
+        self.history.on_result(result);
+    }
+
+    fn on_items_stored(
+        &mut self,
+        number: u64,
+        stored: io::Result<ItemsStored>,
+        context: &mut Context<'_, M>,
+    ) {
+        if let Err(error) = &stored {
+            self.history.note_full(is_full(error));
+            if let Some(snapshot) = context.receiving() {
+                let last = snapshot.file.last;
+                let why = error.to_string();
+                context.notify(Notice::SnapshotNotStored { last, why });
+            }
+        }
+
+        if let Some(transfer) = &mut self.transfer
+            && transfer.number == number
+        {
+            transfer.on_stored(stored);
+        }
+    }
+
+    /// Ends the transfer of items if the replica no longer fetches their snapshot.
+    fn end_obsolete_transfer(&mut self, context: &mut Context<'_, M>) {
+        let current = context.receiving().map(|snapshot| snapshot.transfer);
+        if let Some(transfer) = &self.transfer
+            && Some(transfer.number) != current
+        {
+            self.transfer = None;
+            StoreJob::SaveItems.start(context);
+        }
+    }
+
+    /// Asks for what frees space in the data files, or replaces damaged ones.
+    fn tidy_data_files(&mut self, context: &mut Context<'_, M>) {
+        let store = self.machine.store();
+        if !context.is_taking_snapshot() {
+            self.checkpoints
+                .collect_garbage(store, self.data_config, context);
+        }
+        self.checkpoints.remove_staged(store, context);
+        self.replace_files(context);
+    }
+
+    fn replace_files(&mut self, context: &mut Context<'_, M>) {
+        let retired_at = self.catalog().oldest_retirement();
+        let has_damage = self.catalog().damage().is_some();
+        // A checkpoint has replaced the file, so the value is no longer needed.
+        if !has_damage {
+            self.values.forget_lost();
+        }
+        if retired_at.is_none() && !has_damage {
+            return;
+        }
+
+        // After a crash, the node starts from the snapshot that the log refers to.
+        let Some(recorded) = context.raft().map(|raft| raft.status().snapshot) else {
+            return;
+        };
+        if retired_at.is_some_and(|at| at <= recorded.index) {
+            self.checkpoints.remove_retired(recorded.index, context);
+        }
+        self.checkpoints.replace_damaged(recorded, context);
+    }
+
+    fn poll_history(&mut self, context: &mut Context<'_, M>) {
+        self.history.set_log_full(context.is_log_full());
+        self.history.note_full(context.take_lack_of_space());
+
+        // Without a leader, this node may be partitioned. It must not conclude from unanswered
+        // requests that no member has a revision.
+        let sources = || context.sources_with_leader();
+        let now_ms = u64::try_from(tick_times(context.ticks()).as_millis()).unwrap_or(u64::MAX);
+        let store = self.machine.store_mut();
+        for task in self.history.poll(store, context.cluster(), sources, now_ms) {
+            StoreJob::History(task).start(context);
+        }
+    }
+
+    /// A snapshot lets the log be compacted. It waits for the history files, or a crash could lose
+    /// changes that are only in memory. But only a snapshot evicts new values, so it cannot wait
+    /// while they fill the memory.
+    fn poll_waiting_snapshot(&mut self, context: &mut Context<'_, M>) {
+        let Some(WaitingSnapshot { before, .. }) = self.waiting else {
+            return;
+        };
+
+        let unsaved_max = self.history_config.unsaved_bytes_max;
+        let is_overdue = self.unsaved_bytes.is_some_and(|bytes| bytes > unsaved_max);
+        if is_overdue || self.history.has_saved(self.store().history(), before) {
+            self.write_waiting_snapshot(context);
+        }
+    }
+
+    fn write_waiting_snapshot(&mut self, context: &mut Context<'_, M>) {
+        if let Some(waiting) = self.waiting.take() {
+            context.write_snapshot(waiting.request, waiting.image);
+        }
+    }
+
+    fn on_snapshot_ended(&mut self) {
+        if self.unsaved_bytes.take().is_some() {
+            self.checkpoints.on_snapshot_ended();
+        }
+    }
+}
+
+impl<M: HoldsStore> Backend for StoreBackend<M> {
+    type Output = M::Output;
+    type Image = StoreImage;
+    type State = M;
+    type Job = StoreJob;
+    type JobResult = StoreResult;
+    type Object = StoreObjectToRead;
+    type FileList = Archive;
+
+    fn release(&self) -> Release {
+        self.machine.release()
+    }
+
+    #[inline]
+    fn status(&self) -> BackendStatus {
+        BackendStatus {
+            version: self.machine.version(),
+            is_waiting: self.values.delays_apply() || self.apply_waits_for_checkpoint(),
+            is_applying: false,
+            is_behind: self.history.is_behind(),
+            is_blocked: self.values.is_blocked(),
+        }
+    }
+
+    fn report(&self) -> BackendReport {
+        let store = self.store();
+        let data = found_damage(FileKind::Data, self.catalog().unrepaired_files());
+        let history = found_damage(FileKind::History, self.history.damaged_files());
+        let garbage_since = if self.history.has_freed_compacted(store.history()) {
+            self.catalog().oldest_retirement()
+        } else {
+            // The history does not depend on snapshots, so this counts for all of them.
+            Some(Index::ZERO)
+        };
+
+        BackendReport {
+            problem: self.values.problem(store),
+            file_problem: self.history.missing_changes(),
+            damaged_files: data.chain(history).collect(),
+            knows_its_files: self.history.listed_files().is_some(),
+            awaited_lanes: self.awaited_lanes(),
+            garbage_since,
+            // A checkpoint is small, but visits all keys.
+            snapshot_interval_factor: store.key_count().div_ceil(KEYS_PER_INTERVAL) as u64,
+        }
+    }
+
+    fn check_command(&self, command: &Bytes) -> Result<(), String> {
+        match self.values.lost_for(command, self.store()) {
+            Some(lost) => Err(lost.to_string()),
+            None => Ok(()),
+        }
+    }
+
+    fn apply(
+        &mut self,
+        entry: &Entry,
+        following: &[Entry],
+        context: &mut Context<'_, M>,
+    ) -> Poll<Result<Option<M::Output>, Fatal>> {
+        if entry.id.index > self.prepared {
+            self.prepare(entry, following);
+        }
+        let store = self.machine.store_mut();
+        if !self
+            .values
+            .prepare_entry(entry, store, self.data_config, context)
+        {
+            return Poll::Pending;
+        }
+
+        store.set_proposer(context.has_proposed(entry.id));
+        let output = apply_entry(&mut self.machine, entry);
+
+        if let Some(bytes) = &mut self.unsaved_bytes {
+            *bytes += entry.len_bytes() as u64;
+        }
+        self.values.finish_entry();
+        Poll::Ready(output)
+    }
+
+    fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
+        self.machine.tick(leading, elapsed_ms)
+    }
+
+    fn upgrade_command(&self, version: u16) -> Option<Bytes> {
+        self.machine.upgrade_command(version)
+    }
+
+    fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_, M>) {
+        let image = self.machine.store_image();
+        // A restored cluster has no history files before its first snapshot.
+        if context.raft().is_none() {
+            return context.write_snapshot(request, image);
+        }
+
+        // The one before may have ended in this round.
+        self.on_snapshot_ended();
+        self.unsaved_bytes = Some(0);
+        self.checkpoints.on_snapshot_begun(context);
+
+        // The snapshot lacks the older changes, and the log that has them is compacted after it.
+        let before = self.store().history().replicated();
+        self.write_waiting_snapshot(context);
+        self.waiting = Some(WaitingSnapshot {
+            before,
+            request,
+            image,
+        });
+    }
+
+    fn fetch_state(
+        &mut self,
+        snapshot: &IncomingSnapshot,
+        context: &mut Context<'_, M>,
+    ) -> StateOfSnapshot {
+        // The snapshot of a small store contains its items.
+        let Some(list) = &snapshot.parts else {
+            return StateOfSnapshot::Present;
+        };
+
+        self.end_obsolete_transfer(context);
+        let store = self.machine.store();
+        let begin = || ItemTransfer::begin(snapshot, list.clone(), store, context);
+        let transfer = self.transfer.get_or_insert_with(begin);
+        transfer.poll(snapshot, context)
+    }
+
+    fn empty_state(&self) -> M {
+        self.machine.empty()
+    }
+
+    fn install(&mut self, mut machine: M) -> M {
+        machine.store_mut().keep_history();
+        self.values.forget();
+        mem::replace(&mut self.machine, machine)
+    }
+
+    fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<StoreObjectToRead>> {
+        let object = match StoreObject::with_name(name) {
+            Some(StoreObject::Items { in_memory_too }) => StoreObjectToRead::Items {
+                store: in_memory_too.then(|| Box::new(self.store().clone())),
+            },
+            Some(StoreObject::History { compacted }) => StoreObjectToRead::History {
+                archive: self.history.listed_files()?.clone(),
+                compacted,
+            },
+            None => return Some(ObjectToRead::Unknown),
+        };
+        Some(ObjectToRead::Backend(object))
+    }
+
+    fn downloads(&mut self, priority: Priority) -> impl Iterator<Item = &mut Download> {
+        let (first, history) = match priority {
+            Priority::High => (self.values.download(), None),
+            Priority::Low => (
+                self.transfer.as_mut().and_then(ItemTransfer::download),
+                Some(self.history.downloads()),
+            ),
+        };
+        first.into_iter().chain(history.into_iter().flatten())
+    }
+
+    fn file_list(&self) -> Archive {
+        self.archive().clone()
+    }
+
+    fn on_result(&mut self, result: StoreResult, context: &mut Context<'_, M>) {
+        match result {
+            StoreResult::History(result) => self.on_history_result(result, context),
+            StoreResult::ValuesLoaded(loaded) => self.values.on_loaded(loaded, context),
+            StoreResult::LacksValues(lost) => self.values.fetch(lost.items, context),
+            StoreResult::Items(transfer, stored) => self.on_items_stored(transfer, stored, context),
+        }
+    }
+
+    fn poll(&mut self, context: &mut Context<'_, M>) {
+        // Threads may evict values before the next round.
+        self.prepared = Index::ZERO;
+        if !context.is_taking_snapshot() {
+            self.on_snapshot_ended();
+        }
+        self.end_obsolete_transfer(context);
+
+        if context.ticks() >= self.tidy_at {
+            self.tidy_at = context.ticks() + TIDY_TICKS;
+            self.tidy_data_files(context);
+        }
+        self.poll_history(context);
+        self.poll_waiting_snapshot(context);
+        self.values.poll(context);
+    }
+}
+
+impl WithSessions for StoreBackend {
+    type Backup = SessionsImage<Box<Store>>;
+
+    fn session_count(&self) -> usize {
+        self.machine.session_count()
+    }
+
+    fn hashes(&self) -> Vec<(Index, u64)> {
+        self.machine.hashes()
+    }
+
+    fn backup(&self) -> Self::Backup {
+        self.machine.backup()
+    }
+}

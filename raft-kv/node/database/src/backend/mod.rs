@@ -1,0 +1,574 @@
+//! The decisions about the database. Like the replica, this code does no I/O: it starts jobs, and
+//! gets their results.
+
+mod applying;
+mod job;
+mod offers;
+mod replacement;
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::Arc;
+use std::task::Poll;
+use std::{fmt, io, mem};
+
+use bytes::Bytes;
+use raft_core::{ClusterId, Entry, Index, MemberId, Term};
+use raft_node_machine::{EntryReply, StateSnapshot};
+use raft_node_protocol::release::Release;
+use raft_node_protocol::{DISK_IS_FULL, FileKind};
+use raft_node_replica::fetch::Download;
+use raft_node_replica::{
+    Backend, BackendReport, BackendStatus, Fatal, FoundDamage, IncomingSnapshot, NotReceived,
+    ObjectToRead, Priority, SnapshotRequest, StateOfSnapshot, WithSessions,
+};
+
+use crate::engine::Failure;
+use crate::files::DATABASE_DIR;
+use crate::objects::Name;
+use crate::records::{Position, raise_command};
+use crate::{Fault, Host, ReadAccess, backup};
+use applying::Applying;
+pub(crate) use job::{Done, Step, StepDone, Work};
+pub use job::{Job, JobResult};
+pub use offers::Object;
+use offers::Offers;
+pub(crate) use offers::{Offered, Readable};
+use replacement::Replacement;
+
+/// The number of hashes that a node keeps for comparisons.
+const HASHES_MAX: usize = 4;
+
+/// The staged files of a failed replacement stay for this number of election timeouts.
+const STAGED_TIMEOUTS: u64 = 60;
+
+/// The backend of a node whose state is a database.
+pub struct DatabaseBackend {
+    pub(crate) host: Arc<Host>,
+    /// The last entry that the replica has passed. The database may be ahead.
+    passed: Index,
+    /// The version of commands that was in force when the database was last open.
+    version: u16,
+    /// None while the database is closed.
+    position: Option<Position>,
+    /// Whether it is open and intact, and has the state of this cluster after all entries that the
+    /// replica has passed.
+    is_usable: bool,
+    /// The database is durable at least up to this entry.
+    synced: Index,
+    /// Whether a thread syncs or opens the database.
+    is_busy: bool,
+    applying: Applying,
+    offers: Offers,
+    replacement: Option<Replacement>,
+    /// The number of replacements that have begun.
+    attempts: usize,
+    /// Whether the last one has asked the members that have a snapshot.
+    was_for_snapshot: bool,
+    /// Rises while a replacement makes progress. The leader keeps its log for this node meanwhile.
+    steps: u64,
+    backoff: Option<Backoff>,
+    /// When to remove the files that an attempt has left, unless another one begins.
+    tidy_at: Option<u64>,
+    /// Whether the disk has recorded that the node belongs to a cluster.
+    has_cluster: bool,
+    /// The time of the last round since then, in ticks.
+    now: u64,
+    /// The hashes of the last comparisons.
+    hashes: VecDeque<(Index, u64)>,
+}
+
+/// The pause after the database was not synced, opened or replaced.
+struct Backoff {
+    cause: Failure,
+    retry_at_ticks: u64,
+}
+
+type Context<'a> = raft_node_replica::Context<'a, DatabaseBackend>;
+
+impl DatabaseBackend {
+    /// The backend for a database that is not open yet.
+    #[must_use]
+    pub fn new(host: Arc<Host>) -> Self {
+        Self {
+            host,
+            passed: Index::ZERO,
+            version: 1,
+            position: None,
+            is_usable: false,
+            synced: Index::ZERO,
+            is_busy: false,
+            applying: Applying::default(),
+            offers: Offers::default(),
+            replacement: None,
+            attempts: 0,
+            was_for_snapshot: false,
+            steps: 0,
+            backoff: None,
+            tidy_at: None,
+            has_cluster: false,
+            now: 0,
+            hashes: VecDeque::new(),
+        }
+    }
+
+    /// Lets a thread read at least the state that the replica has now. None while the database is
+    /// being replaced.
+    #[must_use]
+    pub fn read_access(&self) -> Option<ReadAccess> {
+        self.is_usable.then(|| ReadAccess {
+            host: self.host.clone(),
+            needed: self.passed,
+        })
+    }
+
+    fn update_version(&mut self) {
+        if let Some(position) = self.position {
+            self.version = position.version;
+        }
+    }
+
+    /// The database was opened, or closed.
+    pub(crate) fn set_position(&mut self, position: Option<Position>) {
+        self.position = position;
+        self.synced = Index::ZERO;
+        self.update_version();
+        self.applying.forget_results();
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.host.damage()
+    }
+
+    /// Whether the database waits for space.
+    fn is_full(&self) -> bool {
+        self.why_full().is_some()
+    }
+
+    /// Why the last batch did not fit on the disk, or the attempt to open or replace the database.
+    fn why_full(&self) -> Option<&str> {
+        match &self.backoff {
+            Some(Backoff { cause, .. }) if cause.fault == Fault::Full && !self.is_usable => {
+                Some(&cause.why)
+            }
+            _ => self.applying.full(),
+        }
+    }
+
+    /// The position of a usable database.
+    fn usable(&self) -> Option<Position> {
+        self.position.filter(|_| self.is_usable)
+    }
+
+    fn update_usable(&mut self, context: &Context<'_>) {
+        let passed = context.applied();
+        let has_state = |position: Position| {
+            let applied = position.applied.index;
+            // A new or restored database learns its cluster with the next entry. A restored one
+            // does not fit if its node has joined another cluster instead.
+            if position.cluster == ClusterId::UNKNOWN {
+                applied == passed
+            } else {
+                applied >= passed
+            }
+        };
+
+        let was_usable = self.is_usable;
+        self.is_usable = self.position.is_some_and(has_state) && self.damage().is_none();
+        if self.is_usable != was_usable {
+            self.applying.wake();
+        }
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.is_full() || (self.has_cluster && !self.is_usable)
+    }
+
+    fn problem(&self) -> Option<String> {
+        if let Some(why) = self.why_full() {
+            return Some(format!(
+                "the disk of the database is full, so this node applies no commands: {why}; free some space"
+            ));
+        }
+        if self.is_usable || !self.has_cluster {
+            return None;
+        }
+
+        let state = match (self.damage(), &self.backoff) {
+            (Some(_), _) => "is damaged",
+            (None, None) if self.replacement.is_some() => "is behind",
+            (None, _) => "is not usable",
+        };
+        Some(match &self.backoff {
+            None => format!("the database {state}, so this node fetches that of another member"),
+            Some(Backoff {
+                cause: Failure { why, .. },
+                ..
+            }) => format!(
+                "the database {state}: {why}. If no member has an intact one, keep a copy of the \
+                 directory `{DATABASE_DIR}`, and restore a backup"
+            ),
+        })
+    }
+
+    /// The failure that keeps the next attempt waiting.
+    fn pause(&self) -> Option<&Failure> {
+        let backoff = self.backoff.as_ref()?;
+        (self.now < backoff.retry_at_ticks).then_some(&backoff.cause)
+    }
+
+    fn back_off(&mut self, failure: Failure, context: &Context<'_>) {
+        self.backoff = Some(Backoff {
+            cause: failure,
+            retry_at_ticks: context.ticks() + context.timeouts(1),
+        });
+    }
+
+    /// Begins what gives the database the state that the replica needs: the one after the entries
+    /// that it has passed, and that of the snapshot that it is receiving.
+    fn provide_state(&mut self, context: &mut Context<'_>) {
+        let snapshot = context.receiving().map(|it| it.file.last.index);
+        let needed = context.applied().max(snapshot.unwrap_or_default());
+        let has_state = self.usable().is_some_and(|it| it.applied.index >= needed);
+
+        // The log may have brought the state meanwhile. An older image would lose entries then.
+        let can_cancel = self.replacement.as_ref().is_some_and(|it| !it.has_closed());
+        if has_state && can_cancel {
+            self.replacement = None;
+        }
+        if let Some(replacement) = &mut self.replacement {
+            return replacement.require(needed);
+        }
+        if self.is_busy {
+            return;
+        }
+
+        // A failed replacement has left it closed, or the disk was full at the start.
+        let is_closed = self.position.is_none() && self.damage().is_none();
+        let is_full = self.pause().is_some_and(|it| it.fault == Fault::Full);
+        if is_closed && !is_full {
+            self.is_busy = true;
+            Work::Open(context.cluster()).start(context);
+        } else if has_state {
+            self.make_durable(snapshot.unwrap_or_default(), context);
+        } else if !is_closed {
+            self.begin_replacement(needed, context);
+        }
+    }
+
+    /// Syncs the database, unless it is durable up to `needed`.
+    fn make_durable(&mut self, needed: Index, context: &mut Context<'_>) {
+        if needed <= self.synced {
+            self.backoff = None;
+        } else if self.pause().is_none() {
+            self.is_busy = true;
+            Work::Sync.start(context);
+        }
+    }
+
+    /// Begins to fetch an image that has the entry `needed`, unless an attempt has just failed.
+    fn begin_replacement(&mut self, needed: Index, context: &Context<'_>) {
+        // A snapshot comes with its own sources, so the last failure says nothing about them.
+        let is_for_snapshot = context.receiving().is_some();
+        let has_new_sources = is_for_snapshot && !self.was_for_snapshot;
+        if has_new_sources {
+            self.backoff = None;
+        }
+        if self.pause().is_some() {
+            return;
+        }
+
+        let sources = self.sources(context);
+        self.attempts += 1;
+        self.was_for_snapshot = is_for_snapshot;
+        self.replacement = Some(Replacement::new(needed, sources));
+    }
+
+    /// The members to ask for an image. Each attempt begins with another one, because the image of
+    /// the last one may be damaged.
+    fn sources(&self, context: &Context<'_>) -> Vec<MemberId> {
+        let mut sources = match context.receiving() {
+            Some(snapshot) => snapshot.sources.clone(),
+            None => context.sources(),
+        };
+        sources.retain(|member| *member != context.me());
+
+        let first = self.attempts.checked_rem(sources.len()).unwrap_or(0);
+        sources.rotate_left(first);
+        sources
+    }
+
+    fn poll_replacement(&mut self, context: &mut Context<'_>) {
+        let Some(replacement) = &mut self.replacement else {
+            return;
+        };
+
+        let may_close = !self.applying.is_running();
+        match replacement.poll(may_close, &mut self.steps, context) {
+            Ok(()) if replacement.has_closed() && self.position.is_some() => {
+                self.set_position(None);
+                self.update_usable(context);
+            }
+            Ok(()) => {}
+            Err(failure) => self.give_up_replacement(failure, context),
+        }
+    }
+
+    fn on_step(&mut self, done: Result<StepDone, Failure>, context: &mut Context<'_>) {
+        self.steps += 1;
+        let Some(replacement) = &mut self.replacement else {
+            return;
+        };
+
+        match done.and_then(|done| replacement.on_step(done)) {
+            Ok(None) => {}
+            Ok(Some(position)) => {
+                self.replacement = None;
+                self.attempts = 0;
+                self.backoff = None;
+                self.set_position(Some(position));
+                self.synced = position.applied.index;
+            }
+            Err(failure) => self.give_up_replacement(failure, context),
+        }
+    }
+
+    fn give_up_replacement(&mut self, failure: Failure, context: &mut Context<'_>) {
+        self.replacement = None;
+        Work::EndReplacement.start(context);
+        self.keep_staged(context);
+        self.back_off(failure.during("cannot replace the database"), context);
+    }
+
+    fn keep_staged(&mut self, context: &Context<'_>) {
+        self.tidy_at = Some(context.ticks() + context.timeouts(STAGED_TIMEOUTS));
+    }
+
+    fn remove_staged(&mut self, context: &mut Context<'_>) {
+        let is_needed = self.replacement.is_some() || !self.is_usable;
+        if !is_needed && self.tidy_at.is_some_and(|at| at <= self.now) {
+            self.tidy_at = None;
+            Work::RemoveStaged.start(context);
+        }
+    }
+}
+
+impl Backend for DatabaseBackend {
+    type Output = EntryReply;
+    /// A snapshot contains nothing of the database.
+    type Image = ();
+    /// It only says that the database has all entries up to this one.
+    type State = Index;
+    type Job = Job;
+    type JobResult = JobResult;
+    type Object = Object;
+    /// The engine knows its files.
+    type FileList = ();
+
+    fn release(&self) -> Release {
+        self.host.release.clone()
+    }
+
+    fn status(&self) -> BackendStatus {
+        BackendStatus {
+            version: self.version,
+            is_waiting: self.applying.is_awaited(),
+            is_applying: self.applying.is_running(),
+            // The core limits the entries that wait for the database.
+            is_behind: false,
+            is_blocked: self.is_blocked(),
+        }
+    }
+
+    fn report(&self) -> BackendReport {
+        let found = |why| {
+            let what = format!("the directory `{DATABASE_DIR}`: {why}");
+            FoundDamage::new(FileKind::Database, Path::new(DATABASE_DIR), what)
+        };
+        BackendReport {
+            problem: self.problem(),
+            // This line raises the alarm NOSPACE, as a full disk of the log does.
+            file_problem: self.is_full().then(|| DISK_IS_FULL.to_owned()),
+            damaged_files: Vec::from_iter(self.damage().map(found)),
+            knows_its_files: true,
+            awaited_lanes: Vec::new(),
+            garbage_since: None,
+            snapshot_interval_factor: 1,
+        }
+    }
+
+    /// A damaged database is replaced as a whole, so no single command depends on the damage.
+    fn check_command(&self, _: &Bytes) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn apply(
+        &mut self,
+        entry: &Entry,
+        _: &[Entry],
+        _: &mut Context<'_>,
+    ) -> Poll<Result<Option<EntryReply>, Fatal>> {
+        let applied = self.usable().map(|position| position.applied);
+        let reply = self.applying.reply(entry.id, applied);
+        if let Poll::Ready(Ok(_)) = reply {
+            self.passed = entry.id.index;
+            self.update_version();
+        }
+        reply
+    }
+
+    fn tick(&mut self, _: Option<Term>, _: u32) -> Vec<Bytes> {
+        Vec::new()
+    }
+
+    fn upgrade_command(&self, version: u16) -> Option<Bytes> {
+        Some(raise_command(self.version, version))
+    }
+
+    fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_>) {
+        context.write_snapshot(request, ());
+    }
+
+    /// The work has begun in `poll`, which needs only the last entry of the snapshot.
+    fn fetch_state(
+        &mut self,
+        snapshot: &IncomingSnapshot,
+        context: &mut Context<'_>,
+    ) -> StateOfSnapshot {
+        if snapshot.parts.is_some() {
+            return context.refuse_parts(snapshot);
+        }
+        if self.is_usable && snapshot.file.last.index <= self.synced {
+            return StateOfSnapshot::Present;
+        }
+
+        match self.pause() {
+            Some(Failure { why, fault }) => {
+                let is_full = *fault == Fault::Full;
+                StateOfSnapshot::Unavailable(NotReceived::not_stored(why.clone(), is_full))
+            }
+            None => StateOfSnapshot::Coming(self.steps),
+        }
+    }
+
+    fn empty_state(&self) -> Index {
+        Index::ZERO
+    }
+
+    fn install(&mut self, last: Index) -> Index {
+        self.applying.wake();
+        mem::replace(&mut self.passed, last)
+    }
+
+    fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<Object>> {
+        let usable = self.usable();
+        let object = Name::decode(name).and_then(|name| self.offers.object(name, usable, self.now));
+        Some(object.map_or(ObjectToRead::Unknown, ObjectToRead::Backend))
+    }
+
+    fn downloads(&mut self, priority: Priority) -> impl Iterator<Item = &mut Download> {
+        let download = match priority {
+            Priority::High => None,
+            Priority::Low => self.replacement.as_mut().and_then(Replacement::download),
+        };
+        download.into_iter()
+    }
+
+    fn file_list(&self) {}
+
+    fn on_result(&mut self, JobResult(done): JobResult, context: &mut Context<'_>) {
+        if let Some(notice) = done.notice() {
+            context.notify(notice);
+        }
+
+        match done {
+            Done::Applied(applied) => {
+                self.position = Some(applied.position);
+                self.applying.on_applied(*applied, context);
+            }
+            Done::NotApplied { position, full } => {
+                self.position = position;
+                self.applying.on_not_applied(full, context);
+            }
+            Done::Hashed(hash) => {
+                self.applying.on_hashed();
+                self.hashes.extend(hash);
+                if self.hashes.len() > HASHES_MAX {
+                    self.hashes.pop_front();
+                }
+            }
+            Done::Synced(synced) => {
+                self.is_busy = false;
+                match synced {
+                    Ok(synced) => self.synced = synced,
+                    Err(failure) => self.back_off(failure, context),
+                }
+            }
+            Done::Opened(opened) => {
+                self.is_busy = false;
+                match opened {
+                    Ok(position) => self.set_position(Some(position)),
+                    Err(failure) => self.back_off(failure, context),
+                }
+            }
+            Done::Offered(offered) => self.offers.on_offered(offered, context),
+            Done::Step(done) => self.on_step(done, context),
+        }
+        self.update_usable(context);
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) {
+        // After a crash, the log would not know the cluster that the database names.
+        if !context.is_cluster_durable() {
+            return;
+        }
+        // A crash may have interrupted a replacement.
+        if !self.has_cluster {
+            self.has_cluster = true;
+            self.keep_staged(context);
+        }
+        self.now = context.ticks();
+        self.update_usable(context);
+
+        self.provide_state(context);
+        self.poll_replacement(context);
+        self.applying.poll(self.usable(), context);
+        self.offers.poll(self.is_usable, context);
+        self.remove_staged(context);
+
+        self.update_version();
+        context.set_unusable(self.is_blocked());
+    }
+}
+
+impl WithSessions for DatabaseBackend {
+    type Backup = StateSnapshot;
+
+    fn session_count(&self) -> usize {
+        self.position.map_or(0, |position| position.session_count)
+    }
+
+    fn hashes(&self) -> Vec<(Index, u64)> {
+        self.hashes.iter().copied().collect()
+    }
+
+    /// The image is made only when the backup is written, so it may have later entries.
+    fn backup(&self) -> StateSnapshot {
+        let access = self.read_access();
+        StateSnapshot::new(move |out| {
+            let being_replaced = || io::Error::other("the database is being replaced");
+            let ReadAccess { host, needed } = access.ok_or_else(being_replaced)?;
+            let (image, _) = host.image(needed)?;
+            backup::write_image(needed, &image, out)
+        })
+    }
+}
+
+impl fmt::Debug for DatabaseBackend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DatabaseBackend")
+            .field("position", &self.position)
+            .field("is_usable", &self.is_usable)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,89 @@
+//! The files of a state that has nothing but its snapshot.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::marker::PhantomData;
+use std::path::Path;
+
+use bytes::Bytes;
+use raft_core::Incarnation;
+use raft_log::{Failure, Files, FinishedSnapshot, Snapshots};
+use raft_node_machine::wire::{SnapshotFile, encode_snapshot_head};
+use raft_node_machine::{StateMachine, StateSnapshot};
+use raft_node_replica::wire::FetchRequest;
+use raft_node_replica::{FormedDisk, MemoryBackend, SnapshotRequest, WorkerResult};
+
+use crate::snapshot::{catch_panic, write_draft};
+use crate::{
+    BackendFiles, BackendWorker, CheckDepth, DirectoryError, LoadError, StateReader, TakeError,
+};
+
+/// Writes and reads snapshots that contain the whole state machine `M`.
+pub struct MemoryFiles<M>(PhantomData<fn() -> M>);
+
+impl<M> Clone for MemoryFiles<M> {
+    fn clone(&self) -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<M: StateMachine, F: Files> BackendFiles<F> for MemoryFiles<M> {
+    type Backend = MemoryBackend<M>;
+    type Worker = Self;
+
+    fn open(_: F, _: &Path, _: Incarnation, _: &MemoryBackend<M>) -> Result<Self, Failure> {
+        Ok(Self(PhantomData))
+    }
+
+    fn load(&self, from: StateReader<'_, F>, machine: &mut M) -> Result<(), LoadError> {
+        Ok(machine.restore(from.last, from.content)?)
+    }
+
+    fn attach(
+        &self,
+        _: &mut MemoryBackend<M>,
+        _: Option<&FormedDisk>,
+    ) -> Result<(), DirectoryError> {
+        Ok(())
+    }
+
+    /// The node checks the snapshot itself.
+    fn check(&self, (): &(), _: CheckDepth<'_>) {}
+
+    fn worker(&self) -> Self {
+        self.clone()
+    }
+}
+
+impl<M: StateMachine, F: Files> BackendWorker<MemoryBackend<M>, F> for MemoryFiles<M> {
+    fn run(
+        &mut self,
+        job: Infallible,
+        _: &dyn Fn() -> bool,
+    ) -> Option<WorkerResult<MemoryBackend<M>>> {
+        match job {}
+    }
+
+    fn write_snapshot(
+        &self,
+        snapshots: &Snapshots<F>,
+        SnapshotRequest { head, .. }: &SnapshotRequest,
+        image: StateSnapshot,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<FinishedSnapshot, TakeError<Infallible>> {
+        let draft = write_draft(snapshots, head.snapshot.last, is_cancelled, |out| {
+            out.write_all(&encode_snapshot_head(head))?;
+            // The state machine may be a user's code. Its panic must not end this thread.
+            catch_panic(|| image.write_to(out))
+        });
+
+        let finished = draft.and_then(|draft| Ok(draft.finish()?));
+        finished.map_err(TakeError::Io)
+    }
+
+    fn hold(&mut self, _: &BTreeSet<SnapshotFile>) {}
+
+    fn read_blocks(&self, _: &FetchRequest, object: Infallible) -> Bytes {
+        match object {}
+    }
+}

@@ -1,0 +1,171 @@
+//! What a backend may know about its replica, and ask of it.
+
+use std::collections::VecDeque;
+
+use raft_core::{ClusterId, Entries, Index, LogId, MemberId, Raft, RoleName};
+
+use super::{Backend, IncomingSnapshot, NotReceived, SnapshotRequest, StateOfSnapshot};
+use crate::parts::local_node::{LocalNode, Phase, sources};
+use crate::parts::unapplied::Unapplied;
+use crate::{Action, Lane, Notice, WorkerJob};
+
+/// The replica, as its [`Backend`] sees it.
+pub struct Context<'a, B: Backend> {
+    pub(crate) local: &'a mut LocalNode,
+    pub(crate) outputs: &'a mut dyn Outputs<B>,
+    pub(crate) receiving: Option<&'a IncomingSnapshot>,
+    pub(crate) unapplied: &'a Unapplied,
+}
+
+/// The queue of actions, without the types of the waiters.
+pub(crate) trait Outputs<B: Backend> {
+    fn start_job(&mut self, job: WorkerJob<B>);
+    fn notify(&mut self, notice: Notice);
+}
+
+impl<B: Backend, W, R> Outputs<B> for VecDeque<Action<B, W, R>> {
+    fn start_job(&mut self, job: WorkerJob<B>) {
+        self.push_back(Action::Work(job));
+    }
+
+    fn notify(&mut self, notice: Notice) {
+        self.push_back(Action::Notice(notice));
+    }
+}
+
+impl<B: Backend> Context<'_, B> {
+    /// The cluster; unknown until it is formed.
+    pub fn cluster(&self) -> ClusterId {
+        self.local.identity.cluster
+    }
+
+    /// The last entry whose output the replica has got.
+    pub fn applied(&self) -> Index {
+        self.local.applied
+    }
+
+    /// The time since the start, in ticks.
+    pub fn ticks(&self) -> u64 {
+        self.local.ticks
+    }
+
+    /// The ticks in this number of election timeouts.
+    pub fn timeouts(&self, count: u64) -> u64 {
+        self.local.timeouts(count)
+    }
+
+    /// How long a repair waits for a member, in ticks.
+    pub fn patience_ticks(&self) -> u64 {
+        self.local.patience_ticks()
+    }
+
+    /// The core; none until the cluster is formed.
+    pub fn raft(&self) -> Option<&Raft> {
+        self.local.raft()
+    }
+
+    /// Whether the disk has recorded the cluster.
+    pub fn is_cluster_durable(&self) -> bool {
+        matches!(&self.local.phase, Phase::Formed(member) if member.durable)
+    }
+
+    /// The committed entries after [`applied`](Self::applied), in order. During
+    /// [`Backend::apply`], its arguments are not among them.
+    pub fn committed(&self) -> impl Iterator<Item = &Entries> {
+        self.unapplied.entries()
+    }
+
+    /// Whether this node has proposed an entry, and so answers its client.
+    pub fn has_proposed(&self, entry: LogId) -> bool {
+        entry.term == self.local.term() && self.local.role() == RoleName::Leader
+    }
+
+    /// The snapshot that the node is fetching.
+    pub fn receiving(&self) -> Option<&IncomingSnapshot> {
+        self.receiving
+    }
+
+    /// Whether a snapshot has begun, and is neither durable nor has failed.
+    pub fn is_taking_snapshot(&self) -> bool {
+        self.local.is_taking_snapshot
+    }
+
+    /// Whether the disk has no space for the log.
+    pub fn is_log_full(&self) -> bool {
+        self.local.is_log_full
+    }
+
+    /// Whether the file of a received snapshot has found no space since the last call.
+    pub fn take_lack_of_space(&mut self) -> bool {
+        std::mem::take(&mut self.local.snapshot_lacked_space)
+    }
+
+    /// This node.
+    pub fn me(&self) -> MemberId {
+        self.local.me()
+    }
+
+    /// The members to ask for something that this node lacks, the preferred one first.
+    pub fn sources(&self) -> Vec<MemberId> {
+        self.local.sources()
+    }
+
+    /// The same by the membership in the log, and only while this node knows a leader.
+    pub fn sources_with_leader(&self) -> Option<Vec<MemberId>> {
+        let raft = self.local.raft()?;
+        let leader = raft.leader()?;
+        Some(sources(self.local.me(), raft.membership(), Some(leader)))
+    }
+
+    /// Lets a thread do a job, after the earlier ones of this lane.
+    pub fn start_job(&mut self, lane: Lane, job: B::Job) {
+        self.outputs.start_job(WorkerJob::Backend { lane, job });
+    }
+
+    /// Lets a thread write the snapshot that the replica has asked for.
+    pub fn write_snapshot(&mut self, request: SnapshotRequest, image: B::Image) {
+        self.outputs.start_job(WorkerJob::Take { request, image });
+    }
+
+    /// Refuses a snapshot that lists parts, for a backend that has none.
+    pub fn refuse_parts(&mut self, snapshot: &IncomingSnapshot) -> StateOfSnapshot {
+        let why = "it holds the state of another program";
+        self.notify(Notice::SnapshotNotStored {
+            last: snapshot.file.last,
+            why: why.to_owned(),
+        });
+        StateOfSnapshot::Unavailable(NotReceived::not_stored(why.to_owned(), false))
+    }
+
+    /// Reports something to log.
+    pub fn notify(&mut self, notice: Notice) {
+        self.outputs.notify(notice);
+    }
+
+    /// Whether the backend cannot serve clients. Then a leader transfers leadership.
+    pub fn set_unusable(&mut self, is_unusable: bool) {
+        self.local.is_backend_unusable = is_unusable;
+        self.local.report_unusable();
+    }
+
+    /// See [`Raft::request_snapshot`].
+    pub fn request_snapshot(&mut self) {
+        if let Some(core) = self.local.raft_mut() {
+            core.request_snapshot();
+        }
+    }
+
+    /// See [`Raft::snapshot_damaged`].
+    pub fn snapshot_damaged(&mut self, last: LogId) {
+        if let Some(core) = self.local.raft_mut() {
+            core.snapshot_damaged(last);
+        }
+    }
+
+    /// See [`Raft::retry_snapshot`].
+    pub fn retry_snapshot(&mut self) {
+        if let Some(core) = self.local.raft_mut() {
+            core.retry_snapshot();
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! The backend of a state that has nothing but its snapshot.
+
+use std::any::Any;
+use std::convert::Infallible;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::task::Poll;
+use std::{iter, mem};
+
+use bytes::Bytes;
+use raft_core::{Entry, Index, Payload, Term};
+use raft_node_machine::{AnyMachine, Sessions, SessionsImage, StateMachine, StateSnapshot};
+use raft_node_protocol::release::Release;
+
+use super::{
+    Backend, BackendReport, BackendStatus, Context, IncomingSnapshot, Priority, SnapshotRequest,
+    StateOfSnapshot, WithSessions,
+};
+use crate::fetch::Download;
+use crate::{Fatal, ObjectToRead};
+
+/// A state machine that is in memory, and writes all of its state to a snapshot.
+#[derive(Debug, Default)]
+pub struct MemoryBackend<M> {
+    pub machine: M,
+}
+
+impl<M: StateMachine> Backend for MemoryBackend<M> {
+    type Output = M::Output;
+    type Image = StateSnapshot;
+    type State = M;
+    type Job = Infallible;
+    type JobResult = Infallible;
+    type Object = Infallible;
+    type FileList = ();
+
+    fn release(&self) -> Release {
+        self.machine.release()
+    }
+
+    fn status(&self) -> BackendStatus {
+        BackendStatus {
+            version: self.machine.version(),
+            is_waiting: false,
+            is_applying: false,
+            is_behind: false,
+            is_blocked: false,
+        }
+    }
+
+    fn report(&self) -> BackendReport {
+        BackendReport {
+            problem: None,
+            file_problem: None,
+            damaged_files: Vec::new(),
+            knows_its_files: true,
+            awaited_lanes: Vec::new(),
+            garbage_since: None,
+            snapshot_interval_factor: 1,
+        }
+    }
+
+    fn check_command(&self, _: &Bytes) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn apply(
+        &mut self,
+        entry: &Entry,
+        _: &[Entry],
+        _: &mut Context<'_, Self>,
+    ) -> Poll<Result<Option<M::Output>, Fatal>> {
+        Poll::Ready(apply_entry(&mut self.machine, entry))
+    }
+
+    fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
+        self.machine.tick(leading, elapsed_ms)
+    }
+
+    fn upgrade_command(&self, version: u16) -> Option<Bytes> {
+        self.machine.upgrade_command(version)
+    }
+
+    fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_, Self>) {
+        context.write_snapshot(request, self.machine.snapshot());
+    }
+
+    fn fetch_state(
+        &mut self,
+        snapshot: &IncomingSnapshot,
+        context: &mut Context<'_, Self>,
+    ) -> StateOfSnapshot {
+        if snapshot.parts.is_some() {
+            return context.refuse_parts(snapshot);
+        }
+        StateOfSnapshot::Present
+    }
+
+    fn empty_state(&self) -> M {
+        self.machine.empty()
+    }
+
+    fn install(&mut self, state: M) -> M {
+        mem::replace(&mut self.machine, state)
+    }
+
+    fn object(&mut self, _: &[u8]) -> Option<ObjectToRead<Infallible>> {
+        Some(ObjectToRead::Unknown)
+    }
+
+    fn downloads(&mut self, _: Priority) -> impl Iterator<Item = &mut Download> {
+        iter::empty()
+    }
+
+    fn file_list(&self) {}
+
+    fn on_result(&mut self, result: Infallible, _: &mut Context<'_, Self>) {
+        match result {}
+    }
+
+    fn poll(&mut self, _: &mut Context<'_, Self>) {}
+}
+
+impl WithSessions for MemoryBackend<Sessions<AnyMachine>> {
+    type Backup = SessionsImage<StateSnapshot>;
+
+    fn session_count(&self) -> usize {
+        self.machine.session_count()
+    }
+
+    fn hashes(&self) -> Vec<(Index, u64)> {
+        self.machine.hashes()
+    }
+
+    fn backup(&self) -> Self::Backup {
+        self.machine.backup()
+    }
+}
+
+/// Applies an entry to a state machine, and returns the output of its command.
+///
+/// # Errors
+/// The state machine has failed or panicked. It may be half changed, and must not be used any more.
+/// Skipping the entry would make this replica differ from the others.
+pub fn apply_entry<M: StateMachine>(
+    machine: &mut M,
+    entry: &Entry,
+) -> Result<Option<M::Output>, Fatal> {
+    let at = entry.id;
+    let Payload::Command(command) = &entry.payload else {
+        machine.skip(at);
+        return Ok(None);
+    };
+
+    match catch_unwind(AssertUnwindSafe(|| machine.apply(at, command))) {
+        Ok(Ok(output)) => Ok(Some(output)),
+        Ok(Err(error)) => Err(Fatal::Apply { at, error }),
+        Err(panic) => Err(Fatal::ApplyPanicked {
+            at,
+            message: panic_message(&*panic),
+        }),
+    }
+}
+
+/// The message of a panic, if it has one.
+pub fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<&str>().copied();
+    let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    text.unwrap_or("no message").to_owned()
+}

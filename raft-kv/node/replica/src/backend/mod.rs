@@ -1,0 +1,186 @@
+//! The interface between a replica and its state, as far as that needs no I/O.
+//!
+//! A [`Backend`] owns the state, wherever that is: in memory, in the files of the store, or in a
+//! database. The replica asks it for results: the output of an entry, a snapshot, or the state of a
+//! snapshot that has arrived. The backend decides on the steps. It lets threads do those that need
+//! the disk, through its [`Context`].
+
+mod context;
+mod incoming;
+mod memory;
+
+use std::fmt::Debug;
+use std::task::Poll;
+
+use bytes::Bytes;
+use raft_core::{Entry, Index, Term};
+use raft_node_machine::wire::SnapshotHead;
+use raft_node_machine::{EntryReply, Image};
+use raft_node_protocol::release::Release;
+
+use crate::fetch::Download;
+use crate::{Fatal, FoundDamage, Garbage, Lane, ObjectToRead};
+pub use context::Context;
+pub use incoming::{IncomingSnapshot, NotReceived, StateOfSnapshot};
+pub use memory::{MemoryBackend, apply_entry, panic_message};
+
+/// A replicated state, with all decisions about its files. No method may wait.
+pub trait Backend: Send + Sized + 'static {
+    /// The result of a command.
+    type Output: Send + 'static;
+    /// The state at one moment, which a thread writes to a snapshot.
+    type Image: Send;
+    /// What a thread reads from a snapshot, for [`install`](Self::install).
+    type State: Send;
+    /// Work on the files, for a thread.
+    type Job: Debug + Send;
+    /// The result of a job.
+    type JobResult: Send;
+    /// An object that a member asks for, with what a thread needs to read it.
+    type Object: Send;
+    /// The files that a check should find, as far as only the backend knows them.
+    type FileList: Send + 'static;
+
+    // Condition.
+
+    /// The versions that this program supports. They never change.
+    fn release(&self) -> Release;
+
+    /// What the replica decides by. It asks several times in each round, so this must be cheap.
+    fn status(&self) -> BackendStatus;
+
+    /// What the node needs to know about the files, a few times for each tick.
+    fn report(&self) -> BackendReport;
+
+    // Commands.
+
+    /// Checks a valid command before a leader proposes it. An error says why no node could apply
+    /// it, which would stop the cluster.
+    fn check_command(&self, command: &Bytes) -> Result<(), String>;
+
+    /// Returns the output of the next committed entry, once the state has its effect. There is
+    /// none if the entry has no command, or if its output is not known here. `following` are some
+    /// of the entries after it.
+    ///
+    /// After [`Poll::Pending`], [`BackendStatus::is_waiting`] must be set. When it is no longer,
+    /// the replica asks for the same entry again.
+    fn apply(
+        &mut self,
+        entry: &Entry,
+        following: &[Entry],
+        context: &mut Context<'_, Self>,
+    ) -> Poll<Result<Option<Self::Output>, Fatal>>;
+
+    /// Passes the time, and returns the commands that a leader proposes because of it. See
+    /// [`StateMachine::tick`](raft_node_machine::StateMachine::tick).
+    fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes>;
+
+    /// The command that raises the version in force to this one.
+    fn upgrade_command(&self, version: u16) -> Option<Bytes>;
+
+    // Snapshots.
+
+    /// Takes an image of the present state, and passes it to [`Context::write_snapshot`], now or
+    /// later.
+    fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_, Self>);
+
+    /// Gets what a snapshot of another member needs besides its file. The replica asks in each
+    /// round while the state is coming, unless it gives the snapshot up.
+    fn fetch_state(
+        &mut self,
+        snapshot: &IncomingSnapshot,
+        context: &mut Context<'_, Self>,
+    ) -> StateOfSnapshot;
+
+    /// The state before the first entry. A thread reads a snapshot into it.
+    fn empty_state(&self) -> Self::State;
+
+    /// Replaces the state. Returns the old one, because dropping it may take long.
+    fn install(&mut self, state: Self::State) -> Self::State;
+
+    // Files.
+
+    /// The object of the backend that has this name. None if the backend cannot tell now whether it
+    /// has blocks of it.
+    fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<Self::Object>>;
+
+    /// What the backend fetches from other members, the most urgent first. The replica sends the
+    /// requests, and adds the blocks that arrive.
+    fn downloads(&mut self, priority: Priority) -> impl Iterator<Item = &mut Download>;
+
+    /// The files that a check should find now.
+    fn file_list(&self) -> Self::FileList;
+
+    /// Passes the result of a job.
+    fn on_result(&mut self, result: Self::JobResult, context: &mut Context<'_, Self>);
+
+    /// Starts the jobs that are due. Called at the end of each round, once the node belongs to a
+    /// cluster.
+    fn poll(&mut self, context: &mut Context<'_, Self>);
+}
+
+/// A backend whose commands have sessions. A replica runs any backend, but clients need this.
+pub trait WithSessions: Backend<Output = EntryReply> {
+    /// The state in a backup.
+    type Backup: Image;
+
+    /// How many sessions are open.
+    fn session_count(&self) -> usize;
+
+    /// Hashes of the state after some of the last entries, ascending.
+    fn hashes(&self) -> Vec<(Index, u64)>;
+
+    /// The state for a backup, without the sessions.
+    fn backup(&self) -> Self::Backup;
+}
+
+/// Whether a backend can take more work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackendStatus {
+    /// The version of commands in force.
+    pub version: u16,
+    /// The next entry waits for a job.
+    pub is_waiting: bool,
+    /// A thread applies entries. A leader takes requests meanwhile, for the next batch.
+    pub is_applying: bool,
+    /// So much waits to be written that a leader should take no requests.
+    pub is_behind: bool,
+    /// No entry can be applied until a fault is gone. Writes are refused.
+    pub is_blocked: bool,
+}
+
+/// The condition of a backend's files.
+#[derive(Debug)]
+pub struct BackendReport {
+    /// What keeps the backend from using its state, and what an operator can do.
+    pub problem: Option<String>,
+    /// The same for files that the present state does not need.
+    pub file_problem: Option<String>,
+    /// The damaged files that the next start would still need.
+    pub damaged_files: Vec<FoundDamage>,
+    /// Whether [`Backend::file_list`] is complete.
+    pub knows_its_files: bool,
+    /// The lanes that write, and that requests wait for at present.
+    pub awaited_lanes: Vec<Lane>,
+    /// The oldest snapshot that has made files obsolete which still take space.
+    pub garbage_since: Option<Index>,
+    /// At least how many times less often than configured snapshots should be taken.
+    pub snapshot_interval_factor: u64,
+}
+
+/// A snapshot that the replica wants.
+#[derive(Debug)]
+pub struct SnapshotRequest {
+    /// The start of the file.
+    pub head: Box<SnapshotHead>,
+    /// What to do with garbage in the files of the backend.
+    pub garbage: Garbage,
+}
+
+/// Which downloads get the node's bandwidth first. Those of the replica are between the two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// A command may wait for it.
+    High,
+    Low,
+}

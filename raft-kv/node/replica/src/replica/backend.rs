@@ -1,0 +1,81 @@
+//! Connects the [`Backend`] to the replica.
+
+use raft_core::Index;
+
+use super::Replica;
+use crate::{Backend, Context, Defragmentation};
+
+/// The interval between two looks for files to remove or replace, in ticks.
+const TIDY_TICKS: u64 = 10;
+
+impl<B: Backend, W, R> Replica<B, W, R> {
+    /// The state, which has applied everything up to [`View::applied`](crate::View::applied).
+    #[must_use]
+    pub fn backend(&self) -> &B {
+        &self.backend
+    }
+
+    /// The state, for changes to what is not replicated.
+    pub fn backend_mut(&mut self) -> &mut B {
+        &mut self.backend
+    }
+
+    /// The version of commands in force.
+    #[must_use]
+    pub fn version(&self) -> u16 {
+        self.backend.status().version
+    }
+
+    /// Frees the space of everything that is compacted at the entry `from`. One that is in progress
+    /// starts again.
+    ///
+    /// A snapshot needs an entry after the last one, so the caller has to cause a new entry.
+    pub fn defragment(&mut self, from: Index) {
+        self.defragmentation.request(from);
+    }
+
+    /// The progress of the last [defragmentation](Self::defragment).
+    #[must_use]
+    pub fn defragmentation(&self) -> Defragmentation {
+        self.defragmentation
+    }
+
+    /// The backend, with the context for its methods.
+    pub(super) fn backend_in_context(&mut self) -> (&mut B, Context<'_, B>) {
+        let context = Context {
+            local: &mut self.local,
+            outputs: &mut self.actions,
+            receiving: self.receiver.receiving(),
+            unapplied: &self.unapplied,
+        };
+        (&mut self.backend, context)
+    }
+
+    pub(super) fn on_backend_result(&mut self, result: B::JobResult) {
+        let (backend, mut context) = self.backend_in_context();
+        backend.on_result(result, &mut context);
+    }
+
+    /// Goes on with a defragmentation, and with the replacement of damaged segments.
+    pub(super) fn tidy_files(&mut self) {
+        if self.local.ticks < self.tidy_at || self.local.stopped {
+            return;
+        }
+        self.tidy_at = self.local.ticks + TIDY_TICKS;
+
+        let has_freed_space = |at| {
+            let garbage_since = self.backend.report().garbage_since;
+            garbage_since.is_none_or(|since| since > at)
+        };
+        self.defragmentation.poll(has_freed_space, &mut self.local);
+        self.damage.poll_retirement(&self.local, &mut self.actions);
+    }
+
+    /// Lets the backend start its jobs.
+    pub(super) fn poll_backend(&mut self) {
+        if !self.local.stopped && self.local.raft().is_some() {
+            let (backend, mut context) = self.backend_in_context();
+            backend.poll(&mut context);
+        }
+    }
+}
