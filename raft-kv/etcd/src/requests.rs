@@ -4,13 +4,14 @@
 //! of a connection share, and many small frames would close the connection. So a request without
 //! memory fails, and does not wait.
 
-use std::future::poll_fn;
+use std::future::{poll_fn, ready};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::future::{Either, select};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame, Incoming};
 use prost::Message;
@@ -150,7 +151,9 @@ impl Requests {
 
     /// The next message of a stream. None if the client has sent all of them.
     pub(crate) async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Status> {
-        self.is_stream = true;
+        // Newer messages must not stay in HTTP/2 while the older ones last.
+        self.receive_during(ready(())).await;
+
         let mut ends = Instant::now() + ARRIVAL_MAX;
         loop {
             let message = match &self.format {
@@ -201,21 +204,23 @@ impl Requests {
         }
     }
 
-    /// Receives the messages of a stream while the caller waits for something else.
+    /// Receives the messages of a stream while the caller waits for something else. They come
+    /// first, so that they are also taken while the caller never has to wait.
     pub(crate) async fn receive_during<T>(&mut self, other: impl Future<Output = T>) -> T {
         self.is_stream = true;
-        let mut other = pin!(other);
-        loop {
-            tokio::select! {
-                biased;
-                done = &mut other => return done,
-                received = self.receive(), if !self.is_ended => {
-                    if let Err(error) = received {
-                        // For `next`, so that the work in progress ends first.
-                        self.failed.get_or_insert(error);
-                    }
+        let receiving = async {
+            while !self.is_ended {
+                if let Err(error) = self.receive().await {
+                    // For `next`, so that the work in progress ends first.
+                    self.failed.get_or_insert(error);
                 }
             }
+        };
+
+        // `tokio::select!` polls no branch when the task has used up its turn.
+        match select(pin!(receiving), pin!(other)).await {
+            Either::Left(((), other)) => other.await,
+            Either::Right((done, _)) => done,
         }
     }
 

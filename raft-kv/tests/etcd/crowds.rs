@@ -109,6 +109,31 @@ pub(super) async fn wait_for_shortage(cluster: &Processes, budget: &str) {
     block_in_place(|| cluster.nodes[&1].says(budget));
 }
 
+/// HTTP/2 closes a connection on which about 8,000 small messages wait.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn renewals_that_arrive_faster_than_they_are_answered_keep_their_connection() {
+    const RENEWALS: usize = 50_000;
+    let cluster = Processes::alone().await;
+    let mut grpc = Grpc::connect(cluster.address(1)).await;
+    let id = grpc.grant().await;
+    let renewal = LeaseKeepAliveRequest { id };
+    let mut stream = grpc.call(KEEP_ALIVE, &[], &renewal).await;
+
+    // They wait in the socket, so the node finds all of them at once.
+    let node = &cluster.nodes[&1].process;
+    node.pause().unwrap();
+    for _ in 1..RENEWALS {
+        soon(stream.send(frame(&renewal))).await;
+    }
+    node.resume().unwrap();
+
+    for _ in 0..RENEWALS {
+        let renewed: LeaseKeepAliveResponse = stream.next().await.expect("an answer");
+        assert!(renewed.ttl > 0);
+    }
+}
+
 /// Go's client renews all its leases after a new connection, each with a message of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
