@@ -35,8 +35,9 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read};
 use std::path::Path;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use raft_kv_api::{KEY_BYTES_MAX, VALUE_BYTES_MAX, at_most, base64, escape_json, validate_key};
+use raft_kv_api::{KEY_BYTES_MAX, VALUE_BYTES_MAX, at_most, escape_json, validate_key};
 use raft_kv_client::api::{KeyValue, LeaseId, Revision};
 use serde::Deserialize;
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -429,7 +430,7 @@ impl<'de> Visitor<'de> for List<'_, '_> {
 }
 
 /// A key or a value, as [`bytes_json`] writes it.
-struct JsonBytes(Bytes);
+pub(crate) struct JsonBytes(pub(crate) Bytes);
 
 impl<'de> Deserialize<'de> for JsonBytes {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<JsonBytes, D::Error> {
@@ -455,9 +456,9 @@ impl<'de> Visitor<'de> for JsonBytesVisitor {
             return Err(de::Error::invalid_type(de::Unexpected::Map, &self));
         }
 
-        match base64::decode(&map.next_value::<String>()?) {
-            Some(bytes) => Ok(JsonBytes(bytes.into())),
-            None => Err(de::Error::custom("expected base64 with padding")),
+        match BASE64_STANDARD.decode(map.next_value::<String>()?) {
+            Ok(bytes) => Ok(JsonBytes(bytes.into())),
+            Err(_) => Err(de::Error::custom("expected base64 with padding")),
         }
     }
 }

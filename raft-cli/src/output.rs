@@ -9,8 +9,9 @@ use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::ValueEnum;
-use raft_kv_api::{KeyValue, base64, escape, escape_json};
+use raft_kv_api::{KeyValue, escape, escape_json};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -174,7 +175,7 @@ pub(crate) fn shortened(value: &[u8]) -> Cow<'_, [u8]> {
 pub(crate) fn bytes_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
-        Err(_) => json!({ "base64": base64::encode(bytes) }),
+        Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }),
     }
 }
 

@@ -64,7 +64,7 @@ fn a_transaction_comes_from_a_file_or_standard_input() {
         .ok("else 3\n1 found 1\na\t1\n2 deleted 0\n3 found 0\n");
 
     let wrong = world.run(command().args(["txn"]), r#"{"then": [{"putt": "a"}]}"#);
-    wrong.fails(2).says("then[0]: \"put\"");
+    wrong.fails(2).says("then[0].putt: unknown field");
     world.run(command().args(["txn"]), "{").exits(2);
     let refused = json!({ "then": [{ "put": "a", "value": "1", "lease": "99" }] }).to_string();
     world.run(command().arg("txn"), &refused).exits(3);

@@ -7,7 +7,6 @@ use std::process::{Command, Stdio};
 
 use raft_kv::{NodeConfig, Server};
 use raft_kv_store::backup::Backup;
-use serde_json::json;
 use xtask_process::{Process, Signal};
 
 use crate::common::full_pipe::full_pipe;
@@ -167,16 +166,15 @@ fn standard_output_has_only_the_backup() {
         std::fs::write(&file, saved.raw).unwrap();
         assert_eq!(verified(), Some(1));
 
-        // A base can come from standard input, and a backup can be verified from a pipe.
-        let mut save = cli(&["snapshot", "save", "-", "--base", "-"]);
-        save.stdin(File::open(&file).unwrap())
-            .stdout(Stdio::piped());
+        // A backup can be verified from a pipe.
+        let mut save = cli(&["snapshot", "save", "-"]);
+        save.stdout(Stdio::piped());
         let mut save = save.spawn().unwrap();
-        let mut verify = cli(&["snapshot", "verify", "-", "--base"]);
-        verify.arg(&file).stdin(save.stdout.take().unwrap());
+        let mut verify = cli(&["snapshot", "verify", "-"]);
+        verify.stdin(save.stdout.take().unwrap());
         let checked = verify.output().unwrap();
         assert!(save.wait().unwrap().success());
-        assert!(String::from_utf8_lossy(&checked.stdout).contains("incremental"));
+        assert!(String::from_utf8_lossy(&checked.stdout).contains("keys        1\n"));
 
         // As with `> backup.snap` in a shell: /dev/stdout is a link to an existing file.
         for json in [false, true] {
@@ -188,36 +186,5 @@ fn standard_output_has_only_the_backup() {
             assert!(status.unwrap().success());
             assert_eq!(verified(), Some(1));
         }
-    });
-}
-
-#[test]
-fn save_and_verify_say_whether_a_backup_is_incremental() {
-    with_node(|home, cli| {
-        let files = ["full", "changes"].map(|name| home.join(name));
-        let [full, changes] = files.each_ref().map(|file| file.to_str().unwrap());
-        let snapshot = |arguments: &[&str]| run(cli(&["snapshot"]).args(arguments), "");
-        let check = |file: &[&str], kind: &str, base: Option<u64>| {
-            for verb in [&["save", "--force"][..], &["verify"]] {
-                let text = snapshot(&[verb, file].concat());
-                let line = format!("kind        {kind}\n");
-                assert!(text.exits(0).out.starts_with(&line), "{}", text.out);
-                let fields = &snapshot(&[verb, file, &["-o", "json"]].concat()).json()[0];
-                assert_eq!(fields["incremental"], base.is_some());
-                assert_eq!(fields["base_revision"], json!(base));
-            }
-        };
-        check(&[full], "full", None);
-        run(&mut cli(&["put", "b", "2"]), "").exits(0);
-        let kind = "incremental; needs a base at revision 2";
-        check(&[changes, "--base", full], kind, Some(2));
-
-        let alone = snapshot(&["verify", changes]);
-        alone.fails(2).says("is incremental").says("revision 2");
-        snapshot(&["save", full, "--base", full, "--force"]).fails(2);
-        // The file decides, not the flag.
-        let verified = snapshot(&["verify", full, "--base", full, "-o", "json"]);
-        let fields = &verified.json()[0];
-        assert!(fields["incremental"] == false && fields["keys"] == 1);
     });
 }

@@ -10,7 +10,7 @@ use raft_kv::api::{Event, KeyRange, SortBy, StepReply};
 use raft_kv::backup::recover;
 use raft_kv::client::{Client, WriteError};
 use raft_kv::{Exit, Server, ServerConfig};
-use raft_kv_store::backup::{Backup, BackupError, BackupWriteError, BackupWriter};
+use raft_kv_store::backup::{Backup, BackupWriter};
 
 use crate::binary::{refused, run};
 use crate::nodes::{Nodes, client_of, restore_node, soon, until};
@@ -411,7 +411,7 @@ async fn a_backup_of_data_files_is_restored() {
     recover(&[nodes.config(1).node.data_dir], &backup, false).unwrap();
 
     let mut new = Nodes::new(1);
-    restore_node(&new.config(1), &backup, &[]);
+    restore_node(&new.config(1), &backup);
     // The first start reads the values from the restored state, and the second from data files.
     for _ in 0..2 {
         has_all_keys(&new.run(evicting(new.config(1))).await).await;
@@ -475,62 +475,24 @@ async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() 
     assert!(later.backup.last > recovered.backup.last && later.is_complete());
 }
 
-/// Saves a backup, which is incremental if it has bases.
-async fn save(client: &Client, file: &Path, bases: &[PathBuf]) -> Result<Backup, BackupWriteError> {
-    let base = Backup::read_chain(bases).unwrap();
-    let mut stream = match &base {
-        Some(base) => {
-            let revision = base.summary().revision.unwrap();
-            client.incremental_backup(revision).await.unwrap()
-        }
-        None => client.backup().await.unwrap(),
-    };
-    let mut draft = BackupWriter::create(file, false).unwrap();
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_backup_that_a_client_has_fetched_restores_everything() {
+    let (mut nodes, client) = filled(1).await;
+    let file = nodes.home.path().join("backup");
+
+    let mut stream = client.backup().await.unwrap();
+    let mut draft = BackupWriter::create(&file, false).unwrap();
     while let Some(bytes) = stream.next().await.unwrap() {
         draft.write_all(&bytes).unwrap();
     }
-    draft.finish_after(base.as_ref())
-}
-
-#[tokio::test]
-#[ignore = "slow; use cargo xtask test"]
-async fn incremental_backups_have_only_the_changes_and_restore_everything() {
-    let (mut nodes, client) = filled(1).await;
-    let files = ["full", "first", "second", "whole"].map(|name| nodes.home.path().join(name));
-    client.put(key(0), "changed later").await.unwrap();
-    client.put(key(KEYS), "deleted later").await.unwrap();
-    let full = save(&client, &files[0], &[]).await.unwrap().summary();
-    client.put(key(0), value(0)).await.unwrap();
-    let first = save(&client, &files[1], &files[..1])
-        .await
-        .unwrap()
-        .summary();
-    client.delete(key(KEYS)).await.unwrap();
-    let second = save(&client, &files[2], &files[..2])
-        .await
-        .unwrap()
-        .summary();
-    let whole = save(&client, &files[3], &[]).await.unwrap().summary();
-    assert_eq!(second.state_hash, whole.state_hash);
-    assert!(full.bytes > 3_000_000 && first.bytes < 12_000 && second.bytes < 7_000);
-
-    // Without the first increment, the new value of the first key is missing.
-    for bases in [&[], &files[..1]] {
-        let base = Backup::read_chain(bases).unwrap();
-        let refused = Backup::read_after(base.as_ref(), &files[2]).unwrap_err();
-        let is_named = |revision| Some(revision) == first.revision;
-        assert!(matches!(refused, BackupError::NeedsBase { revision, .. } if is_named(revision)));
-    }
+    let backup: Backup = draft.finish().unwrap();
+    assert!(backup.summary().bytes > 3_000_000);
     nodes.stop_all().await;
 
     let mut new = Nodes::new(1);
-    restore_node(&new.config(1), &files[2], &files[..2]);
+    restore_node(&new.config(1), &file);
     has_all_keys(&new.run(evicting(new.config(1))).await).await;
-    let foreign = new.home.path().join("foreign");
-    let refused = save(&new.client(), &foreign, &files[..1])
-        .await
-        .unwrap_err();
-    assert!(refused.to_string().contains("needs a new full backup") && !foreign.exists());
     new.stop_all().await;
 }
 

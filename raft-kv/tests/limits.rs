@@ -88,7 +88,6 @@ impl Connection {
         let request = Request::Backup {
             id,
             offset,
-            base: 0,
             here: false,
         };
         match self.ask(request).await? {

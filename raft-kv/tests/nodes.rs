@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::Location;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use raft_kv::api::Admin;
@@ -113,11 +113,10 @@ pub(crate) fn configs(home: &Path, count: u64) -> Vec<NodeConfig> {
     (1..=count).map(|id| config(home, id, &cluster)).collect()
 }
 
-/// Creates the data directory of a node from a backup and its bases.
-pub(crate) fn restore_node(config: &ServerConfig, backup: &Path, bases: &[PathBuf]) {
+/// Creates the data directory of a node from a backup.
+pub(crate) fn restore_node(config: &ServerConfig, backup: &Path) {
     let node = &config.node;
-    let mut options = RestoreOptions::new(backup, node.id, &node.data_dir, node.cluster.clone());
-    options.bases = bases.to_vec();
+    let options = RestoreOptions::new(backup, node.id, &node.data_dir, node.cluster.clone());
     restore(&options).unwrap();
 }
 

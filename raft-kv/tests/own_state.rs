@@ -32,7 +32,7 @@ async fn start(config: &NodeConfig) -> Replicated<Sum> {
 async fn restored(backup: PathBuf) -> Replicated<Sum> {
     let cluster = BTreeMap::from([(1, format!("127.0.0.1:{}", port()))]);
     let config = NodeConfig::new(1, backup.with_extension("dir"), cluster);
-    restore_node(&config.clone().into(), &backup, &[]);
+    restore_node(&config.clone().into(), &backup);
     start(&config).await
 }
 

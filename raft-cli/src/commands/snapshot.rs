@@ -10,7 +10,7 @@ use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 use raft_kv_client::{BackupFailure, BackupStream};
 use raft_kv_store::backup::{
-    Backup, BackupError, BackupWriteError, BackupWriter, Summary, is_stdout,
+    Backup, BackupError, BackupState, BackupWriteError, BackupWriter, Summary, is_stdout,
 };
 use serde_json::json;
 
@@ -22,7 +22,7 @@ use crate::failure::{Exit, Failure, Outcome};
 /// `raft-kv restore` creates a new cluster from a backup.
 #[derive(Subcommand, Debug)]
 #[command(
-    after_help = "Example:\n  raft-cli snapshot save backup.snap && raft-cli snapshot verify backup.snap\n  raft-cli snapshot save changes.snap --base backup.snap"
+    after_help = "Example:\n  raft-cli snapshot save backup.snap && raft-cli snapshot verify backup.snap"
 )]
 pub(crate) enum SnapshotCommand {
     /// Save a backup of the whole cluster to a file
@@ -40,10 +40,6 @@ pub(crate) enum SnapshotCommand {
         /// Replace an existing file
         #[arg(long)]
         force: bool,
-        /// Save only what has changed since this backup; if that is incremental too, name its
-        /// bases before it
-        #[arg(long, value_name = "FILE")]
-        base: Vec<PathBuf>,
     },
     /// Check that a backup is complete and undamaged
     ///
@@ -51,10 +47,6 @@ pub(crate) enum SnapshotCommand {
     Verify {
         /// Backup file, a pipe, or - for standard input
         file: PathBuf,
-        /// Earlier backup that an incremental FILE builds on; repeat it for a chain, the oldest
-        /// first
-        #[arg(long, value_name = "FILE")]
-        base: Vec<PathBuf>,
     },
     /// Explain that servers restore backups, not clients
     #[command(hide = true)]
@@ -67,18 +59,17 @@ pub(crate) enum SnapshotCommand {
 
 pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) -> Outcome {
     match command {
-        SnapshotCommand::Save { file, force, base } => {
+        SnapshotCommand::Save { file, force } => {
             let to_stdout = is_stdout(&file);
-            match save(context, &file, force, base).await {
+            match save(context, &file, force).await {
                 // Print nothing else there, because the reader expects only the backup.
                 Ok(_) if to_stdout => Ok(()),
                 Err(failure) if to_stdout => Err(failure.answered()),
                 saved => print(context, &saved?),
             }
         }
-        SnapshotCommand::Verify { file, base } => {
-            let read = move || Backup::read_after(Backup::read_chain(&base)?.as_ref(), &file);
-            let backup = blocking(read).await?;
+        SnapshotCommand::Verify { file } => {
+            let backup = blocking(move || Backup::read(&file)).await?;
             print(context, &backup?.summary())
         }
         SnapshotCommand::Restore { .. } => {
@@ -88,44 +79,16 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
     }
 }
 
-async fn save(
-    context: &mut Context,
-    file: &Path,
-    force: bool,
-    bases: Vec<PathBuf>,
-) -> Result<Summary, Failure> {
-    let is_target = |base: &PathBuf| {
-        base.canonicalize()
-            .is_ok_and(|base| file.canonicalize().is_ok_and(|file| file == base))
-    };
-    if bases.iter().any(is_target) {
-        let message = format!(
-            "the new backup cannot replace {}, because it builds on it",
-            file.display()
-        );
-        return Err(Failure::usage(message).hint("choose another name, or leave out --base"));
-    }
-
+async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Summary, Failure> {
     let interrupted = || Failure::new(Exit::Other, "interrupted; nothing was saved");
     // Create the file first. If that is impossible, the user learns it before a long transfer.
     let mut draft = BackupWriter::create(file, force)?;
     let caught = context.interrupt.catch();
-    let base = tokio::select! {
-        base = blocking(move || Backup::read_chain(&bases)) => base??,
-        () = caught.signal() => return Err(interrupted()),
-    };
 
     // The time limit is for the first answer, and then for each part of the backup.
     let client = context.client();
     let fetched = async {
-        let mut stream = match &base {
-            Some(base) => {
-                // Only the store has revisions. Another state is always sent whole.
-                let revision = base.summary().revision.unwrap_or(0);
-                client.incremental_backup(revision).await?
-            }
-            None => client.backup().await?,
-        };
+        let mut stream = client.backup().await?;
         fetch(&mut stream, &mut draft, file).await
     };
     tokio::select! {
@@ -134,7 +97,7 @@ async fn save(
     }
 
     let part = BackupWriter::part_of(file);
-    let mut finished = pin!(blocking(move || draft.finish_after(base.as_ref())));
+    let mut finished = pin!(blocking(move || draft.finish::<BackupState>()));
     let backup = tokio::select! {
         backup = &mut finished => backup??,
         // Until the file has its final name, removing it is enough to stop the other thread.
@@ -198,7 +161,6 @@ fn print(context: &mut Context, summary: &Summary) -> Outcome {
         cluster,
         last,
         revision,
-        base_revision,
         keys,
         bytes,
         checksum,
@@ -213,8 +175,6 @@ fn print(context: &mut Context, summary: &Summary) -> Outcome {
             "index": last.index.0,
             "term": last.term.0,
             "revision": revision,
-            "incremental": base_revision.is_some(),
-            "base_revision": base_revision,
             "keys": keys,
             "bytes": bytes,
             "checksum": checksum,
@@ -223,12 +183,7 @@ fn print(context: &mut Context, summary: &Summary) -> Outcome {
         return Ok(());
     }
 
-    let kind = match base_revision {
-        Some(base) => format!("incremental; needs a base at revision {base}"),
-        None => "full".to_owned(),
-    };
     let lines = [
-        ("kind", Some(kind)),
         ("cluster", Some(cluster.to_string())),
         ("last entry", Some(last.to_string())),
         // Only the key-value store has these two.

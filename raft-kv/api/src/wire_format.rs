@@ -109,7 +109,7 @@
 //!
 //! | variant | reply to a command | fields |
 //! |---|---|---|
-//! | 1 | refused | 0 no such lease, 1 no such key, 2 too many leases, 3 a future revision, 4 the answer does not fit into one reply, 5 too many keys to sort or filter, 6 a command of another state machine, 7 forbidden: a denial, 8 the access document has another version: `u64`, 9 the new access document lacks a user: text, 10 the access document cannot be decoded, 11 too many keys to delete, 12 too many keys of the lease, 13 too many values to sort, 14 the lease exists, 15 an alarm: its kind, 16 too many alarms, 17 the new access document removes a user and keeps it: text |
+//! | 1 | refused | 0 no such lease, 1 no such key, 2 too many leases, 3 a future revision, 4 the answer does not fit into one reply, 5 too many keys to sort or filter, 6 forbidden: a denial, 7 the access document has another version: `u64`, 8 the new access document lacks a user: text, 9 the access document cannot be decoded, 10 too many keys to delete, 11 too many keys of the lease, 12 too many values to sort, 13 the lease exists, 14 an alarm: its kind, 15 too many alarms, 16 the new access document removes a user and keeps it: text |
 //! | 2 | condition failed | current `Option` of key-value, revision `u64` |
 //! | 3 | put | revision `u64`, previous `Option` of key-value |
 //! | 4 | deleted | count `u64`, revision `u64`, previous: list of key-values |

@@ -2,7 +2,7 @@
 //! of any state machine.
 
 use bytes::Bytes;
-use raft_kv_api::{Admin, AdminReply, FileCheck, Kv, KvError, LeaderHint, NodeStatus, Revision};
+use raft_kv_api::{Admin, AdminReply, FileCheck, Kv, KvError, LeaderHint, NodeStatus};
 
 use crate::machine::ReadsAndWatches;
 use crate::{Client, Comparison, EndpointState};
@@ -79,16 +79,6 @@ impl Client {
     /// [`BackupFailure::NotBegun`].
     pub async fn backup(&self) -> Result<BackupStream, BackupFailure> {
         self.inner.backup().await.map(BackupStream)
-    }
-
-    /// Like [`backup`](Self::backup), but leaves out the keys of an earlier backup of this cluster,
-    /// whose revision is `base`. The result can only be read together with that one. A state
-    /// machine other than the store is always sent whole.
-    ///
-    /// # Errors
-    /// [`BackupFailure::NotBegun`].
-    pub async fn incremental_backup(&self, base: Revision) -> Result<BackupStream, BackupFailure> {
-        self.inner.incremental_backup(base).await.map(BackupStream)
     }
 }
 

@@ -3,9 +3,9 @@
 
 use std::fmt;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
-use raft_kv_api::base64;
 use serde::de::{
     DeserializeSeed, Deserializer, Error, Expected, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
@@ -46,7 +46,7 @@ fn decode_variant(text: &str) -> Option<Vec<u8>> {
     while !text.len().is_multiple_of(4) {
         text.push('=');
     }
-    base64::decode(&text)
+    BASE64_STANDARD.decode(text).ok()
 }
 
 impl<'de> DeserializeSeed<'de> for Object<'_> {
@@ -217,7 +217,11 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
         match self.kind {
             _ if self.form == Form::List => self.wrong(),
             Kind::String => self.bytes(text.as_bytes()),
-            Kind::Bytes => match base64::decode(text).or_else(|| decode_variant(text)) {
+            Kind::Bytes => match BASE64_STANDARD
+                .decode(text)
+                .ok()
+                .or_else(|| decode_variant(text))
+            {
                 Some(bytes) => self.bytes(&bytes),
                 None => self.wrong(),
             },

@@ -3,10 +3,10 @@
 
 use std::io::Write;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::{Buf, Bytes};
 use prost::encoding::{decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
-use raft_kv_api::base64;
 
 /// A message that this program has encoded, and that becomes a JSON object.
 #[derive(Default)]
@@ -120,7 +120,7 @@ impl Document {
                 let message = text()?;
                 self.begin(kind, message);
             }
-            Kind::Bytes => write!(out, "\"{}\"", base64::encode(&text()?)).ok()?,
+            Kind::Bytes => write!(out, "\"{}\"", BASE64_STANDARD.encode(text()?)).ok()?,
             Kind::String => serde_json::to_writer(out, str::from_utf8(&text()?).ok()?).ok()?,
             Kind::Bool => out.extend_from_slice(if value == 0 { b"false" } else { b"true" }),
             Kind::Enum(names) => {

@@ -10,10 +10,11 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::UNIX_EPOCH;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use hmac_sha256::HMAC;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use raft_kv_api::AccessToken;
 use raft_kv_api::access::Token;
-use raft_kv_api::{AccessToken, base64};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{timeout, timeout_at};
@@ -117,7 +118,9 @@ impl FrontEnd {
         connection: &ClientConnection,
     ) -> Option<()> {
         let basic = headers.get(AUTHORIZATION)?.to_str().ok()?;
-        let basic = base64::decode(basic.strip_prefix("Basic ")?.trim())?;
+        let basic = BASE64_STANDARD
+            .decode(basic.strip_prefix("Basic ")?.trim())
+            .ok()?;
         let (user, password) = str::from_utf8(&basic).ok()?.split_once(':')?;
         if !connection.security.tls || Token::parse(password).is_some() {
             return None;

@@ -34,7 +34,7 @@ use raft_kv_store::backup::{BackupState, BackupWriteError, BackupWriter, Summary
 use raft_kv_store::{Settings, Store, with_sessions};
 use raft_log::{Files, OsFiles};
 use raft_node_machine::wire::SnapshotHead;
-use raft_node_machine::{Image, SessionSettings, Sessions, StateMachine, StateSnapshot};
+use raft_node_machine::{SessionSettings, Sessions, StateMachine, StateSnapshot};
 use raft_node_protocol::wire::Encoded;
 
 use directories::Directories;
@@ -122,7 +122,7 @@ fn recover_with<F: Files, M: Recoverable>(
     let head = head.ok_or_else(|| rebuild.nothing_left())?;
     let lost = state.remove_lost_keys();
 
-    let backup = write(&head, state.machine.backup().into_snapshot())?;
+    let backup = write(&head, state.machine.backup())?;
     let commit = log.commit_up_to(state.last);
     let unapplied = log.after(&state);
     let older = rebuild.older.filter(|_| !lost.is_empty());

@@ -18,8 +18,6 @@ use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
 pub struct RestoreOptions {
     /// The backup file.
     pub backup: PathBuf,
-    /// If it is incremental: the full backup and the incremental ones before it, the oldest first.
-    pub bases: Vec<PathBuf>,
     /// The directory to create. It must not exist, or be empty.
     pub data_dir: PathBuf,
     /// The id of the node.
@@ -35,7 +33,7 @@ pub struct RestoreOptions {
 }
 
 impl RestoreOptions {
-    /// Restores a full backup for node `id` in a new cluster of these nodes. The revision rises by
+    /// Restores a backup for node `id` in a new cluster of these nodes. The revision rises by
     /// [`REVISION_JUMP`], and access stays as it was.
     #[must_use]
     pub fn new(
@@ -47,7 +45,6 @@ impl RestoreOptions {
         let cluster = cluster.into_iter();
         Self {
             backup: backup.into(),
-            bases: Vec::new(),
             data_dir: data_dir.into(),
             id,
             cluster: cluster.map(|(id, address)| (id, address.into())).collect(),
@@ -122,10 +119,7 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     check_initial_members(&initial_members, NodeId(options.id))?;
     config.validate()?;
 
-    let base = Backup::read_chain(&options.bases)?;
-    let mut backup = Backup::read_after(base.as_ref(), &options.backup)?;
-    drop(base);
-
+    let mut backup = Backup::read(&options.backup)?;
     if options.open_access {
         backup.state.open_access();
     }

@@ -3,9 +3,10 @@
 //! An address contains at most one key. It has to fit into the head of a request, even if the key
 //! is as long as possible and binary. So a long key is in base64, in a parameter such as `key64`.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
-use raft_kv_api::{KEY_BYTES_MAX, Revision, base64};
+use raft_kv_api::{KEY_BYTES_MAX, Revision};
 use raft_node_http::Tab;
 
 use super::{Error, KEYS, LOCKS};
@@ -145,7 +146,9 @@ fn decode(value: &str) -> Vec<u8> {
 /// The key in a parameter; empty if there is none.
 fn key_in(query: &str, name: &str) -> Result<Bytes, Error> {
     let key = match parameter(query, &format!("{name}64")) {
-        Some(value) => base64::decode(value).ok_or(Error::Address("a key is not in base64"))?,
+        Some(value) => BASE64_STANDARD
+            .decode(value)
+            .map_err(|_| Error::Address("a key is not in base64"))?,
         None => decode(parameter(query, name).unwrap_or_default()),
     };
 
@@ -171,7 +174,7 @@ fn with_key(name: &str, key: &[u8]) -> String {
     match key.len() {
         0 => String::new(),
         1..=READABLE_BYTES_MAX => format!("{name}={}", percent_encode(key, ENCODED)),
-        _ => format!("{name}64={}", base64::encode(key)),
+        _ => format!("{name}64={}", BASE64_STANDARD.encode(key)),
     }
 }
 

@@ -46,8 +46,6 @@ pub struct Summary {
     pub last: LogId,
     /// The revision of the store. None for another state machine.
     pub revision: Option<u64>,
-    /// The revision of the backup that an incremental one builds on. None for a full backup.
-    pub base_revision: Option<u64>,
     /// The number of keys. None for another state machine.
     pub keys: Option<u64>,
     /// The size of the file.
@@ -78,11 +76,7 @@ impl BackupState {
 impl BackupContent for BackupState {
     type Summary = Summary;
 
-    fn read(
-        input: &BackupInput<'_>,
-        last: LogId,
-        base: Option<&Self>,
-    ) -> Result<Self, BackupError> {
+    fn read(input: &BackupInput<'_>, last: LogId) -> Result<Self, BackupError> {
         // One reader decodes the state, and the other fetches large values later.
         let (values, mut reader) = read_leaving_values(
             BufReader::with_capacity(BUFFER_BYTES, input.reader()?),
@@ -94,15 +88,12 @@ impl BackupContent for BackupState {
 
         let mut store = with_sessions(Settings::default());
         store.leave_values_in(values);
-        if let Some(base) = base.and_then(Self::store) {
-            store.supply_base(base);
-        }
 
         match store.restore(last, &mut reader) {
             Ok(()) => Ok(Self::Store(store)),
             // It belongs to another program.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                BackupContent::read(input, last, None).map(Self::Other)
+                BackupContent::read(input, last).map(Self::Other)
             }
             Err(error) => Err(explain(input.path, error)),
         }
@@ -121,7 +112,6 @@ impl BackupContent for BackupState {
             cluster: common.cluster,
             last: common.last,
             revision: store.map(Store::revision),
-            base_revision: store.and_then(Store::base_revision),
             keys: store.map(|store| store.key_count() as u64),
             bytes: common.bytes,
             checksum: common.checksum,
@@ -178,7 +168,6 @@ fn explain(path: &Path, error: io::Error) -> BackupError {
 
     match error {
         StoreSnapshotError::Io { source, .. } => read_error(path, source),
-        StoreSnapshotError::NeedsBase { revision } => BackupError::NeedsBase { file, revision },
         error @ (StoreSnapshotError::UnknownVersion { .. }
         | StoreSnapshotError::ClusterVersionTooNew { .. }) => BackupError::Newer {
             file,

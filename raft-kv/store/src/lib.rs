@@ -114,8 +114,6 @@ pub struct Store {
     is_proposer: bool,
     /// For the next restore. Not part of the state.
     key_source: KeySource,
-    /// Set if it was read from an incremental backup. Not part of the state.
-    base_revision: Option<Revision>,
 }
 
 impl fmt::Debug for Store {
@@ -159,7 +157,6 @@ impl Store {
             lessor: Lessor::new(settings.long_ttl_ms),
             is_proposer: false,
             key_source: KeySource::default(),
-            base_revision: None,
         }
     }
 

@@ -8,7 +8,7 @@ use raft_kv_api::wire;
 use raft_kv_api::{Command, CommandReply, Operation, PARTS_MAX, Reply, SetClusterVersion};
 use raft_node_machine::backup_file::JumpTooFar;
 use raft_node_machine::{
-    ApplyError, EntryReply, Hosted, Image, SessionSettings, Sessions, StateMachine, StateSnapshot,
+    ApplyError, EntryReply, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
 };
 use raft_node_protocol::release::{RELEASE, Release};
 use raft_node_protocol::wire::packed;
@@ -16,7 +16,7 @@ use raft_node_protocol::wire::{DecodeError, Encoded};
 
 use crate::access::need::Need;
 use crate::history::History;
-use crate::snapshot::{Form, NUMBERS_END};
+use crate::snapshot::NUMBERS_END;
 use crate::{Settings, Store};
 
 /// An empty store with sessions, as nodes replicate it.
@@ -119,7 +119,8 @@ impl StateMachine for Store {
     }
 
     fn snapshot(&self) -> StateSnapshot {
-        self.image().into_snapshot()
+        let store = self.clone();
+        StateSnapshot::new(move |out| store.write_to(out))
     }
 
     fn empty(&self) -> Self {
@@ -187,17 +188,5 @@ impl Hosted for Store {
 
     fn needs_users(&self) -> bool {
         self.rules.is_closed()
-    }
-}
-
-impl Image for Box<Store> {
-    fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
-        self.write_as(Form::Whole, out)
-    }
-
-    /// Leaves out the keys that the store has had since the revision `base`. Restoring needs
-    /// [`Store::supply_base`] then.
-    fn write_incremental_to(self, base: u64, out: &mut dyn io::Write) -> io::Result<()> {
-        self.write_as(Form::Incremental(base), out)
     }
 }

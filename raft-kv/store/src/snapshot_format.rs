@@ -60,7 +60,7 @@
 //! |---|---|---|
 //! | 0 | 1 | version: 1 |
 //! | 1 | 1 | length of the name below, *n*; at most 64, and 0 while the cluster version is the first one |
-//! | 2 | 1 | 1 for an [incremental backup](#incremental-backup), otherwise 0 |
+//! | 2 | 1 | reserved: 0 |
 //! | 3 | 1 | 1 if the store is [full](#full), otherwise 0 |
 //! | 4 | 2 | current cluster version; not below the one at 6 |
 //! | 6 | 2 | settings: first cluster version of this cluster |
@@ -166,18 +166,6 @@
 //! The key-values of a checkpoint (`raft-kv/node/machine/src/wire_format.rs`) are in data files.
 //! Instead of the keys, it has a length, 4 bytes, and the list of the ids that only the history
 //! needs. In the history, a key-value that is *here* is only its id: mod revision 8, step 4.
-//!
-//! ## Incremental backup
-//!
-//! It is like a checkpoint, but takes its key-values from an earlier backup, the base, and from a
-//! part after the leases:
-//!
-//! | Bytes | What |
-//! |---|---|
-//! | 8 | the revision of the base |
-//! | 8 + … | length and list of the ids of all key-values up to that revision |
-//! | 8 | count of the newer key-values |
-//! | 41 and more each | these key-values, ascending by id |
 //!
 //! # State hash
 //!

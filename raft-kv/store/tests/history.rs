@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use raft_core::Index;
 use raft_kv_api::*;
 use raft_kv_store::{Settings, Store};
-use raft_node_machine::{Image, Sessions};
+use raft_node_machine::Sessions;
 
 use crate::machine::{
     Client, Machine, bytes, changes_of, delete, prefix, put, read, step_delete, step_put, transact,
@@ -44,19 +44,14 @@ fn no_backup_has_a_value_that_was_replaced_at_the_compacted_revision() {
         // The session of the client keeps its last reply.
         let mut store = client.store().clone();
         let has_value = |store: &Sessions<Store>| {
-            let mut full = Vec::new();
-            let mut incremental = Vec::new();
-            store.backup().write_to(&mut full).unwrap();
-            store
-                .backup()
-                .write_incremental_to(1, &mut incremental)
-                .unwrap();
-            [full, incremental].map(|bytes| bytes.windows(5).any(|window| window == b"plain"))
+            let mut bytes = Vec::new();
+            store.backup().write_to(&mut bytes).unwrap();
+            bytes.windows(5).any(|window| window == b"plain")
         };
 
-        assert_eq!(has_value(&store), [true, true]);
+        assert!(has_value(&store));
         store.execute(Index(9), &Operation::Compact(Compact { revision: 3 }));
-        assert_eq!(has_value(&store), [false, false]);
+        assert!(!has_value(&store));
     }
 }
 

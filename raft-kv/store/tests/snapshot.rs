@@ -4,10 +4,10 @@ use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use raft_core::{Index, LogId};
+use raft_core::Index;
 use raft_kv_api::*;
 use raft_kv_store::{STORE_SNAPSHOT_ITEM_BYTES_MAX, Settings, Store, StoreSnapshotError};
-use raft_node_machine::{Hosted, Image, SessionSettings, Sessions, StateMachine};
+use raft_node_machine::{SessionSettings, Sessions};
 
 use crate::machine::clients::{Clients, Step, operation, settings, step};
 use crate::machine::{self, Machine, command, put};
@@ -62,21 +62,6 @@ fn assert_same(one: &Store, other: &Store) {
             assert_eq!(ask(one), ask(other));
         }
     }
-}
-
-fn write_incremental(store: &Store, base: &Store) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    let written = store
-        .image()
-        .write_incremental_to(base.revision(), &mut bytes);
-    written.unwrap();
-    bytes
-}
-
-fn read_incremental(mut bytes: &[u8], base: &Store) -> io::Result<Store> {
-    let mut store = base.empty();
-    store.supply_base(base);
-    store.restore(LogId::ZERO, &mut bytes).map(|()| store)
 }
 
 /// Applies a step. It has the same effect on all machines in the same state.
@@ -134,8 +119,6 @@ proptest! {
         }
         let (picture, bytes, mut copy) = copies.unwrap();
         prop_assert_eq!(machine::write(&picture), bytes);
-        let changes = write_incremental(&machine.store, &picture);
-        assert_same(&machine.store, &read_incremental(&changes, &picture).unwrap());
         // Send all commands again.
         for command in sent {
             prop_assert_eq!(machine.send(&command), copy.send(&command));
@@ -256,36 +239,6 @@ fn the_snapshot_format_does_not_change() {
     let bytes = write(&store);
     assert_eq!(hex(&bytes), golden);
     assert_same(&store, &read(&bytes).unwrap());
-}
-
-#[test]
-fn an_incremental_snapshot_has_these_bytes_and_none_may_change() {
-    let mut store = Store::new(Settings::default());
-    store.execute(Index(1), &put("old", "1"));
-    let base = store.clone();
-    store.execute(Index(2), &put("new", "2"));
-    let bytes = write_incremental(&store, &base);
-    // The revision of the base, the id of the old key, and the new key.
-    let part = concat!(
-        "0200000000000000010000000000000004",
-        "01000000000000000300000001000000",
-        "0300000000000000030000000000000001000000000000000000000000000000006e657732",
-    );
-    assert!(
-        bytes[2] == 1 && hex(&bytes).contains(part),
-        "{}",
-        hex(&bytes)
-    );
-    assert!(refusal(&bytes).contains("only the changes after revision 2"));
-    let expected = write(&store);
-    for at in 0..bytes.len() {
-        assert!(read_incremental(&bytes[..at], &base).is_err(), "{at}");
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 1 << (at % 8);
-        // The revision of the base is only for messages.
-        let read = read_incremental(&damaged, &base);
-        assert!(read.is_err() || write(&read.unwrap()) == expected, "{at}");
-    }
 }
 
 #[test]

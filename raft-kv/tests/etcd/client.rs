@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use raft_kv_api::base64;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
 use crate::binary::PATIENCE;
@@ -177,7 +177,7 @@ fn socket_timeout(reader: &BufReader<TcpStream>, time: Duration) {
 }
 
 pub(crate) fn b64(text: &str) -> String {
-    base64::encode(text.as_bytes())
+    BASE64_STANDARD.encode(text.as_bytes())
 }
 
 /// A 64-bit number in an answer. JSON leaves out 0.

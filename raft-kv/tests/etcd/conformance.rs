@@ -16,6 +16,7 @@
 //! `open` starts a stream. `next N` is the next message of the N-th stream, and `events N` collects
 //! events.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
@@ -266,7 +267,7 @@ impl<'a> Case<'a> {
     }
 
     fn short_text(&self, base64: &str) -> String {
-        let bytes = raft_kv_api::base64::decode(base64).expect("standard base64");
+        let bytes = BASE64_STANDARD.decode(base64).expect("standard base64");
         let text: String = match String::from_utf8(bytes) {
             Ok(text) => text.replace(&self.prefix, "~"),
             Err(error) => error.into_bytes().into_iter().map(char::from).collect(),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body_util::BodyExt;
 use http_body_util::channel::{Channel, Sender};
@@ -298,7 +299,7 @@ async fn lists_of_any_size_show_one_revision() {
     let page = json!({ "key": b64("k"), "range_end": b64("l"), "limit": 6 });
     let found = block_in_place(|| etcd.ok("kv/range", page));
     assert_eq!(found["kvs"].as_array().map(Vec::len), Some(6));
-    assert_eq!(found["kvs"][5]["key"], raft_kv_api::base64::encode(&key(5)));
+    assert_eq!(found["kvs"][5]["key"], BASE64_STANDARD.encode(key(5)));
     assert_eq!(
         (&found["more"], &found["count"]),
         (&json!(true), &json!("50"))

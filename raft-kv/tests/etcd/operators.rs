@@ -301,7 +301,7 @@ async fn deleting_compacting_and_defragmenting_frees_the_disk() {
 /// Starts a cluster of one node from a backup.
 async fn restored(backup: &Path) -> (Nodes, Client) {
     let mut nodes = Nodes::new(1);
-    restore_node(&nodes.config(1), backup, &[]);
+    restore_node(&nodes.config(1), backup);
     nodes.again(1).await;
     let client = nodes.client();
     (nodes, client)

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use raft_kv::client::raw::write;
 use raft_kv_api::{Operation, Put, STEPS_MAX, Step, Transaction};
 use serde_json::{Value, json};
@@ -498,7 +499,7 @@ async fn a_lock_outlives_a_second_request_for_it() {
         key
     });
     sleep(Duration::from_millis(200)).await;
-    let held = client.get(raft_kv_api::base64::decode(key.as_str().unwrap()).unwrap());
+    let held = client.get(BASE64_STANDARD.decode(key.as_str().unwrap()).unwrap());
     assert_eq!(held.await.unwrap().kv.map(|kv| kv.version), Some(1));
 }
 

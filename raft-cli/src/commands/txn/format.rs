@@ -3,335 +3,240 @@
 //! Unknown and repeated fields are errors, which name their place. A condition with a typing
 //! mistake must not be ignored, because then the transaction would run without it.
 
-use std::fmt;
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use raft_kv_api::{
-    Condition, Delete, Field, KeyRange, LeaseId, Put, Query, Relation, Step, Transaction, base64,
+    Condition, Delete, Field, KeyRange, LeaseId, Put, Query, Relation, Step, Transaction,
+    escape_json,
 };
-use serde::de::{Error, MapAccess, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer};
-use serde_json::{Map, Value};
+use serde::Deserialize;
 
+use super::strict::{Object, Optional};
+use crate::key_file::JsonBytes;
 use crate::values::{key_range, parse_lease_id};
 
 /// Parses a transaction. The error says what is wrong, and where.
 pub(super) fn parse(text: &[u8]) -> Result<Transaction, String> {
-    transaction(&json(text)?, "the transaction")
-}
-
-fn json(text: &[u8]) -> Result<Value, String> {
-    let Unique(value) = serde_json::from_slice(text)
-        .map_err(|error| format!("the transaction is not valid JSON: {error}"))?;
-    Ok(value)
-}
-
-/// A JSON value in which no object has two fields with the same name. `serde_json` alone would keep
-/// only the last one.
-struct Unique(Value);
-
-impl<'de> Deserialize<'de> for Unique {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Visit).map(Unique)
-    }
-}
-
-struct Visit;
-
-impl<'de> Visitor<'de> for Visit {
-    type Value = Value;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JSON")
-    }
-
-    fn visit_unit<E>(self) -> Result<Value, E> {
-        Ok(Value::Null)
-    }
-
-    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let mut list = Vec::new();
-        while let Some(Unique(item)) = items.next_element()? {
-            list.push(item);
+    let mut json = serde_json::Deserializer::from_slice(text);
+    let parsed = serde_path_to_error::deserialize(&mut json);
+    let JsonTransaction(transaction) = parsed.map_err(|error| {
+        if error.inner().is_data() {
+            // It may quote the name of a field, which must not control the terminal.
+            escape_json(error.to_string())
+        } else {
+            not_json(error.inner())
         }
-        Ok(Value::Array(list))
-    }
+    })?;
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
-        let mut object = Map::new();
-        while let Some((name, Unique(value))) = fields.next_entry::<String, Unique>()? {
-            if object.contains_key(&name) {
-                return Err(A::Error::custom(format!("{name:?} appears twice")));
-            }
-            object.insert(name, value);
-        }
-        Ok(Value::Object(object))
-    }
-}
-
-fn transaction(value: &Value, place: &str) -> Result<Transaction, String> {
-    let mut fields = Fields::new(value, place)?;
-    let transaction = Transaction {
-        conditions: fields.list("if", condition)?,
-        then: fields.list("then", step)?,
-        otherwise: fields.list("else", step)?,
-    };
-    fields.end()?;
-
-    // It would do nothing, so it is probably a mistake.
-    if transaction == Transaction::default() {
-        return Err(format!("{place} is empty"));
-    }
+    json.end().map_err(|error| not_json(&error))?;
     Ok(transaction)
 }
 
-fn condition(value: &Value, place: &str) -> Result<Condition, String> {
-    let mut fields = Fields::new(value, place)?;
-    let key = fields.key("key")?;
-    let key = key.ok_or(format!("{place}: \"key\" is missing"))?;
+fn not_json(error: &serde_json::Error) -> String {
+    format!("the transaction is not valid JSON: {error}")
+}
 
-    let relation = match fields.text("is")?.as_deref() {
-        None | Some("=") => Relation::Equal,
-        Some("!=") => Relation::NotEqual,
-        Some("<") => Relation::Less,
-        Some(">") => Relation::Greater,
-        Some(other) => {
-            return Err(format!(
-                "{place}: \"is\" must be =, !=, < or >, not {other:?}"
-            ));
+#[derive(Deserialize)]
+#[serde(try_from = "Object<TransactionFields>")]
+struct JsonTransaction(Transaction);
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct TransactionFields {
+    #[serde(rename = "if")]
+    conditions: Vec<JsonCondition>,
+    then: Vec<JsonStep>,
+    #[serde(rename = "else")]
+    otherwise: Vec<JsonStep>,
+}
+
+impl TryFrom<Object<TransactionFields>> for JsonTransaction {
+    type Error = &'static str;
+
+    fn try_from(Object(fields): Object<TransactionFields>) -> Result<Self, Self::Error> {
+        let transaction = Transaction {
+            conditions: fields.conditions.into_iter().map(|it| it.0).collect(),
+            then: fields.then.into_iter().map(|it| it.0).collect(),
+            otherwise: fields.otherwise.into_iter().map(|it| it.0).collect(),
+        };
+
+        // It would do nothing, so it is probably a mistake.
+        if transaction == Transaction::default() {
+            return Err("the transaction is empty");
         }
-    };
-
-    let mut compared = Vec::new();
-    compared.extend(fields.bytes("value")?.map(Field::Value));
-    for (name, field) in [
-        ("create_revision", Field::CreateRevision as fn(u64) -> Field),
-        ("mod_revision", Field::ModRevision),
-        ("version", Field::Version),
-    ] {
-        compared.extend(fields.number(name)?.map(field));
-    }
-    compared.extend(fields.lease()?.map(Field::Lease));
-    let exists = fields.flag("exists")?;
-    // A misspelled field must not be ignored, because that would change the condition.
-    fields.end()?;
-
-    let is_plain = relation == Relation::Equal;
-    match (exists, compared.as_slice()) {
-        (Some(true), []) if is_plain => Ok(Condition::exists(key)),
-        (Some(false), []) if is_plain => Ok(Condition::absent(key)),
-        (None, [field]) => Ok(Condition::new(key, relation, field.clone())),
-        _ => Err(format!(
-            "{place}: give exactly one of \"value\", \"create_revision\", \"mod_revision\", \"version\", \"lease\" and \"exists\""
-        )),
+        Ok(Self(transaction))
     }
 }
 
-fn step(value: &Value, place: &str) -> Result<Step, String> {
-    let mut fields = Fields::new(value, place)?;
-    let step = if let Some(key) = fields.key("put")? {
-        let value = fields.bytes("value")?;
-        Step::Put(Put {
-            key,
-            value: value.ok_or(format!("{place}: \"put\" needs a \"value\""))?,
-            lease: fields.lease()?.unwrap_or(0),
-            want_previous: fields.flag("prev")?.unwrap_or(false),
-            ..Put::default()
-        })
-    } else if let Some(key) = fields.bytes("delete")? {
-        Step::Delete(Delete {
-            // Here, the key may be empty, because with `prefix` that selects every key.
-            keys: fields.keys(key)?,
-            want_previous: fields.flag("prev")?.unwrap_or(false),
-        })
-    } else if let Some(key) = fields.bytes("get")? {
-        let keys = fields.keys(key)?;
-        Step::Get(Query {
-            limit: fields.limit()?,
-            keys_only: fields.flag("keys_only")?.unwrap_or(false),
-            count_only: fields.flag("count")?.unwrap_or(false),
-            reverse: fields.flag("reverse")?.unwrap_or(false),
-            ..Query::new(keys)
-        })
-    } else if let Some(nested) = fields.take("txn") {
-        Step::Transaction(transaction(nested, &format!("{place}.txn"))?)
-    } else {
-        return Err(format!(
-            "{place}: \"put\", \"delete\", \"get\" or \"txn\" is missing"
-        ));
-    };
+#[derive(Deserialize)]
+#[serde(try_from = "Object<ConditionFields>")]
+struct JsonCondition(Condition);
 
-    // A field that is left over is misspelled, or belongs to another kind of step.
-    fields.end()?;
-    Ok(step)
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct ConditionFields {
+    key: Optional<JsonBytes>,
+    is: Optional<String>,
+    value: Optional<JsonBytes>,
+    create_revision: Optional<u64>,
+    mod_revision: Optional<u64>,
+    version: Optional<u64>,
+    lease: Optional<JsonLease>,
+    exists: Optional<bool>,
 }
 
-/// The fields of a JSON object. Those that are never taken are unknown.
-struct Fields<'a> {
-    /// Where the object is, for errors.
-    place: String,
-    object: &'a Map<String, Value>,
-    taken: Vec<&'static str>,
-}
+impl TryFrom<Object<ConditionFields>> for JsonCondition {
+    type Error = String;
 
-impl<'a> Fields<'a> {
-    fn new(value: &'a Value, place: &str) -> Result<Fields<'a>, String> {
-        let object = value
-            .as_object()
-            .ok_or(format!("{place} is not an object"))?;
-        Ok(Fields {
-            place: place.to_owned(),
-            object,
-            taken: Vec::new(),
-        })
-    }
+    fn try_from(Object(mut fields): Object<ConditionFields>) -> Result<Self, String> {
+        let JsonBytes(key) = fields.key.take().ok_or("\"key\" is missing")?;
+        if key.is_empty() {
+            return Err("\"key\" must not be empty".into());
+        }
 
-    fn take(&mut self, name: &'static str) -> Option<&'a Value> {
-        self.taken.push(name);
-        self.object.get(name)
-    }
-
-    fn wrong_type(&self, name: &str, expected: &str) -> String {
-        format!("{}: {name:?} is not {expected}", self.place)
-    }
-
-    fn bytes(&mut self, name: &'static str) -> Result<Option<Bytes>, String> {
-        let Some(value) = self.take(name) else {
-            return Ok(None);
+        let relation = match fields.is.take().as_deref() {
+            None | Some("=") => Relation::Equal,
+            Some("!=") => Relation::NotEqual,
+            Some("<") => Relation::Less,
+            Some(">") => Relation::Greater,
+            Some(other) => return Err(format!("\"is\" must be =, !=, < or >, not {other:?}")),
         };
+        let compared = [
+            fields.value.take().map(|value| Field::Value(value.0)),
+            fields.create_revision.take().map(Field::CreateRevision),
+            fields.mod_revision.take().map(Field::ModRevision),
+            fields.version.take().map(Field::Version),
+            fields.lease.take().map(|lease| Field::Lease(lease.0)),
+        ];
+        let compared: Vec<Field> = compared.into_iter().flatten().collect();
 
-        let bytes = match value {
-            Value::String(text) => Some(text.clone().into_bytes()),
-            Value::Object(object) if object.len() == 1 => object
-                .get("base64")
-                .and_then(Value::as_str)
-                .and_then(base64::decode),
-            _ => None,
-        };
-        let expected = "a string or {\"base64\": …}";
-        let bytes = bytes.ok_or_else(|| self.wrong_type(name, expected))?;
-        Ok(Some(bytes.into()))
+        let is_plain = relation == Relation::Equal;
+        match (fields.exists.take(), compared.as_slice()) {
+            (Some(true), []) if is_plain => Ok(Self(Condition::exists(key))),
+            (Some(false), []) if is_plain => Ok(Self(Condition::absent(key))),
+            (None, [field]) => Ok(Self(Condition::new(key, relation, field.clone()))),
+            _ => Err(ONE_COMPARISON.into()),
+        }
     }
+}
 
-    /// A key, which must not be empty.
-    fn key(&mut self, name: &'static str) -> Result<Option<Bytes>, String> {
-        match self.bytes(name)? {
-            Some(bytes) if bytes.is_empty() => {
-                Err(format!("{}: {name:?} must not be empty", self.place))
+const ONE_COMPARISON: &str = r#"give exactly one of "value", "create_revision", "mod_revision", "version", "lease" and "exists""#;
+
+#[derive(Deserialize)]
+#[serde(try_from = "Object<StepFields>")]
+struct JsonStep(Step);
+
+/// The fields of all kinds of steps. An untagged enum would not say what is wrong with a step.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct StepFields {
+    put: Optional<JsonBytes>,
+    delete: Optional<JsonBytes>,
+    get: Optional<JsonBytes>,
+    txn: Optional<JsonTransaction>,
+    value: Optional<JsonBytes>,
+    lease: Optional<JsonLease>,
+    prev: Optional<bool>,
+    prefix: Optional<bool>,
+    to: Optional<JsonBytes>,
+    limit: Optional<NonZeroU64>,
+    keys_only: Optional<bool>,
+    count: Optional<bool>,
+    reverse: Optional<bool>,
+}
+
+impl TryFrom<Object<StepFields>> for JsonStep {
+    type Error = String;
+
+    fn try_from(Object(mut fields): Object<StepFields>) -> Result<Self, String> {
+        let step = fields.take_step()?;
+        match fields.left_over() {
+            None => Ok(Self(step)),
+            Some(name) => Err(format!("{name:?} is not allowed here")),
+        }
+    }
+}
+
+impl StepFields {
+    fn take_step(&mut self) -> Result<Step, String> {
+        if let Some(JsonBytes(key)) = self.put.take() {
+            if key.is_empty() {
+                return Err("\"put\" must not be empty".into());
             }
-            bytes => Ok(bytes),
+            let JsonBytes(value) = self.value.take().ok_or("\"put\" needs a \"value\"")?;
+            Ok(Step::Put(Put {
+                lease: self.lease.take().map_or(0, |lease| lease.0),
+                want_previous: self.prev.take().unwrap_or(false),
+                ..Put::new(key, value)
+            }))
+        } else if let Some(JsonBytes(key)) = self.delete.take() {
+            Ok(Step::Delete(Delete {
+                keys: self.take_keys(key)?,
+                want_previous: self.prev.take().unwrap_or(false),
+            }))
+        } else if let Some(JsonBytes(key)) = self.get.take() {
+            Ok(Step::Get(Query {
+                limit: self.limit.take().map_or(0, NonZeroU64::get),
+                keys_only: self.keys_only.take().unwrap_or(false),
+                count_only: self.count.take().unwrap_or(false),
+                reverse: self.reverse.take().unwrap_or(false),
+                ..Query::new(self.take_keys(key)?)
+            }))
+        } else if let Some(JsonTransaction(nested)) = self.txn.take() {
+            Ok(Step::Transaction(nested))
+        } else {
+            Err(r#""put", "delete", "get" or "txn" is missing"#.into())
         }
-    }
-
-    fn number(&mut self, name: &'static str) -> Result<Option<u64>, String> {
-        let value = self.take(name);
-        let number = |value: &Value| {
-            value
-                .as_u64()
-                .ok_or(self.wrong_type(name, "a whole number"))
-        };
-        value.map(number).transpose()
-    }
-
-    /// The limit of a query, in which 0 means that there is none.
-    fn limit(&mut self) -> Result<u64, String> {
-        match self.number("limit")? {
-            Some(0) => Err(self.wrong_type("limit", "a number above 0")),
-            limit => Ok(limit.unwrap_or(0)),
-        }
-    }
-
-    /// A string, because that is how the commands print the ids of leases. A number could be taken
-    /// for the decimal id of another lease.
-    fn lease(&mut self) -> Result<Option<LeaseId>, String> {
-        let value = self.take("lease");
-        let id = |value: &Value| {
-            let id = value.as_str().and_then(parse_lease_id);
-            id.ok_or(self.wrong_type("lease", "a string with a lease id, such as \"1f\""))
-        };
-        value.map(id).transpose()
-    }
-
-    fn flag(&mut self, name: &'static str) -> Result<Option<bool>, String> {
-        let value = self.take(name);
-        let flag = |value: &Value| {
-            value
-                .as_bool()
-                .ok_or(self.wrong_type(name, "true or false"))
-        };
-        value.map(flag).transpose()
-    }
-
-    fn text(&mut self, name: &'static str) -> Result<Option<String>, String> {
-        let value = self.take(name);
-        let text = |value: &Value| {
-            let text = value.as_str().ok_or(self.wrong_type(name, "a string"));
-            text.map(str::to_owned)
-        };
-        value.map(text).transpose()
     }
 
     /// The keys that a step selects: `key`, all keys with this prefix, or all keys up to another
     /// one.
-    fn keys(&mut self, key: Bytes) -> Result<KeyRange, String> {
-        match (self.flag("prefix")?, self.bytes("to")?) {
-            (None | Some(false), None) if key.is_empty() => Err(format!(
-                "{}: a key must not be empty; to select every key, add \"prefix\"",
-                self.place
-            )),
-            (None | Some(false), None) => Ok(KeyRange::Key(key)),
-            (Some(true), None) => Ok(KeyRange::Prefix(key)),
-            (None | Some(false), to) => {
-                key_range(key, to).map_err(|failure| format!("{}: {}", self.place, failure.message))
+    fn take_keys(&mut self, key: Bytes) -> Result<KeyRange, String> {
+        match (self.prefix.take().unwrap_or(false), self.to.take()) {
+            (false, None) if key.is_empty() => {
+                Err("a key must not be empty; to select every key, add \"prefix\"".into())
             }
-            (Some(true), Some(_)) => Err(format!(
-                "{}: \"prefix\" and \"to\" cannot be combined",
-                self.place
-            )),
+            (false, None) => Ok(KeyRange::Key(key)),
+            (true, None) => Ok(KeyRange::Prefix(key)),
+            (false, Some(JsonBytes(to))) => key_range(key, Some(to)).map_err(|it| it.message),
+            (true, Some(_)) => Err("\"prefix\" and \"to\" cannot be combined".into()),
         }
     }
 
-    fn list<T>(
-        &mut self,
-        name: &'static str,
-        parse: fn(&Value, &str) -> Result<T, String>,
-    ) -> Result<Vec<T>, String> {
-        let Some(value) = self.take(name) else {
-            return Ok(Vec::new());
-        };
-        let items = value.as_array().ok_or(self.wrong_type(name, "a list"))?;
-        let items = items.iter().enumerate();
-        items
-            .map(|(number, item)| parse(item, &format!("{name}[{number}]")))
-            .collect()
+    /// A field that was not taken, because it belongs to another kind of step.
+    fn left_over(&self) -> Option<&'static str> {
+        let fields = [
+            ("delete", self.delete.is_some()),
+            ("get", self.get.is_some()),
+            ("txn", self.txn.is_some()),
+            ("value", self.value.is_some()),
+            ("lease", self.lease.is_some()),
+            ("prev", self.prev.is_some()),
+            ("prefix", self.prefix.is_some()),
+            ("to", self.to.is_some()),
+            ("limit", self.limit.is_some()),
+            ("keys_only", self.keys_only.is_some()),
+            ("count", self.count.is_some()),
+            ("reverse", self.reverse.is_some()),
+        ];
+        let (name, _) = fields.into_iter().find(|(_, is_left)| *is_left)?;
+        Some(name)
     }
+}
 
-    fn end(self) -> Result<(), String> {
-        let mut names = self.object.keys();
-        match names.find(|name| !self.taken.contains(&name.as_str())) {
-            None => Ok(()),
-            Some(unknown) => Err(format!("{}: {unknown:?} is not allowed here", self.place)),
-        }
+/// A string, because that is how the commands print the ids of leases. A number could be taken for
+/// the decimal id of another lease.
+#[derive(Deserialize)]
+#[serde(try_from = "String")]
+struct JsonLease(LeaseId);
+
+impl TryFrom<String> for JsonLease {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let id = parse_lease_id(&text).ok_or("expected a lease id, such as \"1f\"")?;
+        Ok(Self(id))
     }
 }
 
@@ -362,7 +267,7 @@ mod tests {
             ],
             "else": [{ "get": "a", "to": "c", "limit": 5, "keys_only": true }],
         });
-        let read = transaction(&form, "the transaction").unwrap();
+        let read = parse(form.to_string().as_bytes()).unwrap();
         assert_eq!(
             read.conditions,
             [
@@ -408,21 +313,45 @@ mod tests {
 
     #[test]
     fn a_repeated_field_is_an_error() {
-        let good = json(br#"{"a": [1, -1, 1.5, true, null, {"b": "c"}]}"#).unwrap();
-        assert_eq!(good, json!({ "a": [1, -1, 1.5, true, null, { "b": "c" }] }));
         for twice in [
             r#"{"then": [], "then": []}"#,
             r#"{"then": [{"put": "a", "put": "b"}]}"#,
         ] {
-            let refused = json(twice.as_bytes()).unwrap_err();
-            assert!(refused.contains("appears twice"), "{refused}");
+            let refused = parse(twice.as_bytes()).unwrap_err();
+            assert!(refused.contains("duplicate field"), "{refused}");
         }
+    }
+
+    #[test]
+    fn an_error_in_a_nested_step_names_the_outer_one_too() {
+        for (step, message) in [
+            (json!({ "put": "b" }), ": \"put\" needs"),
+            (
+                json!({ "delete": "b", "limit": 1 }),
+                ": \"limit\" is not allowed",
+            ),
+            (json!({ "delete": "b", "to": null }), ".to: invalid type"),
+            (json!(["b"]), ": invalid type"),
+        ] {
+            let form = json!({ "then": [{ "get": "a" }, { "txn": { "then": [step] } }] });
+
+            let error = parse(form.to_string().as_bytes()).unwrap_err();
+
+            let expected = format!("then[1].txn.then[0]{message}");
+            assert!(error.starts_with(&expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn nothing_may_follow_the_transaction() {
+        let error = parse(br#"{"then": [{"get": "a"}]} {}"#).unwrap_err();
+        assert!(error.contains("not valid JSON"), "{error}");
     }
 
     #[test]
     fn an_error_names_its_place() {
         let wrong = [
-            (json!([]), "the transaction is not an object"),
+            (json!([]), "expected an object"),
             (
                 json!({ "then": [{ "get": "b", "to": "a" }] }),
                 "then[0]: there are no keys",
@@ -430,13 +359,10 @@ mod tests {
             (json!({}), "the transaction is empty"),
             (
                 json!({ "then": [{ "get": "a", "limit": 0 }] }),
-                "a number above 0",
+                "then[0].limit: invalid value",
             ),
-            (
-                json!({ "iff": [] }),
-                "the transaction: \"iff\" is not allowed here",
-            ),
-            (json!({ "if": {} }), "\"if\" is not a list"),
+            (json!({ "iff": [] }), "unknown field `iff`"),
+            (json!({ "if": {} }), "if: invalid type"),
             (json!({ "if": [{}] }), "if[0]: \"key\" is missing"),
             (
                 json!({ "if": [{ "key": "a" }] }),
@@ -456,7 +382,7 @@ mod tests {
             ),
             (
                 json!({ "if": [{ "key": "a", "exists": true }, { "key": "a", "version": "2" }] }),
-                "if[1]: \"version\" is not a whole number",
+                "if[1].version: invalid type",
             ),
             (
                 json!({ "then": [{ "put": "a" }] }),
@@ -464,19 +390,19 @@ mod tests {
             ),
             (
                 json!({ "then": [{ "put": "a", "value": "1", "lease": 7 }] }),
-                "then[0]: \"lease\" is not a string with a lease id",
+                "then[0].lease: invalid type",
             ),
             (
                 json!({ "then": [{ "put": "a", "value": "1", "lese": 2 }] }),
-                "then[0]: \"lese\" is not allowed here",
+                "then[0].lese: unknown field",
             ),
             (
-                json!({ "else": [{ "push": "a" }] }),
+                json!({ "else": [{ "value": "a" }] }),
                 "else[0]: \"put\", \"delete\", \"get\" or \"txn\" is missing",
             ),
             (
                 json!({ "else": [{ "get": { "base64": "?" } }] }),
-                "else[0]: \"get\" is not a string or",
+                "else[0].get: expected base64",
             ),
             (
                 json!({ "if": [{ "key": "", "version": 1 }] }),
@@ -496,7 +422,7 @@ mod tests {
             ),
         ];
         for (form, message) in wrong {
-            let error = transaction(&form, "the transaction").unwrap_err();
+            let error = parse(form.to_string().as_bytes()).unwrap_err();
             assert!(error.contains(message), "{form}: {error}");
         }
     }

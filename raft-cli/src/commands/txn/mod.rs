@@ -1,6 +1,7 @@
 //! `txn`.
 
 mod format;
+mod strict;
 
 use std::ffi::OsString;
 use std::time::Duration;

@@ -72,9 +72,6 @@ pub enum Refusal {
         "nothing was changed, because a transaction can compare, sort or filter at most 10,000 keys, and compare at most 1,000 large values or 10 MB; read them first, and compare their revisions in the transaction"
     )]
     TooManyKeys,
-    /// The command belongs to another state machine. Nodes refuse it before it reaches the log.
-    #[error("{}", Kv::OTHER_PROTOCOL)]
-    NotForStore,
     /// The user may not do this.
     #[error("{0}")]
     Forbidden(Denied),

@@ -56,7 +56,6 @@ fn every_node_understands_sessions_and_operators() {
             Request::Backup {
                 id: 1,
                 offset: 2,
-                base: 3,
                 here: false,
             },
         ]

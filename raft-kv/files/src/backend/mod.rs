@@ -16,7 +16,7 @@ use raft_core::{Entry, Index, Payload, Term};
 use raft_kv_api::Revision;
 use raft_kv_store::Store;
 use raft_node_disk::is_full;
-use raft_node_machine::{Sessions, SessionsImage};
+use raft_node_machine::{Sessions, StateSnapshot};
 use raft_node_protocol::FileKind;
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire::operation_in;
@@ -482,8 +482,6 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
 }
 
 impl WithSessions for StoreBackend {
-    type Backup = SessionsImage<Box<Store>>;
-
     fn session_count(&self) -> usize {
         self.machine.session_count()
     }
@@ -492,7 +490,7 @@ impl WithSessions for StoreBackend {
         self.machine.hashes()
     }
 
-    fn backup(&self) -> Self::Backup {
+    fn backup(&self) -> StateSnapshot {
         self.machine.backup()
     }
 }

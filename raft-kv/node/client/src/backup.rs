@@ -84,23 +84,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// # Errors
     /// [`BackupFailure::NotBegun`].
     pub async fn backup(&self) -> Result<BackupStream<P, X>, BackupFailure<P::Error>> {
-        self.incremental_backup(0).await
-    }
-
-    /// Like [`backup`](Self::backup), but the node may leave out what an earlier backup of this
-    /// cluster has. `base` is the revision of that one, or 0 for a full backup.
-    ///
-    /// # Errors
-    /// [`BackupFailure::NotBegun`].
-    pub async fn incremental_backup(
-        &self,
-        base: u64,
-    ) -> Result<BackupStream<P, X>, BackupFailure<P::Error>> {
         let ask = |address| Ask::Backup {
             address,
             id: 0,
             offset: 0,
-            base,
             here: false,
         };
         // Each chunk may take this time again, however long the whole backup takes.
@@ -138,7 +125,6 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             address: address.clone(),
             id: 0,
             offset: 0,
-            base: 0,
             here: true,
         };
 
@@ -270,7 +256,6 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
             address: self.address.clone(),
             id: self.id,
             offset,
-            base: 0,
             here: false,
         }
     }

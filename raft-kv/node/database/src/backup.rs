@@ -22,7 +22,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 
 use raft_core::{Index, LogId};
-use raft_node_machine::Image as _;
+use raft_node_machine::StateMachine;
 
 use crate::Image;
 use crate::loan::Loan;
@@ -85,7 +85,7 @@ pub(crate) fn read_file_list(at: LogId, from: &mut dyn Read) -> io::Result<Vec<F
 }
 
 fn write_start(at: Index, kind: u8, out: &mut dyn Write) -> io::Result<()> {
-    no_sessions(at).image().write_to(out)?;
+    no_sessions(at).snapshot().write_to(out)?;
     out.write_all(MAGIC)?;
     out.write_all(&[kind])
 }
@@ -177,7 +177,10 @@ mod tests {
     #[test]
     fn a_state_in_memory_does_not_count_as_damage() {
         let mut bytes = Vec::new();
-        no_sessions(AT.index).image().write_to(&mut bytes).unwrap();
+        no_sessions(AT.index)
+            .snapshot()
+            .write_to(&mut bytes)
+            .unwrap();
         bytes.extend(b"the state of another program");
 
         let error = read_reference(AT, &mut &bytes[..]).unwrap_err();

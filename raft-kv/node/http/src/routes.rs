@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::{Body, Incoming};
@@ -11,7 +12,6 @@ use hyper::{Method, Request, Response, StatusCode};
 use raft_net_tcp::Security;
 use raft_node_client::{Member, MemberRow, Overview, member_row};
 use raft_node_protocol::access::{Caller, NODE, Token, may_monitor};
-use raft_node_protocol::base64;
 use raft_node_replica::Freshness;
 use raft_node_runtime::monitoring::{Figure, Liveness, MonitorRequest, NodeState, SendRequest};
 use raft_node_runtime::{
@@ -544,7 +544,7 @@ fn token_in(value: &str) -> Option<Token> {
     let Some(encoded) = value.strip_prefix("Basic ") else {
         return Token::parse(value.strip_prefix("Bearer ").unwrap_or(value));
     };
-    let decoded = String::from_utf8(base64::decode(encoded.trim())?).ok()?;
+    let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()?;
     let (user, password) = decoded.split_once(':')?;
     Token::parse(password).filter(|token| token.user() == user)
 }

@@ -14,7 +14,7 @@ use crate::{ApplyError, StateMachine, StateSnapshot};
 /// [`AnyMachine`] does it for them.
 pub trait Hosted: StateMachine + Sized {
     /// The state at one moment. Its type lets a backend write parts of it to files of their own.
-    type Image: Image;
+    type Image;
 
     /// A number that tells the snapshots of this state machine from those of others.
     const SNAPSHOT_TAG: u8 = 0;
@@ -47,40 +47,6 @@ pub trait Hosted: StateMachine + Sized {
     /// Whether only users with a name may send commands. The default is no.
     fn needs_users(&self) -> bool {
         false
-    }
-}
-
-/// The state at one moment, for another thread to write.
-pub trait Image: Send + Sized + 'static {
-    /// Writes the whole state.
-    ///
-    /// # Errors
-    /// An error of the writer or of the state machine.
-    fn write_to(self, out: &mut dyn io::Write) -> io::Result<()>;
-
-    /// Like [`write_to`](Self::write_to), but may leave out what an earlier backup has. The state
-    /// machine decides how `base` names that backup. The default writes everything.
-    ///
-    /// # Errors
-    /// See [`write_to`](Self::write_to).
-    fn write_incremental_to(self, base: u64, out: &mut dyn io::Write) -> io::Result<()> {
-        let _ = base;
-        self.write_to(out)
-    }
-
-    /// Hides the type.
-    fn into_snapshot(self) -> StateSnapshot {
-        StateSnapshot::new(move |out| self.write_to(out))
-    }
-}
-
-impl Image for StateSnapshot {
-    fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
-        StateSnapshot::write_to(self, out)
-    }
-
-    fn into_snapshot(self) -> Self {
-        self
     }
 }
 

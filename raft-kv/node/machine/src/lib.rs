@@ -19,7 +19,7 @@ pub mod wire;
 #[cfg(doc)]
 pub mod wire_format;
 
-pub use hosted::{AnyMachine, Hosted, Image, Validator};
+pub use hosted::{AnyMachine, Hosted, Validator};
 pub use sessions::{
     AppliedCommand, EntryReply, SessionSettings, Sessions, SessionsImage, hash_of_snapshot,
 };

@@ -16,7 +16,6 @@
 pub mod access;
 mod admin;
 mod alarm;
-pub mod base64;
 mod command;
 mod error;
 mod file_check;

@@ -47,9 +47,6 @@ pub enum Request<P: Protocol> {
         id: u64,
         /// The offset of the chunk in the backup file, in bytes.
         offset: u64,
-        /// For a new backup: the revision of an earlier one, whose data it leaves out. 0 for all
-        /// data.
-        base: u64,
         /// For a new backup: whether this node makes it even if it does not lead. Without a
         /// majority, it then saves its own state, which may be old, unless access is closed.
         here: bool,

@@ -129,7 +129,7 @@
 //! | 0 | confirm that the node serves reads | stale `bool`: without asking a majority; least applied index `u64` |
 //! | 1 | status | |
 //! | 2 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause; 8 report on the check of this node's files: start one `bool` |
-//! | 3 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64`; for a new incremental backup the revision of its base `u64`, otherwise 0; whether a node that does not lead makes a new one `bool` |
+//! | 3 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64`; whether a node that does not lead makes a new one `bool` |
 //!
 //! # Response
 //!

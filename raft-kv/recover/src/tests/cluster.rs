@@ -70,7 +70,6 @@ pub(super) fn summary(head: &SnapshotHead) -> Summary {
         cluster: head.cluster,
         last: head.snapshot.last,
         revision: None,
-        base_revision: None,
         keys: None,
         bytes: 0,
         checksum: 0,

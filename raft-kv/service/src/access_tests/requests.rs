@@ -348,11 +348,9 @@ fn a_leader_confirms_only_for_known_users() {
 
 fn backup(id: u64) -> Request {
     let offset = 0;
-    let base = 0;
     Request::Backup {
         id,
         offset,
-        base,
         here: false,
     }
 }

@@ -1,7 +1,7 @@
 //! Copies a backup into a running etcd.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use raft_kv_api::{KeyValue, LeaseId};
 use raft_kv_etcd::proto::etcdserverpb::request_op::Request;
@@ -23,17 +23,15 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Writes the keys and leases of a backup to an empty etcd, in the order in which the keys were
 /// created. They get new revisions. Leases keep their ids, and start again with their full time.
-/// An incremental backup needs its `bases`, the oldest first.
 ///
 /// # Errors
 /// See [`MoveError`]. After [`MoveError::Etcd`], etcd may have a part of the keys.
 pub async fn to_etcd(
     backup: &Path,
-    bases: &[PathBuf],
     options: &EtcdOptions,
     allow_lower_revisions: bool,
 ) -> Result<Moved, MoveError> {
-    let state = Backup::read_after(Backup::read_chain(bases)?.as_ref(), backup)?.state;
+    let state = Backup::read(backup)?.state;
     let BackupState::Store(store) = state else {
         let why = "it has the state of another program, and no keys";
         return Err(MoveError::Usage(format!("{}: {why}", backup.display())));

@@ -19,7 +19,6 @@ use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal, recovery
 pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
     let mut options =
         RestoreOptions::new(flags.snapshot, flags.id, flags.data_dir, flags.cluster.0);
-    options.bases = flags.base;
     options.revision_jump = flags.revision_jump;
     options.open_access = flags.open_access;
 

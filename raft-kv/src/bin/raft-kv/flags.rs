@@ -99,10 +99,6 @@ pub(crate) struct RestoreFlags {
     /// `raft-kv recover` or `raft-kv from-etcd`: a file, a pipe, or - for standard input
     #[arg(value_name = "SNAPSHOT")]
     pub(crate) snapshot: PathBuf,
-    /// Earlier backup that an incremental SNAPSHOT builds on; repeat it for a chain, the oldest
-    /// first
-    #[arg(long, value_name = "FILE")]
-    pub(crate) base: Vec<PathBuf>,
     /// Directory to create; it must not exist, or be empty
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
@@ -282,14 +278,19 @@ pub(crate) struct Flags {
     #[arg(long, env = "RAFT_KV_INSECURE", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) insecure: bool,
     /// Connect to nodes at these addresses instead of their own; for tests
-    #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_DIAL_OVERRIDE")]
+    #[arg(
+        long,
+        hide = true,
+        value_name = "ID=HOST:PORT,…",
+        env = "RAFT_KV_DIAL_OVERRIDE"
+    )]
     pub(crate) dial_override: Option<Addresses>,
     /// Print new entries of the log as JSON lines, with keys but without values. Under load, some
     /// are skipped
-    #[arg(long, env = "RAFT_KV_PRINT_ENTRIES", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
+    #[arg(long, hide = true, env = "RAFT_KV_PRINT_ENTRIES", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) print_entries: bool,
     /// Stop when standard input is closed
-    #[arg(long, env = "RAFT_KV_EXIT_WITH_STDIN", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
+    #[arg(long, hide = true, env = "RAFT_KV_EXIT_WITH_STDIN", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) exit_with_stdin: bool,
     /// TOML file with these options, written with _ instead of -
     #[arg(long, value_name = "FILE", env = "RAFT_KV_CONFIG")]

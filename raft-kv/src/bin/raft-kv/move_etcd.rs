@@ -37,10 +37,6 @@ pub(crate) struct ToEtcdFlags {
     snapshot: PathBuf,
     #[command(flatten)]
     etcd: EtcdFlags,
-    /// Earlier backup that an incremental SNAPSHOT builds on; repeat it for a chain, the oldest
-    /// first
-    #[arg(long, value_name = "FILE")]
-    base: Vec<PathBuf>,
     /// Go on if etcd has a lower revision than the backup; not for Kubernetes or fencing tokens
     #[arg(long)]
     allow_lower_revisions: bool,
@@ -220,7 +216,6 @@ pub(crate) fn run_to_etcd(flags: ToEtcdFlags) -> Result<(), Failure> {
     exit_on_signal(|| "etcd may have a part of the keys: start again with a new cluster".into())?;
     let moved = run(to_etcd(
         &flags.snapshot,
-        &flags.base,
         &options,
         flags.allow_lower_revisions,
     ))?;

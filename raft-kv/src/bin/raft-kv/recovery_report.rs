@@ -317,8 +317,6 @@ pub(crate) fn summary_json(summary: &Summary) -> Value {
         "index": summary.last.index.0,
         "term": summary.last.term.0,
         "revision": summary.revision,
-        "incremental": summary.base_revision.is_some(),
-        "base_revision": summary.base_revision,
         "keys": summary.keys,
         "bytes": summary.bytes,
         "checksum": format!("{:08x}", summary.checksum),

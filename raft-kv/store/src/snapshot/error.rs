@@ -42,12 +42,6 @@ pub enum StoreSnapshotError {
         /// The newest cluster version that this release supports.
         version_max: u16,
     },
-    /// It is an incremental backup, and its base is missing or lacks keys.
-    #[error("snapshot of the store: it has only the changes after revision {revision}")]
-    NeedsBase {
-        /// The revision of the base.
-        revision: u64,
-    },
     /// The snapshot ends too early.
     #[error("snapshot of the store, {place}: the bytes end too early")]
     Truncated {

@@ -37,7 +37,7 @@ pub(super) fn write(out: &mut FieldWriter<'_>, history: &History, form: Form) ->
             for item in inline(items) {
                 match form {
                     Form::Whole => out.record(item)?,
-                    Form::Checkpoint | Form::Incremental(_) => out.id(item.id())?,
+                    Form::Checkpoint => out.id(item.id())?,
                 }
             }
         }

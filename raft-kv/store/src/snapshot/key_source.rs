@@ -5,10 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raft_kv_api::Revision;
-
+use super::StoreSnapshotError;
 use super::fields::FieldReader;
-use super::{StoreSnapshotError, incremental};
 use crate::item::{Item, ItemId};
 use crate::large_value::{ValueAddress, ValueFile};
 use crate::{ItemIds, Store};
@@ -24,8 +22,6 @@ pub(crate) struct KeySource {
     file: Option<ValuesInFile>,
     /// The items of a checkpoint, in the order of their ids.
     supplied: Option<Vec<Item>>,
-    /// The items of an earlier backup, in the same order.
-    base: Option<Vec<Item>>,
 }
 
 /// Lets a store leave values in the file that it is restored from, so that a backup may be larger
@@ -81,16 +77,6 @@ impl Store {
     pub fn supply_items(&mut self, items: Vec<Item>) {
         self.key_source.supplied = Some(items);
     }
-
-    /// Supplies the state of an earlier backup, for restoring an incremental one.
-    pub fn supply_base(&mut self, base: &Self) {
-        self.key_source.base = Some(incremental::sorted_items(base));
-    }
-
-    /// The revision of the base, if this store was read from an incremental backup.
-    pub fn base_revision(&self) -> Option<Revision> {
-        self.base_revision
-    }
 }
 
 /// Gets the items of a snapshot from their source.
@@ -98,7 +84,6 @@ pub(super) enum ItemReader {
     Inline {
         /// The file, if values may stay in it, and the offset of the store in it.
         file: Option<(ValuesInFile, u64)>,
-        base: Option<Vec<Item>>,
     },
     Supplied {
         keys: std::vec::IntoIter<Item>,
@@ -116,36 +101,14 @@ impl ItemReader {
         };
 
         match source.supplied {
-            Some(items) => Self::supplied(items),
+            Some(items) => Self::Supplied {
+                keys: items.into_iter(),
+                past: BTreeMap::new(),
+            },
             None => Self::Inline {
                 file: source.file.map(with_start),
-                base: source.base,
             },
         }
-    }
-
-    fn supplied(items: Vec<Item>) -> Self {
-        Self::Supplied {
-            keys: items.into_iter(),
-            past: BTreeMap::new(),
-        }
-    }
-
-    /// Reads the new items of an incremental backup, and returns the revision of its base. The rest
-    /// of it is like a checkpoint.
-    pub(super) fn add_to_base(
-        &mut self,
-        from: &mut FieldReader<'_>,
-    ) -> Result<Revision, StoreSnapshotError> {
-        let Self::Inline { file, base } = self else {
-            return Err(from.malformed("a checkpoint cannot be incremental"));
-        };
-
-        let (revision, items) = incremental::read(from, base.take(), |from| {
-            Ok(placed(from.item()?, file, from))
-        })?;
-        *self = Self::supplied(items);
-        Ok(revision)
     }
 
     /// Reads what a checkpoint has instead of its keys.
@@ -173,7 +136,7 @@ impl ItemReader {
     /// The item of the next key.
     pub(super) fn key(&mut self, from: &mut FieldReader<'_>) -> Result<Item, StoreSnapshotError> {
         match self {
-            Self::Inline { file, .. } => Ok(placed(from.item()?, file, from)),
+            Self::Inline { file } => Ok(placed(from.item()?, file, from)),
             Self::Supplied { keys, .. } => {
                 if keys.len().is_multiple_of(PREFETCHED) {
                     Item::prefetch(keys.as_slice().iter().take(PREFETCHED));
@@ -190,7 +153,7 @@ impl ItemReader {
         key: &[u8],
     ) -> Result<Item, StoreSnapshotError> {
         match self {
-            Self::Inline { file, .. } => Ok(placed(from.record(key)?, file, from)),
+            Self::Inline { file } => Ok(placed(from.record(key)?, file, from)),
             Self::Supplied { past, .. } => {
                 let item = past.remove(&from.id()?);
                 item.ok_or_else(|| from.malformed("its item is missing"))

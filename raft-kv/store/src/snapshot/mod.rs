@@ -6,7 +6,6 @@
 mod error;
 mod fields;
 mod history;
-mod incremental;
 mod key_source;
 mod salvage;
 
@@ -16,7 +15,7 @@ use std::sync::Arc;
 
 use raft_core::Index;
 use raft_kv_api::access::Access;
-use raft_kv_api::{Alarm, AlarmKind, Revision, SetFull};
+use raft_kv_api::{Alarm, AlarmKind, SetFull};
 use raft_node_protocol::release::{CLUSTER_VERSION_MAX, RELEASE_BYTES_MAX};
 
 use super::{FIRST_REVISION, Settings, Store};
@@ -52,11 +51,9 @@ pub(super) const NUMBERS_END: u64 = i64::MAX as u64;
 
 /// Whether a snapshot contains its items.
 #[derive(Clone, Copy)]
-pub(crate) enum Form {
+enum Form {
     Whole,
     Checkpoint,
-    /// Only the items after this revision. An earlier backup has the others.
-    Incremental(Revision),
 }
 
 impl Store {
@@ -69,7 +66,7 @@ impl Store {
     /// [`io::ErrorKind::InvalidInput`] if a key or a value exceeds
     /// [`STORE_SNAPSHOT_ITEM_BYTES_MAX`], which no command from the network can cause.
     pub fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
-        self.write_as(Form::Whole, out)
+        self.write_parts(Form::Whole, out, &mut |_, _| {})
     }
 
     /// The items that a checkpoint lists: those of the keys, and those that only the replicated
@@ -103,10 +100,6 @@ impl Store {
         self.write_parts(form, out, on_key)
     }
 
-    pub(crate) fn write_as(&self, form: Form, out: &mut dyn io::Write) -> io::Result<()> {
-        self.write_parts(form, out, &mut |_, _| {})
-    }
-
     fn write_parts(
         &self,
         form: Form,
@@ -117,7 +110,8 @@ impl Store {
         out.u8(STORE_SNAPSHOT_VERSION)?;
         // The name of a release has at most 64 bytes, so its length fits.
         out.u8(u8::try_from(self.raised_by.len()).unwrap_or(0))?;
-        out.u8(u8::from(matches!(form, Form::Incremental(_))))?;
+        // Reserved.
+        out.u8(0)?;
         out.u8(u8::from(self.full.is_some()))?;
         self.write_head(&mut out)?;
 
@@ -144,9 +138,6 @@ impl Store {
             out.owner(&found.owner)?;
         }
 
-        if let Form::Incremental(base) = form {
-            incremental::write(&mut out, self, base)?;
-        }
         match form {
             Form::Whole => {
                 let mut keys_left = self.keys.len() as u64;
@@ -156,7 +147,7 @@ impl Store {
                     out.item(item)
                 })?;
             }
-            Form::Checkpoint | Form::Incremental(_) => {
+            Form::Checkpoint => {
                 let past: BTreeSet<_> = history::past_items(&self.history).map(Item::id).collect();
                 out.counted(ItemIds::from_iter(past).encoded())?;
             }
@@ -220,12 +211,8 @@ impl Store {
         let mut items = ItemReader::new(keys);
         let mut from = FieldReader::new(from);
         let front = read_front(&mut from, version_max)?;
-        let is_incremental = front.is_incremental;
         let (mut store, keys) = read_after_front(&mut from, front, version_max)?;
 
-        if is_incremental {
-            store.base_revision = Some(items.add_to_base(&mut from)?);
-        }
         read_keys(&mut from, &mut store, keys, &mut items)?;
         history::read(&mut from, &mut store, &mut items)?;
 
@@ -275,7 +262,6 @@ struct Counts {
 
 /// The first fields, which are the same in all versions.
 struct Front {
-    is_incremental: bool,
     is_full: bool,
     cluster_version: u16,
     settings_cluster_version: u16,
@@ -291,7 +277,7 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     let name_fits = name_bytes <= RELEASE_BYTES_MAX;
     from.check(name_fits, "a release's name is longer than it can be")?;
 
-    let is_incremental = from.u8()?;
+    let reserved = from.u8()?;
     let is_full = from.u8()?;
     let cluster_version = from.u16()?;
     let settings_cluster_version = from.u16()?;
@@ -307,10 +293,8 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     }
 
     // Checked only for known versions, because a newer one may use these bytes.
-    from.check(
-        is_incremental <= 1 && is_full <= 1,
-        "a flag is neither 0 nor 1",
-    )?;
+    from.check(reserved == 0, "a reserved byte is not 0")?;
+    from.check(is_full <= 1, "a flag is neither 0 nor 1")?;
     if cluster_version > version_max {
         return Err(StoreSnapshotError::ClusterVersionTooNew {
             version: cluster_version,
@@ -320,7 +304,6 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
     }
 
     Ok(Front {
-        is_incremental: is_incremental == 1,
         is_full: is_full == 1,
         cluster_version,
         settings_cluster_version,

@@ -66,17 +66,17 @@ pub(super) fn refusals() -> Vec<Sample> {
         (
             "may not write",
             refused(Refusal::Forbidden(denied(DeniedAction::Write(keys())))),
-            "0100 636c75737465722d6964656e7469747901020304 0107037765620200016b",
+            "0100 636c75737465722d6964656e7469747901020304 0106037765620200016b",
         ),
         (
             "access was changed",
             refused(Refusal::AccessChanged { version: 300 }),
-            "0100 636c75737465722d6964656e7469747901020304 0108ac02",
+            "0100 636c75737465722d6964656e7469747901020304 0107ac02",
         ),
         (
             "a user is missing",
             refused(Refusal::UserForgotten("web".into())),
-            "0100 636c75737465722d6964656e7469747901020304 010903776562",
+            "0100 636c75737465722d6964656e7469747901020304 010803776562",
         ),
         (
             "may not read",

@@ -153,18 +153,11 @@ pub(super) fn command_replies() -> Vec<Sample> {
 }
 
 pub(super) fn refusals() -> Vec<Sample> {
-    vec![
-        (
-            "refused: no such lease",
-            reply(CommandReply::Refused(Refusal::NoSuchLease)),
-            "0100 636c75737465722d6964656e7469747901020304 0100",
-        ),
-        (
-            "refused: not for the store",
-            reply(CommandReply::Refused(Refusal::NotForStore)),
-            "0100 636c75737465722d6964656e7469747901020304 0106",
-        ),
-    ]
+    vec![(
+        "refused: no such lease",
+        reply(CommandReply::Refused(Refusal::NoSuchLease)),
+        "0100 636c75737465722d6964656e7469747901020304 0100",
+    )]
 }
 
 pub(super) fn other_replies() -> Vec<Sample> {

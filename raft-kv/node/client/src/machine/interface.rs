@@ -61,8 +61,6 @@ pub enum Ask<P: Protocol, R = Never> {
         id: u64,
         /// The offset of the chunk.
         offset: u64,
-        /// For a new incremental backup, the revision of its base. Otherwise 0.
-        base: u64,
         /// Whether the node makes a new backup even if it does not lead.
         here: bool,
     },

@@ -112,15 +112,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let request = match &open.ask {
             Ask::Admin { admin, .. } => Request::Admin(admin.clone()),
             Ask::Backup {
-                id,
-                offset,
-                base,
-                here,
-                ..
+                id, offset, here, ..
             } => Request::Backup {
                 id: *id,
                 offset: *offset,
-                base: *base,
                 here: *here,
             },
             // Only reads and the status are left among the requests for one endpoint.

@@ -542,8 +542,6 @@ impl Backend for DatabaseBackend {
 }
 
 impl WithSessions for DatabaseBackend {
-    type Backup = StateSnapshot;
-
     fn session_count(&self) -> usize {
         self.position.map_or(0, |position| position.session_count)
     }

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use raft_core::ClusterId;
 use raft_log::SnapshotReadError;
 use raft_node_protocol::wire::DecodeError;
 
@@ -59,24 +58,6 @@ pub enum BackupError {
         /// What is wrong.
         what: String,
     },
-    /// The backup is incremental, and its base is missing or is not the right one.
-    #[error("{}: it is incremental, and has only the changes after revision {revision}; name each backup up to that revision with --base, the oldest first", file.display())]
-    NeedsBase {
-        /// The file.
-        file: PathBuf,
-        /// The revision of the base.
-        revision: u64,
-    },
-    /// The base belongs to another cluster.
-    #[error(
-        "the backup belongs to cluster {cluster}, but its base to cluster {base}; a restored cluster needs a new full backup"
-    )]
-    OtherCluster {
-        /// The cluster of the backup.
-        cluster: ClusterId,
-        /// The cluster of the base.
-        base: ClusterId,
-    },
     /// A newer release has created the file.
     #[error("{}: {what}; use the release that created it, or a newer one", file.display())]
     Newer {
@@ -101,11 +82,7 @@ impl BackupError {
     pub fn is_misnamed(&self) -> bool {
         matches!(
             self,
-            Self::Missing { .. }
-                | Self::NoInput { .. }
-                | Self::Wrapped { .. }
-                | Self::NeedsBase { .. }
-                | Self::OtherCluster { .. }
+            Self::Missing { .. } | Self::NoInput { .. } | Self::Wrapped { .. }
         )
     }
 

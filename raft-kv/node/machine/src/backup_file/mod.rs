@@ -13,7 +13,7 @@ mod state;
 mod writer;
 
 use std::io::BufReader;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use raft_core::{ClusterId, Index, LogId};
 
@@ -34,13 +34,11 @@ pub trait BackupContent: Sized {
     /// What a user is told about a backup with this content.
     type Summary;
 
-    /// Reads and verifies the state after the entry `last`. `base` is the state in the backup
-    /// before, for an incremental one.
+    /// Reads and verifies the state after the entry `last`.
     ///
     /// # Errors
     /// See [`BackupError`].
-    fn read(input: &BackupInput<'_>, last: LogId, base: Option<&Self>)
-    -> Result<Self, BackupError>;
+    fn read(input: &BackupInput<'_>, last: LogId) -> Result<Self, BackupError>;
 
     /// The hash of the state, which replicas compare.
     fn hash(&self) -> u64;
@@ -93,29 +91,10 @@ impl<S: BackupContent> Backup<S> {
     /// # Errors
     /// See [`BackupError`].
     pub fn read(path: &Path) -> Result<Self, BackupError> {
-        Self::read_after(None, path)
+        Self::decode(&BackupInput::open(path)?)
     }
 
-    /// Reads a full backup and the incremental ones after it, the oldest first. Returns the last.
-    ///
-    /// # Errors
-    /// See [`BackupError`].
-    pub fn read_chain(paths: &[PathBuf]) -> Result<Option<Self>, BackupError> {
-        let next =
-            |base: Option<Self>, path: &PathBuf| Self::read_after(base.as_ref(), path).map(Some);
-        paths.iter().try_fold(None, next)
-    }
-
-    /// Like [`read`](Self::read), for a backup that may be incremental. The result has the whole
-    /// state, and may read parts of it from the files of both.
-    ///
-    /// # Errors
-    /// See [`BackupError`].
-    pub fn read_after(base: Option<&Self>, path: &Path) -> Result<Self, BackupError> {
-        Self::decode(base, &BackupInput::open(path)?)
-    }
-
-    fn decode(base: Option<&Self>, input: &BackupInput<'_>) -> Result<Self, BackupError> {
+    fn decode(input: &BackupInput<'_>) -> Result<Self, BackupError> {
         let reader = input.reader()?;
         let id = reader.id();
         let file = SnapshotFile {
@@ -131,17 +110,8 @@ impl<S: BackupContent> Backup<S> {
         if wire::cluster_id(&head.initial_membership) != head.cluster {
             return Err(input.foreign("its first membership belongs to another cluster"));
         }
-        // Parts of another cluster's state may have the same ids, but other content.
-        if let Some(base) = base
-            && base.head.cluster != head.cluster
-        {
-            return Err(BackupError::OtherCluster {
-                cluster: head.cluster,
-                base: base.head.cluster,
-            });
-        }
 
-        let state = S::read(input, file.last, base.map(|base| &base.state))?;
+        let state = S::read(input, file.last)?;
         Ok(Self { head, file, state })
     }
 

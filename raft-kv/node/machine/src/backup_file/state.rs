@@ -67,7 +67,7 @@ fn read_sessions(
 impl BackupContent for Sessions<EncodedState> {
     type Summary = Summary;
 
-    fn read(input: &BackupInput<'_>, last: LogId, _: Option<&Self>) -> Result<Self, BackupError> {
+    fn read(input: &BackupInput<'_>, last: LogId) -> Result<Self, BackupError> {
         let failed = |error| read_error(input.path, error);
         let (mut sessions, mut state) = read_sessions(input, last)?;
         let state = StateSnapshot::new(move |out| io::copy(&mut state, out).map(drop));

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use raft_log::{Files, OsFiles, SnapshotEncoder};
 
 use super::{BUFFER_BYTES, Backup, BackupContent, BackupError, BackupInput, scratch};
-use crate::Image;
+use crate::StateSnapshot;
 use crate::system::{self, stdout_if};
 use crate::wire::{self, SnapshotHead};
 
@@ -51,11 +51,6 @@ pub enum BackupWriteError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// The new backup does not fit its base.
-    #[error(
-        "nothing was saved, because --base is not an earlier backup of this cluster; a restored cluster needs a new full backup"
-    )]
-    WrongBase,
     /// The written file could not be verified.
     #[error("the new file could not be read back and was removed: {0}")]
     Verify(#[from] BackupError),
@@ -96,7 +91,6 @@ impl BackupWriteError {
                 | Self::Directory(_)
                 | Self::Unfit { .. }
                 | Self::NoDirectory { .. }
-                | Self::WrongBase
         )
     }
 }
@@ -173,7 +167,7 @@ impl BackupWriter {
     ///
     /// # Errors
     /// An error of the file or of the state machine.
-    pub fn write_state(self, head: &SnapshotHead, state: impl Image) -> io::Result<Self> {
+    pub fn write_state(self, head: &SnapshotHead, state: StateSnapshot) -> io::Result<Self> {
         let last = head.snapshot.last;
         let out = BufWriter::with_capacity(BUFFER_BYTES, self);
         let mut encoder = SnapshotEncoder::new(last.index.0, last.term.0, out)?;
@@ -190,18 +184,7 @@ impl BackupWriter {
     ///
     /// # Errors
     /// See [`BackupWriteError`]. No file is left.
-    pub fn finish<S: BackupContent>(self) -> Result<Backup<S>, BackupWriteError> {
-        self.finish_after(None)
-    }
-
-    /// Like [`finish`](Self::finish), for a backup that may be incremental.
-    ///
-    /// # Errors
-    /// See [`BackupWriteError`]. No file is left.
-    pub fn finish_after<S: BackupContent>(
-        mut self,
-        base: Option<&Backup<S>>,
-    ) -> Result<Backup<S>, BackupWriteError> {
+    pub fn finish<S: BackupContent>(mut self) -> Result<Backup<S>, BackupWriteError> {
         let failed = |what, source| BackupWriteError::Io {
             file: self.path.clone(),
             what,
@@ -213,13 +196,7 @@ impl BackupWriter {
         // Damage should be noticed now, and not when the backup is needed.
         let written = self.file.try_clone();
         let written = written.map_err(|source| failed("read it", source))?;
-        let backup = Backup::decode(base, &BackupInput::of(written, &self.path));
-        let backup = backup.map_err(|error| match error {
-            BackupError::NeedsBase { .. } | BackupError::OtherCluster { .. } => {
-                BackupWriteError::WrongBase
-            }
-            error => error.into(),
-        })?;
+        let backup = Backup::decode(&BackupInput::of(written, &self.path))?;
 
         let (part, force) = match &mut self.target {
             Target::File { part, force } => (part, *force),

@@ -5,7 +5,6 @@ use std::{fmt, io};
 use raft_core::Index;
 
 use super::table::Table;
-use crate::Image;
 
 /// The sessions and the state machine at one moment.
 pub struct SessionsImage<I> {
@@ -29,16 +28,6 @@ impl<I> SessionsImage<I> {
         self.table.write_to(self.applied, out)?;
         out.write_all(&[self.tag])?;
         Ok(self.machine)
-    }
-}
-
-impl<I: Image> Image for SessionsImage<I> {
-    fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
-        self.write_sessions(out)?.write_to(out)
-    }
-
-    fn write_incremental_to(self, base: u64, out: &mut dyn io::Write) -> io::Result<()> {
-        self.write_sessions(out)?.write_incremental_to(base, out)
     }
 }
 

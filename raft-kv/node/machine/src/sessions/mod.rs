@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
 use crate::hash::{ItemHash, Kind};
-use crate::{AnyMachine, ApplyError, Hosted, Image, StateMachine, StateSnapshot};
+use crate::{AnyMachine, ApplyError, Hosted, StateMachine, StateSnapshot};
 use table::{Table, Verdict};
 
 pub use image::SessionsImage;
@@ -258,22 +258,27 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// A cheap copy of the whole state, for a snapshot.
     #[must_use]
     pub fn image(&self) -> SessionsImage<S::Image> {
-        self.image_with(self.table.clone())
+        self.image_with(self.table.clone(), self.machine.image())
     }
 
     /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
     /// replies may contain values that were deleted long ago.
     #[must_use]
-    pub fn backup(&self) -> SessionsImage<S::Image> {
-        self.image_with(Table::new(self.table.settings()))
+    pub fn backup(&self) -> StateSnapshot {
+        self.snapshot_with(Table::new(self.table.settings()))
     }
 
-    fn image_with(&self, table: Table) -> SessionsImage<S::Image> {
+    fn snapshot_with(&self, table: Table) -> StateSnapshot {
+        let image = self.image_with(table, self.machine.snapshot());
+        StateSnapshot::new(move |out| image.write_sessions(out)?.write_to(out))
+    }
+
+    fn image_with<I>(&self, table: Table, machine: I) -> SessionsImage<I> {
         SessionsImage {
             table,
             applied: self.applied,
             tag: S::SNAPSHOT_TAG,
-            machine: self.machine.image(),
+            machine,
         }
     }
 
@@ -465,7 +470,7 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     }
 
     fn snapshot(&self) -> StateSnapshot {
-        self.image().into_snapshot()
+        self.snapshot_with(self.table.clone())
     }
 
     fn empty(&self) -> Self {

@@ -8,7 +8,7 @@ use std::{iter, mem};
 
 use bytes::Bytes;
 use raft_core::{Entry, Index, Payload, Term};
-use raft_node_machine::{AnyMachine, Sessions, SessionsImage, StateMachine, StateSnapshot};
+use raft_node_machine::{AnyMachine, Sessions, StateMachine, StateSnapshot};
 use raft_node_protocol::release::Release;
 
 use super::{
@@ -121,8 +121,6 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
 }
 
 impl WithSessions for MemoryBackend<Sessions<AnyMachine>> {
-    type Backup = SessionsImage<StateSnapshot>;
-
     fn session_count(&self) -> usize {
         self.machine.session_count()
     }
@@ -131,7 +129,7 @@ impl WithSessions for MemoryBackend<Sessions<AnyMachine>> {
         self.machine.hashes()
     }
 
-    fn backup(&self) -> Self::Backup {
+    fn backup(&self) -> StateSnapshot {
         self.machine.backup()
     }
 }

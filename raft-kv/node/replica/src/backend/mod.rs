@@ -15,7 +15,7 @@ use std::task::Poll;
 use bytes::Bytes;
 use raft_core::{Entry, Index, Term};
 use raft_node_machine::wire::SnapshotHead;
-use raft_node_machine::{EntryReply, Image};
+use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::release::Release;
 
 use crate::fetch::Download;
@@ -121,9 +121,6 @@ pub trait Backend: Send + Sized + 'static {
 
 /// A backend whose commands have sessions. A replica runs any backend, but clients need this.
 pub trait WithSessions: Backend<Output = EntryReply> {
-    /// The state in a backup.
-    type Backup: Image;
-
     /// How many sessions are open.
     fn session_count(&self) -> usize;
 
@@ -131,7 +128,7 @@ pub trait WithSessions: Backend<Output = EntryReply> {
     fn hashes(&self) -> Vec<(Index, u64)>;
 
     /// The state for a backup, without the sessions.
-    fn backup(&self) -> Self::Backup;
+    fn backup(&self) -> StateSnapshot;
 }
 
 /// Whether a backend can take more work.

@@ -136,17 +136,9 @@ impl<A: Admit> Admission<'_, A> {
             }),
             Request::Status => Ok(Admitted::Status),
             Request::Admin(admin) => Ok(Admitted::Admin(admin)),
-            Request::Backup {
-                id,
-                offset,
-                base,
-                here,
-            } => Ok(Admitted::Backup(BackupRequest {
-                id,
-                offset,
-                base,
-                here,
-            })),
+            Request::Backup { id, offset, here } => {
+                Ok(Admitted::Backup(BackupRequest { id, offset, here }))
+            }
         }
     }
 

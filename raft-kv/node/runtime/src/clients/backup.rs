@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use raft_log::SnapshotEncoder;
-use raft_node_machine::Image;
+use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, RequestError};
-use raft_node_replica::{Freshness, NotDone, WithSessions};
+use raft_node_replica::{Freshness, NotDone};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -27,7 +27,7 @@ use super::metrics::Traffic;
 use super::requests::{LoopRequest, RequestQueue};
 use super::response::not_done;
 use crate::random;
-use crate::service::{BackendOf, ErrorOf, Service};
+use crate::service::{ErrorOf, Service};
 
 /// Limit on the number of backups at a time. Each may keep old values in memory until it ends.
 const BACKUPS_MAX: usize = 2;
@@ -49,7 +49,6 @@ const CONFIRMATION_PAUSE: Duration = Duration::from_millis(50);
 pub struct BackupRequest {
     pub(super) id: u64,
     pub(super) offset: u64,
-    pub(super) base: u64,
     pub(super) here: bool,
 }
 
@@ -116,7 +115,6 @@ impl Backups {
         let BackupRequest {
             mut id,
             offset,
-            base,
             here,
         } = request;
         if id == 0 {
@@ -127,7 +125,7 @@ impl Backups {
                     traffic.backed_up();
                 }
             };
-            id = self.begin(inbox, caller, base, on_complete).await?;
+            id = self.begin(inbox, caller, on_complete).await?;
         }
 
         let gone = || RequestError::Invalid("this backup has ended; start it again".to_owned());
@@ -147,7 +145,6 @@ impl Backups {
         self: &Arc<Self>,
         inbox: &RequestQueue<S>,
         caller: Caller,
-        base: u64,
         on_complete: impl FnOnce() + Send + 'static,
     ) -> Result<u64, ErrorOf<S>> {
         // Each backup keeps a copy of the state in memory, so there may only be a few.
@@ -161,7 +158,7 @@ impl Backups {
         // Encoding a large state takes long.
         std::thread::Builder::new()
             .name("backup".into())
-            .spawn(move || encode(&head, image, base, encoded))
+            .spawn(move || encode(&head, image, encoded))
             .map_err(|_| RequestError::Busy)?;
 
         let (sender, requests) = mpsc::channel(BACKUP_WINDOW);
@@ -223,7 +220,7 @@ async fn confirm<S: Service>(
 async fn state<S: Service>(
     inbox: &RequestQueue<S>,
     caller: Caller,
-) -> Result<(SnapshotHead, <BackendOf<S> as WithSessions>::Backup), ErrorOf<S>> {
+) -> Result<(SnapshotHead, StateSnapshot), ErrorOf<S>> {
     let (answer, copied) = oneshot::channel();
     // There is no state while a snapshot replaces it.
     let state = ask(inbox, LoopRequest::Backup { caller, answer }, copied).await??;
@@ -286,28 +283,24 @@ async fn serve(
 /// Encodes all chunks, and stops early if the backup has ended.
 fn encode(
     head: &SnapshotHead,
-    image: impl Image,
-    base: u64,
+    image: StateSnapshot,
     encoded: mpsc::Sender<Result<EncodedChunk, String>>,
 ) {
     let out = Chunks {
         buffer: BytesMut::with_capacity(CHUNK_BYTES),
         encoded: encoded.clone(),
     };
-    if let Err(error) = try_encode(head, image, base, out) {
+    if let Err(error) = try_encode(head, image, out) {
         // This fails only if the backup has ended.
         let _ = encoded.blocking_send(Err(error.to_string()));
     }
 }
 
-fn try_encode(head: &SnapshotHead, image: impl Image, base: u64, out: Chunks) -> io::Result<()> {
+fn try_encode(head: &SnapshotHead, image: StateSnapshot, out: Chunks) -> io::Result<()> {
     let last = head.snapshot.last;
     let mut encoder = SnapshotEncoder::new(last.index.0, last.term.0, out)?;
     encoder.write_all(&encode_snapshot_head(head))?;
-    match base {
-        0 => image.write_to(&mut encoder)?,
-        base => image.write_incremental_to(base, &mut encoder)?,
-    }
+    image.write_to(&mut encoder)?;
     let (_, out) = encoder.finish()?;
     out.end()
 }

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use raft_core::{LogId, NodeId, Status};
-use raft_node_machine::EntryReply;
 use raft_node_machine::wire::SnapshotHead;
+use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{FileCheck, Header, Reply};
-use raft_node_replica::{Backend, NotDone, ReadRequest, Replica, View, WithSessions, WriteFailure};
+use raft_node_replica::{Backend, NotDone, ReadRequest, Replica, View, WriteFailure};
 use tokio::sync::{mpsc, oneshot};
 
 use super::membership_change::MemberCommand;
@@ -37,7 +37,7 @@ impl<'a, T: Backend> Context<'a, T> {
 pub type Write<S> = (Bytes, ClientWrite<S>);
 
 /// A copy of the state for a backup. None while a snapshot replaces the state.
-pub(crate) type BackupState<S> = Option<(SnapshotHead, <BackendOf<S> as WithSessions>::Backup)>;
+pub(crate) type BackupState = Option<(SnapshotHead, StateSnapshot)>;
 
 /// What the node loop has to do for clients or operators.
 pub(crate) enum LoopRequest<S: Service> {
@@ -51,7 +51,7 @@ pub(crate) enum LoopRequest<S: Service> {
     /// Copy the state for a backup, if the rights in it allow that to the caller.
     Backup {
         caller: Caller,
-        answer: oneshot::Sender<Result<BackupState<S>, ErrorOf<S>>>,
+        answer: oneshot::Sender<Result<BackupState, ErrorOf<S>>>,
     },
     /// Change the membership.
     Change {

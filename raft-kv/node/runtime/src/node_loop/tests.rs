@@ -50,7 +50,7 @@ impl StateMachine for Nothing {
 }
 
 type Request = LoopRequest<AnyService>;
-type Copied = Result<BackupState<AnyService>, RequestError>;
+type Copied = Result<BackupState, RequestError>;
 
 /// A read that calls `callback` when it is answered.
 fn read(

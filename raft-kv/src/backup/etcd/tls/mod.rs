@@ -6,9 +6,9 @@ mod p521;
 #[cfg(test)]
 mod tests;
 
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
-use std::{env, fs, io};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
@@ -29,15 +29,6 @@ use tokio_rustls::rustls::{
 
 use super::connection::Failed;
 use super::endpoint::EtcdOptions;
-
-/// Where Linux distributions, the BSDs and macOS keep the CAs that they trust.
-const SYSTEM_FILES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
-const SYSTEM_DIRECTORY: &str = "/etc/ssl/certs";
 
 /// Makes the handshake with a member whose certificate must be for `host`.
 pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
@@ -70,7 +61,8 @@ fn config(options: &EtcdOptions) -> Result<ClientConfig, Failed> {
     let trusted = match &options.ca {
         _ if options.skip_verify => None,
         Some(file) => Some(certificates(file)?),
-        None => Some(system_certificates()),
+        // One unreadable file must not prevent the use of the other CAs of the system.
+        None => Some(rustls_native_certs::load_native_certs().certs),
     };
     let verifier = Verifier {
         trusted,
@@ -119,24 +111,6 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
         Ok(all) if all.is_empty() => Err(format!("{} has no certificate in PEM", file.display())),
         all => all.map_err(|why| format!("{}: {why}", file.display())),
     }
-}
-
-/// The CAs of the system. The two variables replace the usual places, as for programs in Go.
-fn system_certificates() -> Vec<CertificateDer<'static>> {
-    let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
-    let mut files = match variable("SSL_CERT_FILE") {
-        Some(file) => vec![PathBuf::from(file)],
-        None => SYSTEM_FILES.map(PathBuf::from).into(),
-    };
-
-    let directories = variable("SSL_CERT_DIR").unwrap_or_else(|| SYSTEM_DIRECTORY.into());
-    for entries in env::split_paths(&directories).flat_map(fs::read_dir) {
-        files.extend(entries.flatten().map(|entry| entry.path()));
-    }
-
-    // Most of these files do not exist on any one system.
-    let readable = files.iter().flat_map(|file| certificates(file));
-    readable.flatten().collect()
 }
 
 /// Checks the certificate of a member.

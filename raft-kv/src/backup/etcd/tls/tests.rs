@@ -1,5 +1,7 @@
 //! Handshakes with servers that are set up as those of etcd often are.
 
+use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio_rustls::TlsAcceptor;

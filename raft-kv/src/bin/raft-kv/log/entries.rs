@@ -1,9 +1,10 @@
 //! Converts the entries of a log to lines.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use raft_core::{MemberId, Membership, Payload};
 use raft_kv_api::release::CLUSTER_VERSION_MAX;
-use raft_kv_api::{KeyRange, Operation, Step, Transaction, base64};
+use raft_kv_api::{KeyRange, Operation, Step, Transaction};
 use raft_log::OwnedRecord;
 use raft_node_machine::wire::decode_payload;
 use raft_node_protocol::wire::{command_header, decode_command};
@@ -206,6 +207,6 @@ fn range(keys: &KeyRange) -> Value {
 fn text(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
-        Err(_) => json!({ "base64": base64::encode(bytes) }),
+        Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }),
     }
 }

@@ -159,10 +159,9 @@ pub(super) fn backups() -> Vec<Sample> {
             Value::Request(Request::Backup {
                 id: 7,
                 offset: 512,
-                base: 3,
                 here: true,
             }),
-            "010100 03 0780040301",
+            "010100 03 07800401",
         ),
         (
             "backup reply",
