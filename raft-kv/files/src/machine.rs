@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use raft_kv_store::Store;
-use raft_node_machine::{Hosted, Sessions, SessionsImage, StateMachine};
+use raft_node_machine::{Hosted, SessionTable, Sessions, StateMachine};
 
 /// A state that contains the store: its sessions in a node, or a stand-in of the simulator.
 pub trait HoldsStore: StateMachine {
@@ -25,7 +25,10 @@ impl HoldsStore for Sessions<Store> {
     }
 
     fn store_image(&self) -> StoreImage {
-        StoreImage::InSessions(self.image())
+        StoreImage {
+            sessions: Some(Box::new(self.table().clone())),
+            store: Box::new(Store::clone(self)),
+        }
     }
 }
 
@@ -39,30 +42,30 @@ impl HoldsStore for Store {
     }
 
     fn store_image(&self) -> StoreImage {
-        StoreImage::Alone(self.image())
+        StoreImage {
+            sessions: None,
+            store: Box::new(self.clone()),
+        }
     }
 }
 
 /// The state at one moment, to be written to a snapshot by another thread.
 #[derive(Debug)]
-pub enum StoreImage {
-    InSessions(SessionsImage<Box<Store>>),
-    Alone(Box<Store>),
+pub struct StoreImage {
+    sessions: Option<Box<SessionTable>>,
+    store: Box<Store>,
 }
 
 impl StoreImage {
     pub(crate) fn store(&self) -> &Store {
-        match self {
-            Self::InSessions(image) => image.machine(),
-            Self::Alone(store) => store,
-        }
+        &self.store
     }
 
     /// Writes what comes before the store, and returns the store.
     pub(crate) fn write_before_store(self, out: &mut dyn Write) -> io::Result<Box<Store>> {
-        match self {
-            Self::InSessions(image) => image.write_sessions(out),
-            Self::Alone(store) => Ok(store),
+        if let Some(sessions) = self.sessions {
+            sessions.write_before_state(Store::SNAPSHOT_TAG, out)?;
         }
+        Ok(self.store)
     }
 }

@@ -17,8 +17,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_node_database::{DatabaseBackend, DatabaseFiles, Host, ReadAccess};
 use raft_node_disk::WatchedFiles;
+use raft_node_machine::Validator;
 use raft_node_machine::backup_file::{EncodedState, Summary};
-use raft_node_machine::{Sessions, Validator};
 use raft_node_replica::Exit;
 use raft_node_runtime::{AnyService, Handle, NodeConfig, NodeControl, NodeError, StartError};
 use tokio::sync::Semaphore;
@@ -190,7 +190,7 @@ impl<D: Database> DatabaseHandle<D> {
     /// # Errors
     /// See [`NodeError`]. Then there is no file.
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
-        self.handle.backup_as::<Sessions<EncodedState>>(file).await
+        self.handle.backup_as::<EncodedState>(file).await
     }
 
     async fn read_with<T, F>(

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_node_machine::backup_file::{EncodedState, Summary};
-use raft_node_machine::{AnyMachine, Sessions, StateMachine};
+use raft_node_machine::{AnyMachine, StateMachine};
 use raft_node_protocol::wire::Encoded;
 use raft_node_replica::Exit;
 use raft_node_runtime::{
@@ -171,7 +171,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// # Errors
     /// See [`NodeError`]. Then there is no file.
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
-        self.handle.backup_as::<Sessions<EncodedState>>(file).await
+        self.handle.backup_as::<EncodedState>(file).await
     }
 }
 

@@ -7,7 +7,6 @@ use raft_log::OsFiles;
 use raft_node_disk::{
     DirectoryError, NotRestored, REVISION_JUMP, draw_incarnation, log_options, restore_with,
 };
-use raft_node_machine::Sessions;
 use raft_node_machine::backup_file::{Backup, BackupError, EncodedState, JumpTooFar, Summary};
 use raft_node_replica::bootstrap::check_initial_members;
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
@@ -45,7 +44,7 @@ pub fn restore(config: &NodeConfig, backup: impl AsRef<Path>) -> Result<Summary,
     check_initial_members(&members, NodeId(config.id)).map_err(NodeConfigError::from)?;
     config.validate()?;
 
-    let backup = Backup::<Sessions<EncodedState>>::read(backup.as_ref())?;
+    let backup = Backup::<EncodedState>::read(backup.as_ref())?;
     let restored = restore_with(
         &OsFiles,
         &config.data_dir,

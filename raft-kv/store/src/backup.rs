@@ -34,7 +34,7 @@ pub enum BackupState {
     /// The key-value store.
     Store(Sessions<Store>),
     /// Another state machine.
-    Other(Sessions<EncodedState>),
+    Other(EncodedState),
 }
 
 /// A summary of a backup.
@@ -102,7 +102,7 @@ impl BackupContent for BackupState {
     fn hash(&self) -> u64 {
         match self {
             Self::Store(store) => store.state_hash(),
-            Self::Other(state) => state.state_hash(),
+            Self::Other(state) => state.hash(),
         }
     }
 
@@ -132,7 +132,7 @@ impl BackupContent for BackupState {
     fn to_snapshot(&self) -> StateSnapshot {
         match self {
             Self::Store(store) => store.snapshot(),
-            Self::Other(state) => state.snapshot(),
+            Self::Other(state) => state.to_snapshot(),
         }
     }
 }

@@ -146,13 +146,7 @@ impl Store {
 }
 
 impl Hosted for Store {
-    type Image = Box<Self>;
-
     const SNAPSHOT_TAG: u8 = 1;
-
-    fn image(&self) -> Box<Self> {
-        Box::new(self.clone())
-    }
 
     fn apply_for(
         &mut self,

@@ -22,7 +22,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 
 use raft_core::{Index, LogId};
-use raft_node_machine::StateMachine;
+use raft_node_machine::SessionTable;
 
 use crate::Image;
 use crate::loan::Loan;
@@ -85,13 +85,13 @@ pub(crate) fn read_file_list(at: LogId, from: &mut dyn Read) -> io::Result<Vec<F
 }
 
 fn write_start(at: Index, kind: u8, out: &mut dyn Write) -> io::Result<()> {
-    no_sessions(at).snapshot().write_to(out)?;
+    no_sessions(at).write_before_state(0, out)?;
     out.write_all(MAGIC)?;
     out.write_all(&[kind])
 }
 
 fn read_start(at: LogId, kind: u8, from: &mut dyn Read) -> io::Result<()> {
-    no_sessions(Index::ZERO).restore_sessions(at, from)?;
+    SessionTable::read_before_state(at.index, 0, from)?;
 
     let mut start = Vec::new();
     from.take(MAGIC.len() as u64 + 1).read_to_end(&mut start)?;
@@ -178,8 +178,7 @@ mod tests {
     fn a_state_in_memory_does_not_count_as_damage() {
         let mut bytes = Vec::new();
         no_sessions(AT.index)
-            .snapshot()
-            .write_to(&mut bytes)
+            .write_before_state(0, &mut bytes)
             .unwrap();
         bytes.extend(b"the state of another program");
 

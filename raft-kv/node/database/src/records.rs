@@ -17,15 +17,12 @@
 //! number of sessions and their hash.
 
 use std::collections::BTreeSet;
-use std::io;
 
 use bytes::{Buf, BufMut, Bytes};
 use raft_core::{ClusterId, Index, LogId};
-use raft_node_machine::{
-    ApplyError, EntryReply, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
-};
+use raft_node_machine::{ApplyError, EntryReply, SessionSettings, SessionTable, split_entry};
 use raft_node_protocol::SessionId;
-use raft_node_protocol::wire::{Encoded, own_command};
+use raft_node_protocol::wire::own_command;
 
 use crate::engine::Failure;
 use crate::{Command, Record};
@@ -49,7 +46,9 @@ pub(crate) struct Position {
 pub(crate) struct Ledger {
     cluster: ClusterId,
     applied: LogId,
-    sessions: Sessions<VersionInForce>,
+    sessions: SessionTable,
+    /// The version of commands in force.
+    version: u16,
     /// The newest version that the program supports.
     version_max: u16,
     /// The sessions that have records, and the entry up to which those are current.
@@ -64,6 +63,7 @@ impl Ledger {
             cluster: ClusterId::UNKNOWN,
             applied: LogId::ZERO,
             sessions: no_sessions(Index::ZERO),
+            version: 1,
             version_max,
             stored: BTreeSet::new(),
             stored_at: Index::ZERO,
@@ -96,15 +96,12 @@ impl Ledger {
         }
         ledger.stored_at = ledger.applied.index;
 
-        let restored = ledger.sessions.restore_pieces(ledger.applied, &pieces);
-        restored.map_err(|why| Failure::damaged(why).during("the sessions are unreadable"))?;
+        let restored = SessionTable::from_pieces(ledger.applied.index, &pieces);
+        ledger.sessions =
+            restored.map_err(|why| Failure::damaged(why).during("the sessions are unreadable"))?;
 
         // Such a record would stay when its session changes or ends.
-        if !ledger
-            .stored
-            .iter()
-            .all(|id| ledger.sessions.has_session(*id))
-        {
+        if !ledger.stored.iter().all(|id| ledger.sessions.contains(*id)) {
             return Err(Failure::damaged(
                 "the record of a session has the wrong key",
             ));
@@ -128,8 +125,8 @@ impl Ledger {
             self.applied = LogId::new(fields.try_get_u64_le()?, fields.try_get_u64_le()?);
             fields.try_get_u16_le()
         };
-        self.sessions.0 = decode().map_err(|_| damaged())?;
-        if self.sessions.0 > self.version_max {
+        self.version = decode().map_err(|_| damaged())?;
+        if self.version > self.version_max {
             return Err(Failure::other(NEWER_RELEASE));
         }
         Ok(fields)
@@ -140,7 +137,7 @@ impl Ledger {
         head.put_slice(&self.cluster.0);
         head.put_u64_le(self.applied.index.0);
         head.put_u64_le(self.applied.term.0);
-        head.put_u16_le(self.sessions.0);
+        head.put_u16_le(self.version);
         self.sessions.encode_head(&mut head);
         head.put_u32_le(crc32c::crc32c(&head));
         head
@@ -150,19 +147,19 @@ impl Ledger {
         Position {
             cluster: self.cluster,
             applied: self.applied,
-            version: self.sessions.0,
+            version: self.version,
             session_count: self.sessions.session_count(),
         }
     }
 
     /// A hash of the applied index, the sessions and the version.
     pub(crate) fn hash(&self) -> u64 {
-        self.sessions.state_hash()
+        self.sessions.hash_with(self.version.into())
     }
 
     /// Passes an entry that contains no command.
     pub(crate) fn skip(&mut self, at: LogId) {
-        self.sessions.skip(at);
+        self.sessions.skip(at.index);
         self.applied = at;
     }
 
@@ -176,24 +173,29 @@ impl Ledger {
         payload: &Bytes,
         apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>,
     ) -> Result<Option<EntryReply>, ApplyError> {
-        let mut has_failed = false;
-        let reply = self
-            .sessions
-            .apply_with(at, payload, |in_force, sender, bytes| {
-                // Only the leader's own commands have no session.
-                if sender.numbers.session == 0 {
-                    return in_force.raise(bytes, self.version_max);
-                }
+        let (sender, command) = split_entry(at, payload, self.version)?;
+        let Some(bytes) = command else {
+            self.applied = at;
+            let reply = self.sessions.manage(at.index, sender);
+            return Ok(Some(EntryReply::Session(reply)));
+        };
 
-                let command = Command {
-                    bytes,
-                    index: at.index.0,
-                    version: in_force.0,
-                };
-                let output = apply(command);
-                has_failed = output.is_none();
-                Ok(output.unwrap_or_default().into())
-            })?;
+        let mut has_failed = false;
+        let reply = self.sessions.apply_once(at.index, sender, || {
+            // Only the leader's own commands have no session.
+            if sender.numbers.session == 0 {
+                self.version = self.version.max(raised_version(&bytes, self.version_max)?);
+                return Ok(Bytes::new().into());
+            }
+
+            let output = apply(Command {
+                bytes: &bytes,
+                index: at.index.0,
+                version: self.version,
+            });
+            has_failed = output.is_none();
+            Ok(output.unwrap_or_default().into())
+        })?;
 
         self.applied = at;
         Ok((!has_failed).then_some(reply))
@@ -222,7 +224,7 @@ impl Ledger {
 
         // Most batches end no session.
         if self.stored.len() > self.sessions.session_count() {
-            let has_ended = |id: &SessionId| !self.sessions.has_session(*id);
+            let has_ended = |id: &SessionId| !self.sessions.contains(*id);
             let ended = self.stored.extract_if(.., has_ended);
             records.extend(ended.map(|key| Record { key, value: None }));
         }
@@ -233,10 +235,8 @@ impl Ledger {
 const NEWER_RELEASE: &str = "a newer release of the program has written it; start that release";
 
 /// No sessions, after this entry.
-pub(crate) fn no_sessions(applied: Index) -> Sessions<VersionInForce> {
-    let mut sessions = Sessions::new(VersionInForce(1), SessionSettings::default());
-    sessions.restart_at(applied);
-    sessions
+pub(crate) fn no_sessions(applied: Index) -> SessionTable {
+    SessionTable::new(SessionSettings::default(), applied)
 }
 
 /// The command with which a leader raises the version in force: the new one, little-endian.
@@ -244,54 +244,11 @@ pub(crate) fn raise_command(in_force: u16, version: u16) -> Bytes {
     own_command(in_force, &Bytes::copy_from_slice(&version.to_le_bytes()))
 }
 
-/// The state machine inside of the sessions. The database has the rest of the state.
-pub(crate) struct VersionInForce(u16);
-
-impl VersionInForce {
-    fn raise(&mut self, command: &[u8], version_max: u16) -> Result<Encoded, ApplyError> {
-        let version = command.try_into().ok().map(u16::from_le_bytes);
-        let Some(version) = version.filter(|version| *version <= version_max) else {
-            return Err(ApplyError(NEWER_RELEASE.into()));
-        };
-
-        self.0 = self.0.max(version);
-        Ok(Bytes::new().into())
-    }
-}
-
-impl StateMachine for VersionInForce {
-    type Output = Encoded;
-
-    fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Encoded, ApplyError> {
-        Err(ApplyError("only the database applies commands".into()))
-    }
-
-    fn version(&self) -> u16 {
-        self.0
-    }
-
-    fn state_hash(&self) -> u64 {
-        self.0.into()
-    }
-
-    fn snapshot(&self) -> StateSnapshot {
-        StateSnapshot::new(|_| Ok(()))
-    }
-
-    fn empty(&self) -> Self {
-        Self(1)
-    }
-
-    fn restore(&mut self, _: LogId, _: &mut dyn io::Read) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-impl Hosted for VersionInForce {
-    type Image = StateSnapshot;
-
-    fn image(&self) -> StateSnapshot {
-        self.snapshot()
+/// The version in a [`raise_command`], which the program must support.
+fn raised_version(command: &[u8], version_max: u16) -> Result<u16, ApplyError> {
+    match command.try_into().map(u16::from_le_bytes) {
+        Ok(version) if version <= version_max => Ok(version),
+        _ => Err(ApplyError(NEWER_RELEASE.into())),
     }
 }
 

@@ -13,17 +13,11 @@ use crate::{ApplyError, StateMachine, StateSnapshot};
 /// A state machine as [`Sessions`](crate::Sessions) runs it. Programs do not implement this:
 /// [`AnyMachine`] does it for them.
 pub trait Hosted: StateMachine + Sized {
-    /// The state at one moment. Its type lets a backend write parts of it to files of their own.
-    type Image;
-
     /// A number that tells the snapshots of this state machine from those of others.
-    const SNAPSHOT_TAG: u8 = 0;
-
-    /// Like [`snapshot`](StateMachine::snapshot). Both write the same bytes.
-    fn image(&self) -> Self::Image;
+    const SNAPSHOT_TAG: u8;
 
     /// Like [`apply`](StateMachine::apply), for a command that a user has sent. `user` is the name
-    /// in the certificate or token, and empty on a cluster without TLS. The default ignores it.
+    /// in the certificate or token, and empty on a cluster without TLS.
     ///
     /// # Errors
     /// See [`apply`](StateMachine::apply).
@@ -32,22 +26,14 @@ pub trait Hosted: StateMachine + Sized {
         at: LogId,
         user: &[u8],
         command: &Bytes,
-    ) -> Result<Self::Output, ApplyError> {
-        let _ = user;
-        self.apply(at, command)
-    }
+    ) -> Result<Self::Output, ApplyError>;
 
     /// Whether this user may have a session, or with `compares`, let all replicas hash their
-    /// states. The default allows everything.
-    fn admits(&self, user: &[u8], compares: bool) -> bool {
-        let _ = (user, compares);
-        true
-    }
+    /// states.
+    fn admits(&self, user: &[u8], compares: bool) -> bool;
 
-    /// Whether only users with a name may send commands. The default is no.
-    fn needs_users(&self) -> bool {
-        false
-    }
+    /// Whether only users with a name may send commands.
+    fn needs_users(&self) -> bool;
 }
 
 /// The function [`StateMachine::validate`] of some state machine.
@@ -140,10 +126,19 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
     }
 }
 
+/// The state of a program has no users. The node has admitted each sender of a command.
 impl<O: Send + 'static> Hosted for AnyMachine<O> {
-    type Image = StateSnapshot;
+    const SNAPSHOT_TAG: u8 = 0;
 
-    fn image(&self) -> StateSnapshot {
-        self.snapshot()
+    fn apply_for(&mut self, at: LogId, _: &[u8], command: &Bytes) -> Result<O, ApplyError> {
+        self.apply(at, command)
+    }
+
+    fn admits(&self, _: &[u8], _: bool) -> bool {
+        true
+    }
+
+    fn needs_users(&self) -> bool {
+        false
     }
 }

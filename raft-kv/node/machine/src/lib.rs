@@ -4,7 +4,7 @@
 //!
 //! - [`StateMachine`]: what a node replicates. [`State`] is the simple way to write one.
 //! - [`Hosted`]: what a node needs beyond that. [`AnyMachine`] adds it to any state machine.
-//! - [`Sessions`]: make retries safe.
+//! - [`Sessions`]: make retries safe. A [`SessionTable`] does that without a state machine.
 //! - [`wire`]: the encodings of memberships, and of the headers of snapshots.
 //! - [`backup_file`]: reads, writes and verifies backups.
 
@@ -21,7 +21,8 @@ pub mod wire_format;
 
 pub use hosted::{AnyMachine, Hosted, Validator};
 pub use sessions::{
-    AppliedCommand, EntryReply, SessionSettings, Sessions, SessionsImage, hash_of_snapshot,
+    AppliedCommand, EntryReply, SessionSettings, SessionTable, Sessions, hash_of_snapshot,
+    split_entry,
 };
 pub use state::{Machine, OldState, State, StateError, assert_convertible, assert_deterministic};
 pub use state_machine::{ApplyError, StateMachine, StateSnapshot};

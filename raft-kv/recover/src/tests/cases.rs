@@ -272,12 +272,18 @@ impl StateMachine for OtherMachine {
 }
 
 impl Hosted for OtherMachine {
-    type Image = StateSnapshot;
-
     const SNAPSHOT_TAG: u8 = 1;
 
-    fn image(&self) -> StateSnapshot {
-        self.snapshot()
+    fn apply_for(&mut self, at: LogId, _: &[u8], command: &Bytes) -> Result<Encoded, ApplyError> {
+        self.apply(at, command)
+    }
+
+    fn admits(&self, _: &[u8], _: bool) -> bool {
+        true
+    }
+
+    fn needs_users(&self) -> bool {
+        false
     }
 }
 

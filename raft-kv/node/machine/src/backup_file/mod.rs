@@ -28,7 +28,7 @@ pub use writer::{BackupWriteError, BackupWriter, directory_of, is_stdout};
 /// The size of the buffers for reading and writing.
 pub const BUFFER_BYTES: usize = 256 << 10;
 
-/// The state in a backup, as far as a program understands it. `Sessions<EncodedState>` reads that
+/// The state in a backup, as far as a program understands it. `EncodedState` reads that
 /// of any program, without decoding it.
 pub trait BackupContent: Sized {
     /// What a user is told about a backup with this content.

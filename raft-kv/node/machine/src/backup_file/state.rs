@@ -5,14 +5,10 @@ use std::io::{self, BufReader, Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use raft_core::{Index, LogId};
-use raft_node_protocol::wire::Encoded;
 
 use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary, read_error};
-use crate::{
-    ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot, hash_of_snapshot,
-};
+use crate::{SessionTable, StateSnapshot, hash_of_snapshot};
 
 /// A restored cluster cannot start at this revision: it would exceed the highest possible one, or
 /// repeat revisions of the old cluster.
@@ -27,10 +23,10 @@ pub struct JumpTooFar {
 
 /// The state of a state machine, as it has written it. Only its program can decode it. It may be
 /// larger than the memory, so it stays in its backup.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct EncodedState {
-    /// None for an empty state.
-    backup: Option<Arc<OpenBackup>>,
+    sessions: SessionTable,
+    backup: Arc<OpenBackup>,
     hash: u64,
 }
 
@@ -54,22 +50,21 @@ impl OpenBackup {
 fn read_sessions(
     input: &BackupInput<'_>,
     last: LogId,
-) -> Result<(Sessions<EncodedState>, impl Read + Send + use<>), BackupError> {
+) -> Result<(SessionTable, impl Read + Send + use<>), BackupError> {
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, input.reader()?);
     input.read_head(&mut reader)?;
 
-    let mut sessions = Sessions::new(EncodedState::default(), SessionSettings::default());
-    let restored = sessions.restore_sessions(last, &mut reader);
-    restored.map_err(|error| read_error(input.path, error))?;
+    let sessions = SessionTable::read_before_state(last.index, 0, &mut reader);
+    let sessions = sessions.map_err(|error| read_error(input.path, error))?;
     Ok((sessions, reader))
 }
 
-impl BackupContent for Sessions<EncodedState> {
+impl BackupContent for EncodedState {
     type Summary = Summary;
 
     fn read(input: &BackupInput<'_>, last: LogId) -> Result<Self, BackupError> {
         let failed = |error| read_error(input.path, error);
-        let (mut sessions, mut state) = read_sessions(input, last)?;
+        let (sessions, mut state) = read_sessions(input, last)?;
         let state = StateSnapshot::new(move |out| io::copy(&mut state, out).map(drop));
 
         let backup = OpenBackup {
@@ -77,15 +72,15 @@ impl BackupContent for Sessions<EncodedState> {
             path: input.path.to_owned(),
             last,
         };
-        *sessions = EncodedState {
-            backup: Some(Arc::new(backup)),
+        Ok(Self {
+            sessions,
+            backup: Arc::new(backup),
             hash: hash_of_snapshot(state).map_err(failed)?,
-        };
-        Ok(sessions)
+        })
     }
 
     fn hash(&self) -> u64 {
-        self.state_hash()
+        self.sessions.hash_with(self.hash)
     }
 
     fn summarize(&self, common: Summary) -> Summary {
@@ -94,50 +89,19 @@ impl BackupContent for Sessions<EncodedState> {
 
     fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<Option<u64>, JumpTooFar> {
         // The new cluster needs indexes for its own entries.
-        if at <= self.applied() || at.0 >= u64::MAX / 2 {
+        if at <= self.sessions.applied() || at.0 >= u64::MAX / 2 {
             return Err(JumpTooFar { jump });
         }
 
-        self.restart_at(at);
+        self.sessions.restart_at(at);
         Ok(None)
     }
 
     fn to_snapshot(&self) -> StateSnapshot {
-        self.snapshot()
-    }
-}
-
-impl Hosted for EncodedState {
-    type Image = StateSnapshot;
-
-    fn image(&self) -> StateSnapshot {
-        self.snapshot()
-    }
-}
-
-impl StateMachine for EncodedState {
-    type Output = Encoded;
-
-    fn apply(&mut self, _: LogId, _: &Bytes) -> Result<Encoded, ApplyError> {
-        let why = "only the program that created this state can apply commands to it";
-        Err(ApplyError(why.into()))
-    }
-
-    fn state_hash(&self) -> u64 {
-        self.hash
-    }
-
-    fn snapshot(&self) -> StateSnapshot {
-        let backup = self.backup.clone();
-        StateSnapshot::new(move |out| backup.map_or(Ok(()), |backup| backup.copy_state(out)))
-    }
-
-    fn empty(&self) -> Self {
-        Self::default()
-    }
-
-    fn restore(&mut self, _: LogId, _: &mut dyn Read) -> io::Result<()> {
-        let why = "only the program that created this state can restore it";
-        Err(io::Error::new(io::ErrorKind::Unsupported, why))
+        let state = self.clone();
+        StateSnapshot::new(move |out| {
+            state.sessions.write_before_state(0, out)?;
+            state.backup.copy_state(out)
+        })
     }
 }

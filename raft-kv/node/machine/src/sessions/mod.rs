@@ -5,8 +5,9 @@
 //! The command may then be in the log twice, but it is applied once, and the retry gets the first
 //! reply. The sessions are part of the replicated state, and of its snapshots.
 
-mod image;
+mod entries;
 mod pieces;
+mod snapshot;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -22,15 +23,15 @@ use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 use raft_node_protocol::SessionReply;
 use raft_node_protocol::release::Release;
-use raft_node_protocol::wire::{self, COMMAND_FORMAT_MAX, Encoded, Sender};
+use raft_node_protocol::wire::{self, Encoded, Sender};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
 use crate::hash::{ItemHash, Kind};
 use crate::{AnyMachine, ApplyError, Hosted, StateMachine, StateSnapshot};
-use table::{Table, Verdict};
 
-pub use image::SessionsImage;
+pub use entries::split_entry;
+pub use table::SessionTable;
 
 /// The interval of the stored state hashes, in entries. Replicas that apply entries all the time
 /// can be compared only at the same entry.
@@ -46,8 +47,7 @@ const CHANGES_MAX: usize = 256;
 #[derive(Clone)]
 pub struct Sessions<S> {
     machine: Box<S>,
-    table: Table,
-    applied: Index,
+    table: SessionTable,
     /// Hashes of earlier states. They are not part of the state.
     recent_hashes: VecDeque<(Index, u64)>,
     /// The hash of the whole state after the last command that asked for it. A thread may still
@@ -110,8 +110,7 @@ impl<S: fmt::Debug> fmt::Debug for Sessions<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sessions")
             .field("machine", &self.machine)
-            .field("applied", &self.applied)
-            .field("sessions", &self.table.len())
+            .field("table", &self.table)
             .finish_non_exhaustive()
     }
 }
@@ -147,8 +146,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     pub fn new(machine: S, settings: SessionSettings) -> Self {
         Self {
             machine: Box::new(machine),
-            table: Table::new(settings),
-            applied: Index::ZERO,
+            table: SessionTable::new(settings, Index::ZERO),
             recent_hashes: VecDeque::new(),
             compared: Arc::default(),
             changes: OnceLock::new(),
@@ -165,7 +163,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// The last applied entry.
     #[must_use]
     pub fn applied(&self) -> Index {
-        self.applied
+        self.table.applied()
     }
 
     /// The reply to a command that was applied before, if its session knows it.
@@ -176,7 +174,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// How many sessions are open.
     #[must_use]
     pub fn session_count(&self) -> usize {
-        self.table.len()
+        self.table.session_count()
     }
 
     /// About how many bytes the replies take that are kept for retries.
@@ -189,7 +187,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// that applied the same entries have the same.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
-        whole_hash(self.applied, self.table.hash(), self.machine.state_hash())
+        self.table.hash_with(self.machine.state_hash())
     }
 
     /// Hashes of the state after some of the last entries, ascending. If the state machine has a
@@ -200,7 +198,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         // Without a cheap hash, there are only those of comparisons.
         if self.machine.state_hash() != 0 {
             hashes.extend(self.recent_hashes.iter().copied());
-            hashes.insert(self.applied, self.state_hash());
+            hashes.insert(self.applied(), self.state_hash());
         }
         hashes.into_iter().collect()
     }
@@ -208,7 +206,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// Hashes the state for a comparison. This may take long, so a thread does it.
     fn hash_for_comparison(&mut self) {
         if self.machine.state_hash() != 0 {
-            self.compared = Arc::new(OnceLock::from((self.applied, self.state_hash())));
+            self.compared = Arc::new(OnceLock::from((self.applied(), self.state_hash())));
             return;
         }
 
@@ -220,7 +218,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
 
         self.compared = Arc::default();
         let compared = self.compared.clone();
-        let at = self.applied;
+        let at = self.applied();
         let sessions = self.table.hash();
         let snapshot = self.machine.snapshot();
 
@@ -233,14 +231,11 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         }
     }
 
-    /// Ends all sessions, and continues after the entry `at` of another log. A retry from the old
-    /// log is never applied a second time: the ids of new sessions are indexes after `at`, which
-    /// must be after all that the old log ever had.
+    /// See [`SessionTable::restart_at`].
     pub fn restart_at(&mut self, at: Index) {
-        self.table = Table::new(self.table.settings());
+        self.table.restart_at(at);
         self.recent_hashes.clear();
         self.compared = Arc::default();
-        self.applied = at;
     }
 
     /// Restores only the sessions of a snapshot after the entry `at`. The state machine follows.
@@ -248,43 +243,36 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// # Errors
     /// The bytes cannot be read, or belong to another state machine.
     pub fn restore_sessions(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        self.table = Table::read_from(at.index, from)?;
-        self.applied = at.index;
+        self.table = SessionTable::read_before_state(at.index, S::SNAPSHOT_TAG, from)?;
         self.recent_hashes.clear();
         self.compared = Arc::default();
-        image::read_tag(from, S::SNAPSHOT_TAG)
+        Ok(())
     }
 
-    /// A cheap copy of the whole state, for a snapshot.
+    /// The sessions without the state machine.
     #[must_use]
-    pub fn image(&self) -> SessionsImage<S::Image> {
-        self.image_with(self.table.clone(), self.machine.image())
+    pub fn table(&self) -> &SessionTable {
+        &self.table
     }
 
     /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
     /// replies may contain values that were deleted long ago.
     #[must_use]
     pub fn backup(&self) -> StateSnapshot {
-        self.snapshot_with(Table::new(self.table.settings()))
+        self.snapshot_with(SessionTable::new(self.table.settings(), self.applied()))
     }
 
-    fn snapshot_with(&self, table: Table) -> StateSnapshot {
-        let image = self.image_with(table, self.machine.snapshot());
-        StateSnapshot::new(move |out| image.write_sessions(out)?.write_to(out))
+    fn snapshot_with(&self, table: SessionTable) -> StateSnapshot {
+        let machine = self.machine.snapshot();
+        StateSnapshot::new(move |out| {
+            table.write_before_state(S::SNAPSHOT_TAG, out)?;
+            machine.write_to(out)
+        })
     }
 
-    fn image_with<I>(&self, table: Table, machine: I) -> SessionsImage<I> {
-        SessionsImage {
-            table,
-            applied: self.applied,
-            tag: S::SNAPSHOT_TAG,
-            machine,
-        }
-    }
-
-    /// The entry at this index is applied.
-    fn advance(&mut self, index: Index) {
-        self.applied = index;
+    /// Stores the hash of the state, if one is due after the last entry.
+    fn note_hash(&mut self) {
+        let index = self.applied();
         if index.0.is_multiple_of(RECENT_HASH_INTERVAL) && self.machine.state_hash() != 0 {
             if self.recent_hashes.len() == RECENT_HASHES_MAX {
                 self.recent_hashes.pop_front();
@@ -293,125 +281,47 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         }
     }
 
-    fn assert_next(&self, index: Index) {
-        // A replica that skips or repeats an entry would differ from the others without anybody
-        // noticing.
-        assert!(
-            index == self.applied.next(),
-            "entry {index} was to be applied after entry {}",
-            self.applied
-        );
-    }
-
-    /// Applies the command in an entry. `apply` stands in for the state machine, and is not called
-    /// if the sessions know the reply.
-    ///
-    /// # Errors
-    /// This release cannot apply the command, or an error of `apply`.
-    pub fn apply_with(
-        &mut self,
-        at: LogId,
-        payload: &Bytes,
-        apply: impl FnOnce(&mut S, Sender<'_>, &Bytes) -> Result<Encoded, ApplyError>,
-    ) -> Result<EntryReply, ApplyError> {
-        self.assert_next(at.index);
-
-        let halt = |why: &dyn fmt::Display| ApplyError(format!("entry {at}: {why}"));
-        let header = wire::command_header(payload).map_err(|error| halt(&error))?;
-        // Checked before the rest is decoded, because only this header is the same in all formats.
-        if header.format > COMMAND_FORMAT_MAX {
-            return Err(halt(&format_args!(
-                "its command has format {}, but this release supports up to {COMMAND_FORMAT_MAX}; start a newer release",
-                header.format
-            )));
-        }
-
-        // A leader should never have appended it.
-        let in_force = self.machine.version();
-        if header.cluster_version > in_force {
-            return Err(halt(&format_args!(
-                "its command needs cluster version {}, and {in_force} is in force; a member runs a release that is too new for this cluster",
-                header.cluster_version
-            )));
-        }
-
-        let (sender, command) = wire::split_command(payload).map_err(|error| halt(&error))?;
-        let reply = self.apply_once(at, sender, command, apply)?;
-        // Only after success. A node that stops here has not applied the entry.
-        self.advance(at.index);
-        Ok(reply)
-    }
-
-    /// Applies a command at an index, unless its session knows it.
-    fn apply_once(
-        &mut self,
-        at: LogId,
-        sender: Sender<'_>,
-        command: Option<Bytes>,
-        apply: impl FnOnce(&mut S, Sender<'_>, &Bytes) -> Result<Encoded, ApplyError>,
-    ) -> Result<EntryReply, ApplyError> {
-        let numbers = sender.numbers;
-        let command = match (command, numbers.session) {
-            // A leader's own command. It needs no session, because applying it twice does no harm.
-            (Some(command), 0) => {
-                return Ok(EntryReply::Machine(self.run(sender, &command, apply)?));
-            }
-            (Some(command), _) => command,
-            // A command without content is not for the state machine.
-            (None, _) => return Ok(EntryReply::Session(self.manage_session(at, sender))),
-        };
-
-        Ok(match self.table.begin_command(at.index.0, sender) {
-            Verdict::Known(reply) => reply,
-            Verdict::Fresh => {
-                let reply = self.run(sender, &command, apply)?;
-                self.table.keep(numbers, &reply);
-                EntryReply::Machine(reply)
-            }
-        })
-    }
-
     /// Opens or ends a session, or lets this replica hash its state.
-    fn manage_session(&mut self, at: LogId, sender: Sender<'_>) -> SessionReply {
-        let numbers = sender.numbers;
-        let compares = numbers.session == 0 && numbers.sequence > 0;
+    fn manage_session(&mut self, at: Index, sender: Sender<'_>) -> SessionReply {
+        let compares = sender.numbers.session == 0 && sender.numbers.sequence > 0;
         // The leader has checked this before, but the rights may have changed since.
         if !self.machine.admits(sender.user, compares) {
+            self.table.skip(at);
             return SessionReply::Expired;
         }
 
-        match (numbers.session, numbers.sequence) {
-            // `apply` does that later, when the entry counts as applied.
-            (0, 1..) => SessionReply::Hashed,
-            (0, 0) => SessionReply::Registered {
-                session: self.table.register(at.index.0, sender.user),
-            },
-            (session, _) => self.table.end_for(session, sender.user),
+        let reply = self.table.manage(at, sender);
+        if reply == SessionReply::Hashed {
+            self.hash_for_comparison();
         }
+        reply
     }
 
-    /// Passes a command to the state machine.
+    /// Passes a command to the state machine, unless its session knows it.
     fn run(
         &mut self,
+        at: LogId,
         sender: Sender<'_>,
         command: &Bytes,
-        apply: impl FnOnce(&mut S, Sender<'_>, &Bytes) -> Result<Encoded, ApplyError>,
-    ) -> Result<Encoded, ApplyError> {
+    ) -> Result<EntryReply, ApplyError> {
         let needed_users = self.machine.needs_users();
-        let reply = apply(&mut self.machine, sender, command)?;
+        let reply = self.table.apply_once(at.index, sender, || {
+            let output = self.machine.apply_for(at, sender.user, command)?;
+            if let Some(changes) = self.changes.get()
+                && changes.receiver_count() > 0
+            {
+                let _ = changes.send(AppliedCommand {
+                    command: command.clone(),
+                    output: output.whole(),
+                });
+            }
+            Ok(output)
+        })?;
 
         // The replies of a session without an owner would be available to the first user who names
         // it.
         if !needed_users && self.machine.needs_users() {
             self.table.end_unowned();
-        }
-
-        if let Some(changes) = self.changes.get()
-            && changes.receiver_count() > 0
-        {
-            let command = command.clone();
-            let output = reply.whole();
-            let _ = changes.send(AppliedCommand { command, output });
         }
         Ok(reply)
     }
@@ -426,22 +336,18 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     type Output = EntryReply;
 
     fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<EntryReply, ApplyError> {
-        let apply = |machine: &mut S, sender: Sender<'_>, command: &Bytes| {
-            machine.apply_for(at, sender.user, command)
+        let reply = match split_entry(at, payload, self.machine.version())? {
+            (sender, Some(command)) => self.run(at, sender, &command)?,
+            (sender, None) => EntryReply::Session(self.manage_session(at.index, sender)),
         };
-        let reply = self.apply_with(at, payload, apply)?;
-
-        // Afterwards, because the hash includes the applied index.
-        if reply == EntryReply::Session(SessionReply::Hashed) {
-            self.hash_for_comparison();
-        }
+        self.note_hash();
         Ok(reply)
     }
 
     fn skip(&mut self, at: LogId) {
-        self.assert_next(at.index);
+        self.table.skip(at.index);
         self.machine.skip(at);
-        self.advance(at.index);
+        self.note_hash();
     }
 
     fn release(&self) -> Release {

@@ -5,8 +5,8 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::Index;
@@ -26,7 +26,7 @@ const KEPT_OVERHEAD_BYTES: u64 = 96;
 /// The longest name of an owner.
 const OWNER_BYTES_MAX: usize = 63;
 
-/// The version of the format that [`Table::write_to`] writes.
+/// The version of the format that [`SessionTable::write_to`] writes.
 const SNAPSHOT_VERSION: u8 = 1;
 
 /// How to handle a command.
@@ -259,9 +259,11 @@ impl Users {
     }
 }
 
-/// All open sessions. A clone shares them, and a change copies only the session that it is about.
+/// All open sessions after one log entry. A clone shares them, and a change copies only the session
+/// that it is about.
 #[derive(Clone)]
-pub(super) struct Table {
+pub struct SessionTable {
+    pub(super) applied: Index,
     settings: SessionSettings,
     map: BTreeMap<SessionId, Arc<Session>>,
     users: Users,
@@ -269,9 +271,21 @@ pub(super) struct Table {
     hash: HashSum,
 }
 
-impl Table {
-    pub(super) fn new(settings: SessionSettings) -> Self {
+impl fmt::Debug for SessionTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SessionTable")
+            .field("applied", &self.applied)
+            .field("sessions", &self.session_count())
+            .finish_non_exhaustive()
+    }
+}
+
+impl SessionTable {
+    /// No sessions, after the entry `applied`.
+    #[must_use]
+    pub fn new(settings: SessionSettings, applied: Index) -> Self {
         Self {
+            applied,
             settings,
             map: BTreeMap::new(),
             users: Users::default(),
@@ -284,7 +298,9 @@ impl Table {
         self.settings
     }
 
-    pub(super) fn len(&self) -> usize {
+    /// How many sessions are open.
+    #[must_use]
+    pub fn session_count(&self) -> usize {
         self.map.len()
     }
 
@@ -511,18 +527,22 @@ impl Table {
         self.settings.reply_bytes_max / self.settings.sessions_max.max(1)
     }
 
-    /// Writes the settings and all sessions for a snapshot after the entry `applied`. Equal tables
-    /// give equal bytes.
-    pub(super) fn write_to(&self, applied: Index, out: &mut dyn io::Write) -> io::Result<()> {
-        self.write_head(applied, out)?;
+    /// Writes the settings and all sessions. Equal tables give equal bytes.
+    pub(super) fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
+        self.write_head(out)?;
         self.map
             .values()
             .try_for_each(|session| write_packed(&**session, out))
     }
 
     /// Writes what comes before the sessions.
-    pub(super) fn write_head(&self, applied: Index, out: &mut dyn io::Write) -> io::Result<()> {
-        let head = (applied.0, self.settings, self.map.len() as u64, self.hash());
+    pub(super) fn write_head(&self, out: &mut dyn io::Write) -> io::Result<()> {
+        let head = (
+            self.applied.0,
+            self.settings,
+            self.map.len() as u64,
+            self.hash(),
+        );
         out.write_all(&[SNAPSHOT_VERSION])?;
         write_packed(&head, out)
     }
@@ -533,7 +553,9 @@ impl Table {
         session.map_or(Ok(()), |session| write_packed(&**session, out))
     }
 
-    pub(super) fn contains(&self, id: SessionId) -> bool {
+    /// Whether this session is open.
+    #[must_use]
+    pub fn contains(&self, id: SessionId) -> bool {
         self.map.contains_key(&id)
     }
 
@@ -563,7 +585,7 @@ impl Table {
             return Err(invalid(why));
         }
 
-        let mut table = Self::new(settings);
+        let mut table = Self::new(settings, applied);
         let mut used = BTreeSet::new();
         for number in 1..=count {
             let mut session: Session = read_packed(from)?;
@@ -631,7 +653,7 @@ fn read_packed<T: for<'a> Deserialize<'a>>(from: &mut dyn io::Read) -> io::Resul
 }
 
 #[cfg(test)]
-impl Table {
+impl SessionTable {
     /// Compares what is kept up to date step by step with a new calculation.
     pub(super) fn check(&self) {
         // Comparing replicas would not find a mistake in an update, because all of them make it.

@@ -53,10 +53,18 @@ impl StateMachine for Counter {
 }
 
 impl Hosted for Counter {
-    type Image = StateSnapshot;
+    const SNAPSHOT_TAG: u8 = 0;
 
-    fn image(&self) -> StateSnapshot {
-        self.snapshot()
+    fn apply_for(&mut self, at: LogId, _: &[u8], command: &Bytes) -> Result<Encoded, ApplyError> {
+        self.apply(at, command)
+    }
+
+    fn admits(&self, _: &[u8], _: bool) -> bool {
+        true
+    }
+
+    fn needs_users(&self) -> bool {
+        false
     }
 }
 
@@ -139,7 +147,7 @@ fn a_retry_is_applied_once_with_any_state_machine() {
 }
 
 /// Keeps a reply for a new session of a user. Returns the session.
-fn keep(table: &mut Table, index: u64, user: &[u8], reply_bytes: usize) -> Numbers {
+fn keep(table: &mut SessionTable, index: u64, user: &[u8], reply_bytes: usize) -> Numbers {
     let numbers = Numbers {
         session: table.register(index, user),
         sequence: 1,
@@ -163,7 +171,7 @@ fn the_hash_covers_only_the_start_of_a_long_reply() {
             Bytes::from(reply).into(),
         ];
         let [in_parts, whole] = kept.map(|reply| {
-            let mut table = Table::new(SessionSettings::default());
+            let mut table = SessionTable::new(SessionSettings::default(), Index::ZERO);
             let session = table.register(1, b"");
             let numbers = Numbers {
                 session,
@@ -189,7 +197,7 @@ fn a_user_with_many_sessions_ends_only_their_own() {
         ..SessionSettings::default()
     };
     for reply_bytes in [0, 800, 5000] {
-        let mut table = Table::new(settings);
+        let mut table = SessionTable::new(settings, Index::ZERO);
         let web = keep(&mut table, 1, b"web", 2000);
         for index in 2..30 {
             keep(&mut table, 2 * index, b"greedy", reply_bytes);
@@ -198,7 +206,7 @@ fn a_user_with_many_sessions_ends_only_their_own() {
         let sender = Sender { numbers: web, user };
         assert!(table.known(sender).is_some(), "with {reply_bytes} bytes");
         // The replies of the last session may come on top.
-        assert!(table.len() <= 10 && table.reply_bytes() <= 10_000 + 5100);
+        assert!(table.session_count() <= 10 && table.reply_bytes() <= 10_000 + 5100);
     }
 }
 

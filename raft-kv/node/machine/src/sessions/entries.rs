@@ -1,0 +1,128 @@
+//! What a log entry does to the sessions.
+//!
+//! The owner of a table passes each entry to exactly one of [`SessionTable::skip`],
+//! [`SessionTable::manage`] and [`SessionTable::apply_once`]. They panic if it is not the next one.
+
+use std::fmt;
+
+use bytes::Bytes;
+use raft_core::{Index, LogId};
+use raft_node_protocol::SessionReply;
+use raft_node_protocol::wire::{self, COMMAND_FORMAT_MAX, Encoded, Sender};
+
+use super::table::{SessionTable, Verdict};
+use super::{EntryReply, whole_hash};
+use crate::ApplyError;
+
+/// Splits the payload of an entry into its sender and the command for the state. An entry without
+/// one is for the sessions. `in_force` is the version of commands in force.
+///
+/// # Errors
+/// This release cannot apply the entry.
+#[inline]
+pub fn split_entry(
+    at: LogId,
+    payload: &Bytes,
+    in_force: u16,
+) -> Result<(Sender<'_>, Option<Bytes>), ApplyError> {
+    let halt = |why: &dyn fmt::Display| ApplyError(format!("entry {at}: {why}"));
+    let header = wire::command_header(payload).map_err(|error| halt(&error))?;
+    // Checked before the rest is decoded, because only this header is the same in all formats.
+    if header.format > COMMAND_FORMAT_MAX {
+        return Err(halt(&format_args!(
+            "its command has format {}, but this release supports up to {COMMAND_FORMAT_MAX}; start a newer release",
+            header.format
+        )));
+    }
+
+    // A leader should never have appended it.
+    if header.cluster_version > in_force {
+        return Err(halt(&format_args!(
+            "its command needs cluster version {}, and {in_force} is in force; a member runs a release that is too new for this cluster",
+            header.cluster_version
+        )));
+    }
+
+    wire::split_command(payload).map_err(|error| halt(&error))
+}
+
+impl SessionTable {
+    /// The last applied entry.
+    #[must_use]
+    pub fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// A hash of the applied index, the sessions, and the hash of the rest of the state.
+    #[must_use]
+    pub fn hash_with(&self, state: u64) -> u64 {
+        whole_hash(self.applied, self.hash(), state)
+    }
+
+    /// Passes an entry that changes no session.
+    pub fn skip(&mut self, at: Index) {
+        self.assert_next(at);
+        self.applied = at;
+    }
+
+    /// Opens or ends a session. If the reply is [`SessionReply::Hashed`], the entry asks the caller
+    /// to hash its state instead.
+    pub fn manage(&mut self, at: Index, sender: Sender<'_>) -> SessionReply {
+        self.assert_next(at);
+        self.applied = at;
+
+        match (sender.numbers.session, sender.numbers.sequence) {
+            (0, 1..) => SessionReply::Hashed,
+            (0, 0) => SessionReply::Registered {
+                session: self.register(at.0, sender.user),
+            },
+            (session, _) => self.end_for(session, sender.user),
+        }
+    }
+
+    /// Calls `apply` and keeps its output, unless the session of the command knows the reply.
+    ///
+    /// # Errors
+    /// An error of `apply`. Then the entry does not count as applied.
+    #[inline]
+    pub fn apply_once(
+        &mut self,
+        at: Index,
+        sender: Sender<'_>,
+        apply: impl FnOnce() -> Result<Encoded, ApplyError>,
+    ) -> Result<EntryReply, ApplyError> {
+        self.assert_next(at);
+
+        // A leader's own command needs no session, because applying it twice does no harm.
+        let reply = if sender.numbers.session == 0 {
+            EntryReply::Machine(apply()?)
+        } else if let Verdict::Known(reply) = self.begin_command(at.0, sender) {
+            reply
+        } else {
+            let output = apply()?;
+            self.keep(sender.numbers, &output);
+            EntryReply::Machine(output)
+        };
+
+        self.applied = at;
+        Ok(reply)
+    }
+
+    /// Ends all sessions, and continues after the entry `at` of another log. A retry from the old
+    /// log is never applied a second time: the ids of new sessions are indexes after `at`, which
+    /// must be after all that the old log ever had.
+    pub fn restart_at(&mut self, at: Index) {
+        *self = Self::new(self.settings(), at);
+    }
+
+    #[inline]
+    fn assert_next(&self, index: Index) {
+        // A replica that skips or repeats an entry would differ from the others without anybody
+        // noticing.
+        assert!(
+            index == self.applied.next(),
+            "entry {index} was to be applied after entry {}",
+            self.applied
+        );
+    }
+}
