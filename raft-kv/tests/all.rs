@@ -48,6 +48,7 @@ mod serve_binary;
 mod serve_clients;
 mod serve_cluster;
 mod serve_stderr;
+mod state_kinds;
 #[cfg(feature = "http")]
 mod tabs;
 #[cfg(feature = "tls")]

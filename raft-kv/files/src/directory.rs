@@ -12,6 +12,7 @@ use raft_node_disk::{
     BackendFiles, CheckDepth, DirectoryError, LoadError, MissingParts, StateReader, StateSource,
 };
 use raft_node_machine::Sessions;
+use raft_node_protocol::StateKind;
 use raft_node_replica::FormedDisk;
 
 use crate::data::{DataFiles, MissingItems, SnapshotForm};
@@ -45,6 +46,8 @@ impl<F: Files, M> Clone for StoreFiles<F, M> {
 impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
     type Backend = StoreBackend<M>;
     type Worker = StoreWorker<F>;
+
+    const KIND: StateKind = StateKind::Store;
 
     /// Only opens the data files. The keeper lists the history files when it knows the cluster.
     fn open(

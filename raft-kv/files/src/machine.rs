@@ -64,7 +64,7 @@ impl StoreImage {
     /// Writes what comes before the store, and returns the store.
     pub(crate) fn write_before_store(self, out: &mut dyn Write) -> io::Result<Box<Store>> {
         if let Some(sessions) = self.sessions {
-            sessions.write_before_state(Store::SNAPSHOT_TAG, out)?;
+            sessions.write_before_state(Store::KIND, out)?;
         }
         Ok(self.store)
     }

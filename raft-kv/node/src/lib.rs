@@ -73,7 +73,7 @@ pub use raft_core::{ClusterId, NodeId};
 pub use raft_node_client::{Comparison, EndpointState, Health, Member, MemberProblem, Overview};
 pub use raft_node_protocol::{
     Activity, Admin, AdminReply, Alarm, AlarmKind, DamagedFile, FileCheck, FileKind, LeaderHint,
-    MemberStatus, NodeStatus, QuotaUse,
+    MemberStatus, NodeStatus, QuotaUse, StateKind,
 };
 
 // Backups.

@@ -7,6 +7,7 @@ use raft_log::inspect::{InspectError, Inspection, ReadOnly};
 use raft_log::{Files, FlippedBit, OpenError, RecordId, Recovery, Remains, Salvage, SnapshotCopy};
 use raft_node_disk::{members_file, safe_metadata};
 use raft_node_machine::wire::{self, SnapshotHead};
+use raft_node_protocol::StateKind;
 use raft_node_replica::convert;
 use raft_node_replica::wire::{Metadata, decode_identity, decode_metadata};
 
@@ -46,8 +47,9 @@ pub(super) struct LogFacts {
 
 impl<F: Files> Directories<F> {
     /// # Errors
-    /// A node is running, the directories belong to several clusters, or none can be used.
-    pub(super) fn read(files: &F, dirs: &[PathBuf]) -> Result<Self, RecoverError> {
+    /// A node is running, or has another kind of state. The directories belong to several clusters,
+    /// or none can be used.
+    pub(super) fn read(files: &F, dirs: &[PathBuf], kind: StateKind) -> Result<Self, RecoverError> {
         // All are locked before the first one is read, so that no node starts meanwhile.
         let lock = |dir: &PathBuf| Inspection::open_with(files.clone(), dir);
         let locks: Vec<_> = dirs.iter().map(lock).collect();
@@ -56,12 +58,13 @@ impl<F: Files> Directories<F> {
         let mut failed = Vec::new();
         for (dir, lock) in dirs.iter().zip(locks) {
             let lock = lock.map_err(RecoverError::from);
-            match lock.and_then(|lock| Directory::read(files, dir, lock)) {
+            match lock.and_then(|lock| Directory::read(files, dir, lock, kind)) {
                 Ok(directory) => used.push(directory),
                 // It has the newest writes, and the operator only needs to stop it.
                 Err(RecoverError::Inspect(InspectError::Open(
                     error @ OpenError::Locked { .. },
                 ))) => return Err(InspectError::Open(error).into()),
+                Err(error @ RecoverError::OtherKind { .. }) => return Err(error),
                 Err(error) => failed.push((dir.clone(), error)),
             }
         }
@@ -158,10 +161,16 @@ fn remove_strangers<F: Files>(all: &mut Vec<Directory<F>>) -> Vec<PathBuf> {
 }
 
 impl<F: Files> Directory<F> {
-    fn read(files: &F, dir: &Path, lock: Inspection<F>) -> Result<Self, RecoverError> {
+    fn read(
+        files: &F,
+        dir: &Path,
+        lock: Inspection<F>,
+        kind: StateKind,
+    ) -> Result<Self, RecoverError> {
         let view = |flipped: &[FlippedBit]| ReadOnly::corrected(files.clone(), flipped.to_vec());
         let scan = |flipped: &[_]| Remains::scan(view(flipped), dir).map_err(InspectError::Open);
         let remains = scan(&[])?;
+        let member = member_of(&remains, dir, kind)?;
         let flipped = remains.flipped_bits();
         let corrected = (!flipped.is_empty()).then(|| scan(&flipped)).transpose()?;
 
@@ -189,13 +198,9 @@ impl<F: Files> Directory<F> {
         memberships.extend(first.map(|membership| (Index(1), membership)));
         memberships.extend(members_file::read(files, dir));
 
-        let identity = decode_identity(remains.identity().to_vec().into());
         Ok(Self {
             path: dir.to_path_buf(),
-            member: identity.ok().map(|identity| MemberId {
-                node: identity.node,
-                incarnation: identity.incarnation,
-            }),
+            member,
             remains,
             corrected: corrected.map(|remains| (remains, flipped)),
             snapshots,
@@ -226,6 +231,30 @@ impl<F: Files> Directory<F> {
             .map(unused)
             .collect()
     }
+}
+
+/// The member that a directory belongs to. None if damage hides it. Then no entry is readable, and
+/// the snapshots name their kind of state themselves.
+fn member_of<F: Files>(
+    remains: &Remains<F>,
+    dir: &Path,
+    expected: StateKind,
+) -> Result<Option<MemberId>, RecoverError> {
+    let Ok(identity) = decode_identity(remains.identity().to_vec().into()) else {
+        return Ok(None);
+    };
+    if identity.kind != expected {
+        return Err(RecoverError::OtherKind {
+            dir: dir.to_path_buf(),
+            stored: identity.kind,
+            expected,
+        });
+    }
+
+    Ok(Some(MemberId {
+        node: identity.node,
+        incarnation: identity.incarnation,
+    }))
 }
 
 fn head_of<F: Files>(copy: &SnapshotCopy<F>) -> Option<SnapshotHead> {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use raft_core::ClusterId;
 use raft_kv_store::backup::BackupWriteError;
 use raft_log::inspect::InspectError;
+use raft_node_protocol::StateKind;
 
 /// Why the recovery failed. The directories are unchanged.
 #[derive(thiserror::Error)]
@@ -29,6 +30,16 @@ pub enum RecoverError {
         what: String,
         /// What is wrong.
         source: Box<dyn Error + Send + Sync>,
+    },
+    /// A directory contains another kind of state.
+    #[error("{}: it holds {stored}, and cannot be recovered as {expected}", dir.display())]
+    OtherKind {
+        /// The directory.
+        dir: PathBuf,
+        /// The kind in the directory.
+        stored: StateKind,
+        /// The kind that was to be recovered.
+        expected: StateKind,
     },
     /// The node never joined a cluster.
     #[error("{}: this node never joined a cluster, so it has nothing to recover", .0.display())]

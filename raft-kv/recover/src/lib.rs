@@ -112,7 +112,7 @@ fn recover_with<F: Files, M: Recoverable>(
     dirs: &[PathBuf],
     write: impl FnOnce(&SnapshotHead, StateSnapshot) -> Result<Summary, RecoverError>,
 ) -> Result<Recovered, RecoverError> {
-    let directories = Directories::read(files, dirs)?;
+    let directories = Directories::read(files, dirs, M::KIND)?;
     let log = Log::new(&directories);
     let items = Items::open(files, dirs, &directories, &log);
 

@@ -19,6 +19,7 @@ pub use raft_log::FlippedBit;
 pub use raft_log::inspect::InspectError;
 pub use raft_node_disk::{DirectoryError, REVISION_JUMP};
 pub use raft_node_machine::StateMachine;
+pub use raft_node_protocol::StateKind;
 pub use raft_node_protocol::wire::Encoded;
 pub use raft_node_replica::bootstrap::InitialMembersError;
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};

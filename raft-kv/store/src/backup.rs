@@ -14,6 +14,7 @@ use raft_node_machine::backup_file::{
     self, BUFFER_BYTES, BackupContent, BackupInput, EncodedState, read_error,
 };
 use raft_node_machine::{Sessions, StateMachine, StateSnapshot};
+use raft_node_protocol::StateKind;
 
 use crate::large_value::ValueFile;
 use crate::{Settings, Store, StoreSessions, StoreSnapshotError, ValuesInFile, with_sessions};
@@ -96,6 +97,13 @@ impl BackupContent for BackupState {
                 BackupContent::read(input, last).map(Self::Other)
             }
             Err(error) => Err(explain(input.path, error)),
+        }
+    }
+
+    fn kind(&self) -> StateKind {
+        match self {
+            Self::Store(_) => StateKind::Store,
+            Self::Other(state) => state.kind(),
         }
     }
 

@@ -10,6 +10,7 @@ use raft_node_machine::backup_file::JumpTooFar;
 use raft_node_machine::{
     ApplyError, EntryReply, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
 };
+use raft_node_protocol::StateKind;
 use raft_node_protocol::release::{RELEASE, Release};
 use raft_node_protocol::wire::packed;
 use raft_node_protocol::wire::{DecodeError, Encoded};
@@ -146,7 +147,7 @@ impl Store {
 }
 
 impl Hosted for Store {
-    const SNAPSHOT_TAG: u8 = 1;
+    const KIND: StateKind = StateKind::Store;
 
     fn apply_for(
         &mut self,

@@ -2,13 +2,8 @@
 //!
 //! # Format
 //!
-//! Both begin like those of any program: with the head, and with sessions, of which there are none.
-//! Then follow:
-//!
-//! | bytes | content |
-//! |---|---|
-//! | 13 | `raft database`, in ASCII |
-//! | 1 | the kind: 0 in a snapshot, 1 in a backup |
+//! Both begin like those of any program: with the head, with sessions, of which there are none, and
+//! with the kind of state, which is 2. The next byte is the *form*: 0 in a snapshot, 1 in a backup.
 //!
 //! A snapshot ends there. It says that the database is durable, with at least its entries. So it is
 //! equal on all members. A backup continues with an image that has at least its entries:
@@ -19,17 +14,17 @@
 //! | | the list of the files, as in a [manifest](crate::manifest) |
 //! | | the content of each file, in that order |
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Read, Write};
 
 use raft_core::{Index, LogId};
 use raft_node_machine::SessionTable;
+use raft_node_protocol::StateKind;
 
 use crate::Image;
 use crate::loan::Loan;
 use crate::manifest::{FileEntry, LIST_BYTES_MAX, check_files, invalid};
 use crate::records::no_sessions;
 
-const MAGIC: &[u8; 13] = b"raft database";
 const REFERENCE: u8 = 0;
 const IMAGE: u8 = 1;
 
@@ -84,24 +79,22 @@ pub(crate) fn read_file_list(at: LogId, from: &mut dyn Read) -> io::Result<Vec<F
     Ok(files)
 }
 
-fn write_start(at: Index, kind: u8, out: &mut dyn Write) -> io::Result<()> {
-    no_sessions(at).write_before_state(0, out)?;
-    out.write_all(MAGIC)?;
-    out.write_all(&[kind])
+fn write_start(at: Index, form: u8, out: &mut dyn Write) -> io::Result<()> {
+    no_sessions(at).write_before_state(StateKind::Database, out)?;
+    out.write_all(&[form])
 }
 
-fn read_start(at: LogId, kind: u8, from: &mut dyn Read) -> io::Result<()> {
-    SessionTable::read_before_state(at.index, 0, from)?;
+fn read_start(at: LogId, form: u8, from: &mut dyn Read) -> io::Result<()> {
+    SessionTable::read_before_state(at.index, StateKind::Database, from)?;
 
-    let mut start = Vec::new();
-    from.take(MAGIC.len() as u64 + 1).read_to_end(&mut start)?;
-    if start.split_last() == Some((&kind, MAGIC)) {
-        return Ok(());
+    let mut found = [0];
+    from.read_exact(&mut found)?;
+    if found != [form] {
+        return Err(invalid(
+            "a snapshot and a backup of a database cannot replace each other",
+        ));
     }
-
-    // By this kind of error, the caller knows that the file is not damaged.
-    let why = "it contains a state that is in memory, and this program has a database";
-    Err(io::Error::new(ErrorKind::Unsupported, why))
+    Ok(())
 }
 
 #[cfg(test)]
@@ -110,11 +103,8 @@ mod tests {
     use crate::testing::{entry, hex, image_of};
 
     const AT: LogId = LogId::new(7, 2);
-    /// The sessions after entry 7, and `raft database`.
-    const START: &str = concat!(
-        "011900000007904e802080808001808080800100f1b3d093a6d086ecf80100",
-        "72616674206461746162617365"
-    );
+    /// The sessions after entry 7, and the kind of state.
+    const START: &str = "011900000007904e802080808001808080800100f1b3d093a6d086ecf80102";
 
     fn reference() -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -168,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn another_kind_or_entry_is_refused() {
+    fn another_form_or_entry_is_refused() {
         assert!(read_reference(AT, &mut &backup()[..]).is_err());
         assert!(read_file_list(AT, &mut &reference()[..]).is_err());
         assert!(read_reference(LogId::new(8, 2), &mut &reference()[..]).is_err());
@@ -178,12 +168,12 @@ mod tests {
     fn a_state_in_memory_does_not_count_as_damage() {
         let mut bytes = Vec::new();
         no_sessions(AT.index)
-            .write_before_state(0, &mut bytes)
+            .write_before_state(StateKind::Machine, &mut bytes)
             .unwrap();
         bytes.extend(b"the state of another program");
 
         let error = read_reference(AT, &mut &bytes[..]).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Unsupported);
+        assert_eq!(error.kind(), io::ErrorKind::Unsupported);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use raft_core::{Incarnation, LogId};
 use raft_log::{Failure, Files, FinishedSnapshot, SnapshotReader, Snapshots};
 use raft_node_machine::wire::SnapshotFile;
+use raft_node_protocol::StateKind;
 use raft_node_replica::wire::FetchRequest;
 use raft_node_replica::{Backend, Fatal, FormedDisk, FoundDamage, SnapshotRequest, WorkerResult};
 
@@ -23,6 +24,9 @@ pub trait BackendFiles<F: Files = WatchedFiles>: Clone + Send + 'static {
     type Backend: Backend;
     /// What each thread has, to do the jobs of the backend.
     type Worker: BackendWorker<Self::Backend, F>;
+
+    /// The kind of state. A new directory records it, and one of another kind is refused.
+    const KIND: StateKind;
 
     /// Opens the files with the settings of a backend, and removes what a crash has left. Damage is
     /// no error.

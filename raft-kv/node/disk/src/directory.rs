@@ -9,6 +9,7 @@ use raft_log::{
     Files, Log, OpenError, Options, Reader, Recovery, SnapshotReader, TrimmedTail, peek_identity,
     peek_identity_with,
 };
+use raft_node_protocol::StateKind;
 use raft_node_replica::wire::{self, DirectoryIdentity};
 use raft_node_replica::{Backend, FormedDisk, FoundDamage};
 use tracing::{info, warn};
@@ -120,7 +121,14 @@ pub fn load<D: BackendFiles<F>, F: Files>(
         if let Err(error) = &loaded {
             damaged_files.extend(verify::damage_at_start(files, dir, error));
         }
-        repair::repair(files.clone(), dir, NodeId(id), options.clone(), &damage)?;
+        repair::repair(
+            files.clone(),
+            dir,
+            NodeId(id),
+            D::KIND,
+            options.clone(),
+            &damage,
+        )?;
         repairs += 1;
         // The repair may have given up the snapshot.
         backend.install(backend.empty_state());
@@ -144,21 +152,23 @@ pub fn open_with<D: BackendFiles<F>, F: Files>(
 
     let given = NodeId(id);
     let identity = match peek_identity_with(&files, dir).map_err(failed)? {
-        Some(blob) => decode_identity(blob, dir, given)?,
+        Some(blob) => decode_identity(blob, dir, given, D::KIND)?,
         None => DirectoryIdentity {
             node: given,
             incarnation: incarnation(),
             restored: false,
+            kind: D::KIND,
         },
     };
     open_as(files, dir, &identity, options, backend)
 }
 
-/// Decodes the identity of a directory, which must be that of node `given`.
+/// Decodes the identity of a directory, which must be that of node `given` with this kind of state.
 pub(crate) fn decode_identity(
     blob: Vec<u8>,
     dir: &Path,
     given: NodeId,
+    kind: StateKind,
 ) -> Result<DirectoryIdentity, DirectoryError> {
     // Another program may use the same kind of log.
     let identity =
@@ -166,6 +176,15 @@ pub(crate) fn decode_identity(
             dir: dir.to_path_buf(),
             source,
         })?;
+
+    // Its commands and files would be misread.
+    if identity.kind != kind {
+        return Err(DirectoryError::OtherKind {
+            dir: dir.to_path_buf(),
+            stored: identity.kind,
+            given: kind,
+        });
+    }
 
     // The votes and the log in the directory belong to the other node.
     if identity.node != given {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use raft_core::{LogId, NodeId};
 use raft_log::OpenError;
+use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
 
 use crate::{DiskError, MissingParts, NoRepair};
@@ -39,6 +40,16 @@ pub enum DirectoryError {
         stored: NodeId,
         /// The node that was started.
         given: NodeId,
+    },
+    /// The directory contains another kind of state. It is unchanged.
+    #[error("data directory {} holds {stored}, but this node runs {given}; choose another directory", dir.display())]
+    OtherKind {
+        /// The data directory.
+        dir: PathBuf,
+        /// The kind in the directory.
+        stored: StateKind,
+        /// The kind of the node that was started.
+        given: StateKind,
     },
     /// The directory contains the log of another program.
     #[error("data directory {} holds a log of another program: {source}; choose another directory", dir.display())]

@@ -10,6 +10,7 @@ use raft_core::Incarnation;
 use raft_log::{Failure, Files, FinishedSnapshot, Snapshots};
 use raft_node_machine::wire::{SnapshotFile, encode_snapshot_head};
 use raft_node_machine::{StateMachine, StateSnapshot};
+use raft_node_protocol::StateKind;
 use raft_node_replica::wire::FetchRequest;
 use raft_node_replica::{FormedDisk, MemoryBackend, SnapshotRequest, WorkerResult};
 
@@ -30,6 +31,8 @@ impl<M> Clone for MemoryFiles<M> {
 impl<M: StateMachine, F: Files> BackendFiles<F> for MemoryFiles<M> {
     type Backend = MemoryBackend<M>;
     type Worker = Self;
+
+    const KIND: StateKind = StateKind::Machine;
 
     fn open(_: F, _: &Path, _: Incarnation, _: &MemoryBackend<M>) -> Result<Self, Failure> {
         Ok(Self(PhantomData))

@@ -6,6 +6,7 @@ use std::path::Path;
 use raft_core::{LogId, MemberId, NodeId};
 use raft_log::{Damage, End, Files, OpenError, Options, Salvage};
 use raft_node_machine::wire::read_snapshot_head;
+use raft_node_protocol::StateKind;
 use raft_node_replica::wire::{self, Fallback, Metadata};
 use raft_node_replica::{FormedDisk, encode_fallback};
 use tracing::warn;
@@ -110,6 +111,7 @@ pub(crate) fn repair<F: Files>(
     files: F,
     dir: &Path,
     id: NodeId,
+    kind: StateKind,
     options: Options,
     found: &Found,
 ) -> Result<(), DirectoryError> {
@@ -137,7 +139,7 @@ pub(crate) fn repair<F: Files>(
     };
     let mut salvage = salvage.map_err(|source| failed(source, 0))?;
 
-    let member = member(&salvage, dir, id)?;
+    let member = member(&salvage, dir, id, kind)?;
     let fallback = plan(&mut salvage, member).map_err(refused)?;
     let Metadata {
         cluster,
@@ -165,13 +167,14 @@ pub(crate) fn repair<F: Files>(
     Ok(())
 }
 
-/// The member that the directory belongs to, which must be node `id`.
+/// The member that the directory belongs to, which must be node `id` with this kind of state.
 fn member<F: Files>(
     salvage: &Salvage<F>,
     dir: &Path,
     id: NodeId,
+    kind: StateKind,
 ) -> Result<MemberId, DirectoryError> {
-    let identity = decode_identity(salvage.identity.clone(), dir, id)?;
+    let identity = decode_identity(salvage.identity.clone(), dir, id, kind)?;
     Ok(MemberId {
         node: identity.node,
         incarnation: identity.incarnation,

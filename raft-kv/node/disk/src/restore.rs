@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use raft_core::{Incarnation, Index};
+use raft_core::{Incarnation, Index, NodeId};
 use raft_log::Files;
 use raft_node_machine::backup_file::{Backup, BackupContent, JumpTooFar};
 use raft_node_machine::wire::{RestoredState, RestoredStateHead};
 use raft_node_replica::bootstrap::NodeAddresses;
+use raft_node_replica::wire::DirectoryIdentity;
 
 use crate::{DirectoryError, restored_state};
 
@@ -71,15 +72,14 @@ pub fn restore_with<F: Files, C: BackupContent>(
         source: file,
         initial_members: initial_members.clone(),
     };
+    let identity = DirectoryIdentity {
+        node: NodeId(id),
+        incarnation,
+        restored: true,
+        kind: state.kind(),
+    };
     let place = (&head, at.0);
-    let restored = restored_state::create(
-        files,
-        dir,
-        (id, incarnation),
-        log,
-        place,
-        state.to_snapshot(),
-    )?;
+    let restored = restored_state::create(files, dir, &identity, log, place, state.to_snapshot())?;
 
     Ok(Restored {
         backup: summary,

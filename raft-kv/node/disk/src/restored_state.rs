@@ -8,7 +8,7 @@
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use raft_core::{Incarnation, LogId, NodeId, Raft};
+use raft_core::{LogId, Raft};
 use raft_log::{FileHandle, Files, Options, SnapshotEncoder, SnapshotReader, peek_identity_with};
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::{self, RestoredState, RestoredStateHead};
@@ -32,16 +32,16 @@ pub struct LoadedState {
     pub initial_members: NodeAddresses,
 }
 
-/// Creates a restored data directory for node `id`. The cluster starts with the state `image`, at
-/// the log index `index`. When this returns, everything is durable. If the process crashes before,
-/// no node starts with the directory.
+/// Creates a restored data directory. The cluster starts with the state `image`, at the log index
+/// `index`. When this returns, everything is durable. If the process crashes before, no node starts
+/// with the directory.
 ///
 /// # Errors
 /// [`DirectoryError::NotNew`] if the directory is not empty, or an error of the disk.
 pub(crate) fn create<F: Files>(
     files: &F,
     dir: &Path,
-    (id, incarnation): (u64, Incarnation),
+    identity: &DirectoryIdentity,
     options: Options,
     (head, index): (&RestoredStateHead, u64),
     image: StateSnapshot,
@@ -56,13 +56,8 @@ pub(crate) fn create<F: Files>(
         });
     }
 
-    let identity = DirectoryIdentity {
-        node: NodeId(id),
-        incarnation,
-        restored: true,
-    };
     // The open log locks the directory until the file has its final name.
-    let (log, _) = open_log(files.clone(), dir, &identity, options)?;
+    let (log, _) = open_log(files.clone(), dir, identity, options)?;
 
     // The log of the new cluster begins after this entry, in the first term.
     let last = LogId {

@@ -5,6 +5,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::{LogId, Term};
+use raft_node_protocol::StateKind;
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire::Encoded;
 
@@ -13,8 +14,8 @@ use crate::{ApplyError, StateMachine, StateSnapshot};
 /// A state machine as [`Sessions`](crate::Sessions) runs it. Programs do not implement this:
 /// [`AnyMachine`] does it for them.
 pub trait Hosted: StateMachine + Sized {
-    /// A number that tells the snapshots of this state machine from those of others.
-    const SNAPSHOT_TAG: u8;
+    /// The kind of state, which its snapshots record.
+    const KIND: StateKind;
 
     /// Like [`apply`](StateMachine::apply), for a command that a user has sent. `user` is the name
     /// in the certificate or token, and empty on a cluster without TLS.
@@ -128,7 +129,7 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
 
 /// The state of a program has no users. The node has admitted each sender of a command.
 impl<O: Send + 'static> Hosted for AnyMachine<O> {
-    const SNAPSHOT_TAG: u8 = 0;
+    const KIND: StateKind = StateKind::Machine;
 
     fn apply_for(&mut self, at: LogId, _: &[u8], command: &Bytes) -> Result<O, ApplyError> {
         self.apply(at, command)

@@ -24,6 +24,7 @@ mod protocol;
 pub mod release;
 mod reply;
 mod request;
+mod state_kind;
 mod status;
 mod text;
 pub mod wire;
@@ -38,6 +39,7 @@ pub use file_check::{DamagedFile, FileCheck, FileKind};
 pub use protocol::{AppError, Custom, LogOperation, Never, Opaque, Part, Protocol};
 pub use reply::{BackupChunk, Header, Reply, Response};
 pub use request::{BACKUP_WINDOW, Freshness, Request};
+pub use state_kind::StateKind;
 pub use status::{
     Activity, CERTIFICATES_UNUSED, DISK_HANGS, DISK_IS_FULL, FILE_DAMAGED, MemberAddresses,
     MemberStatus, NodeStatus, QuotaUse, Readability, TASK_FAILED, days_until, ends_in,

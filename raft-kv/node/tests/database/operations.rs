@@ -1,6 +1,7 @@
 //! Backups, upgrades and comparisons.
 
-use raft_node::NodeError;
+use raft_node::{NodeError, StateKind};
+use raft_node_replica::wire::decode_identity;
 
 use super::cluster::{Cluster, count};
 use super::example;
@@ -21,6 +22,13 @@ async fn a_backup_becomes_another_cluster() {
 
     for config in &new.configs {
         raft_node::restore(config, &backup).unwrap();
+    }
+    for config in old.configs.iter().chain(&new.configs) {
+        let identity = raft_log::peek_identity(&config.data_dir).unwrap().unwrap();
+        assert_eq!(
+            decode_identity(identity.into()).unwrap().kind,
+            StateKind::Database
+        );
     }
     let mut new = new.started().await;
     new.assert_equal().await;

@@ -13,6 +13,7 @@ use raft_log_sim::{SimDisk, records};
 use raft_node_machine::{
     ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
 };
+use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::Encoded;
 
 use super::super::{Obstacle, RecoverError, recover_with};
@@ -272,7 +273,7 @@ impl StateMachine for OtherMachine {
 }
 
 impl Hosted for OtherMachine {
-    const SNAPSHOT_TAG: u8 = 1;
+    const KIND: StateKind = StateKind::Store;
 
     fn apply_for(&mut self, at: LogId, _: &[u8], command: &Bytes) -> Result<Encoded, ApplyError> {
         self.apply(at, command)
@@ -418,7 +419,8 @@ fn an_uncertain_branch_supplies_no_items() {
     damage_entry(disk, last, 0xff);
 
     // The replaced entry now seems to lead to the checkpoint. Its item has the id of the lost one.
-    let directories = Directories::read(&disk.fork(), &[0, 1, 2].map(dir)).unwrap();
+    let directories =
+        Directories::read(&disk.fork(), &[0, 1, 2].map(dir), StateKind::Store).unwrap();
     let log = crate::log::Log::new(&directories);
     assert_eq!(log.trusted_after(fork), [dead.id]);
     let item_after = |entry| cluster.states[&entry].item(key(KEYS).as_bytes()).unwrap();

@@ -151,7 +151,8 @@ pub(crate) enum LogVerb {
     /// An incomplete write at the end of the log is normal after a crash, and the next start
     /// removes it. Damage to the last writes before a crash can look the same.
     ///
-    /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged, in use, or of another program.
+    /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged, in use, not of a node, or with a
+    /// database, which only its own program can check.
     Verify(VerifyFlags),
 }
 

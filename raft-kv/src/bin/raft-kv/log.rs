@@ -10,8 +10,9 @@ use std::path::Path;
 use raft_kv_api::{counted, escape_json};
 use raft_kv_store::ItemIds;
 use raft_log::inspect::{InspectError, Inspection, Verified};
-use raft_log::{OpenError, OsFiles, OwnedRecord, Position, ReadError};
+use raft_log::{OpenError, OsFiles, OwnedRecord, Position, ReadError, Remains, peek_identity};
 use raft_node_disk::verify::{Findings, IntactLog};
+use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::{FormedDisk, wire};
 use serde::Serialize;
@@ -42,11 +43,10 @@ pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
         Ok(verified) => verified,
         Err(error) => return unreadable(flags.output, &inspection, &flags.dir, &error),
     };
-    let owner = if is_foreign(&verified.identity) {
-        Owner::Other
-    } else {
-        // A read error is ignored here, because the listing below reports it if it gets that far.
-        entries::owner(records(&verified, 0).map_while(Result::ok))
+    let owner = match wire::decode_identity(verified.identity.clone().into()) {
+        Ok(identity) if identity.kind == StateKind::Store => Owner::Store,
+        Ok(_) => Owner::OtherMachine,
+        Err(_) => Owner::Other,
     };
 
     let mut out = BufWriter::new(io::stdout().lock());
@@ -138,6 +138,13 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     let inspection = open(&flags.dir)?;
     let format = flags.output;
 
+    // Only its engine can check a database. A state machine in memory has no files of its own.
+    if let Some(kind @ (StateKind::Database | StateKind::Unknown(_))) = state_kind(&flags.dir) {
+        let dir = flags.dir.display();
+        let message = format!("{dir} holds {kind}, which raft-kv cannot check");
+        return refused(format, false, message, json!({ "code": "other_kind" }));
+    }
+
     let (line, findings) = match inspection
         .verify()
         .map(|mut verified| node(&mut verified, &inspection, &flags.dir))
@@ -152,6 +159,16 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     };
     let code = format!("damaged_{}", first.kind.name());
     damaged(format, &findings, json!({ "code": code }))
+}
+
+/// The kind of state in a directory. None if no file names it.
+fn state_kind(dir: &Path) -> Option<StateKind> {
+    let identity = match peek_identity(dir) {
+        Ok(identity) => identity?,
+        // The segments have it too.
+        Err(_) => Remains::scan(OsFiles, dir).ok()?.identity().to_vec(),
+    };
+    Some(wire::decode_identity(identity.into()).ok()?.kind)
 }
 
 /// Reports a log that would not open.

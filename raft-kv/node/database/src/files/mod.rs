@@ -13,6 +13,7 @@ use raft_log::{FileHandle, Files};
 use raft_node_disk::{
     BackendFiles, CheckDepth, DirectoryError, LoadError, StateReader, StateSource,
 };
+use raft_node_protocol::StateKind;
 use raft_node_replica::FormedDisk;
 use tracing::{info, warn};
 
@@ -94,6 +95,8 @@ impl<F: Files> DatabaseFiles<F> {
 impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
     type Backend = DatabaseBackend;
     type Worker = DatabaseWorker<F>;
+
+    const KIND: StateKind = StateKind::Database;
 
     /// The database itself is opened when it is known which cluster it must belong to.
     fn open(

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use raft_log::SnapshotReadError;
+use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
 
 /// Why a backup cannot be read.
@@ -57,6 +58,14 @@ pub enum BackupError {
         file: PathBuf,
         /// What is wrong.
         what: String,
+    },
+    /// The backup has a kind of state that the reader does not support.
+    #[error("{}: it contains {kind}; use the program that created it", file.display())]
+    OtherKind {
+        /// The file.
+        file: PathBuf,
+        /// What it contains.
+        kind: StateKind,
     },
     /// A newer release has created the file.
     #[error("{}: {what}; use the release that created it, or a newer one", file.display())]

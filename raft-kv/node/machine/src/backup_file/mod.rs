@@ -16,6 +16,7 @@ use std::io::BufReader;
 use std::path::Path;
 
 use raft_core::{ClusterId, Index, LogId};
+use raft_node_protocol::StateKind;
 
 use crate::StateSnapshot;
 use crate::wire::{self, SnapshotFile, SnapshotHead};
@@ -39,6 +40,9 @@ pub trait BackupContent: Sized {
     /// # Errors
     /// See [`BackupError`].
     fn read(input: &BackupInput<'_>, last: LogId) -> Result<Self, BackupError>;
+
+    /// The kind of the state.
+    fn kind(&self) -> StateKind;
 
     /// The hash of the state, which replicas compare.
     fn hash(&self) -> u64;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use raft_core::{Index, LogId};
+use raft_node_protocol::StateKind;
 
 use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary, read_error};
 use crate::{SessionTable, StateSnapshot, hash_of_snapshot};
@@ -26,6 +27,7 @@ pub struct JumpTooFar {
 #[derive(Clone, Debug)]
 pub struct EncodedState {
     sessions: SessionTable,
+    kind: StateKind,
     backup: Arc<OpenBackup>,
     hash: u64,
 }
@@ -41,7 +43,7 @@ impl OpenBackup {
     /// Reads the state again, and verifies it.
     fn copy_state(&self, out: &mut dyn Write) -> io::Result<()> {
         let input = BackupInput::of(self.file.try_clone()?, &self.path);
-        let (_, mut state) = read_sessions(&input, self.last).map_err(io::Error::other)?;
+        let (_, _, mut state) = read_sessions(&input, self.last).map_err(io::Error::other)?;
         io::copy(&mut state, out).map(drop)
     }
 }
@@ -50,13 +52,20 @@ impl OpenBackup {
 fn read_sessions(
     input: &BackupInput<'_>,
     last: LogId,
-) -> Result<(SessionTable, impl Read + Send + use<>), BackupError> {
+) -> Result<(SessionTable, StateKind, impl Read + Send + use<>), BackupError> {
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, input.reader()?);
     input.read_head(&mut reader)?;
 
-    let sessions = SessionTable::read_before_state(last.index, 0, &mut reader);
-    let sessions = sessions.map_err(|error| read_error(input.path, error))?;
-    Ok((sessions, reader))
+    let read = SessionTable::read_with_kind(last.index, &mut reader);
+    let (sessions, kind) = read.map_err(|error| read_error(input.path, error))?;
+    match kind {
+        StateKind::Machine | StateKind::Database => Ok((sessions, kind, reader)),
+        // A copy of the bytes does not restore these. The store must raise its revision.
+        StateKind::Store | StateKind::Unknown(_) => Err(BackupError::OtherKind {
+            file: input.path.to_owned(),
+            kind,
+        }),
+    }
 }
 
 impl BackupContent for EncodedState {
@@ -64,7 +73,7 @@ impl BackupContent for EncodedState {
 
     fn read(input: &BackupInput<'_>, last: LogId) -> Result<Self, BackupError> {
         let failed = |error| read_error(input.path, error);
-        let (sessions, mut state) = read_sessions(input, last)?;
+        let (sessions, kind, mut state) = read_sessions(input, last)?;
         let state = StateSnapshot::new(move |out| io::copy(&mut state, out).map(drop));
 
         let backup = OpenBackup {
@@ -74,9 +83,14 @@ impl BackupContent for EncodedState {
         };
         Ok(Self {
             sessions,
+            kind,
             backup: Arc::new(backup),
             hash: hash_of_snapshot(state).map_err(failed)?,
         })
+    }
+
+    fn kind(&self) -> StateKind {
+        self.kind
     }
 
     fn hash(&self) -> u64 {
@@ -100,7 +114,7 @@ impl BackupContent for EncodedState {
     fn to_snapshot(&self) -> StateSnapshot {
         let state = self.clone();
         StateSnapshot::new(move |out| {
-            state.sessions.write_before_state(0, out)?;
+            state.sessions.write_before_state(state.kind, out)?;
             state.backup.copy_state(out)
         })
     }

@@ -243,7 +243,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// # Errors
     /// The bytes cannot be read, or belong to another state machine.
     pub fn restore_sessions(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        self.table = SessionTable::read_before_state(at.index, S::SNAPSHOT_TAG, from)?;
+        self.table = SessionTable::read_before_state(at.index, S::KIND, from)?;
         self.recent_hashes.clear();
         self.compared = Arc::default();
         Ok(())
@@ -265,7 +265,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     fn snapshot_with(&self, table: SessionTable) -> StateSnapshot {
         let machine = self.machine.snapshot();
         StateSnapshot::new(move |out| {
-            table.write_before_state(S::SNAPSHOT_TAG, out)?;
+            table.write_before_state(S::KIND, out)?;
             machine.write_to(out)
         })
     }

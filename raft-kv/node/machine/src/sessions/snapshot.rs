@@ -1,8 +1,9 @@
-//! The form of a state with sessions in a snapshot: the sessions, a tag, and the state machine.
+//! The form of a state with sessions in a snapshot: the sessions, the kind, and the state.
 
 use std::io;
 
 use raft_core::Index;
+use raft_node_protocol::StateKind;
 
 use super::SessionTable;
 
@@ -11,36 +12,39 @@ impl SessionTable {
     ///
     /// # Errors
     /// An error of the writer.
-    pub fn write_before_state(&self, tag: u8, out: &mut dyn io::Write) -> io::Result<()> {
+    pub fn write_before_state(&self, kind: StateKind, out: &mut dyn io::Write) -> io::Result<()> {
         self.write_to(out)?;
-        out.write_all(&[tag])
+        out.write_all(&[kind.into()])
     }
 
     /// Reads what comes before the state, in a snapshot after the entry `at`.
     ///
     /// # Errors
     /// The bytes cannot be read, or belong to another kind of state.
-    pub fn read_before_state(at: Index, tag: u8, from: &mut dyn io::Read) -> io::Result<Self> {
-        let table = Self::read_from(at, from)?;
-        read_tag(from, tag)?;
+    pub fn read_before_state(
+        at: Index,
+        kind: StateKind,
+        from: &mut dyn io::Read,
+    ) -> io::Result<Self> {
+        let (table, found) = Self::read_with_kind(at, from)?;
+
+        // Another kind of state might decode as nonsense instead of failing.
+        if found != kind {
+            let why = format!("it contains {found}, not {kind}");
+            // By this kind of error, the caller knows that the file is not damaged.
+            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+        }
         Ok(table)
     }
-}
 
-/// Checks the tag. Without it, another program's state might decode as nonsense instead of failing.
-fn read_tag(from: &mut dyn io::Read, expected: u8) -> io::Result<()> {
-    let mut tag = [0];
-    from.read_exact(&mut tag)?;
-    if tag == [expected] {
-        return Ok(());
+    /// Like [`read_before_state`](Self::read_before_state), for a state of any kind.
+    pub(crate) fn read_with_kind(
+        at: Index,
+        from: &mut dyn io::Read,
+    ) -> io::Result<(Self, StateKind)> {
+        let table = Self::read_from(at, from)?;
+        let mut kind = 0;
+        from.read_exact(std::slice::from_mut(&mut kind))?;
+        Ok((table, kind.into()))
     }
-
-    // The format reserves a tag for raft-kv, whose directories an operator may confuse with others.
-    let whose = match tag {
-        [1] => "the key-value store",
-        _ => "a state machine of another program",
-    };
-    let why = format!("it contains the state of {whose}");
-    // By this kind of error, the reader of a backup knows that the file is not damaged.
-    Err(io::Error::new(io::ErrorKind::Unsupported, why))
 }

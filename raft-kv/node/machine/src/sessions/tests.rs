@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 
 use proptest::prelude::*;
-use raft_node_protocol::Custom;
 use raft_node_protocol::wire::Numbers;
+use raft_node_protocol::{Custom, StateKind};
 
 use super::*;
 
@@ -53,7 +53,7 @@ impl StateMachine for Counter {
 }
 
 impl Hosted for Counter {
-    const SNAPSHOT_TAG: u8 = 0;
+    const KIND: StateKind = StateKind::Machine;
 
     fn apply_for(&mut self, at: LogId, _: &[u8], command: &Bytes) -> Result<Encoded, ApplyError> {
         self.apply(at, command)

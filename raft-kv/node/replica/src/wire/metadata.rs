@@ -106,7 +106,8 @@ pub fn encode_identity(identity: &DirectoryIdentity) -> Bytes {
     let mut out = Vec::with_capacity(20);
     out.put_u8(VERSION);
     out.put_u8(u8::from(identity.restored));
-    out.put_slice(&[0; 2]);
+    out.put_u8(identity.kind.into());
+    out.put_u8(0);
     out.put_u64_le(identity.node.0);
     out.put_u64_le(identity.incarnation.0);
     out.into()
@@ -119,12 +120,14 @@ pub fn encode_identity(identity: &DirectoryIdentity) -> Bytes {
 pub fn decode_identity(bytes: Bytes) -> Result<DirectoryIdentity, DecodeError> {
     let mut reader = Reader::new("directory identity", bytes)?;
     let restored = reader.bool()?;
-    reader.reserved(2)?;
+    let kind = reader.u8()?.into();
+    reader.reserved(1)?;
 
     let identity = DirectoryIdentity {
         node: NodeId(reader.u64()?),
         incarnation: Incarnation(reader.u64()?),
         restored,
+        kind,
     };
     reader.finish()?;
     Ok(identity)

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 
 use raft_core::{ClusterId, HardState, Incarnation, LogId, MemberId, Membership, NodeId};
 use raft_node_machine::wire::RestoredState;
+use raft_node_protocol::StateKind;
 
 pub use announcement::{
     SnapshotMessage, SnapshotProgress, decode_snapshot_message, encode_snapshot_message,
@@ -70,6 +71,8 @@ pub struct DirectoryIdentity {
     /// Whether the directory was created from a backup. Then the cluster must start with the state
     /// of that backup.
     pub restored: bool,
+    /// The kind of state in the directory.
+    pub kind: StateKind,
 }
 
 /// A message about the bootstrap of a cluster.

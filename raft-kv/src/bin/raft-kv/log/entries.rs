@@ -1,13 +1,11 @@
 //! Converts the entries of a log to lines.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use bytes::Bytes;
 use raft_core::{MemberId, Membership, Payload};
-use raft_kv_api::release::CLUSTER_VERSION_MAX;
 use raft_kv_api::{KeyRange, Operation, Step, Transaction};
 use raft_log::OwnedRecord;
 use raft_node_machine::wire::decode_payload;
-use raft_node_protocol::wire::{command_header, decode_command};
+use raft_node_protocol::wire::decode_command;
 use raft_node_protocol::{Command, Custom};
 use raft_node_replica::wire::MemberContext;
 use serde_json::{Value, json};
@@ -17,42 +15,16 @@ use super::Line;
 /// The program that created the log. It decides whether the payloads can be interpreted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
-    /// A node of the key-value store, or unknown.
+    /// A node of the key-value store.
     Store,
     /// A node with another state machine.
     OtherMachine,
-    /// A program that uses only the log.
+    /// A program that uses only the log, or a newer release.
     Other,
 }
 
-/// After this number of entries, it is certain that they are for the store.
-const ENTRIES_CHECKED: usize = 1000;
-
 /// The most bytes to show of a command that only another program can interpret.
 const EXCERPT_BYTES: usize = 32;
-
-/// Finds out whose commands a node's log contains. The log does not say it, but a store never
-/// writes a command that it cannot decode.
-pub(crate) fn owner(records: impl Iterator<Item = OwnedRecord>) -> Owner {
-    let is_foreign = |record: OwnedRecord| match decode_payload(record.kind, record.payload) {
-        Ok(Payload::Command(command)) => is_for_other_machine(command),
-        _ => false,
-    };
-    if records.take(ENTRIES_CHECKED).any(is_foreign) {
-        Owner::OtherMachine
-    } else {
-        Owner::Store
-    }
-}
-
-fn is_for_other_machine(command: Bytes) -> bool {
-    // A command of a newer store does not decode either.
-    let is_known =
-        command_header(&command).is_ok_and(|header| header.cluster_version <= CLUSTER_VERSION_MAX);
-    is_known
-        && decode_command::<Custom>(command.clone()).is_ok()
-        && decode_command::<Operation>(command).is_err()
-}
 
 pub(crate) fn line(record: &OwnedRecord, owner: Owner) -> Line {
     let mut line = Line::new("entry");

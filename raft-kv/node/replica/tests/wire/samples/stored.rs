@@ -1,5 +1,7 @@
 //! Values in data directories, and messages of a snapshot transfer.
 
+use raft_node_protocol::StateKind;
+
 use super::*;
 
 const FILE: SnapshotFile = SnapshotFile {
@@ -96,6 +98,7 @@ pub(super) fn backups() -> Vec<Sample> {
     let restored = restored();
     let identity = DirectoryIdentity {
         restored: true,
+        kind: StateKind::Database,
         node: NodeId(1),
         incarnation: Incarnation(0x11),
     };
@@ -110,7 +113,7 @@ pub(super) fn backups() -> Vec<Sample> {
         (
             "identity of a restored directory",
             Value::Identity(identity),
-            "01 010000 0100000000000000 1100000000000000",
+            "01 010200 0100000000000000 1100000000000000",
         ),
     ]
 }
@@ -137,6 +140,7 @@ pub(super) fn stored() -> Vec<Sample> {
         node: NodeId(1),
         incarnation: Incarnation(0x11),
         restored: false,
+        kind: StateKind::Store,
     };
     vec![
         (
@@ -167,7 +171,7 @@ pub(super) fn stored() -> Vec<Sample> {
         (
             "directory identity",
             Value::Identity(identity),
-            "01 000000 0100000000000000 1100000000000000",
+            "01 000100 0100000000000000 1100000000000000",
         ),
     ]
 }

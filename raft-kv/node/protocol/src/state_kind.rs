@@ -1,0 +1,69 @@
+//! The kinds of state that a node can have.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// What a node replicates. Each kind has other files, so data directories, snapshots and backups
+/// record it, as one byte.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u8", into = "u8")]
+pub enum StateKind {
+    /// The state machine of a program, in memory.
+    Machine,
+    /// The key-value store.
+    Store,
+    /// A state machine on disk.
+    Database,
+    /// A kind of a newer release.
+    Unknown(u8),
+}
+
+impl From<u8> for StateKind {
+    fn from(byte: u8) -> Self {
+        match byte {
+            0 => Self::Machine,
+            1 => Self::Store,
+            2 => Self::Database,
+            _ => Self::Unknown(byte),
+        }
+    }
+}
+
+impl From<StateKind> for u8 {
+    fn from(kind: StateKind) -> Self {
+        match kind {
+            StateKind::Machine => 0,
+            StateKind::Store => 1,
+            StateKind::Database => 2,
+            StateKind::Unknown(byte) => byte,
+        }
+    }
+}
+
+impl fmt::Display for StateKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Machine => f.write_str("a program's own state machine"),
+            Self::Store => f.write_str("the key-value store"),
+            Self::Database => f.write_str("a database"),
+            Self::Unknown(byte) => write!(f, "a state of the unknown kind {byte}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::StateKind::{self, Database, Machine, Store, Unknown};
+
+    #[test]
+    fn every_byte_is_a_kind_and_keeps_its_value() {
+        assert_eq!(
+            [0, 1, 2, 3].map(StateKind::from),
+            [Machine, Store, Database, Unknown(3)]
+        );
+        for byte in 0..=u8::MAX {
+            assert_eq!(u8::from(StateKind::from(byte)), byte);
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The program, with the data directory of another kind of state.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use raft_core::{Incarnation, NodeId};
+use raft_log::{Log, Options};
+use raft_node_protocol::StateKind;
+use raft_node_replica::wire::{DirectoryIdentity, encode_identity};
+
+use crate::binary::{alone, refused, refused_with, run};
+use crate::free_ports::port;
+use crate::node_embedded::{self, Counter};
+use crate::nodes::{configs, restore_node, stop_node};
+
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path());
+    paths
+        .map(|it| (it.clone(), fs::read(it).unwrap()))
+        .collect()
+}
+
+#[track_caller]
+fn is_neither_served_nor_recovered(dir: &Path, kind: StateKind) {
+    let before = contents(dir);
+    let holds = format!("holds {kind}");
+    let out = dir.with_extension("snap");
+
+    refused_with(&alone(dir, port()), 3, &[&holds]);
+    let recover = [
+        "recover",
+        dir.to_str().unwrap(),
+        "--out",
+        out.to_str().unwrap(),
+    ];
+    refused(&recover, 3, &[&holds]);
+
+    assert!(contents(dir) == before, "the directory has changed");
+    assert!(!out.exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_directory_of_a_state_machine_can_only_be_verified() {
+    let home = tempfile::tempdir().unwrap();
+    let old = configs(home.path(), 1);
+    let nodes = node_embedded::start(&old, Counter::default).await;
+    let backup = home.path().join("backup");
+    nodes[0].propose("+").await.unwrap();
+    nodes[0].backup(&backup).await.unwrap();
+    stop_node(&nodes[0]).await;
+    drop(nodes);
+
+    let mut new = old[0].clone();
+    new.data_dir = home.path().join("restored");
+    restore_node(&new.clone().into(), &backup);
+
+    for dir in [&old[0].data_dir, &new.data_dir] {
+        is_neither_served_nor_recovered(dir, StateKind::Machine);
+        assert!(
+            run(&["log", "verify", dir.to_str().unwrap()])
+                .status
+                .success()
+        );
+    }
+}
+
+#[test]
+fn other_kinds_are_refused_without_a_snapshot_and_despite_damage() {
+    for kind in [StateKind::Database, StateKind::Unknown(9)] {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("node");
+        let identity = DirectoryIdentity {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            restored: false,
+            kind,
+        };
+        let options = Options {
+            segment_bytes: 1 << 20,
+            ..Options::new(encode_identity(&identity).to_vec())
+        };
+        Log::open(&dir, options).unwrap().0.close().unwrap();
+        let verify = ["log", "verify", dir.to_str().unwrap()];
+
+        is_neither_served_nor_recovered(&dir, kind);
+        refused(&verify, 3, &[&kind.to_string(), "cannot check"]);
+
+        let superblock = dir.join("superblock");
+        let length = fs::read(&superblock).unwrap().len();
+        fs::write(superblock, vec![0x5a; length]).unwrap();
+        is_neither_served_nor_recovered(&dir, kind);
+        refused(&verify, 3, &[&kind.to_string(), "cannot check"]);
+    }
+}
