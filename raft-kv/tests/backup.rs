@@ -374,8 +374,11 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
         (recovered.backup.keys, recovered.backup.revision),
         (Some(2), Some(3))
     );
-    assert_eq!(Some(recovered.backup.last), recovered.candidates[0].last);
-    let known = recovered.commit.0 + recovered.uncertain;
+    assert_eq!(
+        Some(recovered.backup.last),
+        recovered.report.candidates[0].last
+    );
+    let known = recovered.report.commit.0 + recovered.report.uncertain;
     assert_eq!(known, recovered.backup.last.index.0);
     assert_eq!(
         Backup::read(&out).unwrap().head.cluster,
@@ -386,7 +389,7 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     );
 
     // In a cluster of one node, that node is a majority.
-    assert!(recovered.is_complete() && recovered.missing().count() == 0);
+    assert!(recovered.is_complete() && recovered.report.missing().count() == 0);
 
     // An older copy of the directory would look the same, so the verdict names that condition.
     let mut program = binary::command();
@@ -419,7 +422,7 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     std::fs::write(&segment, &content).unwrap();
     let rest = recover(&[one], &home.path().join("rest.snap"), false).unwrap();
     assert!(rest.backup.last < recovered.backup.last);
-    assert_eq!(rest.candidates[0].last, Some(recovered.backup.last));
-    assert!(rest.unapplied.is_some() && !rest.is_complete());
+    assert_eq!(rest.report.candidates[0].last, Some(recovered.backup.last));
+    assert!(rest.report.unapplied.is_some() && !rest.is_complete());
     assert!(std::fs::read(&segment).unwrap() == content);
 }

@@ -330,7 +330,7 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
         let recovered = recover(&dirs, &nodes.home.path().join("backup"), false).unwrap();
         assert_eq!(recovered.lost.named, [key(0)]);
         assert_eq!(
-            recovered.unapplied.map(|entries| entries.first),
+            recovered.report.unapplied.map(|entries| entries.first),
             Some(recovered.backup.last.index.next())
         );
         // The filler takes the place of the lost key.
@@ -463,8 +463,11 @@ async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() 
     }
     let backup = nodes.home.path().join("backup");
     let recovered = recover(&dirs, &backup, false).unwrap();
-    assert_eq!(recovered.candidates[0].last, recovered.candidates[1].last);
-    assert!(recovered.snapshot.unwrap().index.0 >= reader && recovered.is_complete());
+    assert_eq!(
+        recovered.report.candidates[0].last,
+        recovered.report.candidates[1].last
+    );
+    assert!(recovered.report.snapshot.unwrap().index.0 >= reader && recovered.is_complete());
 
     // Now the first log is newer. It continues the snapshot of the other directory.
     let address = nodes.run(evicting(nodes.config(1))).await;

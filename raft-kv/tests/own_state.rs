@@ -1,9 +1,10 @@
-//! The store's tools for stop_nodeped nodes, on the state of another program.
+//! The store's tools for stopped nodes, on the state of another program.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use raft_kv::backup::recover_state;
+use raft_kv_store::backup::Backup;
+use raft_node::recovery::recover;
 use raft_node::{Machine, NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
 
@@ -56,8 +57,9 @@ async fn backups_and_remaining_disks_become_other_clusters() {
     }
     let recovered = home.path().join("recovered.snap");
     let left = [configs[2].data_dir.clone()];
-    let result = recover_state(Machine::<Sum>::default(), &left, &recovered, false).unwrap();
-    assert_eq!((result.missing().count(), result.backup.keys), (2, None));
-    assert_eq!(result.backup.revision, None);
+    let result = recover(Machine::<Sum>::default(), &left, &recovered, false).unwrap();
+    assert_eq!(result.report.missing().count(), 2);
+    let summary = Backup::read(&recovered).unwrap().summary();
+    assert_eq!((summary.keys, summary.revision), (None, None));
     assert_eq!(restored(recovered).await.apply(1).await, Ok(10));
 }

@@ -32,10 +32,13 @@
 //! encoding, implement [`StateMachine`], and start it with [`Node::start`].
 //!
 //! The handle of a node also changes the members ([`NodeControl`]) and saves backups
-//! ([`NodeHandle::backup`]). [`restore`] creates a new cluster from one.
+//! ([`NodeHandle::backup`]). [`restore`] creates a new cluster from one. Without a backup,
+//! [`recovery`] saves what the data directories have.
 //!
 //! # Features
 //!
+//! - `memory`, by default: state machines in memory. A program that has only a database compiles
+//!   faster without it.
 //! - `database`: state machines on disk, in the module `database`.
 //! - `http`: the status page, health checks and metrics on the port of a node.
 //! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
@@ -43,7 +46,11 @@
 #[cfg(feature = "database")]
 pub mod database;
 pub mod error;
+#[cfg(feature = "memory")]
 mod node;
+#[cfg(feature = "memory")]
+pub mod recovery;
+#[cfg(feature = "memory")]
 mod replicated;
 mod restore;
 
@@ -51,6 +58,7 @@ mod restore;
 pub use raft_node_machine::{
     Machine, OldState, State, StateError, assert_convertible, assert_deterministic,
 };
+#[cfg(feature = "memory")]
 pub use replicated::{Replicated, StateChanges};
 
 // A state machine with its own encoding.
@@ -61,7 +69,8 @@ pub use raft_node_protocol::release::Release;
 pub use raft_node_protocol::wire::Encoded;
 
 // The node.
-pub use node::{Node, NodeHandle};
+#[cfg(feature = "memory")]
+pub use node::NodeHandle;
 pub use raft_node_protocol::Opaque;
 pub use raft_node_runtime::{COMMAND_BYTES_MAX, Changes, ClusterView, NodeConfig, NodeControl};
 
@@ -86,6 +95,10 @@ pub use raft_node_protocol::RequestError;
 pub use raft_node_replica::bootstrap::InitialMembersError;
 pub use raft_node_replica::{Exit, Fatal, ReplicaError};
 pub use raft_node_runtime::{AddressError, NodeConfigError, NodeError, StartError};
+
+/// Starts nodes, with one function for each of the features `memory` and `database`.
+#[derive(Clone, Copy, Debug)]
+pub struct Node;
 
 raft_node_protocol::debug_like_display!(RestoreError);
 

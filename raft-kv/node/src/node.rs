@@ -16,9 +16,7 @@ use raft_node_runtime::{
     AnyService, BackendOf, Changes, Handle, NodeConfig, NodeControl, NodeError, StartError,
 };
 
-/// Starts nodes, see [`Node::start`].
-#[derive(Clone, Copy, Debug)]
-pub struct Node;
+use crate::Node;
 
 /// A running node. Clones refer to the same node. It stops when the last one is dropped. Before you
 /// start a node on the same directory again, call [`stop`](NodeControl::stop), and wait for

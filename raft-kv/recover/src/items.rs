@@ -10,9 +10,7 @@ use raft_kv_files::data::SalvagedFile;
 use raft_kv_files::history::salvage_items;
 use raft_kv_store::{Item, ItemId, puts_in};
 use raft_log::{Files, FlippedBit};
-
-use super::directories::Directories;
-use super::log::Log;
+use raft_node_recover::{Directories, Log};
 
 pub(super) struct Items<'a, F: Files> {
     files: &'a F,

@@ -3,22 +3,16 @@
 //! It begins with the newest snapshot. If that lacks anything, the state before it is built in the
 //! same way, and applies the log up to it. That state replaces the snapshot, or fills its holes.
 
-use std::collections::BTreeSet;
-
 use raft_core::LogId;
 use raft_log::{Files, SnapshotCopy};
-use raft_node_machine::{Sessions, StateMachine};
+use raft_node_recover::{Directories, Log, Replay};
 
-use super::directories::Directories;
 use super::items::Items;
-use super::log::Log;
-use super::machine::Recoverable;
 use super::snapshot::{Loaded, Snapshot};
 use super::state::{Lack, State};
 use super::{OlderState, RecoverError, Unused};
 
-pub(super) struct Rebuild<'a, F: Files, M> {
-    empty: &'a Sessions<M>,
+pub(super) struct Rebuild<'a, F: Files> {
     directories: &'a Directories<F>,
     log: &'a Log<'a, F>,
     items: &'a Items<'a, F>,
@@ -28,19 +22,13 @@ pub(super) struct Rebuild<'a, F: Files, M> {
     pub(super) older: Option<OlderState>,
 }
 
-fn last_of(copy: &SnapshotCopy<impl Files>) -> LogId {
-    LogId::new(copy.last.index, copy.last.term)
-}
-
-impl<'a, F: Files, M: Recoverable> Rebuild<'a, F, M> {
+impl<'a, F: Files> Rebuild<'a, F> {
     pub(super) fn new(
-        empty: &'a Sessions<M>,
         directories: &'a Directories<F>,
         log: &'a Log<'a, F>,
         items: &'a Items<'a, F>,
     ) -> Self {
         Self {
-            empty,
             directories,
             log,
             items,
@@ -49,29 +37,17 @@ impl<'a, F: Files, M: Recoverable> Rebuild<'a, F, M> {
         }
     }
 
-    pub(super) fn newest_state(&mut self) -> Result<State<M>, RecoverError> {
-        let snapshots: BTreeSet<LogId> = self.directories.snapshots().map(last_of).collect();
-        let mut state = self.state_at_last(&Vec::from_iter(snapshots))?;
-        let ends = self.log.trusted_after(state.last);
-        self.replay(&mut state, ends)?;
+    pub(super) fn newest_state(&mut self) -> Result<State, RecoverError> {
+        let mut state = self.state_at_last(&self.directories.snapshots())?;
+        let ends = self.log.trusted_after(state.last());
+        state.apply(self.log, ends)?;
         Ok(state)
     }
 
-    /// The error if there is no state.
-    pub(super) fn nothing_left(&self) -> RecoverError {
-        let reasons = (self.unused.iter()).map(|it| format!("{}: {}", it.path.display(), it.why));
-        let mut reasons: Vec<String> = reasons.collect();
-        if reasons.is_empty() {
-            reasons.push("they have no snapshot with its head".into());
-        }
-        reasons.push("entry 1 of the log is compacted or unreadable".into());
-        RecoverError::NothingLeft(reasons.join("; "))
-    }
-
     /// The best state at the last of these snapshots, or an earlier one if that cannot be built.
-    fn state_at_last(&mut self, snapshots: &[LogId]) -> Result<State<M>, RecoverError> {
+    fn state_at_last(&mut self, snapshots: &[LogId]) -> Result<State, RecoverError> {
         let Some((&last, older)) = snapshots.split_last() else {
-            return Ok(State::new(self.empty.empty(), LogId::ZERO, None));
+            return Ok(State::new(Replay::default()));
         };
         if let Ok(state) = self.load(last, None)?
             && state.lack() == Lack::default()
@@ -81,10 +57,10 @@ impl<'a, F: Files, M: Recoverable> Rebuild<'a, F, M> {
 
         let mut earlier = self.state_at_last(older)?;
         // On a branch that was replaced, other items have the same ids.
-        let ends = self.log.committed_after(earlier.last, last.index);
-        self.replay(&mut earlier, ends)?;
+        let ends = self.log.committed_after(earlier.last(), last.index);
+        earlier.apply(self.log, ends)?;
 
-        let is_bridged = earlier.last == last;
+        let is_bridged = earlier.last() == last;
         if earlier.lack() == Lack::default() {
             if is_bridged {
                 return Ok(earlier);
@@ -95,14 +71,13 @@ impl<'a, F: Files, M: Recoverable> Rebuild<'a, F, M> {
         match self.load(last, Some(&earlier))? {
             Ok(state) if is_bridged && earlier.lack() < state.lack() => Ok(earlier),
             Ok(mut state) => {
-                state.corrected.extend(earlier.corrected);
+                state.replay.corrected.extend(earlier.replay.corrected);
                 Ok(state)
             }
             Err(why) => {
-                let copies = self.directories.snapshots();
-                let copies = copies.filter(|copy| last_of(copy) == last);
-                self.unused.extend(copies.map(|copy| Unused {
-                    path: copy.path.clone(),
+                let files = self.directories.snapshot_files(last);
+                self.unused.extend(files.map(|path| Unused {
+                    path,
                     why: why.into(),
                 }));
                 Ok(earlier)
@@ -111,26 +86,29 @@ impl<'a, F: Files, M: Recoverable> Rebuild<'a, F, M> {
     }
 
     /// None if the state has no keys.
-    fn describe_older(&self, state: &State<M>) -> Option<OlderState> {
-        let keys = state.machine.store()?.key_count() as u64;
-        let copies = self.directories.snapshots();
-        let later = copies.filter(|copy| last_of(copy) > state.last);
+    fn describe_older(&self, state: &State) -> Option<OlderState> {
+        let keys = state.store.key_count() as u64;
+        if keys == 0 {
+            return None;
+        }
 
-        (keys > 0).then(|| OlderState {
-            last: state.last,
+        let snapshots = self.directories.snapshots().into_iter();
+        let later = snapshots.filter(|last| *last > state.last());
+        let files = later.flat_map(|last| self.directories.snapshot_files(last));
+        Some(OlderState {
+            last: state.last(),
             keys,
-            later_snapshots: later.map(|copy| copy.path.clone()).collect(),
+            later_snapshots: files.collect(),
         })
     }
 
     /// Loads a snapshot. If nodes have written different files for it, the best one counts.
-    fn load(&self, last: LogId, earlier: Option<&State<M>>) -> Result<Loaded<M>, RecoverError> {
-        let copies = self.directories.snapshots();
-        let copies: Vec<_> = copies.filter(|copy| last_of(copy) == last).collect();
+    fn load(&self, last: LogId, earlier: Option<&State>) -> Result<Loaded, RecoverError> {
+        let copies = self.directories.snapshot_copies(last);
 
-        let mut best: Loaded<M> = Err("it is too short");
+        let mut best: Loaded = Err("it is too short");
         for combined in SnapshotCopy::combine(&copies) {
-            let loaded = Snapshot::new(last, combined).load(self.empty, self.items, earlier)?;
+            let loaded = Snapshot::new(last, combined).load(self.items, earlier)?;
             best = match (best, loaded) {
                 (_, Ok(state)) if state.lack() == Lack::default() => return Ok(Ok(state)),
                 (Ok(best), Ok(state)) if best.lack() <= state.lack() => Ok(best),
@@ -139,35 +117,5 @@ impl<'a, F: Files, M: Recoverable> Rebuild<'a, F, M> {
             };
         }
         Ok(best)
-    }
-
-    /// Applies the entries after a state as far as possible. `ends` has the last one of each term.
-    fn replay(&self, state: &mut State<M>, ends: Vec<LogId>) -> Result<(), RecoverError> {
-        for end in ends {
-            while state.last.index < end.index {
-                let next = LogId {
-                    index: state.last.index.next(),
-                    term: end.term,
-                };
-                let (entries, flipped) = self.log.read(next)?;
-                // The disk has failed since the entry was found.
-                if entries.is_empty() {
-                    return Ok(());
-                }
-
-                for bit in flipped {
-                    if !state.corrected.contains(bit) {
-                        state.corrected.push(bit.clone());
-                    }
-                }
-                for entry in entries.iter().take_while(|it| it.id.index <= end.index) {
-                    state.apply(entry)?;
-                    if state.is_blocked {
-                        return Ok(());
-                    }
-                }
-            }
-        }
-        Ok(())
     }
 }

@@ -9,14 +9,14 @@ use raft_kv_store::{Item, ItemId, ItemIds, KeyRun, Store, StoreSnapshotError};
 use raft_log::{CombinedSnapshot, Files};
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_machine::{Sessions, StateMachine};
+use raft_node_recover::Replay;
 
 use super::RecoverError;
 use super::items::{Found, Items};
-use super::machine::Recoverable;
 use super::state::State;
 
 /// The state, or why damage prevents it.
-pub(super) type Loaded<M> = Result<State<M>, &'static str>;
+pub(super) type Loaded = Result<State, &'static str>;
 
 pub(super) struct Snapshot {
     last: LogId,
@@ -87,18 +87,17 @@ impl Snapshot {
     }
 
     /// Builds the state. An `earlier` one supplies what it can.
-    pub(super) fn load<F: Files, M: Recoverable>(
+    pub(super) fn load<F: Files>(
         &self,
-        empty: &Sessions<M>,
         items: &Items<'_, F>,
-        earlier: Option<&State<M>>,
-    ) -> Result<Loaded<M>, RecoverError> {
+        earlier: Option<&State>,
+    ) -> Result<Loaded, RecoverError> {
         let known = || earlier.into_iter().flat_map(|it| it.exact_items(true));
         let found = self.ids.as_ref().map(|ids| items.find(ids, known()));
         let found = found.unwrap_or_default();
 
         let has_all_items = found.items.len() == self.ids.as_ref().map_or(0, Vec::len);
-        let mut state = match self.restore(empty, &found) {
+        let mut state = match self.restore(&found) {
             Ok(state) => state,
             Err(error) if self.is_complete && has_all_items && found.corrected.is_empty() => {
                 return Err(self.content(error));
@@ -107,23 +106,19 @@ impl Snapshot {
             Err(_) if self.is_complete && has_all_items => {
                 return Ok(Err("a block of its keys is damaged"));
             }
-            Err(_) if empty.store().is_none() => {
-                return Ok(Err("a block is damaged in all of its copies"));
-            }
-            Err(_) => match self.salvage(empty, found.items)? {
+            Err(_) => match self.salvage(found.items)? {
                 Ok(state) => state,
                 Err(why) => return Ok(Err(why)),
             },
         };
         state.unreadable = found.unreadable;
-        state.corrected = found.corrected;
+        state.replay.corrected = found.corrected;
 
-        if let Some(store) = state.machine.store_mut()
-            && !state.losses.is_empty()
-        {
+        if !state.losses.is_empty() {
+            let store = &mut *state.store;
             let losses = &mut state.losses;
             let is_readable = |item: &&Item| item.read_value().is_ok();
-            let current = earlier.filter(|it| it.last == self.last).into_iter();
+            let current = earlier.filter(|it| it.last() == self.last).into_iter();
             for item in current.flat_map(|it| it.exact_items(false)) {
                 losses.offer_current(store, item.clone());
             }
@@ -139,30 +134,28 @@ impl Snapshot {
     }
 
     /// Restores the whole state. The store verifies it by its hash.
-    fn restore<M: Recoverable>(&self, empty: &Sessions<M>, found: &Found) -> io::Result<State<M>> {
-        // Another state machine may take the end of the intact bytes for the end of its state.
-        let is_checked = self.is_complete || empty.store().is_some();
-        let start = self.sessions_start.filter(|_| is_checked);
-        let mut bytes = (self.payload).intact_from(start.ok_or(io::ErrorKind::UnexpectedEof)?);
+    fn restore(&self, found: &Found) -> io::Result<State> {
+        let start = self.sessions_start.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let mut bytes = self.payload.intact_from(start);
 
-        let mut machine = empty.empty();
-        if let (Some(store), Some(_)) = (machine.store_mut(), &self.ids) {
-            store.supply_items(found.items.clone());
+        let mut state = self.empty_state();
+        if self.ids.is_some() {
+            state.store.supply_items(found.items.clone());
         }
-        machine.restore(self.last, &mut bytes)?;
-        Ok(State::new(machine, self.last, self.head.clone()))
+        state.store.restore(self.last, &mut bytes)?;
+        Ok(state)
+    }
+
+    fn empty_state(&self) -> State {
+        State::new(Replay::after_snapshot(self.last, self.head.clone()))
     }
 
     /// Reads what is left of the store. `items` are those that were found of a checkpoint.
-    fn salvage<M: Recoverable>(
-        &self,
-        empty: &Sessions<M>,
-        items: Vec<Item>,
-    ) -> Result<Loaded<M>, RecoverError> {
-        let mut state = State::new(empty.empty(), self.last, self.head.clone());
-        let after_sessions = self.restore_sessions(&mut state.machine)?;
+    fn salvage(&self, items: Vec<Item>) -> Result<Loaded, RecoverError> {
+        let mut state = self.empty_state();
+        let after_sessions = self.restore_sessions(&mut state.store)?;
         if after_sessions.is_none() {
-            state.machine.restart_at(self.last.index);
+            state.store.restart_at(self.last.index);
             state.has_sessions = false;
         }
 
@@ -195,14 +188,14 @@ impl Snapshot {
         }
 
         state.losses = losses;
-        *state.machine.store_mut().expect("it is a store") = store;
+        *state.store = store;
         Ok(Ok(state))
     }
 
     /// Returns the offset of the store, or none if the sessions are lost.
-    fn restore_sessions<M: Recoverable>(
+    fn restore_sessions(
         &self,
-        machine: &mut Sessions<M>,
+        machine: &mut Sessions<Store>,
     ) -> Result<Option<usize>, RecoverError> {
         let Some(start) = self.sessions_start else {
             return Ok(None);

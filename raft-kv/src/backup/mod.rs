@@ -10,16 +10,13 @@ mod restore;
 pub use bytes::Bytes;
 pub use raft_core::{ClusterId, Incarnation, Index, LogId, MemberId, Membership, NodeId, Term};
 pub use raft_kv_recover::{
-    Candidate, Obstacle, OlderState, RecoverError, Recovered, Unapplied, Unused, recover,
-    recover_state,
+    Candidate, Obstacle, OlderState, RecoverError, Recovered, Report, Unapplied, Unused, recover,
 };
 pub use raft_kv_store::LostKeys;
 pub use raft_kv_store::backup::{BackupError, BackupWriteError, JumpTooFar, Summary};
 pub use raft_log::FlippedBit;
 pub use raft_log::inspect::InspectError;
 pub use raft_node_disk::{DirectoryError, REVISION_JUMP};
-pub use raft_node_machine::StateMachine;
 pub use raft_node_protocol::StateKind;
-pub use raft_node_protocol::wire::Encoded;
 pub use raft_node_replica::bootstrap::InitialMembersError;
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 33] = [
+const LAYERS: [(&str, &[&str]); 34] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -36,7 +36,11 @@ const LAYERS: [(&str, &[&str]); 33] = [
     ),
     ("raft-node-http", &["raft-node-runtime"]),
     ("raft-node-database", &["raft-node-disk"]),
-    ("raft-node", &["raft-node-database", "raft-node-http"]),
+    ("raft-node-recover", &["raft-node-disk"]),
+    (
+        "raft-node",
+        &["raft-node-database", "raft-node-http", "raft-node-recover"],
+    ),
     ("raft-sqlite", &["raft-node"]),
     // The store.
     ("raft-kv-api", &["raft-node-protocol"]),
@@ -44,7 +48,7 @@ const LAYERS: [(&str, &[&str]); 33] = [
     ("raft-kv-etcd", &["raft-kv-client", "raft-node-budget"]),
     ("raft-kv-store", &["raft-kv-api", "raft-node-machine"]),
     ("raft-kv-files", &["raft-kv-store", "raft-node-disk"]),
-    ("raft-kv-recover", &["raft-kv-files"]),
+    ("raft-kv-recover", &["raft-kv-files", "raft-node-recover"]),
     ("raft-kv-service", &["raft-kv-files", "raft-node-runtime"]),
     // The programs.
     ("raft-kv-command-line", &[]),
@@ -105,6 +109,7 @@ pub(super) fn check() -> Result<()> {
     benches_are_locked()?;
     programs_compile_once()?;
     tests_have_all_features()?;
+    sqlite_has_one_node_loop()?;
     libraries_are_light()
 }
 
@@ -220,6 +225,17 @@ fn tests_have_all_features() -> Result<()> {
     ensure!(
         lacking.is_empty(),
         "`cargo test` lacks features of these; enable them in a dev-dependency: {lacking:?}"
+    );
+    Ok(())
+}
+
+/// Checks that a user of SQLite does not compile the node for states in memory too.
+fn sqlite_has_one_node_loop() -> Result<()> {
+    let used = features(&["--edges=normal", "--package=raft-sqlite"])?;
+    let node = used.iter().find(|line| line.starts_with("raft-node "));
+    ensure!(
+        node.is_some_and(|line| line.ends_with(" database")),
+        "raft-sqlite must enable only the feature `database` of raft-node: {node:?}"
     );
     Ok(())
 }

@@ -10,16 +10,13 @@ use raft_kv_api::{Compact, Condition, Delete, Grant, Operation, Put};
 use raft_kv_files::data::DataConfig;
 use raft_log::{Batch, Log, Record};
 use raft_log_sim::{SimDisk, records};
-use raft_node_machine::{
-    ApplyError, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
-};
+use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::Encoded;
+use raft_node_recover::{Directories, rebuild};
 
-use super::super::{Obstacle, RecoverError, recover_with};
-use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir, options, summary};
-use crate::directories::Directories;
-use crate::machine::Recoverable;
+use super::super::{Obstacle, RecoverError};
+use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir, options};
 
 const KEYS: usize = 200;
 
@@ -165,7 +162,7 @@ fn without_the_start_of_a_snapshot_access_is_closed_and_no_command_is_applied() 
     assert!(recovered.lost.lacks_users && saved.key_count() > KEYS - 36);
     assert_eq!(saved.lease_key_count(3), 1);
     assert_eq!(
-        recovered.unapplied.unwrap().obstacle,
+        recovered.report.unapplied.unwrap().obstacle,
         Obstacle::NeedsLostData
     );
 }
@@ -176,8 +173,8 @@ fn data_files_without_their_checkpoint_are_no_state() {
     let disk = with_zeros(&cluster, &[block(0), block(2)]);
     // Spare segments still have the start of the log.
     let (recovered, _) = cluster.recover(&disk).unwrap();
-    assert!(recovered.snapshot.is_none() && recovered.unapplied.is_some());
-    assert_eq!(recovered.unused[0].path, files(&disk, ".snap")[0]);
+    assert!(recovered.report.snapshot.is_none() && recovered.report.unapplied.is_some());
+    assert_eq!(recovered.report.unused[0].path, files(&disk, ".snap")[0]);
 
     files(&disk, ".seg").iter().for_each(|file| disk.lose(file));
     let result = cluster.recover(&disk);
@@ -201,7 +198,7 @@ fn the_log_is_applied_until_a_command_depends_on_a_lost_key() {
         }
 
         let (recovered, saved) = cluster.recover(&cluster.disk).unwrap();
-        let entries = recovered.unapplied.unwrap();
+        let entries = recovered.report.unapplied.unwrap();
         assert_eq!(entries.obstacle, Obstacle::NeedsLostData);
         assert_eq!(entries.readable, unapplied);
         assert_eq!(recovered.lost.renumbered, [key(50)]);
@@ -224,7 +221,7 @@ fn a_history_file_in_a_directory_without_a_log_supplies_lost_keys() {
 
     let (recovered, _) = cluster.recover(&cluster.disk).unwrap();
     assert!(recovered.is_complete(), "{recovered:?}");
-    assert_eq!(recovered.unused[0].path, dir(0));
+    assert_eq!(recovered.report.unused[0].path, dir(0));
 }
 
 #[test]
@@ -238,7 +235,7 @@ fn a_state_that_was_completed_from_other_files_can_be_read() {
 
     // This also reads the backup.
     let (recovered, _) = cluster.recover(&disk).unwrap();
-    assert_eq!(recovered.snapshot, Some(snapshot));
+    assert_eq!(recovered.report.snapshot, Some(snapshot));
     assert!(recovered.is_complete(), "{recovered:?}");
 
     for file in files(&disk, "history") {
@@ -272,35 +269,14 @@ impl StateMachine for OtherMachine {
     }
 }
 
-impl Hosted for OtherMachine {
-    const KIND: StateKind = StateKind::Store;
-
-    fn apply_for(&mut self, at: LogId, _: &[u8], command: &Bytes) -> Result<Encoded, ApplyError> {
-        self.apply(at, command)
-    }
-
-    fn admits(&self, _: &[u8], _: bool) -> bool {
-        true
-    }
-
-    fn needs_users(&self) -> bool {
-        false
-    }
-}
-
-impl Recoverable for OtherMachine {}
-
 #[test]
 fn another_state_machine_gets_all_blocks_of_a_snapshot_or_none() {
     let cluster = finish(with_snapshot(3, WHOLE, false), []);
     let state_on = |disk: &SimDisk| {
-        let machine = Sessions::new(OtherMachine(Vec::new()), SessionSettings::default());
-        let mut bytes = Vec::new();
-        let recovered = recover_with(disk, &machine, &[0, 1, 2].map(dir), |head, state| {
-            state.write_to(&mut bytes).unwrap();
-            Ok(summary(head))
-        });
-        (recovered.unwrap().snapshot, bytes)
+        let directories = Directories::read(disk, &[0, 1, 2].map(dir), StateKind::Store).unwrap();
+        let mut machine = OtherMachine(Vec::new());
+        let rebuilt = rebuild(&mut machine, &directories).unwrap();
+        (rebuilt.report.snapshot, machine.0)
     };
     let intact = state_on(&cluster.disk);
     assert_eq!(intact.0, Some(cluster.last()));
@@ -346,7 +322,7 @@ fn replaced_entries_are_not_taken_for_those_that_are_lost() {
 
     let (recovered, _) = cluster.recover(&cluster.disk).unwrap();
     assert_eq!(recovered.backup.last, fork);
-    let entries = recovered.unapplied.unwrap();
+    let entries = recovered.report.unapplied.unwrap();
     assert_eq!(
         (entries.obstacle, entries.readable),
         (Obstacle::Unreadable, 2)
@@ -389,7 +365,10 @@ fn absent_voters_do_not_confirm_the_entries_of_a_deposed_leader() {
 
     let (recovered, _) = cluster.recover(disk).unwrap();
     assert_eq!(recovered.backup.last, fork);
-    assert_eq!(recovered.unapplied.unwrap().obstacle, Obstacle::Unproven);
+    assert_eq!(
+        recovered.report.unapplied.unwrap().obstacle,
+        Obstacle::Unproven
+    );
 }
 
 /// A later leader can replace an entry that a majority has stored (paper, figure 8).
@@ -421,7 +400,7 @@ fn an_uncertain_branch_supplies_no_items() {
     // The replaced entry now seems to lead to the checkpoint. Its item has the id of the lost one.
     let directories =
         Directories::read(&disk.fork(), &[0, 1, 2].map(dir), StateKind::Store).unwrap();
-    let log = crate::log::Log::new(&directories);
+    let log = raft_node_recover::Log::new(&directories);
     assert_eq!(log.trusted_after(fork), [dead.id]);
     let item_after = |entry| cluster.states[&entry].item(key(KEYS).as_bytes()).unwrap();
     assert_eq!(item_after(dead.id).id(), item_after(last).id());
@@ -452,7 +431,7 @@ fn a_damaged_last_write_before_a_crash_is_reported() {
 
     let (recovered, _) = cluster.recover(&crashed).unwrap();
     assert!(recovered.backup.last < cluster.last());
-    assert!(recovered.candidates[0].has_incomplete_write && !recovered.is_complete());
+    assert!(recovered.report.candidates[0].has_incomplete_write && !recovered.is_complete());
 }
 
 #[test]
@@ -479,7 +458,7 @@ fn a_write_whose_refusal_or_reply_depends_on_a_lost_key_is_not_applied() {
         destroy_value(&cluster.disk, KEYS - 1);
 
         let (recovered, _) = cluster.recover(&cluster.disk).unwrap();
-        assert_eq!(recovered.unapplied.map(|it| it.obstacle), obstacle);
+        assert_eq!(recovered.report.unapplied.map(|it| it.obstacle), obstacle);
     }
 }
 

@@ -65,7 +65,7 @@ fn backend(data: DataConfig) -> StoreBackend {
 }
 
 /// Replaces the summary of a backup that is not written.
-pub(super) fn summary(head: &SnapshotHead) -> Summary {
+fn summary(head: &SnapshotHead) -> Summary {
     Summary {
         cluster: head.cluster,
         last: head.snapshot.last,
@@ -338,7 +338,7 @@ impl Cluster {
         dirs.retain(|dir| disk.files().iter().any(|file| file.starts_with(dir)));
         let mut saved = store::with_sessions(Settings::default());
 
-        let recovered = recover_with(disk, &empty(), &dirs, |head, state| {
+        let recovered = recover_with(disk, &dirs, |head, state| {
             let mut bytes = Vec::new();
             state.write_to(&mut bytes).unwrap();
             saved.restore(head.snapshot.last, &mut &bytes[..]).unwrap();
@@ -382,15 +382,20 @@ impl Cluster {
 
         // It never calls a replaced entry committed.
         let mut branch = std::iter::successors(Some(&backup.last), |id| self.parents.get(id));
-        let commit = branch.find(|id| id.index == recovered.commit).unwrap();
+        let commit = branch
+            .find(|id| id.index == recovered.report.commit)
+            .unwrap();
         assert!(self.log.iter().any(|entry| entry.id == *commit));
 
         // It has replaced entries only if it knows of no later term.
         if !self.log.iter().any(|entry| entry.id == backup.last) {
-            let newest = recovered.unapplied.map_or(backup.last, |it| it.newest);
+            let newest = recovered
+                .report
+                .unapplied
+                .map_or(backup.last, |it| it.newest);
             assert_eq!(newest.term, backup.last.term, "replaced: {recovered:?}");
         }
-        if let Some(entries) = recovered.unapplied {
+        if let Some(entries) = recovered.report.unapplied {
             assert_eq!(entries.first, backup.last.index.next());
         }
 

@@ -347,8 +347,8 @@ fn check_progress(cluster: &Cluster, copies: &Copies, damage: &Damage, outcome: 
         };
         let last = recovered.backup.last;
 
-        let is_newest_base = recovered.snapshot.unwrap_or_default() <= base;
-        match recovered.unapplied.filter(|_| last < reachable) {
+        let is_newest_base = recovered.report.snapshot.unwrap_or_default() <= base;
+        match recovered.report.unapplied.filter(|_| last < reachable) {
             None => assert!(last >= reachable, "{reachable}: {recovered:?}"),
             Some(entries) => {
                 let next = cluster.log[last.index.0 as usize].id;
@@ -377,7 +377,7 @@ fn check_progress(cluster: &Cluster, copies: &Copies, damage: &Damage, outcome: 
     }
 
     if let Ok((recovered, _)) = outcome
-        && let Some(entries) = recovered.unapplied
+        && let Some(entries) = recovered.report.unapplied
         && entries.obstacle == Obstacle::Unreadable
         && cluster.log.iter().any(|it| it.id == recovered.backup.last)
         && let Some(next) = cluster.log.get(entries.first.0 as usize - 1)
@@ -395,7 +395,7 @@ fn check_reported_end(cluster: &Cluster, copies: &Copies, damage: &Damage, outco
 
     let mut entries = cluster.log.iter().map(|entry| entry.id);
     let newest = entries.rfind(|&id| copies.count_of(id, damage) > 0);
-    let reported = (recovered.unapplied).map_or(recovered.backup.last, |it| it.newest);
+    let reported = (recovered.report.unapplied).map_or(recovered.backup.last, |it| it.newest);
     assert!(Some(reported) >= newest, "{newest:?}: {recovered:?}");
 }
 
@@ -420,7 +420,7 @@ fn kind_of(outcome: &Outcome) -> &'static str {
     let Ok((recovered, _)) = outcome else {
         return "nothing left";
     };
-    match recovered.unapplied.map(|entries| entries.obstacle) {
+    match recovered.report.unapplied.map(|entries| entries.obstacle) {
         Some(Obstacle::Unreadable) => "unreadable entry",
         Some(Obstacle::Unproven) => "unproven entry",
         Some(Obstacle::NeedsLostData) => "blocked entry",

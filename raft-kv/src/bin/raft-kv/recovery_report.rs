@@ -22,21 +22,21 @@ pub(crate) fn text(
         out,
         "the backup is the state after entry {last}, built from "
     )?;
-    match recovered.snapshot {
+    match recovered.report.snapshot {
         Some(snapshot) => writeln!(out, "the snapshot at {snapshot} and the log")?,
         None => writeln!(out, "the whole log")?,
     }
-    if recovered.uncertain > 0 {
+    if recovered.report.uncertain > 0 {
         writeln!(
             out,
             "entries up to {} were committed; no file shows that for {}, so writes with an unknown outcome may appear",
-            recovered.commit.0,
-            counted(recovered.uncertain, "later entry")
+            recovered.report.commit.0,
+            counted(recovered.report.uncertain, "later entry")
         )?;
     }
 
     lost_keys(out, &recovered.lost)?;
-    if let Some(entries) = recovered.unapplied {
+    if let Some(entries) = recovered.report.unapplied {
         unapplied(out, entries)?;
     }
     if let Some(older) = &recovered.older {
@@ -54,12 +54,12 @@ pub(crate) fn text(
 
 /// Prints a line for each directory, for each file that was not used, and for each correction.
 fn sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
-    for candidate in &recovered.candidates {
+    for candidate in &recovered.report.candidates {
         write!(out, "{}: used; ", candidate.dir.display())?;
         if let Some(member) = &candidate.member {
             let MemberId { node, incarnation } = member;
             write!(out, "node {node} in incarnation {:016x}", incarnation.0)?;
-            if !recovered.membership.contains(*member) {
+            if !recovered.report.membership.contains(*member) {
                 write!(out, ", which is no member in the backup")?;
             }
             write!(out, "; ")?;
@@ -74,10 +74,10 @@ fn sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
         }
     }
 
-    for unused in &recovered.unused {
+    for unused in &recovered.report.unused {
         writeln!(out, "{}: NOT USED: {}", unused.path.display(), unused.why)?;
     }
-    for bit in &recovered.corrected {
+    for bit in &recovered.report.corrected {
         writeln!(
             out,
             "{}, byte {}: a checksum points to one flipped bit, which is corrected in the backup",
@@ -176,15 +176,15 @@ fn older_state(out: &mut dyn Write, older: &OlderState) -> io::Result<()> {
 
 /// The voters whose logs have an unknown end, and those whose directories were not used.
 fn damaged_and_absent(recovered: &Recovered) -> (Vec<u64>, Vec<u64>) {
-    let candidates = &recovered.candidates;
+    let candidates = &recovered.report.candidates;
     let is_given = |member: &_| candidates.iter().any(|it| it.member == Some(*member));
-    let (damaged, absent): (Vec<_>, Vec<_>) = recovered.missing().partition(is_given);
+    let (damaged, absent): (Vec<_>, Vec<_>) = recovered.report.missing().partition(is_given);
     let nodes = |members: Vec<MemberId>| members.iter().map(|member| member.node.0).collect();
     (nodes(damaged), nodes(absent))
 }
 
 fn voters(recovered: &Recovered) -> Vec<u64> {
-    let voters = recovered.membership.voters();
+    let voters = recovered.report.membership.voters();
     voters.iter().map(|node| node.0).collect()
 }
 
@@ -212,7 +212,7 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
         );
     }
 
-    if recovered.lost.is_empty() && recovered.unapplied.is_none() {
+    if recovered.lost.is_empty() && recovered.report.unapplied.is_none() {
         writeln!(
             out,
             "acknowledged writes after entry {} may be lost: only the undamaged logs of a majority could rule that out",
@@ -226,7 +226,7 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
 }
 
 pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
-    let candidates = recovered.candidates.iter().map(|candidate| {
+    let candidates = recovered.report.candidates.iter().map(|candidate| {
         let Candidate {
             dir,
             member,
@@ -241,13 +241,13 @@ pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
             "last_index": last.map(|it| it.index.0),
             "last_term": last.map(|it| it.term.0),
             "incomplete_write": has_incomplete_write,
-            "member": member.is_some_and(|it| recovered.membership.contains(it)),
+            "member": member.is_some_and(|it| recovered.report.membership.contains(it)),
         })
     });
-    let unused = recovered.unused.iter();
+    let unused = recovered.report.unused.iter();
     let unused =
         unused.map(|it| json!({ "path": it.path.display().to_string(), "reason": it.why }));
-    let corrected = recovered.corrected.iter();
+    let corrected = recovered.report.corrected.iter();
     let corrected =
         corrected.map(|it| json!({ "file": it.file.display().to_string(), "offset": it.offset }));
 
@@ -259,13 +259,13 @@ pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         "candidates": candidates.collect::<Vec<_>>(),
         "unused": unused.collect::<Vec<_>>(),
         "corrected": corrected.collect::<Vec<_>>(),
-        "snapshot": recovered.snapshot.map(|last| json!({ "index": last.index.0, "term": last.term.0 })),
-        "committed": recovered.commit.0,
-        "uncertain": recovered.uncertain,
+        "snapshot": recovered.report.snapshot.map(|last| json!({ "index": last.index.0, "term": last.term.0 })),
+        "committed": recovered.report.commit.0,
+        "uncertain": recovered.report.uncertain,
         "voters": voters(recovered),
         "missing": absent,
         "damaged": damaged,
-        "unapplied": recovered.unapplied.map(unapplied_json),
+        "unapplied": recovered.report.unapplied.map(unapplied_json),
         "lost_keys": keys(&lost.named),
         "unnamed_lost_keys": (!lost.lacks_users).then_some(lost.unnamed),
         "renumbered_keys": keys(&lost.renumbered),

@@ -4,8 +4,8 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use raft_core::ClusterId;
-use raft_kv_store::backup::BackupWriteError;
 use raft_log::inspect::InspectError;
+use raft_node_machine::backup_file::BackupWriteError;
 use raft_node_protocol::StateKind;
 
 /// Why the recovery failed. The directories are unchanged.
@@ -76,7 +76,8 @@ pub enum RecoverError {
 }
 
 impl RecoverError {
-    pub(super) fn content(what: String, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+    /// Creates a [`Content`](Self::Content) error.
+    pub fn content(what: String, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         let source = source.into();
         Self::Content { what, source }
     }

@@ -1,5 +1,6 @@
 //! Locks the given directories, and finds out what each has and to which cluster it belongs.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Membership, Payload};
@@ -14,11 +15,11 @@ use raft_node_replica::wire::{Metadata, decode_identity, decode_metadata};
 use super::{Candidate, RecoverError, Unused};
 
 /// The directories of one cluster.
-pub(super) struct Directories<F: Files> {
+pub struct Directories<F: Files> {
     pub(super) used: Vec<Directory<F>>,
     unused: Vec<Unused>,
     /// None if no file names it.
-    pub(super) cluster: Option<ClusterId>,
+    pub cluster: Option<ClusterId>,
 }
 
 /// A directory that is locked.
@@ -46,10 +47,12 @@ pub(super) struct LogFacts {
 }
 
 impl<F: Files> Directories<F> {
+    /// Locks and reads directories with this kind of state.
+    ///
     /// # Errors
     /// A node is running, or has another kind of state. The directories belong to several clusters,
     /// or none can be used.
-    pub(super) fn read(files: &F, dirs: &[PathBuf], kind: StateKind) -> Result<Self, RecoverError> {
+    pub fn read(files: &F, dirs: &[PathBuf], kind: StateKind) -> Result<Self, RecoverError> {
         // All are locked before the first one is read, so that no node starts meanwhile.
         let lock = |dir: &PathBuf| Inspection::open_with(files.clone(), dir);
         let locks: Vec<_> = dirs.iter().map(lock).collect();
@@ -102,13 +105,29 @@ impl<F: Files> Directories<F> {
     }
 
     /// All known members of the cluster, also former ones.
-    pub(super) fn members(&self) -> impl Iterator<Item = MemberId> {
+    pub fn members(&self) -> impl Iterator<Item = MemberId> {
         let owners = self.used.iter().filter_map(|it| it.member);
         owners.chain(self.used.iter().flat_map(Directory::known_members))
     }
 
-    pub(super) fn snapshots(&self) -> impl Iterator<Item = &SnapshotCopy<ReadOnly<F>>> {
-        self.used.iter().flat_map(|it| &it.snapshots)
+    /// The last entries of all snapshots, in ascending order.
+    pub fn snapshots(&self) -> Vec<LogId> {
+        let copies = self.used.iter().flat_map(|it| &it.snapshots);
+        let lasts: BTreeSet<LogId> = copies.map(last_of).collect();
+        lasts.into_iter().collect()
+    }
+
+    /// The files of the snapshot at `last`.
+    pub fn snapshot_files(&self, last: LogId) -> impl Iterator<Item = PathBuf> {
+        self.snapshot_copies(last)
+            .into_iter()
+            .map(|copy| copy.path.clone())
+    }
+
+    /// The copies of the snapshot at `last`, for [`SnapshotCopy::combine`].
+    pub fn snapshot_copies(&self, last: LogId) -> Vec<&SnapshotCopy<ReadOnly<F>>> {
+        let all = self.used.iter().flat_map(|it| &it.snapshots);
+        all.filter(|copy| last_of(copy) == last).collect()
     }
 
     pub(super) fn candidates(&self) -> Vec<Candidate> {
@@ -255,6 +274,10 @@ fn member_of<F: Files>(
         node: identity.node,
         incarnation: identity.incarnation,
     }))
+}
+
+fn last_of(copy: &SnapshotCopy<impl Files>) -> LogId {
+    LogId::new(copy.last.index, copy.last.term)
 }
 
 fn head_of<F: Files>(copy: &SnapshotCopy<F>) -> Option<SnapshotHead> {

@@ -18,14 +18,14 @@ use raft_node_replica::route::{Inventories, OwnLog};
 use raft_node_replica::wire::{EntryRun, Inventory};
 
 use super::directories::{Directories, Directory, stored_metadata};
-use super::state::State;
-use super::{Obstacle, RecoverError, Unapplied};
+use super::{Obstacle, RecoverError, Replay, Unapplied};
 
 /// The most bytes of entries that are read at once.
 const READ_BYTES: usize = 1 << 20;
 
-pub(super) struct Log<'a, F: Files> {
-    directories: &'a Directories<F>,
+/// The entries of all directories.
+pub struct Log<'a, F: Files> {
+    pub(super) directories: &'a Directories<F>,
     /// The readable entries of all directories.
     runs: Vec<Run>,
     /// Entries that are known to be committed.
@@ -43,7 +43,8 @@ fn contradicts(one: LogId, other: LogId) -> bool {
 }
 
 impl<'a, F: Files> Log<'a, F> {
-    pub(super) fn new(directories: &'a Directories<F>) -> Self {
+    /// Decides which entries are trusted.
+    pub fn new(directories: &'a Directories<F>) -> Self {
         let used = &directories.used;
         let mut log = Self {
             directories,
@@ -56,8 +57,7 @@ impl<'a, F: Files> Log<'a, F> {
             trusted: Vec::new(),
         };
 
-        let snapshots = directories.snapshots().map(|copy| copy.last);
-        let snapshots: Vec<LogId> = snapshots.map(|it| LogId::new(it.index, it.term)).collect();
+        let snapshots = directories.snapshots();
         let stored = used
             .iter()
             .flat_map(|it| stored_metadata(it.best_remains()));
@@ -147,12 +147,12 @@ impl<'a, F: Files> Log<'a, F> {
 
     /// The last entry of each term among the trusted entries that continue `last` without a gap, in
     /// ascending order.
-    pub(super) fn trusted_after(&self, last: LogId) -> Vec<LogId> {
+    pub fn trusted_after(&self, last: LogId) -> Vec<LogId> {
         self.ends_after(last, &self.trusted)
     }
 
     /// The same for the entries that are known to be committed, up to an index.
-    pub(super) fn committed_after(&self, last: LogId, until: Index) -> Vec<LogId> {
+    pub fn committed_after(&self, last: LogId, until: Index) -> Vec<LogId> {
         let ends = self.ends_after(last, &self.committed).into_iter();
         let cut = |end: LogId| LogId::new(end.index.min(until).0, end.term.0);
         ends.map(cut).collect()
@@ -203,7 +203,7 @@ impl<'a, F: Files> Log<'a, F> {
     }
 
     /// All readable entries of all directories, also those that are not trusted.
-    pub(super) fn all_entries(&self) -> impl Iterator<Item = Entry> {
+    pub fn all_entries(&self) -> impl Iterator<Item = Entry> {
         self.runs.iter().flat_map(move |run| {
             let mut next = run.first;
             let batches = std::iter::from_fn(move || {
@@ -224,7 +224,7 @@ impl<'a, F: Files> Log<'a, F> {
     }
 
     /// What is known to follow a state.
-    pub(super) fn after<M>(&self, state: &State<M>) -> Option<Unapplied> {
+    pub(super) fn after(&self, state: &Replay) -> Option<Unapplied> {
         if state.last >= self.newest {
             return None;
         }

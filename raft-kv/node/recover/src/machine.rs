@@ -1,0 +1,94 @@
+//! Recovers a state machine that needs all of its snapshot.
+
+use std::path::{Path, PathBuf};
+
+use raft_core::LogId;
+use raft_log::{Files, OsFiles, SnapshotCopy};
+use raft_node_machine::backup_file::{EncodedState, Summary};
+use raft_node_machine::wire::read_snapshot_head;
+use raft_node_machine::{AnyMachine, Hosted, SessionSettings, Sessions, StateMachine};
+use raft_node_protocol::wire::Encoded;
+
+use crate::{Directories, Log, Output, Rebuilt, RecoverError, Replay, Report, Unused, apply_entry};
+
+/// The result of [`recover`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Recovered {
+    /// Which files and log entries the state was built from.
+    pub report: Report,
+    /// The new backup.
+    pub backup: Summary,
+}
+
+/// Creates the backup `out` from all that these data directories have. They are locked meanwhile,
+/// and not changed. With `force`, the backup replaces an existing file.
+///
+/// `machine` must not have applied anything. For a [`State`](raft_node_machine::State), it is
+/// `Machine::<T>::default()`. It gets a snapshot only if each block is intact in some directory.
+///
+/// # Errors
+/// See [`RecoverError`].
+pub fn recover<M: StateMachine<Output = Encoded>>(
+    machine: M,
+    dirs: &[PathBuf],
+    out: &Path,
+    force: bool,
+) -> Result<Recovered, RecoverError> {
+    let output = Output::create(dirs, out, force)?;
+    let directories = Directories::read(&OsFiles, dirs, <AnyMachine>::KIND)?;
+
+    let mut machine = Sessions::of_any(machine, SessionSettings::default());
+    let Rebuilt { head, report } = rebuild(&mut machine, &directories)?;
+
+    let backup = output.write::<EncodedState>(&head, machine.backup())?;
+    Ok(Recovered { report, backup })
+}
+
+/// Gives an empty state machine the newest complete snapshot, and the entries after it.
+///
+/// # Errors
+/// [`RecoverError::NothingLeft`] or [`RecoverError::Content`].
+pub fn rebuild(
+    machine: &mut impl StateMachine,
+    directories: &Directories<impl Files>,
+) -> Result<Rebuilt, RecoverError> {
+    let mut replay = restore_newest(machine, directories)?;
+    let log = Log::new(directories);
+    let ends = log.trusted_after(replay.last);
+    replay.run(&log, ends, |entry| {
+        apply_entry(machine, entry).map(|()| true)
+    })?;
+
+    // The log has made up for the other damaged snapshots.
+    let mut needed: Vec<LogId> = directories.snapshots();
+    needed.retain(|last| *last > replay.last);
+    let files = needed
+        .iter()
+        .flat_map(|last| directories.snapshot_files(*last));
+    let unused = files.map(|path| Unused {
+        path,
+        why: "a block is damaged in all of its copies".into(),
+    });
+    replay.finish(&log, unused.collect())
+}
+
+fn restore_newest(
+    machine: &mut impl StateMachine,
+    directories: &Directories<impl Files>,
+) -> Result<Replay, RecoverError> {
+    for last in directories.snapshots().into_iter().rev() {
+        let copies = directories.snapshot_copies(last);
+        // A state machine may take the end of the intact bytes for the end of its state.
+        let Some(snapshot) = SnapshotCopy::combine(&copies).find(|it| it.is_complete) else {
+            continue;
+        };
+
+        let failed = |error| RecoverError::content(format!("the snapshot at {last}"), error);
+        let mut bytes = snapshot.payload.as_slice();
+        let head = read_snapshot_head(&mut bytes).map_err(failed)?;
+        machine.restore(last, &mut bytes).map_err(failed)?;
+        return Ok(Replay::after_snapshot(last, Some(head)));
+    }
+    Ok(Replay::default())
+}

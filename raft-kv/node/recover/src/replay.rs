@@ -1,0 +1,185 @@
+//! Passes the entries after a snapshot to a state, and reports how far that has led.
+
+use raft_core::{Entry, LogId, Payload, Snapshot};
+use raft_log::{Files, FlippedBit};
+use raft_node_machine::StateMachine;
+use raft_node_machine::wire::{self, SnapshotHead};
+
+use crate::{Directories, Log, RecoverError, Report, Unused};
+
+/// The position of a state in the log.
+#[derive(Debug, Default)]
+pub struct Replay {
+    /// The last applied entry.
+    pub last: LogId,
+    /// The flipped bits in files from which something was taken after a correction.
+    pub corrected: Vec<FlippedBit>,
+    /// The last entry of the snapshot that it began with.
+    snapshot: Option<LogId>,
+    /// The cluster and the newest membership. None if that is lost, or nothing is applied.
+    head: Option<SnapshotHead>,
+    /// Whether the next entry depends on something that is lost.
+    pub(crate) is_blocked: bool,
+}
+
+/// The end of a [`Replay`].
+#[derive(Debug)]
+pub struct Rebuilt {
+    /// The head for a backup of the state.
+    pub head: SnapshotHead,
+    /// What the state was built from.
+    pub report: Report,
+}
+
+impl Replay {
+    /// Begins after the snapshot at `last`, whose head may be lost. The default begins at entry 1.
+    #[must_use]
+    pub fn after_snapshot(last: LogId, head: Option<SnapshotHead>) -> Self {
+        Self {
+            last,
+            snapshot: Some(last),
+            head,
+            ..Self::default()
+        }
+    }
+
+    /// Applies the next entries as far as possible. `ends` has the last one of each term. `apply`
+    /// returns false if the effect of an entry depends on something that is lost.
+    ///
+    /// # Errors
+    /// An intact entry cannot be decoded, or an error of `apply`.
+    pub fn run(
+        &mut self,
+        log: &Log<'_, impl Files>,
+        ends: Vec<LogId>,
+        mut apply: impl FnMut(&Entry) -> Result<bool, RecoverError>,
+    ) -> Result<(), RecoverError> {
+        for end in ends {
+            while self.last.index < end.index {
+                let next = LogId {
+                    index: self.last.index.next(),
+                    term: end.term,
+                };
+                let (entries, flipped) = log.read(next)?;
+                // The disk has failed since the entry was found.
+                if entries.is_empty() {
+                    return Ok(());
+                }
+
+                for bit in flipped {
+                    if !self.corrected.contains(bit) {
+                        self.corrected.push(bit.clone());
+                    }
+                }
+                for entry in entries.iter().take_while(|it| it.id.index <= end.index) {
+                    if !apply(entry)? {
+                        self.is_blocked = true;
+                        return Ok(());
+                    }
+                    self.advance(entry);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn advance(&mut self, entry: &Entry) {
+        self.last = entry.id;
+        let Payload::Membership(membership) = &entry.payload else {
+            return;
+        };
+
+        let snapshot = Snapshot {
+            last: entry.id,
+            membership: membership.clone(),
+            membership_at: entry.id,
+        };
+        match &mut self.head {
+            Some(head) => head.snapshot = snapshot,
+            None => self.head = Some(first_head(snapshot)),
+        }
+    }
+
+    /// Ends the replay. `unused` are the snapshots that were needed, and could not be used.
+    ///
+    /// # Errors
+    /// [`RecoverError::NothingLeft`].
+    pub fn finish(
+        self,
+        log: &Log<'_, impl Files>,
+        unused: Vec<Unused>,
+    ) -> Result<Rebuilt, RecoverError> {
+        let directories = log.directories;
+        let Some(head) = self.backup_head(directories) else {
+            return Err(nothing_left(&unused));
+        };
+
+        let commit = log.commit_up_to(self.last);
+        let report = Report {
+            candidates: directories.candidates(),
+            unused: directories.unused().chain(unused).collect(),
+            snapshot: self.snapshot,
+            commit,
+            uncertain: self.last.index.0 - commit.0,
+            membership: head.snapshot.membership.clone(),
+            unapplied: log.after(&self),
+            corrected: self.corrected,
+        };
+        Ok(Rebuilt { head, report })
+    }
+
+    /// The head for a backup of this state. None if nothing is applied, or no membership is known.
+    fn backup_head(&self, directories: &Directories<impl Files>) -> Option<SnapshotHead> {
+        // A restored cluster has its own members, so any membership serves.
+        let substitute = || {
+            let (_, membership) = directories.membership()?;
+            Some(first_head(Snapshot {
+                last: self.last,
+                membership: membership.clone(),
+                membership_at: self.last,
+            }))
+        };
+
+        let mut head = self.head.clone().or_else(substitute)?;
+        head.cluster = directories.cluster.unwrap_or(head.cluster);
+        head.snapshot.last = self.last;
+        (self.last != LogId::ZERO).then_some(head)
+    }
+}
+
+/// Applies an entry to a state machine.
+///
+/// # Errors
+/// [`RecoverError::Content`] if it does not know the command.
+pub fn apply_entry(machine: &mut impl StateMachine, entry: &Entry) -> Result<(), RecoverError> {
+    if let Payload::Command(command) = &entry.payload {
+        let applied = machine.apply(entry.id, command);
+        applied.map_err(|error| RecoverError::content("the log".into(), error))?;
+    } else {
+        // The sessions count every entry, and accept no gap.
+        machine.skip(entry.id);
+    }
+    Ok(())
+}
+
+/// The head of a cluster that has begun with this membership.
+fn first_head(snapshot: Snapshot) -> SnapshotHead {
+    SnapshotHead {
+        cluster: wire::cluster_id(&snapshot.membership),
+        initial_membership: snapshot.membership.clone(),
+        snapshot,
+    }
+}
+
+/// The error if there is no state.
+fn nothing_left(unused: &[Unused]) -> RecoverError {
+    let reasons = unused
+        .iter()
+        .map(|it| format!("{}: {}", it.path.display(), it.why));
+    let mut reasons: Vec<String> = reasons.collect();
+    if reasons.is_empty() {
+        reasons.push("they have no snapshot with its head".into());
+    }
+    reasons.push("entry 1 of the log is compacted or unreadable".into());
+    RecoverError::NothingLeft(reasons.join("; "))
+}

@@ -1,0 +1,12 @@
+//! Creates a backup from the data directories of stopped nodes, after a majority was lost or
+//! damaged. [`restore`](crate::restore) creates a new cluster from it.
+//!
+//! This does not work for databases.
+
+pub use raft_core::{MemberId, Membership};
+pub use raft_log::FlippedBit;
+pub use raft_log::inspect::InspectError;
+pub use raft_node_machine::backup_file::BackupWriteError;
+pub use raft_node_recover::{
+    Candidate, Obstacle, RecoverError, Recovered, Report, Unapplied, Unused, recover,
+};
