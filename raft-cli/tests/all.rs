@@ -8,8 +8,6 @@
 )]
 
 mod common;
-#[path = "../../raft-net-tcp/tests/common/free_ports.rs"]
-mod free_ports;
 
 mod access;
 mod bench;

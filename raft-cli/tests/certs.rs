@@ -9,9 +9,9 @@ use raft_kv::{NodeConfig, Server};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+use xtask_fixtures::free_ports::port;
 
 use crate::common::{Ran, SHORT_TIMEOUT, command, run, words};
-use crate::free_ports::port;
 
 /// A directory in which certificates are created.
 struct Certificates(TempDir);

@@ -9,12 +9,12 @@ use raft_node_machine::Sessions;
 use rustix::process::{Pid, test_kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use xtask_fixtures::free_ports::port;
 use xtask_process::{Process, Signal};
 
 use crate::common::{
     PATIENCE, SHORT_TIMEOUT, World, alone, command, in_parallel, run, wait_until, words,
 };
-use crate::free_ports::port;
 
 /// A running `raft-cli` in its own directory.
 struct Holder {

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use raft_node::{NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
+use xtask_fixtures::free_ports::addresses;
 use xtask_process::Process;
 
 use crate::common::{Ran, command, run, wait_until};
-use crate::free_ports::addresses;
 
 /// The numbers that were added, and how often.
 #[derive(Default, Serialize, Deserialize)]

@@ -1,9 +1,5 @@
 //! `raft-cli` with nodes that replicate SQLite, on their own ports and through `--tunnel`.
 
-#[allow(dead_code, reason = "the tests of raft-sqlite use the rest")]
-#[path = "../../raft-kv/node/sqlite/tests/nodes.rs"]
-mod nodes;
-
 use std::os::fd::AsFd;
 
 use raft_node::{CustomTransport, NodeConfig, Remote, Tunnel};
@@ -11,10 +7,10 @@ use raft_sqlite::Sqlite;
 use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Runtime;
+use xtask_fixtures::free_ports::addresses;
+use xtask_fixtures_sqlite::{configs, numbers, start, start_all, stop};
 
-use self::nodes::{configs, numbers, start, start_all, stop};
 use crate::common::alone;
-use crate::free_ports::addresses;
 
 const SCHEMA: &str = "CREATE TABLE t (n INTEGER, noise DEFAULT (random()))";
 const SELECT: &str = "SELECT noise FROM t ORDER BY n";

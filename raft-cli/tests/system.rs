@@ -7,11 +7,11 @@ use std::process::{Command, Stdio};
 
 use raft_kv::{NodeConfig, Server};
 use raft_kv_store::backup::Backup;
+use xtask_fixtures::free_ports::port;
+use xtask_fixtures::full_pipe::full_pipe;
 use xtask_process::{Process, Signal};
 
-use crate::common::full_pipe::full_pipe;
 use crate::common::{PATIENCE, World, command, run, wait_until};
-use crate::free_ports::port;
 
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]

@@ -4,9 +4,9 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use xtask_fixtures::free_ports::addresses;
 
 use crate::common::{SHORT_TIMEOUT, World, alone, command, in_parallel, run, words};
-use crate::free_ports::addresses;
 
 /// Much longer than the time limit on the command line, and much shorter than RAFT_TIMEOUT.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -19,11 +19,12 @@ use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Dial, Link, Local, ProcessIdentity, Role};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
+use xtask_fixtures::certificates::Authority;
+use xtask_fixtures::free_ports;
 
 use crate::nodes::{PATIENCE, SHORT_TIMEOUT, found, patient, patient_network, soon, until};
-use crate::tls::certificates::Authority;
 use crate::tls::{self, Nodes};
-use crate::{binary, free_ports, http};
+use crate::{binary, http};
 
 pub(crate) fn user(grants: &[(Rights, &str)]) -> User {
     let grant = |(rights, prefix): &(Rights, &str)| KeyGrant {

@@ -11,12 +11,8 @@
 )]
 
 mod binary;
-#[path = "../../raft-net-tcp/tests/common/free_ports.rs"]
-mod free_ports;
 mod nodes;
 mod processes;
-#[path = "../../raft-net-tcp/tests/common/timeouts.rs"]
-mod timeouts;
 
 #[cfg(feature = "tls")]
 mod access;

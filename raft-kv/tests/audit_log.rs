@@ -7,12 +7,12 @@ use std::time::Instant;
 use raft_kv::api::{Admin, KeyRange, Rights};
 use raft_kv::client::Client;
 use serde_json::Value;
+use xtask_fixtures::certificates::Authority;
+use xtask_fixtures::free_ports::port;
 
 use crate::access::{change, user};
 use crate::binary::{Node, PATIENCE, alone, refused_with};
-use crate::free_ports::port;
 use crate::nodes::{patient, until};
-use crate::tls::certificates::Authority;
 
 /// The records in a file, without their times. Waits until the last one contains `end`.
 fn records(file: &Path, end: &str) -> Vec<Value> {

@@ -17,9 +17,10 @@ use raft_log::SnapshotEncoder;
 use raft_node::StateMachine;
 use raft_node_machine::Sessions;
 use raft_node_machine::wire::{self, SnapshotHead};
+use xtask_fixtures::free_ports;
 
+use crate::binary;
 use crate::nodes::{client_of, stop};
-use crate::{binary, free_ports};
 
 fn command(session: u64, sequence: u64, operation: Operation) -> Command {
     Command {

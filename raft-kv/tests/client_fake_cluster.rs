@@ -1,7 +1,5 @@
 //! The client library against a fake cluster, with real sockets and scripted faults.
 
-#[path = "../../raft-net-tcp/tests/common/clock.rs"]
-mod clock;
 mod coordination;
 mod watch;
 
@@ -15,9 +13,9 @@ use raft_node_machine::Sessions;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
+use xtask_fixtures::clock::ignore_stalls;
 
 use crate::nodes::{PATIENCE, patient, soon};
-use clock::ignore_stalls;
 
 /// A timeout that a test waits for. Such a test ignores stalls, or runs alone.
 const HASTY: Duration = Duration::from_millis(300);

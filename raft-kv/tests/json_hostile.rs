@@ -9,13 +9,11 @@
     reason = "a test says so by panicking"
 )]
 
-#[path = "../../raft-net-tcp/tests/common/free_ports.rs"]
-mod free_ports;
-
 use std::io::{Read, Write};
 
 use peak_alloc::PeakAlloc;
 use raft_kv::{Server, ServerConfig};
+use xtask_fixtures::free_ports;
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;

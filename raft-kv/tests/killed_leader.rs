@@ -5,10 +5,10 @@ use std::path::Path;
 
 use raft_kv::api::KeyRange;
 use raft_kv::client::Client;
+use xtask_fixtures::free_ports;
 use xtask_process::Signal;
 
 use crate::binary::{Node, command};
-use crate::free_ports;
 use crate::nodes::{found, patient};
 
 fn start(home: &Path, id: u64, cluster: &BTreeMap<u64, String>) -> Node {

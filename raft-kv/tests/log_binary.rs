@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use crate::binary::{alone, command, refused, run, start};
-use crate::free_ports::port;
 use crate::node_embedded::{self, Counter};
 use crate::nodes::{client_of, configs, stop_node};
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Compact, KeyRange, Operation};
 use serde_json::Value;
+use xtask_fixtures::free_ports::port;
 use xtask_process::Signal;
 
 /// A value in the log, which must never be shown.

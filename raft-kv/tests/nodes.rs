@@ -12,9 +12,9 @@ use raft_kv::{Exit, NodeConfig, Server, ServerConfig};
 use raft_node::NodeControl;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
+use xtask_fixtures::free_ports;
 
-use crate::free_ports;
-pub(crate) use crate::timeouts::{PATIENCE, patient_network};
+pub(crate) use xtask_fixtures::timeouts::{PATIENCE, patient_network};
 
 /// The timeout of a request that must fail. After a stall of two seconds, the client still has time
 /// to learn the reason.

@@ -7,8 +7,8 @@ use raft_kv_store::backup::Backup;
 use raft_node::recovery::recover;
 use raft_node::{Machine, NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
+use xtask_fixtures::free_ports::port;
 
-use crate::free_ports::port;
 use crate::nodes::{PATIENCE, configs, restore_node, soon, stop_node};
 
 #[derive(Default, Serialize, Deserialize)]

@@ -8,10 +8,10 @@ use raft_kv::client::Client;
 use tempfile::TempDir;
 use tokio::task::block_in_place;
 use xtask_cluster::local::Forwarder;
+use xtask_fixtures::free_ports;
 use xtask_process::usage::resident_kib;
 
 use crate::binary::Node;
-use crate::free_ports;
 use crate::http::get;
 use crate::nodes::{found, patient};
 

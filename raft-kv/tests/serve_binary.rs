@@ -11,12 +11,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use xtask_fixtures::free_ports::port;
 use xtask_process::{Process, Signal};
 
 use crate::binary::{
     Node, PATIENCE, alone, command, error_of, finish, refused, refused_with, run, start,
 };
-use crate::free_ports::port;
 use crate::nodes::client_of;
 
 #[test]

@@ -10,8 +10,8 @@ use raft_kv_api::wire::PROTOCOL;
 use raft_net_tcp::{AdmitAll, Listener, Local, ProcessIdentity};
 use raft_node_replica::Fatal;
 use raft_node_replica::bootstrap::BootstrapError;
+use xtask_fixtures::free_ports::{addresses, port};
 
-use crate::free_ports::{addresses, port};
 use crate::nodes::{
     Nodes, client_of, is_well, patient, patient_network, refusal, soon, stop, until,
 };

@@ -4,11 +4,11 @@
 use std::io::{BufRead, BufReader, PipeWriter, Write};
 use std::net::{TcpListener, TcpStream};
 
+use xtask_fixtures::free_ports::port;
+use xtask_fixtures::full_pipe::full_pipe;
 use xtask_process::Signal;
 
-use crate::binary::full_pipe::full_pipe;
 use crate::binary::{Node, alone, command};
-use crate::free_ports::port;
 use crate::nodes::client_of;
 
 fn start(arguments: &[String], stderr: PipeWriter) -> Node {

@@ -8,9 +8,9 @@ use raft_core::{Incarnation, NodeId};
 use raft_log::{Log, Options};
 use raft_node_protocol::StateKind;
 use raft_node_replica::wire::{DirectoryIdentity, encode_identity};
+use xtask_fixtures::free_ports::port;
 
 use crate::binary::{alone, refused, refused_with, run};
-use crate::free_ports::port;
 use crate::node_embedded::{self, Counter};
 use crate::nodes::{configs, restore_node, stop_node};
 

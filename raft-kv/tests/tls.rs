@@ -17,16 +17,14 @@ use raft_net_tcp::{CloseReason, Dial, Link, Local, ProcessIdentity, Refusal, Rol
 use tempfile::TempDir;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
+use xtask_fixtures::certificates::{Authority, replace};
+use xtask_fixtures::free_ports;
 
+use crate::binary;
 use crate::nodes::{
     SHORT_TIMEOUT, config, is_well, patient, patient_network, refusal, soon, steady, stop, until,
 };
-use crate::{binary, free_ports};
-use certificates::{Authority, replace};
 use xtask_process::{Process, Signal};
-
-#[path = "../../raft-net-tcp/tests/common/certificates.rs"]
-pub(crate) mod certificates;
 
 /// Three nodes in this process, each with its own certificate.
 pub(crate) struct Nodes {

@@ -11,8 +11,8 @@ use raft_net_tcp::Role;
 use raft_node_machine::wire::cluster_id;
 use raft_node_replica::bootstrap::{Bootstrap, Formed, Verdict};
 use tokio::net::TcpStream;
+use xtask_fixtures::free_ports::port;
 
-use crate::free_ports::port;
 use crate::nodes::{Nodes, client_of, found, soon, stop, until};
 use crate::serve_cluster::new_node_2;
 

@@ -5,12 +5,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::common::{
-    dial_node, free_ports, ignore_stalls, listen_on, patient_network, soon, spawn_peer, status,
+    dial_node, ignore_stalls, listen_on, patient_network, soon, spawn_peer, status,
 };
 use raft_net_tcp::{AdmitAll, Role};
 use tokio::io::AsyncReadExt;
 use tokio::time::Instant;
 use tracing_subscriber::fmt::MakeWriter;
+use xtask_fixtures::free_ports;
 
 /// Collects the log output.
 #[derive(Clone, Default)]

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{
-    address, dial_node, free_ports, ignore_stalls, listen, listen_on, local, patient_network, soon,
-    spawn_peer, status,
+    address, dial_node, ignore_stalls, listen, listen_on, local, patient_network, soon, spawn_peer,
+    status,
 };
 use raft_net_tcp::{
     AdmitAll, CloseReason, ConnectError, Dial, Link, NetworkConfig, Peer, PeerError, PeerStatus,
     Plain, Refusal, Role, Secured, Security, SendError, Socket, Transport,
 };
 use tokio::sync::Notify;
+use xtask_fixtures::free_ports;
 
 fn spawn(address: impl ToString, node: u64) -> Peer {
     spawn_peer(address, dial_node(Role::Peer, node))

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use raft_node::NodeConfig;
 use tokio::time::{sleep, timeout};
-
-use crate::free_ports;
+use xtask_fixtures::free_ports;
 
 /// Only a test that hangs takes this long, also on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);

@@ -17,8 +17,8 @@ use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
+use xtask_fixtures::free_ports::addresses;
 
-use crate::free_ports::addresses;
 use crate::nodes::{PATIENCE, found, soon};
 
 const SECRET: &str = "secret";

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use xtask_cluster::local::Forwarder;
+use xtask_fixtures::free_ports::{addresses, port};
 
-use crate::free_ports::{addresses, port};
 use crate::nodes::{PATIENCE, SHORT_TIMEOUT, configs, found, soon};
 
 /// The first version of a program, and the second one, which can also transfer.

@@ -11,10 +11,8 @@
 
 use std::io;
 
-mod damage;
 mod machine;
 
-use damage::{apply, damage};
 use machine::clients::settings;
 use machine::{Machine, command, put, put_if, write};
 use peak_alloc::PeakAlloc;
@@ -23,6 +21,7 @@ use raft_core::{Index, LogId};
 use raft_kv_api::*;
 use raft_kv_store::{self as store, Settings};
 use raft_node_machine::StateMachine;
+use xtask_fixtures::wire::damage::{apply, damage};
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;

@@ -1,8 +1,6 @@
 //! Runs the `raft-kv` program, to its end or as a node.
 #![allow(dead_code, reason = "not every test file needs all of it")]
 
-pub(crate) mod full_pipe;
-
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};

@@ -10,12 +10,13 @@ use raft_kv::backup::REVISION_JUMP;
 use raft_kv::client::Client;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
+use xtask_fixtures::free_ports;
 
 use super::client::{Etcd, b64, number};
 use super::traps::alone;
 use crate::binary::{command, finish, refused, run};
+use crate::http;
 use crate::nodes::{Nodes, restore_node, until};
-use crate::{free_ports, http};
 
 fn error(etcd: &Etcd, path: &str, body: Value) -> String {
     let (_, answer) = etcd.post(path, &body.to_string());

@@ -9,9 +9,9 @@ use std::sync::LazyLock;
 use raft_kv::api::NodeStatus;
 use raft_kv::client::Client;
 use tempfile::TempDir;
+use xtask_fixtures::free_ports;
 
 use crate::binary::{Node, command};
-use crate::free_ports;
 use crate::http::get;
 use crate::nodes::{found, patient, until};
 

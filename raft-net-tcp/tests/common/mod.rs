@@ -1,11 +1,5 @@
 //! Helpers for tests with real sockets.
 
-#[cfg(feature = "tls")]
-pub(crate) mod certificates;
-mod clock;
-pub(crate) mod free_ports;
-mod timeouts;
-
 use std::future::Future;
 
 use raft_net_tcp::{
@@ -15,8 +9,8 @@ use raft_net_tcp::{
 use tokio::io::AsyncRead;
 use tokio::time::timeout;
 
-pub(crate) use clock::ignore_stalls;
-pub(crate) use timeouts::{PATIENCE, patient_network};
+pub(crate) use xtask_fixtures::clock::ignore_stalls;
+pub(crate) use xtask_fixtures::timeouts::{PATIENCE, patient_network};
 
 pub(crate) async fn soon<T>(what: impl Future<Output = T>) -> T {
     timeout(PATIENCE, what).await.expect("it took too long")

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 34] = [
+const LAYERS: [(&str, &[&str]); 36] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -79,6 +79,8 @@ const LAYERS: [(&str, &[&str]); 34] = [
         ],
     ),
     ("xtask-testing", &[]),
+    ("xtask-fixtures", &["raft-core", "raft-node-protocol"]),
+    ("xtask-fixtures-sqlite", &["raft-sqlite", "xtask-fixtures"]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
     ("xtask", &["xtask-cluster"]),
@@ -125,7 +127,10 @@ fn below(name: &str) -> BTreeSet<&'static str> {
 /// Whether the tests of a package may use a package that is not below it.
 fn tests_may_use(name: &str, on: &str) -> bool {
     match on {
-        "raft-log-sim" | "xtask-cluster" | "xtask-process" | "xtask-testing" => true,
+        "raft-log-sim" | "xtask-cluster" | "xtask-fixtures" | "xtask-process" | "xtask-testing" => {
+            true
+        }
+        "xtask-fixtures-sqlite" => ["raft-sqlite", "raft-cli"].contains(&name),
         // Clients need a server, and the programs are tried with other state machines too.
         "raft-kv" | "raft-sqlite" => name == "raft-cli",
         "raft-core" | "raft-kv-store" | "raft-node-machine" => name == "raft-kv-client",

@@ -1,7 +1,7 @@
 //! The encodings of this crate.
 
-#[path = "../../../node/protocol/tests/wire/checks/mod.rs"]
-mod checks;
 mod other_protocol;
 mod roundtrip;
 mod samples;
+
+xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());

@@ -3,8 +3,7 @@
 use raft_kv_api::wire::{DecodeError, encode_request};
 use raft_kv_api::{Admin, Kv, KvError, KvRequest, Operation, Protocol, Put};
 use raft_node_protocol::{Command, Custom, Opaque, Request, unreadable_request, wire};
-
-use super::checks::join;
+use xtask_fixtures::wire::join;
 
 fn received<From: Protocol, To: Protocol>(
     request: &Request<From>,

@@ -6,10 +6,6 @@
     reason = "a test may fail so"
 )]
 
-#[path = "../../../../raft-net-tcp/tests/common/free_ports.rs"]
-mod free_ports;
-mod nodes;
-
 mod cluster;
 mod hostile;
 mod migrations;

@@ -2,8 +2,7 @@
 
 use raft_sqlite::Sqlite;
 use tokio::task::JoinSet;
-
-use crate::nodes::{configs, numbers, start, start_all, stop};
+use xtask_fixtures_sqlite::{configs, numbers, start, start_all, stop};
 
 const SCHEMA: &str = "
     CREATE TABLE events (

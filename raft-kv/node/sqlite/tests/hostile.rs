@@ -1,8 +1,7 @@
 //! SQL that would differ between nodes, leave the database, or never end.
 
 use raft_sqlite::Error;
-
-use crate::nodes::{configs, numbers, single, start, stop};
+use xtask_fixtures_sqlite::{configs, numbers, single, start, stop};
 
 const SCHEMA: &str = "
     CREATE TABLE t (x);

@@ -1,8 +1,7 @@
 //! Changes of the schema.
 
 use raft_sqlite::{Constraint, Error};
-
-use crate::nodes::{configs, numbers, single, start_all};
+use xtask_fixtures_sqlite::{configs, numbers, single, start_all};
 
 const FIRST: &str = "
     CREATE TABLE users (id INTEGER PRIMARY KEY);

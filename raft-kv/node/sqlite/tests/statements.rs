@@ -2,8 +2,7 @@
 
 use raft_sqlite::rusqlite::types::Value;
 use raft_sqlite::{Constraint, Error, Statement};
-
-use crate::nodes::{numbers, single};
+use xtask_fixtures_sqlite::{numbers, single};
 
 const BANK: &str = "
     CREATE TABLE accounts (

@@ -8,10 +8,10 @@ use raft_node::NodeConfig;
 use raft_node::database::{Fault, ReadError};
 use raft_node_client::{Client, Options};
 use raft_node_protocol::Opaque;
+use xtask_fixtures::free_ports::port;
 
 use super::cluster::Cluster;
 use super::faulty::{Apply, BULK_BYTES, error_of};
-use crate::free_ports::port;
 use crate::nodes::{PATIENCE, found};
 
 #[tokio::test]

@@ -7,8 +7,10 @@ mod coordination;
 use bytes::Bytes;
 use raft_kv_api::wire::{DecodeError, KEY_VALUES_MAX};
 use raft_kv_api::*;
+use xtask_fixtures::wire::{Encoding, join};
 
-use super::checks::{Crafted, Sample, join};
+type Sample = xtask_fixtures::wire::Sample<Value>;
+type Crafted = xtask_fixtures::wire::Crafted<Value>;
 
 /// A value that can be encoded.
 #[derive(Clone, PartialEq, Debug)]
@@ -18,8 +20,8 @@ pub(crate) enum Value {
     Response(Response),
 }
 
-impl Value {
-    pub(crate) fn encode(&self) -> Vec<Bytes> {
+impl Encoding for Value {
+    fn encode(&self) -> Vec<Bytes> {
         match self {
             Self::Command(command) => vec![wire::encode_command(command)],
             Self::Request(request) => wire::encode_request(request),
@@ -27,8 +29,7 @@ impl Value {
         }
     }
 
-    /// Decodes the bytes as the type of this value.
-    pub(crate) fn decode_alike(&self, bytes: Bytes) -> Result<Self, DecodeError> {
+    fn decode_alike(&self, bytes: Bytes) -> Result<Self, DecodeError> {
         Ok(match self {
             Self::Command(_) => Self::Command(wire::decode_command(bytes)?),
             Self::Request(_) => Self::Request(wire::decode_request(bytes)?),
@@ -36,9 +37,7 @@ impl Value {
         })
     }
 
-    /// The length of the last field, if it contains all remaining bytes. Then only the length and
-    /// the checksum of the frame reveal a missing or additional byte.
-    pub(crate) fn open_tail(&self) -> Option<usize> {
+    fn open_tail(&self) -> Option<usize> {
         None
     }
 }

@@ -1,7 +1,6 @@
 //! The encodings of this crate.
 
-#[path = "../../../protocol/tests/wire/checks/mod.rs"]
-mod checks;
 mod roundtrip;
 mod samples;
-mod strategies;
+
+xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());

@@ -7,8 +7,10 @@ use raft_core::{
 };
 use raft_node_machine::wire::{self, RestoredStateHead, SnapshotFile, SnapshotHead};
 use raft_node_protocol::wire::DecodeError;
+use xtask_fixtures::wire::Encoding;
 
-use super::checks::{Crafted, Sample};
+type Sample = xtask_fixtures::wire::Sample<Value>;
+type Crafted = xtask_fixtures::wire::Crafted<Value>;
 
 /// A value that can be encoded.
 #[derive(Clone, PartialEq, Debug)]
@@ -18,8 +20,8 @@ pub(crate) enum Value {
     RestoredStateHead(RestoredStateHead),
 }
 
-impl Value {
-    pub(crate) fn encode(&self) -> Vec<Bytes> {
+impl Encoding for Value {
+    fn encode(&self) -> Vec<Bytes> {
         match self {
             Self::Membership(payload) => vec![wire::encode_payload(payload).1],
             Self::SnapshotHead(head) => vec![wire::encode_snapshot_head(head)],
@@ -27,8 +29,7 @@ impl Value {
         }
     }
 
-    /// Decodes the bytes as the type of this value.
-    pub(crate) fn decode_alike(&self, bytes: Bytes) -> Result<Self, DecodeError> {
+    fn decode_alike(&self, bytes: Bytes) -> Result<Self, DecodeError> {
         Ok(match self {
             Self::Membership(_) => Self::Membership(wire::decode_payload(2, bytes)?),
             Self::SnapshotHead(_) => {
@@ -40,9 +41,7 @@ impl Value {
         })
     }
 
-    /// The length of the last field, if it contains all remaining bytes. Then only the length and
-    /// the checksum of the frame reveal a missing or additional byte.
-    pub(crate) fn open_tail(&self) -> Option<usize> {
+    fn open_tail(&self) -> Option<usize> {
         None
     }
 }

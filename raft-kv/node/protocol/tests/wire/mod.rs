@@ -1,5 +1,6 @@
 //! The encodings of this crate.
 
-mod checks;
 mod roundtrip;
 mod samples;
+
+xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());

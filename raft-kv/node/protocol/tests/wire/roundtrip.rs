@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft_node_protocol::*;
-
-use super::checks::join;
+use xtask_fixtures::wire::join;
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]

@@ -1,9 +1,7 @@
 //! The encodings of this crate.
 
-#[path = "../../../protocol/tests/wire/checks/mod.rs"]
-mod checks;
 mod roundtrip;
 mod samples;
-#[path = "../../../machine/tests/wire/strategies.rs"]
-mod strategies;
 mod transfers;
+
+xtask_fixtures::encoding_tests!(samples::samples(), samples::crafted());

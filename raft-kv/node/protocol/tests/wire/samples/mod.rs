@@ -5,8 +5,10 @@ mod clients;
 use bytes::Bytes;
 use raft_node_protocol::wire::DecodeError;
 use raft_node_protocol::*;
+use xtask_fixtures::wire::{Encoding, join};
 
-use super::checks::{Crafted, Sample, join};
+type Sample = xtask_fixtures::wire::Sample<Value>;
+type Crafted = xtask_fixtures::wire::Crafted<Value>;
 
 /// A value that can be encoded.
 #[derive(Clone, PartialEq, Debug)]
@@ -16,8 +18,8 @@ pub(crate) enum Value {
     Response(Response<Opaque>),
 }
 
-impl Value {
-    pub(crate) fn encode(&self) -> Vec<Bytes> {
+impl Encoding for Value {
+    fn encode(&self) -> Vec<Bytes> {
         match self {
             Self::Command(command) => vec![wire::encode_command(command)],
             Self::Request(request) => wire::encode_request(request),
@@ -25,8 +27,7 @@ impl Value {
         }
     }
 
-    /// Decodes the bytes as the type of this value.
-    pub(crate) fn decode_alike(&self, bytes: Bytes) -> Result<Self, DecodeError> {
+    fn decode_alike(&self, bytes: Bytes) -> Result<Self, DecodeError> {
         Ok(match self {
             Self::Command(_) => Self::Command(wire::decode_command(bytes)?),
             Self::Request(_) => Self::Request(wire::decode_request(bytes)?),
@@ -34,9 +35,7 @@ impl Value {
         })
     }
 
-    /// The length of the last field, if it contains all remaining bytes. Then only the length and
-    /// the checksum of the frame reveal a missing or additional byte.
-    pub(crate) fn open_tail(&self) -> Option<usize> {
+    fn open_tail(&self) -> Option<usize> {
         match self {
             Self::Request(Request::Write(command)) => {
                 Some(command.operation.as_ref()?.command.len())

@@ -15,8 +15,10 @@ use raft_node_replica::wire::{
     self, BlockId, BootstrapMessage, DirectoryIdentity, FetchMessage, FetchRequest, FetchRequestId,
     FetchResponse, Formed, Hello, Metadata, SnapshotMessage, SnapshotProgress,
 };
+use xtask_fixtures::wire::{Encoding, join};
 
-use super::checks::{Crafted, Sample, join};
+type Sample = xtask_fixtures::wire::Sample<Value>;
+type Crafted = xtask_fixtures::wire::Crafted<Value>;
 
 /// A value that can be encoded.
 #[derive(Clone, PartialEq, Debug)]
@@ -30,8 +32,8 @@ pub(crate) enum Value {
     Ping(wire::PingMessage),
 }
 
-impl Value {
-    pub(crate) fn encode(&self) -> Vec<Bytes> {
+impl Encoding for Value {
+    fn encode(&self) -> Vec<Bytes> {
         match self {
             Self::Envelope(envelope) => wire::encode_envelope(envelope),
             Self::Bootstrap(message) => vec![wire::encode_bootstrap(message)],
@@ -43,8 +45,7 @@ impl Value {
         }
     }
 
-    /// Decodes the bytes as the type of this value.
-    pub(crate) fn decode_alike(&self, bytes: Bytes) -> Result<Self, DecodeError> {
+    fn decode_alike(&self, bytes: Bytes) -> Result<Self, DecodeError> {
         Ok(match self {
             Self::Envelope(_) => Self::Envelope(wire::decode_envelope(bytes)?),
             Self::Bootstrap(_) => Self::Bootstrap(wire::decode_bootstrap(bytes)?),
@@ -56,9 +57,7 @@ impl Value {
         })
     }
 
-    /// The length of the last field, if it contains all remaining bytes. Then only the length and
-    /// the checksum of the frame reveal a missing or additional byte.
-    pub(crate) fn open_tail(&self) -> Option<usize> {
+    fn open_tail(&self) -> Option<usize> {
         None
     }
 }
