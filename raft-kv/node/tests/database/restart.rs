@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raft_node::{Replicated, State};
+use raft_node::{DirectoryError, Replicated, StartError, State, StateKind};
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{Cluster, Handle};
@@ -173,8 +173,12 @@ async fn the_snapshot_of_a_state_in_memory_is_refused_and_kept() {
     node.stop();
     node.ended().await;
 
-    let refused = cluster.try_start::<1>(0).await.unwrap_err().to_string();
-    assert!(refused.contains("in memory"), "{refused}");
+    let refused = cluster.try_start::<1>(0).await.unwrap_err();
+    let StartError::Directory(DirectoryError::OtherKind { stored, given, .. }) = refused else {
+        panic!("{refused}");
+    };
+    assert_eq!((stored, given), (StateKind::Machine, StateKind::Database));
+
     let node = start().await.unwrap();
     assert_eq!(node.read(|state| state.0).await, Ok(count));
 }

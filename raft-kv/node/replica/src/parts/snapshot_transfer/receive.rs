@@ -439,7 +439,7 @@ mod tests {
         assert!(out.is_empty() && receiver.waits_for_state());
 
         receiver.on_state(StateOfSnapshot::Present, &local, &mut out);
-        assert_eq!(summary(&mut out), [format!("Finish({}, 1)", file(9).last)]);
+        assert_eq!(summary(&mut out), ["Finish"]);
     }
 
     #[test]
