@@ -63,13 +63,13 @@ groups:
           summary: "the disk of {{ $labels.instance }} is almost full"
           description: "A node whose disk is full takes no writes. Make room on the disk; nothing in the data directory may be deleted."
 
-      - alert: RaftKvCertificateEnds
+      - alert: RaftKvCertificateExpires
         # Without TLS, the metric is 0.
-        expr: (raft_kv_certificate_ends_seconds{job="etcd-raft-kv"} > 0) - time() < 30 * 86400
+        expr: (raft_kv_certificate_expiry_seconds{job="etcd-raft-kv"} > 0) - time() < 30 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "the certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Then no other node and no client can connect to it. Renew it with `raft-cli certs node`."
 
       - alert: RaftKvCertificatesFailed

@@ -161,7 +161,7 @@ fn show_knows_when_certificates_end() {
     let certificates = Certificates::new();
     let ran = certificates.run(&["client", "web", "--days", "31"]);
     assert!(
-        ran.out.starts_with("FILE               FOR       ENDS"),
+        ran.out.starts_with("FILE               FOR       EXPIRES"),
         "{}",
         ran.out
     );
@@ -170,7 +170,7 @@ fn show_knows_when_certificates_end() {
     certificates.ok(&["client", "admin", "--days", "30"]);
     let ran = certificates.run(&["show"]);
     ran.exits(10)
-        .says_first("error: certs/admin/tls.crt ends in 30 days\n");
+        .says_first("error: certs/admin/tls.crt expires in 30 days\n");
 
     // Certificates of other programs, with both forms of a time.
     for (name, days) in [("short", 1), ("long", 20_000)] {
@@ -190,13 +190,13 @@ fn show_knows_when_certificates_end() {
     assert_eq!(cells("for"), owners);
     // A certificate does not outlive its CA.
     assert_eq!(cells("days"), ["3650", "30", "3650", "31", "1", "20000"]);
-    for (file, ends) in cells("file").iter().zip(cells("ends")) {
+    for (file, expiry) in cells("file").iter().zip(cells("expires")) {
         let (_, text) = certificates.openssl(&format!(
             "x509 -noout -enddate -dateopt iso_8601 -in {file}"
         ));
         assert_eq!(
             text.trim(),
-            format!("notAfter={}", ends.replace('T', " ")),
+            format!("notAfter={}", expiry.replace('T', " ")),
             "{file}"
         );
     }

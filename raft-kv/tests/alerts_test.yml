@@ -15,8 +15,8 @@ tests:
       - {series: 'raft_kv_peer_round_trip_seconds_bucket{job="etcd-raft-kv", instance="a", To="2", le="+Inf"}', values: '0+100x120'}
       - {series: 'raft_kv_disk_bytes{job="etcd-raft-kv", instance="a"}', values: '9000000000x120'}
       - {series: 'raft_kv_disk_limit_bytes{job="etcd-raft-kv", instance="a"}', values: '10000000000x120'}
-      - {series: 'raft_kv_certificate_ends_seconds{job="etcd-raft-kv", instance="a"}', values: '2700000x120'}
-      - {series: 'raft_kv_certificate_ends_seconds{job="etcd-raft-kv", instance="b"}', values: '0x120'}
+      - {series: 'raft_kv_certificate_expiry_seconds{job="etcd-raft-kv", instance="a"}', values: '2700000x120'}
+      - {series: 'raft_kv_certificate_expiry_seconds{job="etcd-raft-kv", instance="b"}', values: '0x120'}
       - {series: 'raft_kv_certificates_failed{job="etcd-raft-kv", instance="a"}', values: '0x120'}
       - {series: 'raft_kv_state_bytes{job="etcd-raft-kv", instance="a"}', values: '79x120'}
       - {series: 'raft_kv_state_limit_bytes{job="etcd-raft-kv", instance="a"}', values: '100x120'}
@@ -38,7 +38,7 @@ tests:
       - {eval_time: 100m, alertname: RaftKvSlowMember}
       - {eval_time: 100m, alertname: RaftKvSlowNetwork}
       - {eval_time: 100m, alertname: RaftKvDiskFullSoon}
-      - {eval_time: 100m, alertname: RaftKvCertificateEnds}
+      - {eval_time: 100m, alertname: RaftKvCertificateExpires}
       - {eval_time: 100m, alertname: RaftKvCertificatesFailed}
       - {eval_time: 100m, alertname: RaftKvStateFullSoon}
       - {eval_time: 100m, alertname: RaftKvStateFull}
@@ -72,7 +72,7 @@ tests:
       # Little room on a small disk.
       - {series: 'raft_kv_disk_bytes{job="etcd-raft-kv", instance="b"}', values: '300000000x3000'}
       - {series: 'raft_kv_disk_limit_bytes{job="etcd-raft-kv", instance="b"}', values: '400000000x3000'}
-      - {series: 'raft_kv_certificate_ends_seconds{job="etcd-raft-kv", instance="a"}', values: '2592000x3000'}
+      - {series: 'raft_kv_certificate_expiry_seconds{job="etcd-raft-kv", instance="a"}', values: '2592000x3000'}
       - {series: 'raft_kv_certificates_failed{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       - {series: 'raft_kv_state_bytes{job="etcd-raft-kv", instance="a"}', values: '100x3000'}
       - {series: 'raft_kv_state_limit_bytes{job="etcd-raft-kv", instance="a"}', values: '100x3000'}
@@ -101,7 +101,7 @@ tests:
           - {labels: '{alertname="RaftKvDamageNotRepaired"}', value: 1}
           - {labels: '{alertname="RaftKvDiskHangs"}', value: 1}
           - {labels: '{alertname="RaftKvTaskFailing"}', value: 3}
-          - {labels: '{alertname="RaftKvCertificateEnds"}', value: 1}
+          - {labels: '{alertname="RaftKvCertificateExpires"}', value: 1}
           - {labels: '{alertname="RaftKvCertificatesFailed"}', value: 1}
           - {labels: '{alertname="RaftKvStateFullSoon"}', value: 1}
           - {labels: '{alertname="RaftKvStateFull"}', value: 1}

@@ -26,7 +26,7 @@ async fn a_leader_whose_certificate_has_ended_is_replaced() {
     // This client has no connection yet.
     nodes.client(Some(user)).put("a", "2").await.unwrap();
     let status = client.status(&nodes.cluster[&old]).await.unwrap();
-    let why = "clients cannot connect to this node: the certificate has ended";
+    let why = "clients cannot connect to this node: the certificate has expired";
     assert!(status.error.contains(why), "{}", status.error);
 
     nodes.ca.lifetime = None;

@@ -496,7 +496,7 @@ async fn a_peer_connects_again_after_a_ca_was_removed() {
     soon(again.join_next()).await;
 }
 
-/// A wrong clock looks like a certificate that has ended, or that is not valid yet.
+/// A wrong clock looks like a certificate that has expired, or that is not valid yet.
 #[test]
 fn a_certificate_is_refused_outside_of_its_time() {
     let home = home();
@@ -506,7 +506,7 @@ fn a_certificate_is_refused_outside_of_its_time() {
     let now = SystemTime::now();
     assert_eq!(tls.refusal(now), None);
     let late = tls.refusal(now + Duration::from_secs(7200)).unwrap();
-    assert!(late.contains("the certificate has ended"), "{late}");
+    assert!(late.contains("the certificate has expired"), "{late}");
     let early = tls.refusal(SystemTime::UNIX_EPOCH).unwrap();
     assert!(
         early.contains("the certificate is not valid yet"),

@@ -22,7 +22,7 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 ///
 /// Check that there is a leader, that a majority of voters answers it, that a read succeeds, and
 /// that no full disk prevents writes. All members must have the same data, and no node's
-/// certificate may end within 7 days. Exit with status 10 if not.
+/// certificate may expire within 7 days. Exit with status 10 if not.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -40,7 +40,7 @@ pub(crate) struct HealthArgs {
 /// The result of one check.
 struct Report {
     health: Health,
-    /// Problems of single members that make the cluster unhealthy: certificates that end within a
+    /// Problems of single members that make the cluster unhealthy: certificates that expire within a
     /// week, different data and, with `--all`, all other problems.
     problems: Vec<String>,
     /// Without `--all`: problems of single members of a cluster that works.
@@ -108,7 +108,7 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
         warnings.extend(overview.disk_faults());
     }
 
-    let mut problems: Vec<String> = overview.ending_certificates().collect();
+    let mut problems: Vec<String> = overview.expiring_certificates().collect();
     problems.extend(overview.different_data());
     if let Some(committed) = committed {
         // Stays the same in later checks, because new entries would move the goal.

@@ -28,7 +28,7 @@ const NARROW_COLUMNS: [&str; 6] = ["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "
 ///
 /// With --wide, VERSION is the member's release. CLUSTER VERSION is the version of commands and
 /// snapshots that is in force: `1 (supports 2)` on every member means that the leader is about to
-/// switch to version 2. CERTIFICATE is the time until the member's certificate ends.
+/// switch to version 2. CERTIFICATE is the time until the member's certificate expires.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  raft-cli status --watch")]
 pub(crate) struct StatusArgs {

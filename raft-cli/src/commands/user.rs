@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use clap::{Args, Subcommand};
 use raft_kv_api::access::check_name;
-use raft_kv_api::{Access, AccessToken, KeyGrant, User, bytes_text, ends_in};
+use raft_kv_api::{Access, AccessToken, KeyGrant, User, bytes_text, expires_in};
 use raft_kv_client::access::{ADMIN, ROOT, Token};
 use serde_json::{Value, json};
 
@@ -306,7 +306,7 @@ fn tokens(user: &User, now: u64) -> String {
     match valid.iter().flatten().min() {
         Some(end) => {
             let days = (end - now).div_ceil(DAY_SECONDS);
-            format!("{}, {}", valid.len(), ends_in(days))
+            format!("{}, {}", valid.len(), expires_in(days))
         }
         None => valid.len().to_string(),
     }

@@ -47,8 +47,8 @@ pub use raft_node_protocol::{
     Activity, Admin, AdminReply, Alarm, AlarmKind, BackupChunk, CERTIFICATES_UNUSED, DISK_HANGS,
     DISK_IS_FULL, DamagedFile, FILE_DAMAGED, FileCheck, FileKind, Freshness, Header, LeaderHint,
     MemberAddresses, MemberStatus, NodeStatus, PAUSE_MS_MAX, Protocol, QuotaUse, Readability,
-    SessionId, SessionReply, TASK_FAILED, bytes_text, counted, days_until, ends_in, escape,
-    escape_json, host_of, release, state_percent,
+    SessionId, SessionReply, TASK_FAILED, bytes_text, counted, days_until, escape, escape_json,
+    expires_in, host_of, release, state_percent,
 };
 pub use range_set::RangeSet;
 pub use status::KvStatus;

@@ -1,7 +1,7 @@
 //! Reads what a certificate says.
 //!
 //! rustls decides whether a certificate is valid. This reader only tells people whose certificate
-//! it is and when it ends, because no public function of rustls does.
+//! it is and when it expires, because no public function of rustls does.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,7 +12,7 @@ use rustls::pki_types::pem::PemObject;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateInfo {
     /// The end of its validity, as Unix time in seconds.
-    pub ends: u64,
+    pub expiry: u64,
     /// Its DNS names and IP addresses, in their order.
     pub names: Vec<String>,
     /// Whether it may sign other certificates.
@@ -50,7 +50,7 @@ impl CertificateInfo {
         let (kind, end) = validity.next()?;
 
         let mut info = Self {
-            ends: unix_time(kind, end)?,
+            expiry: unix_time(kind, end)?,
             names: Vec::new(),
             is_ca: false,
             subject: fields.read(SEQUENCE)?.to_vec(),
@@ -262,7 +262,7 @@ mod tests {
         let info = CertificateInfo::from_der(&der).unwrap();
         let names = ["2.node.raft-kv.internal", "localhost", "10.0.0.1", "::1"];
         assert_eq!(info.names, names);
-        assert_eq!(info.ends, 2_558_995_200);
+        assert_eq!(info.expiry, 2_558_995_200);
         assert!(info.is_ca);
         assert_eq!(info.subject, info.issuer);
         for length in 0..der.len() {

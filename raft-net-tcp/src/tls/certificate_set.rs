@@ -130,7 +130,7 @@ impl CertificateSet {
 impl CertificateSet {
     /// The earliest expiry of the certificates that this side presents and of their CA, as Unix
     /// time in seconds.
-    pub(super) fn ends(&self) -> Option<u64> {
+    pub(super) fn expiry(&self) -> Option<u64> {
         let read = |der: &CertificateDer<'_>| CertificateInfo::from_der(der);
         let chain = self.own.iter().flat_map(|own| &own.chain);
         let mut chain: Vec<CertificateInfo> = chain.filter_map(read).collect();
@@ -141,7 +141,7 @@ impl CertificateSet {
         let authorities: Vec<_> = authorities.collect();
         chain.extend(authorities);
 
-        chain.iter().map(|certificate| certificate.ends).min()
+        chain.iter().map(|certificate| certificate.expiry).min()
     }
 }
 

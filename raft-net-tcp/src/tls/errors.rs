@@ -65,7 +65,7 @@ fn explain_certificate(error: &CertificateError) -> String {
             "no CA in ca.crt has signed the certificate of the other side".into()
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "the certificate of the other side has ended; create a new one, or check the clocks"
+            "the certificate of the other side has expired; create a new one, or check the clocks"
                 .into()
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {

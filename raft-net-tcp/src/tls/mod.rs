@@ -149,8 +149,8 @@ impl Tls {
 
     /// When the certificate of this side expires, or its CA if that is earlier, as Unix time in
     /// seconds.
-    pub fn certificate_ends(&self) -> Option<u64> {
-        self.set().ends()
+    pub fn certificate_expiry(&self) -> Option<u64> {
+        self.set().expiry()
     }
 
     /// Why other sides refuse the certificate of this side, if their clocks show `now`. None if

@@ -134,11 +134,11 @@ fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
 
 #[test]
 #[ignore = "needs curl"]
-fn a_certificate_that_ends_soon_is_reported_until_it_is_renewed() {
+fn a_certificate_that_expires_soon_is_reported_until_it_is_renewed() {
     let mut node = Secured::start();
     let health = node.cli(&["health"]);
     assert_eq!(health.status, Some(10), "{health:?}");
-    let ends = "the certificate ends in 5 days";
+    let ends = "the certificate expires in 5 days";
     assert!(
         health.stderr.contains(&format!("node 1: {ends}")),
         "{health:?}"
@@ -155,7 +155,7 @@ fn a_certificate_that_ends_soon_is_reported_until_it_is_renewed() {
             "curl -sS --cacert web/ca.crt --cert web/tls.crt --key web/tls.key https://ADDRESS/metrics",
         );
         let mut lines = text.lines();
-        let line = lines.find_map(|line| line.strip_prefix("raft_kv_certificate_ends_seconds "));
+        let line = lines.find_map(|line| line.strip_prefix("raft_kv_certificate_expiry_seconds "));
         line.unwrap_or_else(|| panic!("{text}")).parse().unwrap()
     };
     let before = metric(&node);

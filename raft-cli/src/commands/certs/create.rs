@@ -63,8 +63,8 @@ pub(super) struct Ca {
     issuer: Issuer<'static, KeyPair>,
     /// The content of `ca.crt`. While a cluster changes its CA, the file has both.
     pem: String,
-    /// When the CA ends.
-    ends: u64,
+    /// When the CA expires.
+    expiry: u64,
 }
 
 impl Ca {
@@ -90,15 +90,15 @@ impl Ca {
             .iter()
             .find(|ca| own.as_ref() == Some(&ca.subject));
         let ca = ca.ok_or_else(|| wrong("does not belong to the CA in ca.crt"))?;
-        if ca.ends <= now() {
-            let message = format!("the CA in {} has ended", certificate_file.display());
+        if ca.expiry <= now() {
+            let message = format!("the CA in {} has expired", certificate_file.display());
             return Err(Failure::new(Exit::Other, message).hint(CHANGE_CA));
         }
 
         Ok(Ca {
             issuer: Issuer::new(params, key),
             pem,
-            ends: ca.ends,
+            expiry: ca.expiry,
         })
     }
 
@@ -175,8 +175,8 @@ impl Ca {
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
         // A certificate is useless when its CA has expired.
-        let ends = now() + u64::from(days) * 86_400;
-        set_validity(&mut params, ends.min(self.ends));
+        let expiry = now() + u64::from(days) * 86_400;
+        set_validity(&mut params, expiry.min(self.expiry));
 
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(not_created)?;
@@ -214,10 +214,10 @@ fn new_key() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(not_created)
 }
 
-fn set_validity(params: &mut CertificateParams, ends: u64) {
+fn set_validity(params: &mut CertificateParams, expiry: u64) {
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + Duration::from_secs(now()).saturating_sub(CLOCK_DIFFERENCE);
-    params.not_after = epoch + Duration::from_secs(ends);
+    params.not_after = epoch + Duration::from_secs(expiry);
 }
 
 /// The Unix time in seconds.

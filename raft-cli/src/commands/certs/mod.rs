@@ -1,4 +1,4 @@
-//! `certs`: creates the certificates of a cluster, and shows when they end. It needs no cluster.
+//! `certs`: creates the certificates of a cluster, and shows when they expire. It needs no cluster.
 
 #[cfg(feature = "tls")]
 mod create;
@@ -21,7 +21,7 @@ const CA_DAYS: &str = "3650";
 /// How long the certificate of a node or a user is valid, in days.
 const DAYS: &str = "365";
 
-/// Create certificates for TLS, and show when they end
+/// Create certificates for TLS, and show when they expire
 ///
 /// A cluster has one certificate authority (CA), which signs the certificates of its nodes and
 /// users. Each certificate has its own directory, with the files ca.crt, tls.crt and tls.key.
@@ -44,7 +44,7 @@ pub(crate) enum CertsCommand {
     Ca {
         #[command(flatten)]
         directory: Directory,
-        /// Days until it ends
+        /// Days until it expires
         #[arg(long, value_name = "N", default_value = CA_DAYS, value_parser = days())]
         days: u32,
     },
@@ -65,7 +65,7 @@ pub(crate) enum CertsCommand {
         hosts: Vec<String>,
         #[command(flatten)]
         directory: Directory,
-        /// Days until they end
+        /// Days until they expire
         #[arg(long, value_name = "N", default_value = DAYS, value_parser = days())]
         days: u32,
     },
@@ -76,13 +76,13 @@ pub(crate) enum CertsCommand {
         names: Vec<String>,
         #[command(flatten)]
         directory: Directory,
-        /// Days until they end
+        /// Days until they expire
         #[arg(long, value_name = "N", default_value = DAYS, value_parser = days())]
         days: u32,
     },
-    /// Show whose certificates there are, and when they end
+    /// Show whose certificates there are, and when they expire
     ///
-    /// Exit with status 10 if a certificate ends within 30 days. A CA is listed once, even if
+    /// Exit with status 10 if a certificate expires within 30 days. A CA is listed once, even if
     /// several files have it.
     Show {
         /// Files or directories [default: that of --dir]

@@ -1,11 +1,11 @@
-//! Finds certificates, and shows whose they are and when they end.
+//! Finds certificates, and shows whose they are and when they expire.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raft_kv_api::{days_until, ends_in};
+use raft_kv_api::{days_until, expires_in};
 use raft_net_tcp::ANY_NODE;
 use raft_net_tcp::tls::CertificateInfo;
 use rcgen::date_time_ymd;
@@ -111,8 +111,8 @@ pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
             json!({
                 "file": file.to_string_lossy(),
                 "for": owner(info),
-                "ends": time(info.ends),
-                "days": days_until(info.ends),
+                "expires": time(info.expiry),
+                "days": days_until(info.expiry),
                 "hosts": hosts(info),
             })
         });
@@ -120,15 +120,18 @@ pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
         output.json(&json!({ "certificates": certificates }))?;
     } else {
         let rows = found.iter().map(|(file, info)| {
-            let date = time(info.ends).chars().take_while(|c| *c != 'T').collect();
-            let days = days_until(info.ends).to_string();
+            let date = time(info.expiry)
+                .chars()
+                .take_while(|c| *c != 'T')
+                .collect();
+            let days = days_until(info.expiry).to_string();
             let file = file.display().to_string();
             let cells = [file, owner(info), date, days, hosts(info).join(" ")];
             // A certificate can contain any text, also escape sequences for the terminal.
             cells.map(|cell: String| printable(&cell)).to_vec()
         });
         let rows: Vec<Vec<String>> = rows.collect();
-        let heading = ["FILE", "FOR", "ENDS", "DAYS", "HOSTS"];
+        let heading = ["FILE", "FOR", "EXPIRES", "DAYS", "HOSTS"];
         output.text(table(&heading, &["DAYS"], &rows))?;
     }
     Ok(output.flush()?)
@@ -136,17 +139,17 @@ pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
 
 /// Fails if a certificate expires soon.
 pub(super) fn warn(found: &[Found]) -> Outcome {
-    let ending: Vec<String> = found
+    let expiring: Vec<String> = found
         .iter()
-        .map(|(file, info)| (file, days_until(info.ends)))
+        .map(|(file, info)| (file, days_until(info.expiry)))
         .filter(|(_, days)| *days <= WARNING_DAYS)
-        .map(|(file, days)| format!("{} {}", file.display(), ends_in(days)))
+        .map(|(file, days)| format!("{} {}", file.display(), expires_in(days)))
         .collect();
-    if ending.is_empty() {
+    if expiring.is_empty() {
         return Ok(());
     }
 
-    let failure = Failure::new(Exit::Unhealthy, ending.join("; ")).answered();
+    let failure = Failure::new(Exit::Unhealthy, expiring.join("; ")).answered();
     Err(failure.hint("renew it with `raft-cli certs node` or `raft-cli certs client`, and copy it to its machine; for a CA, see \"Change the CA\" in docs/operations.md"))
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use raft_node_protocol::{
-    AppError, CERTIFICATES_UNUSED, MemberStatus, NodeStatus, RequestError, counted, ends_in,
+    AppError, CERTIFICATES_UNUSED, MemberStatus, NodeStatus, RequestError, counted, expires_in,
     host_of,
 };
 
@@ -251,13 +251,13 @@ impl<E: AppError> Overview<E> {
     }
 
     /// Names the nodes whose certificate expires within a week.
-    pub fn ending_certificates(&self) -> impl Iterator<Item = String> {
+    pub fn expiring_certificates(&self) -> impl Iterator<Item = String> {
         self.answered().filter_map(|status| {
             let days = status.certificate_days.filter(|days| *days <= 7)?;
             Some(format!(
                 "node {}: the certificate {}",
                 status.id,
-                ends_in(days)
+                expires_in(days)
             ))
         })
     }
@@ -626,16 +626,16 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_ends_within_a_week_is_a_problem() {
+    fn a_certificate_that_expires_within_a_week_is_a_problem() {
         let mut overview = healthy();
         status(&mut overview, 1).certificate_days = Some(8);
-        assert_eq!(overview.ending_certificates().count(), 0);
+        assert_eq!(overview.expiring_certificates().count(), 0);
         status(&mut overview, 2).certificate_days = Some(7);
         status(&mut overview, 3).certificate_days = Some(0);
-        let found: Vec<String> = overview.ending_certificates().collect();
+        let found: Vec<String> = overview.expiring_certificates().collect();
         let expected = [
-            "node 2: the certificate ends in 7 days",
-            "node 3: the certificate has ended",
+            "node 2: the certificate expires in 7 days",
+            "node 3: the certificate has expired",
         ];
         assert_eq!(found, expected);
     }

@@ -42,7 +42,7 @@ pub use request::{BACKUP_WINDOW, Freshness, Request};
 pub use state_kind::StateKind;
 pub use status::{
     Activity, CERTIFICATES_UNUSED, DISK_HANGS, DISK_IS_FULL, FILE_DAMAGED, MemberAddresses,
-    MemberStatus, NodeStatus, QuotaUse, Readability, TASK_FAILED, days_until, ends_in,
+    MemberStatus, NodeStatus, QuotaUse, Readability, TASK_FAILED, days_until, expires_in,
     state_percent,
 };
 pub use text::{bytes_text, counted, escape, escape_json, host_of, unescape};

@@ -283,21 +283,21 @@ impl NodeStatus {
     }
 }
 
-/// Days until a certificate expires, rounded up; 0 if it has expired. `ends` is a Unix time in
+/// Days until a certificate expires, rounded up; 0 if it has expired. `expiry` is a Unix time in
 /// seconds.
 #[must_use]
-pub fn days_until(ends: u64) -> u64 {
+pub fn days_until(expiry: u64) -> u64 {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    ends.saturating_sub(now.as_secs()).div_ceil(86_400)
+    expiry.saturating_sub(now.as_secs()).div_ceil(86_400)
 }
 
-/// Says when something ends, such as `ends in 5 days`.
+/// Says when something expires, such as `expires in 5 days`.
 #[must_use]
-pub fn ends_in(days: u64) -> String {
+pub fn expires_in(days: u64) -> String {
     match days {
-        0 => "has ended".to_owned(),
-        1 => "ends within a day".to_owned(),
-        _ => format!("ends in {days} days"),
+        0 => "has expired".to_owned(),
+        1 => "expires within a day".to_owned(),
+        _ => format!("expires in {days} days"),
     }
 }
 

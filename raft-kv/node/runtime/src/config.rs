@@ -113,7 +113,7 @@ pub enum NodeConfigError {
     NoCluster,
     /// Both `cluster` and `join` are set.
     #[error("use either `cluster`, to create a cluster, or `join`, to join one")]
-    FoundAndJoin,
+    ClusterAndJoin,
     /// The list of initial members is invalid.
     #[error(transparent)]
     Cluster(#[from] InitialMembersError),
@@ -310,7 +310,7 @@ impl NodeConfig {
         }
 
         if self.join && !self.cluster.is_empty() {
-            return Err(NodeConfigError::FoundAndJoin);
+            return Err(NodeConfigError::ClusterAndJoin);
         }
         if self.transport.is_some() && (self.tls_dir.is_some() || self.insecure) {
             return Err(NodeConfigError::TransportAndPort);

@@ -170,7 +170,7 @@ fn only_backup(systemd: &Systemd) -> Result<String> {
     Ok(format!("/var/lib/raft-kv/backups/{}", backups.trim_end()))
 }
 
-/// With a certificate that ends soon, the backup is saved, and its service fails.
+/// With a certificate that expires soon, the backup is saved, and its service fails.
 fn ends_soon(systemd: &Systemd) -> Result<()> {
     systemd.run(&format!("rm {}", only_backup(systemd)?))?;
     systemd.run("raft-cli certs client admin --days 20 --dir /root/certs")?;
@@ -178,11 +178,14 @@ fn ends_soon(systemd: &Systemd) -> Result<()> {
 
     let mut backup = systemd.command("systemctl");
     let status = backup.args(["start", "raft-kv-backup"]).output()?.status;
-    ensure!(!status.success(), "nothing tells that the certificate ends");
+    ensure!(
+        !status.success(),
+        "nothing tells that the certificate expires"
+    );
 
     only_backup(systemd)?;
     let log = systemd.run("journalctl --no-pager --unit=raft-kv-backup")?;
-    ensure!(log.contains("tls.crt ends in 20 days"), "{log}");
+    ensure!(log.contains("tls.crt expires in 20 days"), "{log}");
     Ok(())
 }
 

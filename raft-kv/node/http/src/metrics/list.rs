@@ -301,9 +301,9 @@ pub(super) const METRICS: &[Metric] = &[
         |all| one(all.node.plain_connections),
     ),
     gauge(
-        &["raft_kv_certificate_ends_seconds"],
-        "Unix time at which the certificate of this node, or its CA, ends; 0 without TLS",
-        |all| one(all.node.certificate_ends.unwrap_or(0)),
+        &["raft_kv_certificate_expiry_seconds"],
+        "Unix time at which the certificate of this node, or its CA, expires; 0 without TLS",
+        |all| one(all.node.certificate_expiry.unwrap_or(0)),
     ),
     gauge(
         &["raft_kv_certificates_failed"],

@@ -186,7 +186,7 @@ mod tests {
                 peers: (2..2 + peers).map(peer).collect(),
                 connections: [("client", 1), ("peer", 2), ("bulk", 3)],
                 plain_connections: 6,
-                certificate_ends: Some(1 << 50),
+                certificate_expiry: Some(1 << 50),
                 certificates_failed: false,
                 unusable: false,
                 repaired: false,

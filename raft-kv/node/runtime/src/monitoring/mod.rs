@@ -113,8 +113,8 @@ pub struct NodeMetrics {
     pub connections: [(&'static str, u64); 3],
     /// Open connections without TLS.
     pub plain_connections: u64,
-    /// When the node's certificate ends, as Unix time in seconds. None without TLS.
-    pub certificate_ends: Option<u64>,
+    /// When the node's certificate expires, as Unix time in seconds. None without TLS.
+    pub certificate_expiry: Option<u64>,
     /// Whether there are new certificates that cannot be used.
     pub certificates_failed: bool,
     /// Whether clients cannot connect to the node.

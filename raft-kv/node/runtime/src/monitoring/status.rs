@@ -29,7 +29,7 @@ pub struct Inspection<'a, S: Backend, W, R> {
     pub problems: Vec<String>,
     /// How busy the clients keep the node.
     pub activity: Activity,
-    /// Days until the node's certificate ends.
+    /// Days until the node's certificate expires.
     pub certificate_days: Option<u64>,
     /// Whether connections without TLS are possible.
     pub takes_plain: bool,

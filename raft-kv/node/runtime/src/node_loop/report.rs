@@ -139,7 +139,12 @@ impl<S: Service> NodeLoop<S> {
             counters: self.parts.reader.counters(),
             problems: problems.collect(),
             activity: self.load.activity(),
-            certificate_days: self.parts.port.security.certificate_ends().map(days_until),
+            certificate_days: self
+                .parts
+                .port
+                .security
+                .certificate_expiry()
+                .map(days_until),
             takes_plain: self.parts.port.security.takes_plain(),
             share_percent: self.state_size.share_percent,
         }
@@ -259,7 +264,7 @@ impl<S: Service> NodeLoop<S> {
             processor_wait_percent: self.parts.processor.wait().time_percent,
             connections: self.parts.port.connections.count(),
             plain_connections: self.parts.port.connections.plain(),
-            certificate_ends: self.parts.port.security.certificate_ends(),
+            certificate_expiry: self.parts.port.security.certificate_expiry(),
             certificates_failed: self.parts.port.security.has_failed(),
             unusable: self.parts.port.security.unusable().is_some(),
             repaired: self.damage.found() > 0,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use raft_core::{MemberId, Membership};
 use raft_net_tcp::{OnlyTls, Plain, Security, Transport};
 use raft_node_disk::WatchedFiles;
-use raft_node_protocol::{CERTIFICATES_UNUSED, days_until, ends_in};
+use raft_node_protocol::{CERTIFICATES_UNUSED, days_until, expires_in};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -23,7 +23,7 @@ use crate::threads::marker_file::MarkerFile;
 const RELOAD_EVERY: Duration = Duration::from_secs(10);
 /// How often it logs that it cannot use the new ones.
 const LOG_EVERY: Duration = Duration::from_secs(3600);
-/// Before the end of its certificate, a node warns each day for this number of days.
+/// Before its certificate expires, a node warns each day for this number of days.
 const WARNING_DAYS: u64 = 30;
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
 
@@ -43,8 +43,8 @@ trait Files: Send + Sync {
     /// Loads new certificates, if there are any. Returns whether there were.
     fn reload(&self) -> Result<bool, String>;
 
-    /// When the certificate ends, as Unix time in seconds.
-    fn certificate_ends(&self) -> Option<u64>;
+    /// When the certificate expires, as Unix time in seconds.
+    fn certificate_expiry(&self) -> Option<u64>;
 
     /// Why others refuse the certificate, if they do and the clock is right.
     fn refusal(&self) -> Option<String>;
@@ -62,8 +62,8 @@ impl Files for raft_net_tcp::tls::Tls {
         self.reload().map_err(|error| error.to_string())
     }
 
-    fn certificate_ends(&self) -> Option<u64> {
-        self.certificate_ends()
+    fn certificate_expiry(&self) -> Option<u64> {
+        self.certificate_expiry()
     }
 
     fn refusal(&self) -> Option<String> {
@@ -102,7 +102,7 @@ pub struct NodeSecurity {
 #[derive(Clone, Debug, Default)]
 struct CertificateCheck {
     /// As Unix time in seconds.
-    ends: Option<u64>,
+    expiry: Option<u64>,
     /// Why others refuse the certificate, if they do.
     refusal: Option<String>,
 }
@@ -282,7 +282,7 @@ impl NodeSecurity {
     pub fn check_certificate(&self) {
         let Some(files) = &self.files else { return };
         let check = CertificateCheck {
-            ends: files.certificate_ends(),
+            expiry: files.certificate_expiry(),
             refusal: files.refusal(),
         };
         *self.own_certificate() = check;
@@ -294,9 +294,9 @@ impl NodeSecurity {
         check.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// When the certificate of the node ends, as Unix time in seconds. None without TLS.
-    pub fn certificate_ends(&self) -> Option<u64> {
-        self.own_certificate().ends
+    /// When the certificate of the node expires, as Unix time in seconds. None without TLS.
+    pub fn certificate_expiry(&self) -> Option<u64> {
+        self.own_certificate().expiry
     }
 
     /// Why clients cannot connect, if they cannot. They may be able to use other nodes.
@@ -333,12 +333,12 @@ impl NodeSecurity {
         }
     }
 
-    /// Looks for new certificates from time to time, and warns before the one in use ends.
+    /// Looks for new certificates from time to time, and warns before the one in use expires.
     pub async fn watch_files(self: Arc<Self>) {
         let mut warned: Option<Instant> = None;
         while self.files.is_some() {
             if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
-                && let Some(warning) = self.end_warning()
+                && let Some(warning) = self.expiry_warning()
             {
                 warn!("{warning}");
                 warned = Some(Instant::now());
@@ -384,11 +384,11 @@ impl NodeSecurity {
         .await;
     }
 
-    /// Says that the certificate ends soon, if it does.
-    fn end_warning(&self) -> Option<String> {
-        let days = days_until(self.certificate_ends()?);
+    /// Says that the certificate expires soon, if it does.
+    fn expiry_warning(&self) -> Option<String> {
+        let days = days_until(self.certificate_expiry()?);
         let warning = || {
-            let when = ends_in(days);
+            let when = expires_in(days);
             format!("the certificate {when}; renew it with `raft-cli certs node`")
         };
         (days <= WARNING_DAYS).then(warning)
@@ -418,9 +418,9 @@ impl NodeSecurity {
         });
 
         let unusable = self.unusable();
-        // If the certificate has ended already, `unusable` says so.
-        let ending = self.end_warning().filter(|_| unusable.is_none());
-        let all = [unusable, unused, migrates, ending];
+        // If the certificate has expired already, `unusable` says so.
+        let expiring = self.expiry_warning().filter(|_| unusable.is_none());
+        let all = [unusable, unused, migrates, expiring];
         all.into_iter().flatten()
     }
 }
@@ -498,7 +498,7 @@ mod tests {
             Ok(false)
         }
 
-        fn certificate_ends(&self) -> Option<u64> {
+        fn certificate_expiry(&self) -> Option<u64> {
             Some(self.0.fetch_add(1, Ordering::Relaxed))
         }
 
@@ -523,8 +523,8 @@ mod tests {
         let files = Arc::new(Checks::default());
         let security = NodeSecurity::new(Arc::new(Plain), Some(files.clone()), &config, false);
         let report = || {
-            let ends = security.certificate_ends();
-            (ends, security.unusable(), security.problems(0).next())
+            let expiry = security.certificate_expiry();
+            (expiry, security.unusable(), security.problems(0).next())
         };
         let why = |checks| {
             Some(format!(
