@@ -116,7 +116,7 @@ impl SegmentCheck {
         segment: &Segment<F>,
         pace: &mut impl FnMut(u64) -> bool,
     ) -> Result<bool, OpenError> {
-        let failed = |source| Failure::new("read the segment", &segment.path, source);
+        let failed = |source| Failure::of_read("read the segment", &segment.path, source);
         let corrupt =
             |offset: u32, what| OpenError::corrupt(&segment.path, offset.into(), None, what);
 

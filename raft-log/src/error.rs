@@ -251,14 +251,35 @@ pub struct Failure {
     pub file: PathBuf,
     /// The error of the operating system.
     pub source: io::Error,
+    is_read: bool,
 }
 
 impl Failure {
-    pub(crate) fn new(operation: &'static str, file: &Path, source: io::Error) -> Self {
+    /// The failure of an operation on a file. It never counts as a bad sector.
+    #[must_use]
+    pub fn new(operation: &'static str, file: &Path, source: io::Error) -> Self {
         Failure {
             operation,
             file: file.to_path_buf(),
             source,
+            is_read: false,
+        }
+    }
+
+    /// A failure to read the content of a file, which may be a bad sector.
+    pub(crate) fn of_read(operation: &'static str, file: &Path, source: io::Error) -> Self {
+        Failure {
+            is_read: true,
+            ..Failure::new(operation, file, source)
+        }
+    }
+
+    /// The same operation with another error.
+    pub(crate) fn with_source(&self, source: io::Error) -> Self {
+        Failure {
+            file: self.file.clone(),
+            source,
+            ..*self
         }
     }
 
@@ -317,7 +338,7 @@ impl Failure {
     /// rest. File systems with checksums, such as btrfs and ZFS, report all damage in this way.
     #[must_use]
     pub fn is_bad_sector(&self) -> bool {
-        self.operation.starts_with("read ") && is_bad_sector(&self.source)
+        self.is_read && is_bad_sector(&self.source)
     }
 }
 
@@ -359,7 +380,7 @@ impl WriteError {
             WriteError::Failed(failure) | WriteError::Poisoned(failure) => {
                 // The failure is shared, and an `io::Error` cannot be cloned.
                 let source = io::Error::new(failure.source.kind(), failure.source.to_string());
-                Failure::new(failure.operation, &failure.file, source)
+                failure.with_source(source)
             }
             WriteError::Full { dir, .. } => Failure::new(
                 "make the next segment ready",

@@ -64,6 +64,7 @@ pub mod inspect;
 pub mod log_format;
 #[cfg(doc)]
 pub mod snapshot_format;
+mod threads;
 pub mod writer;
 
 mod batch;
@@ -116,3 +117,4 @@ pub use snapshot::{
     Snapshots,
 };
 pub use superblock::SUPERBLOCK;
+pub use threads::is_log_thread;

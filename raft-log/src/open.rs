@@ -460,7 +460,7 @@ fn check_unused<F: Files>(
             continue;
         };
 
-        let failed = |source| Failure::new("read the segment", &segment.path, source);
+        let failed = |source| Failure::of_read("read the segment", &segment.path, source);
         let mut window = segment.window();
         let Some((checkpoint, _)) = read_checkpoint(&mut window).map_err(failed)? else {
             continue;

@@ -139,8 +139,9 @@ impl<F: Files> Preparer<F> {
 
         let segment_dir = self.segment_dir.clone();
         let stop = Arc::clone(&self.stop);
-        let builder = std::thread::Builder::new().name("raft-log-prepare".into());
-        let thread = builder.spawn(move || prepare(&segment_dir, order, &stop));
+        let thread = crate::threads::spawn("raft-log-prepare", move || {
+            prepare(&segment_dir, order, &stop)
+        });
         if let Err(error) = &thread {
             tracing::warn!(%error, "cannot start a thread to prepare the next segment; writes pause until it is ready");
         }
@@ -232,7 +233,7 @@ impl<F: Files> Preparer<F> {
         {
             // `space` must continue to report a full disk after the failure was taken.
             let source = std::io::Error::from(failure.source.kind());
-            let again = Failure::new(failure.operation, &failure.file, source);
+            let again = failure.with_source(source);
             self.next = Next::Done(Err(again));
         }
         prepared

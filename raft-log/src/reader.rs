@@ -309,7 +309,7 @@ fn unreadable(error: OpenError, index: u64) -> ReadError {
             file,
             what: Damage::SegmentMissing,
             ..
-        } => Failure::new("read the segment", &file, io::ErrorKind::NotFound.into()).into(),
+        } => Failure::of_read("read the segment", &file, io::ErrorKind::NotFound.into()).into(),
         OpenError::Corrupt { file, offset, .. } => ReadError::Corrupt {
             file,
             offset,
@@ -335,7 +335,7 @@ impl Extent {
         let mut offset = self.offset;
         let mut index = self.entries.start;
         while index < self.entries.end {
-            let failed = |source| Failure::new("read the segment", &self.segment.path, source);
+            let failed = |source| Failure::of_read("read the segment", &self.segment.path, source);
             let wanted = index.max(found.next);
             let corrupt = || ReadError::Corrupt {
                 file: self.segment.path.clone(),

@@ -208,7 +208,7 @@ impl<F: Files> Scan<F> {
         window: &mut Window<'_, F>,
         first: bool,
     ) -> Result<(), OpenError> {
-        let failed = |source| Failure::new("read the segment", &segment.path, source);
+        let failed = |source| Failure::of_read("read the segment", &segment.path, source);
         let next = self.state.index.last + 1;
         let damaged_checkpoint = || {
             let offset = HEADER_BYTES.into();
@@ -272,7 +272,7 @@ impl<F: Files> Scan<F> {
         segment: &Segment<F>,
         window: &mut Window<'_, F>,
     ) -> Result<u32, OpenError> {
-        let failed = |source| Failure::new("read the segment", &segment.path, source);
+        let failed = |source| Failure::of_read("read the segment", &segment.path, source);
         let mut offset = self.state.end.offset;
         let mut chain = self.state.chain;
 
@@ -322,7 +322,7 @@ impl<F: Files> Scan<F> {
         let mut body = Vec::new();
         // The payloads of entries are verified, but not kept: a log can be larger than the memory.
         if matches!(record_type, RecordType::Metadata | RecordType::Snapshot) {
-            let failed = |source| Failure::new("read the segment", &segment.path, source);
+            let failed = |source| Failure::of_read("read the segment", &segment.path, source);
             window
                 .read_body(offset, header, &mut body)
                 .map_err(failed)?;
@@ -389,7 +389,7 @@ impl<F: Files> Scan<F> {
         window: &mut Window<'_, F>,
         stopped: u32,
     ) -> Result<(), OpenError> {
-        let failed = |source| Failure::new("read the segment", &segment.path, source);
+        let failed = |source| Failure::of_read("read the segment", &segment.path, source);
         let end = self.state.end.offset;
 
         let tail = read_tail(window, end, stopped, &segment.header).map_err(failed)?;

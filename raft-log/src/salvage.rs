@@ -234,7 +234,7 @@ impl Origin {
             files
                 .open_read(&path)
                 .and_then(|file| read_full(&file, &mut block, 0))
-                .map_err(|source| Failure::new("read the segment", &path, source))?;
+                .map_err(|source| Failure::of_read("read the segment", &path, source))?;
 
             let boot = match SegmentHeader::decode(&block) {
                 Ok(header) => header.epoch,

@@ -262,7 +262,7 @@ impl<F: Files> SegmentDir<F> {
     /// but its header may contain another number. See also [`for_salvage`](Self::for_salvage).
     pub(crate) fn open_file(&self, number: u64) -> Result<Segment<F>, OpenError> {
         let path = self.dir.join(segment_name(number));
-        let failed = |source| Failure::new("read the segment", &path, source);
+        let failed = |source| Failure::of_read("read the segment", &path, source);
         let file = match self.files.open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(OpenError::corrupt(&path, 0, None, Damage::SegmentMissing));

@@ -190,7 +190,7 @@ impl<F: Files> Superblock<F> {
     /// Reads the newer valid copy.
     pub(crate) fn open(files: &F, dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(SUPERBLOCK);
-        let failed = |source| Failure::new("read the superblock", &path, source);
+        let failed = |source| Failure::of_read("read the superblock", &path, source);
         let file = files.open(&path).map_err(failed)?;
 
         let mut newest: Option<SuperblockFacts> = None;

@@ -287,9 +287,7 @@ impl<F: Files> Writer<F> {
             in_progress: None,
         };
 
-        let thread = std::thread::Builder::new()
-            .name("raft-log-write".into())
-            .spawn(|| worker.run())?;
+        let thread = crate::threads::spawn("raft-log-write", || worker.run())?;
         Ok(Writer {
             queue,
             reader,

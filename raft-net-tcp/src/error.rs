@@ -165,7 +165,7 @@ impl CloseReason {
 pub enum ConnectError {
     /// The host name has no address. The message omits `kind`, which says nothing useful for an
     /// unknown name.
-    #[error("{address}: cannot be resolved to an address; expected host:port")]
+    #[error("{address}: {}", self.reason())]
     Resolve {
         /// The given address.
         address: String,
@@ -173,7 +173,7 @@ pub enum ConnectError {
         kind: io::ErrorKind,
     },
     /// The TCP connection failed.
-    #[error("{address}: cannot connect: {kind}")]
+    #[error("{address}: {}", self.reason())]
     Tcp {
         /// The given address.
         address: String,
@@ -181,7 +181,7 @@ pub enum ConnectError {
         kind: io::ErrorKind,
     },
     /// The program could not open a [`Tunnel`](crate::Tunnel).
-    #[error("{address}: cannot connect: {why}")]
+    #[error("{address}: {}", self.reason())]
     Tunnel {
         /// The given address.
         address: String,
@@ -189,9 +189,7 @@ pub enum ConnectError {
         why: String,
     },
     /// The TCP connection was not established in time.
-    #[error(
-        "{address}: no connection within {after:?}: the node may be down or paused, or the network is interrupted"
-    )]
+    #[error("{address}: {}", self.reason())]
     Timeout {
         /// The given address.
         address: String,
@@ -199,7 +197,7 @@ pub enum ConnectError {
         after: Duration,
     },
     /// The TCP connection was established, but the handshake did not finish in time.
-    #[error("{address}: connection accepted, but no answer within {after:?}")]
+    #[error("{address}: {}", self.reason())]
     Silent {
         /// The given address.
         address: String,
@@ -207,7 +205,7 @@ pub enum ConnectError {
         after: Duration,
     },
     /// The handshake failed.
-    #[error("{address}: {reason}")]
+    #[error("{address}: {}", self.reason())]
     Handshake {
         /// The given address.
         address: String,
@@ -215,11 +213,29 @@ pub enum ConnectError {
         reason: CloseReason,
     },
     /// The configuration is invalid.
-    #[error("invalid configuration: {0}")]
+    #[error("{}", self.reason())]
     Config(#[from] NetworkConfigError),
 }
 
 impl ConnectError {
+    /// The message without the address.
+    #[must_use]
+    pub fn reason(&self) -> String {
+        match self {
+            Self::Resolve { .. } => "cannot be resolved to an address; expected host:port".into(),
+            Self::Tcp { kind, .. } => format!("cannot connect: {kind}"),
+            Self::Tunnel { why, .. } => format!("cannot connect: {why}"),
+            Self::Timeout { after, .. } => format!(
+                "no connection within {after:?}: the node may be down or paused, or the network is interrupted"
+            ),
+            Self::Silent { after, .. } => {
+                format!("connection accepted, but no answer within {after:?}")
+            }
+            Self::Handshake { reason, .. } => reason.to_string(),
+            Self::Config(error) => format!("invalid configuration: {error}"),
+        }
+    }
+
     /// Whether the attempt has reached its time limit. One with more time may succeed.
     #[must_use]
     pub fn is_timeout(&self) -> bool {

@@ -125,8 +125,8 @@ impl fmt::Display for Refusal {
             }
             Refusal::Silence => f.write_str("nothing was heard for too long"),
             Refusal::Stalled => f.write_str("the other side did not read for too long"),
-            Refusal::TlsOnly => f.write_str("this node takes TLS only: give --tls-dir"),
-            Refusal::NoTls => f.write_str("this node has no TLS: start it with --tls-dir, too"),
+            Refusal::TlsOnly => f.write_str("this node takes TLS only"),
+            Refusal::NoTls => f.write_str("this node has no TLS"),
             // The other side may have written this text. `read_message` has removed its control
             // characters.
             Refusal::WrongCertificate { message } => f.write_str(message),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use raft_kv_api::{KvStatus, bytes_text, counted};
 use raft_kv_client::{Member, Overview};
-use raft_node_client::{COLUMNS, NUMBER_COLUMNS, member_cell, member_row};
+use raft_node_client::{Column, member_cell, member_row};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
@@ -18,7 +18,14 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Width of the output without `--wide`. Every terminal has room for it.
 const WIDTH: usize = 80;
 /// The columns without `--wide`.
-const NARROW_COLUMNS: [&str; 6] = ["ID", "ADDRESS", "ROLE", "TERM", "APPLIED", "LAG"];
+const NARROW_COLUMNS: [Column; 6] = [
+    Column::Id,
+    Column::Address,
+    Column::Role,
+    Column::Term,
+    Column::Applied,
+    Column::Lag,
+];
 
 /// Show the state of each member
 ///
@@ -110,24 +117,25 @@ fn overview_json(overview: &Overview) -> Value {
 
 /// A table of the members, and the problems below it. Unless `wide`, it fits [`WIDTH`].
 fn render(overview: &Overview, wide: bool) -> String {
-    let heading = if wide {
-        &COLUMNS[..]
+    let columns = if wide {
+        &Column::ALL[..]
     } else {
         &NARROW_COLUMNS[..]
     };
     let row = |member| {
-        let cells = heading
+        let cells = columns
             .iter()
-            .map(|name| member_cell(overview, member, name));
+            .map(|column| member_cell(overview, member, *column));
         // The text comes from the nodes, and must not control the terminal.
         cells.map(|cell| printable(&cell)).collect::<Vec<String>>()
     };
     let mut rows: Vec<Vec<String>> = overview.members.iter().map(row).collect();
     if !wide {
-        shorten_addresses(heading, &mut rows);
+        shorten_addresses(&mut rows);
     }
 
-    let mut text = table(heading, &NUMBER_COLUMNS, &rows);
+    let heading: Vec<&str> = columns.iter().map(|column| column.heading()).collect();
+    let mut text = table(&heading, &Column::NUMBERS.map(Column::heading), &rows);
     let usage = usage(overview).into_iter();
     let notes: Vec<String> = usage.chain(overview.notes()).collect();
     if !notes.is_empty() {
@@ -167,12 +175,12 @@ fn usage(overview: &Overview) -> Option<String> {
 }
 
 /// Shortens addresses to the width that the other columns leave.
-fn shorten_addresses(heading: &[&str], rows: &mut [Vec<String>]) {
-    let Some(column) = heading.iter().position(|name| *name == "ADDRESS") else {
+fn shorten_addresses(rows: &mut [Vec<String>]) {
+    let Some(column) = NARROW_COLUMNS.iter().position(|it| *it == Column::Address) else {
         return;
     };
 
-    let widths = column_widths(heading, rows);
+    let widths = column_widths(&NARROW_COLUMNS.map(Column::heading), rows);
     let total = widths.iter().sum::<usize>() + 2 * (widths.len() - 1);
     let width = widths.get(column).copied().unwrap_or(0);
     // Only the addresses become shorter, by as much as the table is too wide.

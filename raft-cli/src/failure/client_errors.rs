@@ -41,7 +41,7 @@ impl Failure {
 impl From<ConnectError> for Failure {
     fn from(error: ConnectError) -> Failure {
         let failure = Failure::usage(error.to_string());
-        if failure.message.to_lowercase().contains("permission denied") {
+        if matches!(error, ConnectError::TlsPermission(_)) {
             failure.hint(
                 "the files belong to another user, such as root; for the daily backup: chown -R raft-kv: /etc/raft-kv/admin",
             )
@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn a_certificate_of_another_user_has_a_hint() {
         let denied = "tls.key: Permission denied (os error 13)";
-        let failure = Failure::from(ConnectError::Tls(denied.into()));
+        let failure = Failure::from(ConnectError::TlsPermission(denied.into()));
         assert!(failure.hint.unwrap().contains("chown"));
     }
 }

@@ -56,7 +56,7 @@ impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
         incarnation: Incarnation,
         backend: &StoreBackend<M>,
     ) -> Result<Self, Failure> {
-        let failed = |source| failure("open the data files", dir, source);
+        let failed = |source| Failure::new("open the data files", dir, source);
         let mut data = DataFiles::open(files, dir, incarnation).map_err(failed)?;
         data.recover().map_err(failed)?;
         data.config = backend.data_config;
@@ -104,7 +104,7 @@ impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
             data.verify(|_| true);
             data.mark_damaged().map_err(|source| DirectoryError::Open {
                 dir: data.dir.clone(),
-                source: OpenError::Io(failure(MARK_DAMAGED, &data.dir, source)),
+                source: OpenError::Io(Failure::new(MARK_DAMAGED, &data.dir, source)),
             })?;
         }
 
@@ -137,19 +137,11 @@ fn on_load_error<F: Files>(data: &DataFiles<F>, error: io::Error) -> LoadError {
         return error.into();
     };
     if let Err(source) = data.mark_damaged() {
-        return LoadError::Write(failure(MARK_DAMAGED, &data.dir, source));
+        return LoadError::Write(Failure::new(MARK_DAMAGED, &data.dir, source));
     }
 
     LoadError::MissingParts(Box::new(MissingParts {
         why: missing.to_string(),
         absent_file: absent_data_file(&error),
     }))
-}
-
-fn failure(operation: &'static str, dir: &Path, source: io::Error) -> Failure {
-    Failure {
-        operation,
-        file: dir.to_path_buf(),
-        source,
-    }
 }

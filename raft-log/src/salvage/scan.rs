@@ -90,7 +90,7 @@ impl<F: Files> Scan<F> {
                 continue;
             };
 
-            let failed = |source| Failure::new("read the segment", &segment.path, source);
+            let failed = |source| Failure::of_read("read the segment", &segment.path, source);
             self.boot = self.boot.max(segment.header.epoch);
             // A crash may have interrupted its activation. Then its checkpoint is outdated.
             if number > last && !has_batches(&segment).map_err(failed)? {
@@ -129,7 +129,7 @@ impl<F: Files> Scan<F> {
 
         let mut body = Vec::new();
         if header.record_type != RecordType::Entry {
-            let failed = |source| Failure::new("read the segment", &segment.path, source);
+            let failed = |source| Failure::of_read("read the segment", &segment.path, source);
             // The record was valid a moment ago. If it is invalid now, the disk is unreliable here,
             // and the record counts as lost.
             if !window
@@ -327,7 +327,7 @@ impl<F: Files> Scan<F> {
         let from = watermark.offset.saturating_sub(EDGE_BYTES);
         let mut edge = [0; EDGE_BYTES as usize];
         read_full(&segment.file, &mut edge, from.into())
-            .map_err(|source| Failure::new("read the segment", &segment.path, source))?;
+            .map_err(|source| Failure::of_read("read the segment", &segment.path, source))?;
 
         Ok(edge.iter().any(|&byte| byte != 0) && ends_at(segment, watermark.offset)?)
     }
@@ -477,7 +477,7 @@ fn has_batches<F: Files>(segment: &Segment<F>) -> io::Result<bool> {
 
 /// Whether the file shows that nothing was written from `offset` on.
 fn ends_at<F: Files>(segment: &Segment<F>, offset: u32) -> Result<bool, Failure> {
-    let failed = |source| Failure::new("read the segment", &segment.path, source);
+    let failed = |source| Failure::of_read("read the segment", &segment.path, source);
 
     // Otherwise, later batches may have been cut off.
     if !segment.reaches_terminator(offset).map_err(failed)? {

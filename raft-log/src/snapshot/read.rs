@@ -119,7 +119,7 @@ impl<F: Files> SnapshotReader<F> {
     /// [`SnapshotReadError::Io`].
     pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize, SnapshotReadError> {
         let read = self.file.read_at(buf, offset);
-        Ok(read.map_err(|source| Failure::new("read the snapshot", &self.path, source))?)
+        Ok(read.map_err(|source| Failure::of_read("read the snapshot", &self.path, source))?)
     }
 
     /// Reads a part of the payload, at any offset in it. The bytes are not verified, because that
@@ -138,7 +138,7 @@ impl<F: Files> SnapshotReader<F> {
         let mut blocks = vec![0; (skipped + length).div_ceil(BLOCK_PAYLOAD_BYTES) * BLOCK_BYTES];
         let start = HEADER_BYTES as u64 + block * BLOCK_BYTES as u64;
 
-        let failed = |source| Failure::new("read the snapshot", &self.path, source);
+        let failed = |source| Failure::of_read("read the snapshot", &self.path, source);
         let filled = read_full(&self.file, &mut blocks, start).map_err(failed)?;
         blocks.truncate(filled);
 
@@ -195,7 +195,7 @@ impl<F: Files> SnapshotReader<F> {
             Err(source) => {
                 // After a failed read the content is unknown, so drop it.
                 self.buf.clear();
-                return Err(Failure::new("read the snapshot", &self.path, source).into());
+                return Err(Failure::of_read("read the snapshot", &self.path, source).into());
             }
         };
         self.buf.truncate(filled);

@@ -154,7 +154,7 @@ fn open<F: Files>(files: &F, path: &Path) -> Result<F::Handle, SnapshotReadError
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(SnapshotReadError::Missing {
             file: path.to_path_buf(),
         }),
-        result => Ok(result.map_err(|source| Failure::new("read the snapshot", path, source))?),
+        result => Ok(result.map_err(|source| Failure::of_read("read the snapshot", path, source))?),
     }
 }
 
@@ -172,7 +172,7 @@ pub(crate) struct Outline {
 }
 
 fn read_outline<H: FileHandle>(file: &H, path: &Path) -> Result<Outline, SnapshotReadError> {
-    let failed = |source| Failure::new("read the snapshot", path, source);
+    let failed = |source| Failure::of_read("read the snapshot", path, source);
     read_outline_within(file, path, file.len().map_err(failed)?)
 }
 
@@ -182,7 +182,7 @@ pub(super) fn read_outline_within<H: FileHandle>(
     path: &Path,
     bytes: u64,
 ) -> Result<Outline, SnapshotReadError> {
-    let failed = |source| Failure::new("read the snapshot", path, source);
+    let failed = |source| Failure::of_read("read the snapshot", path, source);
     let layout = layout(path, bytes)?;
 
     let mut header = [0; HEADER_BYTES];
@@ -219,7 +219,7 @@ pub(crate) fn open_checked<F: Files>(
 ) -> Result<(F::Handle, Outline, Verifier), SnapshotReadError> {
     let file = open(files, path)?;
     let length = file.len();
-    let length = length.map_err(|source| Failure::new("read the snapshot", path, source))?;
+    let length = length.map_err(|source| Failure::of_read("read the snapshot", path, source))?;
     let verifier = Verifier::new(path, length, *id)?;
 
     let outline = read_outline(&file, path)?;

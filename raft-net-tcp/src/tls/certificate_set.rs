@@ -16,7 +16,7 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use super::certificate::CertificateInfo;
-use super::errors::{TlsError, explain};
+use super::errors::{TlsError, explain_certificate};
 use super::short_chains::ShortChains;
 use crate::system;
 
@@ -204,9 +204,10 @@ fn refusal(
     let error = verifier
         .verify_client_cert(certificate, between, now)
         .err()?;
-    let why = explain(&io::Error::other(error)).unwrap_or_default();
-    // Here, the certificate is that of this side.
-    Some(why.replace(" of the other side", ""))
+    Some(match error {
+        rustls::Error::InvalidCertificate(error) => explain_certificate(&error, "the certificate"),
+        other => other.to_string(),
+    })
 }
 
 /// Why a certificate and its key cannot be used.
@@ -246,7 +247,7 @@ fn chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
     }
 
     let chain = certificates(&certificate)?;
-    let found = fs::metadata(&key).map_err(|error| TlsError::new(&key, error))?;
+    let found = fs::metadata(&key).map_err(|error| TlsError::io(&key, &error))?;
     if system::is_open_to_all(&found) {
         let why = "all users of this machine can use this key; run `chmod 600` on it";
         return Err(TlsError::new(&key, why));
@@ -268,7 +269,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let failed = |error: io::Error| TlsError::new(path, error);
+    let failed = |error: io::Error| TlsError::io(path, &error);
     // Checked before reading, so that a wrong file does not fill the memory.
     if fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
         return Err(TlsError::new(path, "the file is too large"));

@@ -16,6 +16,7 @@ use crate::transport::Certificate;
 pub struct TlsError {
     path: PathBuf,
     why: String,
+    is_permission_denied: bool,
 }
 
 impl TlsError {
@@ -23,18 +24,34 @@ impl TlsError {
         TlsError {
             path: path.to_owned(),
             why: why.to_string(),
+            is_permission_denied: false,
         }
+    }
+
+    pub(super) fn io(path: &Path, error: &io::Error) -> TlsError {
+        TlsError {
+            is_permission_denied: error.kind() == io::ErrorKind::PermissionDenied,
+            ..TlsError::new(path, error)
+        }
+    }
+
+    /// Whether this process may not read a file.
+    #[must_use]
+    pub fn is_permission_denied(&self) -> bool {
+        self.is_permission_denied
     }
 }
 
 /// The reason why TLS failed. None if the socket failed.
 pub(super) fn explain(error: &io::Error) -> Option<String> {
     Some(match cause(error)? {
-        Error::InvalidCertificate(error) => explain_certificate(error),
+        Error::InvalidCertificate(error) => {
+            explain_certificate(error, "the certificate of the other side")
+        }
         Error::AlertReceived(alert) => explain_alert(*alert),
         // This is how rustls reports an answer that is not TLS.
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            "the other side has no TLS: start that node with --tls-dir, or connect without --tls-dir".into()
+            "the other side has no TLS".into()
         }
         other => other.to_string(),
     })
@@ -44,7 +61,8 @@ fn cause(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-fn explain_certificate(error: &CertificateError) -> String {
+/// `certificate` is how the text names it.
+pub(super) fn explain_certificate(error: &CertificateError, certificate: &str) -> String {
     match error {
         CertificateError::NotValidForNameContext {
             expected,
@@ -59,24 +77,23 @@ fn explain_certificate(error: &CertificateError) -> String {
                 names.join(", ")
             };
             let expected = expected.to_str();
-            format!("the certificate of the other side is for {names}, not for {expected}")
+            format!("{certificate} is for {names}, not for {expected}")
         }
         CertificateError::UnknownIssuer => {
-            "no CA in ca.crt has signed the certificate of the other side".into()
+            format!("no CA in ca.crt has signed {certificate}")
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-            "the certificate of the other side has expired; create a new one, or check the clocks"
-                .into()
+            format!("{certificate} has expired; create a new one, or check the clocks")
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "the certificate of the other side is not valid yet; check the clocks".into()
+            format!("{certificate} is not valid yet; check the clocks")
         }
         CertificateError::ApplicationVerificationFailure => {
             format!(
-                "there are more than {INTERMEDIATES_MAX} certificates between the certificate of the other side and its CA"
+                "there are more than {INTERMEDIATES_MAX} certificates between {certificate} and its CA"
             )
         }
-        other => format!("the certificate of the other side is invalid: {other}"),
+        other => format!("{certificate} is invalid: {other}"),
     }
 }
 

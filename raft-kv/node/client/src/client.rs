@@ -117,6 +117,9 @@ pub enum ConnectError {
     /// The certificates cannot be used.
     #[error("cannot use TLS: {0}")]
     Tls(String),
+    /// This process may not read the certificates or the key.
+    #[error("cannot use TLS: {0}")]
+    TlsPermission(String),
     /// Others could read the token on its way.
     #[error("a token needs TLS: also give the directory with the ca.crt of the cluster")]
     TokenWithoutTls,
@@ -127,7 +130,13 @@ pub enum ConnectError {
 #[cfg(feature = "tls")]
 fn tls(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
     let tls = raft_net_tcp::tls::Tls::for_client(dir);
-    let tls = tls.map_err(|error| ConnectError::Tls(error.to_string()))?;
+    let tls = tls.map_err(|error| {
+        if error.is_permission_denied() {
+            ConnectError::TlsPermission(error.to_string())
+        } else {
+            ConnectError::Tls(error.to_string())
+        }
+    })?;
 
     let user = tls.own_certificate().and_then(|own| match own.user() {
         Some(user) => Some(Bytes::copy_from_slice(user.as_bytes())),

@@ -371,7 +371,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                             state.timeout_factor =
                                 (2 * state.timeout_factor).min(TIMEOUT_FACTOR_MAX);
                         }
-                        let answer = endpoint_state(&error, &address);
+                        let answer = endpoint_state(&error);
                         state.machine.not_connected(now, connection, answer);
                     }
                 });
@@ -469,12 +469,7 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
 }
 
 /// Why a connection could not be opened.
-fn endpoint_state<E: AppError>(error: &ConnectError, address: &str) -> EndpointState<E> {
-    let text = error.to_string();
-    // Error messages name the endpoint before its answer.
-    let why = text.strip_prefix(address);
-    let why = why.and_then(|why| why.strip_prefix(": ")).unwrap_or(&text);
-
+fn endpoint_state<E: AppError>(error: &ConnectError) -> EndpointState<E> {
     let answer = match error {
         ConnectError::Silent { .. } => return EndpointState::Silent,
         ConnectError::Handshake { reason, .. } => match reason {
@@ -490,7 +485,7 @@ fn endpoint_state<E: AppError>(error: &ConnectError, address: &str) -> EndpointS
         },
         _ => EndpointState::Unreachable,
     };
-    answer(why.to_owned())
+    answer(error.reason())
 }
 
 /// Passes on the responses of a connection until it ends. Returns the reason, for error messages.

@@ -34,7 +34,7 @@ pub use comparison::{Comparison, ComparisonError};
 pub use failure::{Cause, EndpointReport, EndpointState, Failure};
 pub use health::{Health, MemberProblem, shell_word, start_command};
 pub use in_process::{LocalNode, Respond};
-pub use status::{COLUMNS, Member, MemberRow, NUMBER_COLUMNS, Overview, member_cell, member_row};
+pub use status::{Column, Member, MemberRow, Overview, member_cell, member_row};
 
 raft_node_protocol::debug_like_display!(ConnectError);
 

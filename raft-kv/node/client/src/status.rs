@@ -466,56 +466,102 @@ fn not_asked<E: AppError>(member: &MemberStatus) -> Member<E> {
     }
 }
 
-/// The columns of the table of members, in `raft-cli status --wide` and on the status page.
-pub const COLUMNS: [&str; 12] = [
-    "ID",
-    "ADDRESS",
-    "ROLE",
-    "TERM",
-    "COMMIT",
-    "APPLIED",
-    "LOG",
-    "LAG",
-    "DISK",
-    "VERSION",
-    "CLUSTER VERSION",
-    "CERTIFICATE",
-];
-/// The columns that contain numbers.
-pub const NUMBER_COLUMNS: [&str; 6] = ["ID", "TERM", "COMMIT", "APPLIED", "LAG", "DISK"];
+/// A column of the table of members, in `raft-cli status` and on the status page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Column {
+    Id,
+    Address,
+    Role,
+    Term,
+    Commit,
+    Applied,
+    Log,
+    Lag,
+    Disk,
+    Version,
+    ClusterVersion,
+    Certificate,
+}
 
-/// The text of one of the [`COLUMNS`] for a member. `-` if the member did not answer.
+impl Column {
+    /// All columns, from left to right.
+    pub const ALL: [Self; 12] = [
+        Self::Id,
+        Self::Address,
+        Self::Role,
+        Self::Term,
+        Self::Commit,
+        Self::Applied,
+        Self::Log,
+        Self::Lag,
+        Self::Disk,
+        Self::Version,
+        Self::ClusterVersion,
+        Self::Certificate,
+    ];
+
+    /// The columns that contain numbers.
+    pub const NUMBERS: [Self; 6] = [
+        Self::Id,
+        Self::Term,
+        Self::Commit,
+        Self::Applied,
+        Self::Lag,
+        Self::Disk,
+    ];
+
+    /// The text above the column.
+    #[must_use]
+    pub fn heading(self) -> &'static str {
+        match self {
+            Self::Id => "ID",
+            Self::Address => "ADDRESS",
+            Self::Role => "ROLE",
+            Self::Term => "TERM",
+            Self::Commit => "COMMIT",
+            Self::Applied => "APPLIED",
+            Self::Log => "LOG",
+            Self::Lag => "LAG",
+            Self::Disk => "DISK",
+            Self::Version => "VERSION",
+            Self::ClusterVersion => "CLUSTER VERSION",
+            Self::Certificate => "CERTIFICATE",
+        }
+    }
+}
+
+/// The text of a column for a member. `-` if the member did not answer.
 pub fn member_cell<E: AppError>(
     overview: &Overview<E>,
     member: &Member<E>,
-    column: &str,
+    column: Column,
 ) -> String {
     let status = member.status.as_ref().ok();
     let of = |text: fn(&NodeStatus) -> String| status.map_or_else(|| "-".to_owned(), text);
     match column {
-        "ID" => member
+        Column::Id => member
             .id
             .map_or_else(|| "?".to_owned(), |id| id.to_string()),
-        "ADDRESS" => member.address.clone(),
-        "ROLE" => member.role().to_owned(),
-        "TERM" => of(|s| s.term.to_string()),
-        "COMMIT" => of(|s| s.commit.to_string()),
-        "APPLIED" => of(|s| s.applied.to_string()),
-        "LOG" => of(log_text),
-        "LAG" => overview
+        Column::Address => member.address.clone(),
+        Column::Role => member.role().to_owned(),
+        Column::Term => of(|s| s.term.to_string()),
+        Column::Commit => of(|s| s.commit.to_string()),
+        Column::Applied => of(|s| s.applied.to_string()),
+        Column::Log => of(log_text),
+        Column::Lag => overview
             .lag(member)
             .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
-        "DISK" => of(|s| match s.disk_bytes {
+        Column::Disk => of(|s| match s.disk_bytes {
             0 => "-".to_owned(),
             bytes => bytes_text(bytes),
         }),
-        "VERSION" => of(|s| s.version.clone()),
-        "CLUSTER VERSION" => of(cluster_version_text),
-        "CERTIFICATE" => match status.and_then(|s| s.certificate_days) {
+        Column::Version => of(|s| s.version.clone()),
+        Column::ClusterVersion => of(cluster_version_text),
+        Column::Certificate => match status.and_then(|s| s.certificate_days) {
             Some(days) => counted(days, "day"),
             None => "-".to_owned(),
         },
-        _ => String::new(),
     }
 }
 

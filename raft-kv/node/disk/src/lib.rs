@@ -55,7 +55,7 @@ pub use repair::{NoRepair, safe_metadata};
 pub use restore::{NotRestored, REVISION_JUMP, Restored, restore_with};
 pub use restored_state::LoadedState;
 pub use space::{DiskSpace, space};
-pub use watched_files::{Call, Waits, WatchedFile, WatchedFiles};
+pub use watched_files::{Call, ThreadRole, Waits, WatchedFile, WatchedFiles};
 pub use worker::{Worker, log_result};
 
 /// Compiles the example of the README.

@@ -4,6 +4,7 @@
 //! It watches single calls of the operating system. A task that takes long consists of many calls
 //! that return, so it does not count as hanging.
 
+use std::cell::Cell;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -13,6 +14,35 @@ use std::thread::{self, Thread};
 
 use raft_log::files::OsDirectory;
 use raft_log::{FileHandle, Files, OsFiles};
+use raft_node_replica::Lane;
+
+/// What a thread uses the files for. It decides whether requests wait for its calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ThreadRole {
+    /// Writes the log.
+    Log,
+    /// Runs the jobs of a lane.
+    Worker(Lane),
+    /// Checks the files or their names.
+    Check,
+    /// Any other thread. These read for commands, clients or followers.
+    Reader,
+}
+
+thread_local! {
+    static ROLE: Cell<ThreadRole> = Cell::new(if raft_log::is_log_thread() {
+        ThreadRole::Log
+    } else {
+        ThreadRole::Reader
+    });
+}
+
+impl ThreadRole {
+    /// Gives this role to the current thread.
+    pub fn assume(self) {
+        ROLE.set(self);
+    }
+}
 
 /// The file system. Clones share what they know.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +67,7 @@ pub struct Call {
     verb: &'static str,
     path: Arc<Path>,
     thread: Thread,
+    role: ThreadRole,
     /// Its age.
     pub ticks: u32,
     /// The part of its age in which requests have waited for it.
@@ -67,15 +98,9 @@ pub struct WatchedFile {
     closing: Option<Running>,
 }
 
-impl Call {
-    fn thread_name(&self) -> &str {
-        self.thread.name().unwrap_or("without a name")
-    }
-}
-
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let thread = self.thread_name();
+        let thread = self.thread.name().unwrap_or("without a name");
         let path = self.path.display();
         write!(f, "thread {thread} waits to {} {path}", self.verb)
     }
@@ -88,14 +113,14 @@ impl WatchedFiles {
     }
 
     /// Adds time to the calls in progress. `holds_requests` says whether requests wait for the
-    /// thread with this name.
+    /// thread with this role.
     ///
     /// The caller counts the time, because a pause of the whole process must not count.
-    pub fn advance(&self, ticks: u32, holds_requests: impl Fn(&str) -> bool) -> Waits {
+    pub fn advance(&self, ticks: u32, holds_requests: impl Fn(ThreadRole) -> bool) -> Waits {
         let mut state = self.state();
         for call in state.calls.iter_mut().flatten() {
             call.ticks = call.ticks.saturating_add(ticks);
-            call.held_ticks = if holds_requests(call.thread_name()) {
+            call.held_ticks = if holds_requests(call.role) {
                 call.held_ticks.saturating_add(ticks)
             } else {
                 0
@@ -135,6 +160,7 @@ impl WatchedFiles {
             verb,
             path,
             thread: thread::current(),
+            role: ROLE.get(),
             ticks: 0,
             held_ticks: 0,
         };

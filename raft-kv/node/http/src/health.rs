@@ -62,21 +62,23 @@ enum Check {
 pub(super) type Verdict = Result<(), String>;
 
 impl Check {
-    async fn run(self, site: &Arc<Site>) -> Verdict {
-        let state = async || site.node_state().await.ok_or(routes::NO_RESPONSE);
-        match self {
+    /// None if the node loop does not answer.
+    async fn run(self, site: &Arc<Site>) -> Option<Verdict> {
+        Some(match self {
             Self::Loop => is_live(&site.liveness),
-            Self::Member => is_member(&*state().await?),
-            Self::Voter => is_voter(&state().await?.node),
-            Self::NoAlarm(kind) => has_no_alarm(&state().await?.node, kind),
+            Self::Member => is_member(&*site.node_state().await?),
+            Self::Voter => is_voter(&site.node_state().await?.node),
+            Self::NoAlarm(kind) => has_no_alarm(&site.node_state().await?.node, kind),
             Self::SerializableRead => site.shared_read(Freshness::Stale).await,
             Self::LinearizableRead => {
                 // The state gives a better reason than a read that takes too long.
-                let state = state().await?;
-                follows_leader(&state)?;
-                read_linearizably(site, &state).await
+                let state = site.node_state().await?;
+                match follows_leader(&state) {
+                    Ok(()) => read_linearizably(site, &state).await,
+                    Err(why) => Err(why),
+                }
             }
-        }
+        })
     }
 }
 
@@ -218,13 +220,15 @@ impl Probe {
         let mut has_failed = false;
         for (name, check) in checks {
             let verdict = check.run(site).await;
+            let is_silent = verdict.is_none();
+            let verdict = verdict.unwrap_or_else(|| Err(routes::NO_RESPONSE.into()));
             has_failed |= verdict.is_err();
             lines += &match &verdict {
                 Ok(()) => format!("[+]{name} ok\n"),
                 Err(why) => format!("[-]{name} failed: {why}\n"),
             };
             // Each further check would wait for the loop in vain.
-            if verdict.is_err_and(|why| why == routes::NO_RESPONSE) {
+            if is_silent {
                 break;
             }
         }

@@ -7,9 +7,7 @@
 use std::time::Duration;
 
 use raft_core::ClusterId;
-use raft_node_client::{
-    COLUMNS, Member, MemberProblem, NUMBER_COLUMNS, Overview, member_cell, shell_word,
-};
+use raft_node_client::{Column, Member, MemberProblem, Overview, member_cell, shell_word};
 use raft_node_protocol::{Activity, NodeStatus};
 use raft_node_runtime::monitoring::{Figure, SeenLeader};
 
@@ -152,18 +150,24 @@ fn list(class: &str, items: &str) -> String {
 }
 
 fn table(report: &ClusterReport) -> String {
-    let class = |column: &str| {
-        if NUMBER_COLUMNS.contains(&column) {
+    let class = |column: Column| {
+        if Column::NUMBERS.contains(&column) {
             " class=\"number\""
         } else {
             ""
         }
     };
-    let heading = |column: &&str| format!("<th scope=\"col\"{}>{column}</th>", class(column));
-    let headings: String = COLUMNS.iter().map(heading).collect();
+    let heading = |column: Column| {
+        format!(
+            "<th scope=\"col\"{}>{}</th>",
+            class(column),
+            column.heading()
+        )
+    };
+    let headings: String = Column::ALL.into_iter().map(heading).collect();
 
     let row = |member: &Member| {
-        let cell = |(position, column): (usize, &&str)| {
+        let cell = |(position, column): (usize, Column)| {
             let cell = member_cell(&report.overview, member, column);
             // Cells contain addresses and messages from other nodes, so they are escaped.
             let cell = text(&with_separators(&cell));
@@ -174,7 +178,7 @@ fn table(report: &ClusterReport) -> String {
             }
         };
 
-        let cells = COLUMNS.iter().enumerate().map(cell);
+        let cells = Column::ALL.into_iter().enumerate().map(cell);
         if member.status.is_ok() {
             let role = text(member.role());
             return format!("<tr class=\"{role}\">{}</tr>\n", cells.collect::<String>());
@@ -183,7 +187,7 @@ fn table(report: &ClusterReport) -> String {
         // Of a member that does not answer, only the first columns are known. The reason fills the
         // rest.
         let known: String = cells.take(KNOWN_COLUMNS).collect();
-        let rest = COLUMNS.len() - KNOWN_COLUMNS;
+        let rest = Column::ALL.len() - KNOWN_COLUMNS;
         let why = silence(report, member);
         format!("<tr class=\"silent\">{known}<td colspan=\"{rest}\">{why}</td></tr>\n")
     };

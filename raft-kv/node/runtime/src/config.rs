@@ -174,6 +174,9 @@ pub enum NodeConfigError {
     /// The certificates cannot be used.
     #[error("`tls_dir`: {0}")]
     Tls(String),
+    /// This process may not read the certificates or the key.
+    #[error("`tls_dir`: {0}")]
+    TlsPermission(String),
     /// A host name is invalid.
     #[error("`http_hosts`: {0:?} is not a host name; give each name in full, without a port")]
     HttpHost(String),

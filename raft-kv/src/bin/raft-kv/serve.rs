@@ -1,6 +1,7 @@
 //! `raft-kv serve`: runs a node.
 
-use std::io::{IsTerminal, Read};
+use std::error::Error;
+use std::io::{self, IsTerminal, Read};
 use std::sync::Arc;
 
 use clap::ArgMatches;
@@ -20,6 +21,8 @@ use crate::settings::Settings;
 use crate::system::{self, ReloadSignal, StopSignals};
 use crate::systemd::Supervisor;
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, etcd_options, stderr};
+
+const OWNER_HINT: &str = "if root has created the files of a service: chown -R raft-kv: /etc/raft-kv/tls /var/lib/raft-kv/node";
 
 /// Runs a node until it is told to stop.
 pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
@@ -144,21 +147,21 @@ fn start_hint(error: &StartError) -> Option<&'static str> {
         return None;
     };
 
-    // The operating system says this about a certificate, a key or the data directory.
-    let is_denied = || {
-        error
-            .to_string()
-            .to_lowercase()
-            .contains("permission denied")
-    };
     match error {
         NodeStartError::Config(NodeConfigError::NoCluster) => {
             Some("add --cluster 1=HOST:PORT,2=HOST:PORT,… with all members")
         }
-        NodeStartError::Config(_) | NodeStartError::Directory(_) if is_denied() => Some(
-            "if root has created the files of a service: chown -R raft-kv: /etc/raft-kv/tls /var/lib/raft-kv/node",
-        ),
+        NodeStartError::Config(NodeConfigError::TlsPermission(_)) => Some(OWNER_HINT),
+        NodeStartError::Directory(error) if is_permission_denied(error) => Some(OWNER_HINT),
         _ => None,
+    }
+}
+
+/// Whether the cause of an error is that the operating system has denied access.
+fn is_permission_denied(error: &(dyn Error + 'static)) -> bool {
+    match error.downcast_ref::<io::Error>() {
+        Some(error) => error.kind() == io::ErrorKind::PermissionDenied,
+        None => error.source().is_some_and(is_permission_denied),
     }
 }
 
@@ -170,7 +173,9 @@ fn start_status(error: &StartError) -> u8 {
 
     match error {
         // A certificate may be renewed, or a clock corrected. Then the service should start again.
-        NodeStartError::Config(NodeConfigError::Tls(_)) => EXIT_OTHER,
+        NodeStartError::Config(NodeConfigError::Tls(_) | NodeConfigError::TlsPermission(_)) => {
+            EXIT_OTHER
+        }
         NodeStartError::Config(_)
         | NodeStartError::Replica(ReplicaError::Config(_) | ReplicaError::InitialMembers(_)) => {
             EXIT_USAGE
@@ -203,7 +208,7 @@ async fn stdin_ended(wanted: bool) {
     let (sender, ended) = oneshot::channel::<()>();
     std::thread::spawn(move || {
         let mut buffer = [0; 1024];
-        while matches!(std::io::stdin().read(&mut buffer), Ok(1..)) {}
+        while matches!(io::stdin().read(&mut buffer), Ok(1..)) {}
         drop(sender);
     });
     let _ = ended.await;
@@ -248,7 +253,7 @@ fn start_log(settings: &Settings) -> Result<(), Failure> {
     let log = lines().with_writer(|| &stderr::LINES);
     let log = match settings.log_format {
         LogFormat::Text => {
-            let has_colours = std::io::stderr().is_terminal();
+            let has_colours = io::stderr().is_terminal();
             log.with_ansi(has_colours).with_target(false).boxed()
         }
         LogFormat::Json => log.json().boxed(),

@@ -3,7 +3,7 @@
 //!
 //! `docs/operations.md` lists all waits.
 
-use raft_node_disk::Call;
+use raft_node_disk::{Call, ThreadRole};
 use raft_node_protocol::DISK_HANGS;
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::{Backend, Lane};
@@ -15,15 +15,6 @@ use crate::service::Service;
 /// How often a node checks that its files are still there, in ticks.
 const NAME_CHECK_TICKS: u64 = 200;
 
-/// The threads without a lane that do not count. The core watches the writes to the log itself, and
-/// no request waits for a check. All others read for commands, clients or followers.
-const UNAWAITED_THREADS: [&str; 4] = [
-    "raft-log-write",
-    "raft-log-prepare",
-    "file-check",
-    "name-check",
-];
-
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
     /// The oldest call, if it has taken too long.
@@ -31,13 +22,14 @@ pub(super) struct Watchdog {
     check_names_at: u64,
 }
 
-/// Whether requests wait for the thread with this name. `writers` are the lanes that write, and
+/// Whether requests wait for the thread with this role. `writers` are the lanes that write, and
 /// that they wait for at present.
-fn is_awaited(thread: &str, writers: &[Lane]) -> bool {
-    match Lane::ALL.into_iter().find(|it| it.thread_name() == thread) {
-        Some(Lane::Send | Lane::StateRead) => true,
-        Some(writer) => writers.contains(&writer),
-        None => !UNAWAITED_THREADS.contains(&thread),
+fn is_awaited(role: ThreadRole, writers: &[Lane]) -> bool {
+    match role {
+        ThreadRole::Reader | ThreadRole::Worker(Lane::Send | Lane::StateRead) => true,
+        ThreadRole::Worker(writer) => writers.contains(&writer),
+        // The core watches the writes to the log itself, and no request waits for a check.
+        ThreadRole::Log | ThreadRole::Check => false,
     }
 }
 
@@ -75,7 +67,7 @@ impl<S: Service> NodeLoop<S> {
 
         // A node that sleeps always wakes up slightly late, so a pause is longer than that.
         let awake = elapsed.min(2 * replica.sleep_ticks_max());
-        let is_awaited = |thread: &str| is_awaited(thread, &writers);
+        let is_awaited = |role| is_awaited(role, &writers);
         let waits = self.parts.files.advance(awake, is_awaited);
 
         replica.set_disk_wait(waits.held_ticks);
@@ -98,7 +90,8 @@ mod tests {
     #[test]
     fn a_writer_in_the_background_counts_only_while_its_backlog_holds_up_requests() {
         let awaited = |writer| {
-            [Lane::Take, Lane::StateWrite].map(|lane| is_awaited(lane.thread_name(), &[writer]))
+            [Lane::Take, Lane::StateWrite]
+                .map(|lane| is_awaited(ThreadRole::Worker(lane), &[writer]))
         };
         assert_eq!(awaited(Lane::Take), [true, false]);
         assert_eq!(awaited(Lane::StateWrite), [false, true]);

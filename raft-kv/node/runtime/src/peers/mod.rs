@@ -433,12 +433,8 @@ fn connection_error(peer: &Peer) -> Option<String> {
     Some(match status.last_error.as_ref()? {
         PeerError::Closed { reason, .. } => reason.to_string(),
         PeerError::Connect(ConnectError::Tcp { kind, .. }) => kind.to_string(),
-        error => {
-            // The texts of these errors begin with the address and a colon.
-            let text = error.to_string();
-            let why = text.split_once(": ").map(|(_, why)| why.to_owned());
-            why.unwrap_or(text)
-        }
+        PeerError::Connect(error) => error.reason(),
+        error => error.to_string(),
     })
 }
 

@@ -167,7 +167,13 @@ impl NodeSecurity {
         http: &'static [&'static str],
     ) -> Result<Self, NodeConfigError> {
         let tls = raft_net_tcp::tls::Tls::for_node(dir, config.id, config.tls_migrate, http);
-        let tls = Arc::new(tls.map_err(|error| NodeConfigError::Tls(error.to_string()))?);
+        let tls = Arc::new(tls.map_err(|error| {
+            if error.is_permission_denied() {
+                NodeConfigError::TlsPermission(error.to_string())
+            } else {
+                NodeConfigError::Tls(error.to_string())
+            }
+        })?);
         Ok(Self::new(
             tls.clone(),
             Some(tls),

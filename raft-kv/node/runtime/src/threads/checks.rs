@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raft_node_disk::{
     BURST_BYTES, BackendFiles, CheckObserver, DirectoryLost, ExpectedFiles, Finding, NodeFiles,
-    OpenedDirectory, Progress,
+    OpenedDirectory, Progress, ThreadRole,
 };
 use raft_node_replica::{Backend, DiskEvent};
 
@@ -57,6 +57,7 @@ impl<T: BackendFiles> NameChecks<T> {
         let dir = self.dir.clone();
         let events = self.events.clone();
         let check = move || {
+            ThreadRole::Check.assume();
             // This fails only if the node has stopped.
             let report = |event| drop(events.send(event));
             let checked = node.check_names(&dir, &expected, |finding| report(event_of(finding)));
@@ -84,6 +85,7 @@ pub(crate) fn file_checks<T: BackendFiles>(
     events: LocalQueue<T::Backend>,
 ) -> OnDemandThread<CheckJob<T::Backend>, T::Backend> {
     OnDemandThread::new("file-check", events.clone(), move |first, jobs| {
+        ThreadRole::Check.assume();
         let mut next = Some(first);
         while let Some(job) = next {
             let mut run = Run {

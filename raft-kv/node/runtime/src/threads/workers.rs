@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use raft_node_disk::{BackendFiles, NodeFiles, WatchedFiles, Worker, log_result};
+use raft_node_disk::{BackendFiles, NodeFiles, ThreadRole, WatchedFiles, Worker, log_result};
 use raft_node_replica::{Backend, DiskEvent, Lane, WorkerJob};
 
 use super::on_demand::OnDemandThread;
@@ -47,6 +47,7 @@ impl<T: Backend> Workers<T> {
             let stopping = stopping.clone();
 
             OnDemandThread::new(lane.thread_name(), answers.clone(), move |job, _| {
+                ThreadRole::Worker(lane).assume();
                 // Taking a snapshot can wait, but requests cannot.
                 if lane == Lane::Take {
                     lower_priority();

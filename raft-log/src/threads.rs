@@ -1,0 +1,26 @@
+//! The threads that write the log.
+
+use std::cell::Cell;
+use std::io;
+use std::thread::{Builder, JoinHandle};
+
+thread_local! {
+    static WRITES_LOG: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this crate has started the current thread, to write batches or to prepare a segment.
+/// With it, an implementation of [`Files`](crate::Files) can tell their calls from others.
+#[must_use]
+pub fn is_log_thread() -> bool {
+    WRITES_LOG.get()
+}
+
+pub(crate) fn spawn<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    Builder::new().name(name.into()).spawn(|| {
+        WRITES_LOG.set(true);
+        work()
+    })
+}
