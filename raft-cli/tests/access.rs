@@ -38,10 +38,10 @@ fn an_admin_manages_users_and_closes_access() {
     let token = cli(&["user", "token", "worker", "--days", "90"]);
     assert!(token.out.starts_with("rkv_worker_"), "{token:?}");
     let users = "\
-NAME    ROLES    GRANTS                   TOKENS              DATA  LIMIT
-admin   –        everything               0                   0 B   –
-web     –        r:/app/web/*  r:/shared  0                   0 B   60 %
-worker  backend  –                        1, ends in 90 days  0 B   20 %
+NAME    ROLES    GRANTS                   TOKENS                 DATA  LIMIT
+admin   –        everything               0                      0 B   –
+web     –        r:/app/web/*  r:/shared  0                      0 B   60 %
+worker  backend  –                        1, expires in 90 days  0 B   20 %
 ";
     cli(&["user", "limit", "web", "60"]).ok("changed user web\n");
     cli(&["role", "limit", "backend", "20"]).ok("changed role backend\n");

@@ -11,8 +11,8 @@ use raft_core::{Index, LogId, Term};
 use raft_kv_api::access::Caller;
 use raft_kv_api::{
     Command, Freshness, Header, KvReply, KvRequest, KvStatus, LeaderHint, LeaseReply, LeaseRequest,
-    MemberStatus, NodeStatus, Operation, Reply, Request, RequestError, Response, Watch, WatchReply,
-    validate_command, validate_query, validate_range, wire,
+    MemberStatus, NodeRole, NodeStatus, Operation, Reply, Request, RequestError, Response, Watch,
+    WatchReply, validate_command, validate_query, validate_range, wire,
 };
 use raft_kv_files::history::Archive;
 use raft_kv_service::watchers::{Notification, Watchers};
@@ -554,7 +554,11 @@ impl FakeState {
             id: node,
             incarnation: node * 10,
             boot: 1,
-            role: if leads { "leader" } else { "follower" }.to_owned(),
+            role: if leads {
+                NodeRole::Leader
+            } else {
+                NodeRole::Follower
+            },
             leader: self.hint(),
             term: self.term,
             commit: applied,

@@ -252,7 +252,7 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     assert!(error.contains("TLS only"), "{error}");
     // It has the keys, and does not know that access is closed.
     let started = status().await;
-    assert_eq!((started.keys(), started.access.as_str()), (Some(2), ""));
+    assert_eq!((started.keys(), started.access), (Some(2), None));
     let at_node = |user| {
         let mut options = Options::default();
         options.timeout = Duration::from_secs(2);

@@ -254,7 +254,7 @@ async fn shows(address: &str, words: &str) {
     let client = client_of(address);
     until(async || {
         let status = client.status(address).await;
-        status.is_ok_and(|status| status.error.contains(words))
+        status.is_ok_and(|status| status.problems_text().contains(words))
     })
     .await;
 }

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use raft_kv::api::{FileCheck, FileKind};
+use raft_kv::api::{FileCheck, FileKind, NodeRole};
 use raft_kv::client::Client;
 use raft_kv::{Server, ServerConfig};
 use serde_json::Value;
@@ -186,8 +186,11 @@ async fn a_voter_without_its_log_shows_its_damage_and_counts_the_repair_when_it_
 
     let address = nodes.run(unhurried(nodes.config(1))).await;
     let status = found(async || client.status(&address).await.ok()).await;
-    assert_eq!((status.last, status.role.as_str()), (0, "follower"));
-    assert!(status.error.contains("not repaired yet"), "{status:?}");
+    assert_eq!((status.last, status.role), (0, NodeRole::Follower));
+    assert!(
+        status.problems_text().contains("not repaired yet"),
+        "{status:?}"
+    );
     assert_eq!(repairs(&address, FileKind::Snapshot), 0);
 
     for id in [2, 3] {

@@ -217,7 +217,7 @@ async fn a_node_answers_under_the_added_host_names() {
             assert_eq!(known.status, 200, "{line}: {}", known.body);
             let other = ask(&address, line, "Host: etcd.evil.example\r\n");
             assert_eq!(other.status, 421, "{line}");
-            assert!(other.body.contains("--http-hosts"), "{}", other.body);
+            assert!(other.body.contains("`http_hosts`"), "{}", other.body);
         }
     })
     .await

@@ -5,10 +5,11 @@ use std::panic::Location;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv::api::Admin;
+use raft_kv::api::{Admin, NodeStatus, ProblemKind, RequestError};
 use raft_kv::backup::{RestoreOptions, restore};
 use raft_kv::client::{AdminError, Client, Options};
 use raft_kv::{Exit, NodeConfig, Server, ServerConfig};
+use raft_kv_command_line::advice;
 use raft_node::NodeControl;
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
@@ -65,6 +66,9 @@ pub(crate) async fn refusal(client: &Client, admin: Admin) -> String {
     let hasty = client.timeout(SHORT_TIMEOUT);
     found(
         async || match hasty.admin(admin.clone()).await.unwrap_err() {
+            AdminError::Refused(RequestError::NotNow(why) | RequestError::Conflict(why)) => {
+                Some(advice::ANY_PROGRAM.advise(*why).to_string())
+            }
             AdminError::Refused(why) => Some(why.to_string()),
             // The client asks until its deadline, so a stall can interrupt the last attempt.
             AdminError::NotApplied(_) | AdminError::Unknown(_) => None,
@@ -74,10 +78,9 @@ pub(crate) async fn refusal(client: &Client, admin: Admin) -> String {
 }
 
 /// Whether the problems in a status are none, apart from a slow disk. One stall can cause that.
-pub(crate) fn is_well(problems: &str) -> bool {
-    problems
-        .lines()
-        .all(|it| it.starts_with("the disk is slow"))
+pub(crate) fn is_well(status: &NodeStatus) -> bool {
+    let mut problems = status.problems.iter();
+    problems.all(|it| it.kind == ProblemKind::DiskSlow)
 }
 
 pub(crate) async fn stop(server: &Server) {
@@ -94,6 +97,7 @@ pub(crate) async fn stop_node(node: &NodeControl) {
 /// The settings of a node that elects quickly, and has small files.
 pub(crate) fn config(home: &Path, id: u64, cluster: &BTreeMap<u64, String>) -> NodeConfig {
     let mut config = NodeConfig::new(id, home.join(id.to_string()), cluster.clone());
+    config.advisor = advice::STORE;
     config.election_timeout = Duration::from_millis(500);
     config.heartbeat = Duration::from_millis(50);
     config.segment_bytes = 1 << 20;

@@ -474,7 +474,7 @@ fn a_member_list_that_differs_from_the_membership_is_logged() {
     node.says("role=\"leader\"");
     drop(node);
     let node = start(&alone(home.path(), new));
-    let line = node.says("--cluster differs from the membership");
+    let line = node.says("`cluster` differs from the membership");
     for list in [
         format!("membership=\"1=127.0.0.1:{old}\""),
         format!("cluster=\"1=127.0.0.1:{new}\""),

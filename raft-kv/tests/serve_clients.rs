@@ -102,7 +102,7 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     assert!(bystander.get("k1").await.unwrap().kv.is_some());
     let status = client.status(&address).await.unwrap();
     assert!(status.state_bytes >= status.state_max, "{status:?}");
-    assert!(status.error.contains("--state-max"), "{status:?}");
+    assert!(status.problems_text().contains("--state-max"), "{status:?}");
 
     a_retry_gets_its_reply(&address).await;
     client.grant(Duration::from_secs(60)).await.unwrap();

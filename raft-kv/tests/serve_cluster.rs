@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv::api::{Admin, KvStatus};
+use raft_kv::api::{Admin, Advisor, KvStatus, NodeRole};
 use raft_kv::client::Client;
 use raft_kv::{Exit, Server, ServerConfig};
 use raft_kv_api::wire::PROTOCOL;
@@ -18,7 +18,11 @@ use crate::nodes::{
 
 /// Asks the node at an address for its status until `what` is true for its error.
 async fn until_it_says(client: &Client, address: &str, what: impl Fn(&str) -> bool) {
-    until(async || what(&client.status(address).await.unwrap().error)).await;
+    until(async || what(&client.status(address).await.unwrap().problems_text())).await;
+}
+
+async fn until_well(client: &Client, address: &str) {
+    until(async || is_well(&client.status(address).await.unwrap())).await;
 }
 
 /// Settings for a node that has the membership in its directory, and so needs no list.
@@ -48,8 +52,8 @@ async fn a_single_node_is_a_cluster() {
     assert_eq!(found.header.revision, written.revision);
     assert!(found.header.applied >= written.header.applied);
     let status = client.status(&nodes.cluster[&1]).await.unwrap();
-    assert_eq!((status.role.as_str(), status.keys()), ("leader", Some(1)));
-    assert!(is_well(&status.error), "{status:?}");
+    assert_eq!((status.role, status.keys()), (NodeRole::Leader, Some(1)));
+    assert!(is_well(&status), "{status:?}");
     assert_eq!((status.members.len(), status.first, status.boot), (1, 1, 1));
     // The first log file exists from the start. The next one may not be prepared yet.
     assert!(
@@ -152,11 +156,11 @@ async fn a_node_that_bootstraps_reports_which_nodes_it_waits_for() {
     nodes.again(1).await;
     let client = nodes.client();
     let status = client.status(&nodes.cluster[&1]).await.unwrap();
-    assert_eq!(status.role, "forming");
+    assert_eq!(status.role, NodeRole::Forming);
     assert!(
-        status.error.contains("waiting for nodes 2, 3"),
+        status.problems_text().contains("waiting for nodes 2, 3"),
         "{}",
-        status.error
+        status.problems_text()
     );
     let failed = client
         .timeout(Duration::from_millis(600))
@@ -213,7 +217,11 @@ async fn a_replaced_member_is_not_reported_as_wiped() {
     // The nodes check this at every tick.
     for _ in 0..50 {
         for node in nodes.running.keys() {
-            let error = client.status(&nodes.cluster[node]).await.unwrap().error;
+            let error = client
+                .status(&nodes.cluster[node])
+                .await
+                .unwrap()
+                .problems_text();
             assert!(!error.contains("new data directory"), "{error}");
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -295,8 +303,8 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     until_it_says(&client, &address, |error| error.contains(expected)).await;
     // They must not take the real member for lost.
     for address in nodes.cluster.values() {
-        let problems = client.status(address).await.unwrap().error;
-        assert!(is_well(&problems), "{problems}");
+        let status = client.status(address).await.unwrap();
+        assert!(is_well(&status), "{status:?}");
     }
     client.put("k", "w").await.unwrap();
     stop(&second).await;
@@ -325,7 +333,10 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
         let overview = Client::connect(all, patient()).unwrap().overview().await;
         assert_eq!(overview.members.len(), 4, "{overview:?}");
         let name = format!("{address}: it has the id of member {id}, but is not a member");
-        overview.notes().iter().any(|note| note.starts_with(&name))
+        overview
+            .notes(Advisor::default())
+            .iter()
+            .any(|note| note.starts_with(&name))
     };
     assert!(impostor(&address).await);
     client.admin(add(true)).await.unwrap();
@@ -350,7 +361,7 @@ async fn an_unreachable_node_reports_how_to_set_its_address() {
     );
     until_it_says(&client, &address, |error| error.contains(&expected)).await;
     client.admin(update(3, &address)).await.unwrap();
-    until_it_says(&client, &address, is_well).await;
+    until_well(&client, &address).await;
     nodes.stop_all().await;
 }
 
@@ -365,7 +376,7 @@ async fn a_node_of_another_cluster_is_not_added_and_the_error_explains_how() {
     client_of(&nodes.cluster[&2]).put("k", "v").await.unwrap();
     let client = client_of(&nodes.cluster[&1]);
     let add = add(2, &nodes.cluster[&2], true, false);
-    let refused = client.admin(add).await.unwrap_err().to_string();
+    let refused = refusal(&client, add).await;
     assert!(refused.contains("belongs to cluster"), "{refused}");
     assert!(refused.contains("start it with --join"), "{refused}");
     nodes.stop_all().await;
@@ -408,7 +419,7 @@ async fn a_member_with_a_wrong_address_stays_connected() {
     nodes.start_all(without_list).await;
     correct(&client, &nodes.cluster[&1], 2, &nodes.cluster[&2]).await;
     client.put("k", "w").await.unwrap();
-    until_it_says(&client, &nodes.cluster[&1], is_well).await;
+    until_well(&client, &nodes.cluster[&1]).await;
     nodes.stop_all().await;
 }
 
@@ -423,7 +434,7 @@ async fn a_node_at_a_new_address_is_found_and_the_others_show_the_command() {
     moved.node.advertise = Some(address.clone());
     nodes.run(moved).await;
     correct(&client, &nodes.cluster[&1], 2, &address).await;
-    until_it_says(&client, &nodes.cluster[&1], is_well).await;
+    until_well(&client, &nodes.cluster[&1]).await;
     nodes.stop_all().await;
 }
 
@@ -448,7 +459,7 @@ async fn a_cluster_with_all_new_addresses_continues_with_a_new_member_list() {
     // The membership contains the new addresses, so no list is needed.
     nodes.start_all(without_list).await;
     client.put("k", "w").await.unwrap();
-    until_it_says(&client, &new[&1], is_well).await;
+    until_well(&client, &new[&1]).await;
     nodes.stop_all().await;
 }
 
@@ -498,7 +509,7 @@ async fn a_cluster_bootstrapped_on_localhost_can_add_a_second_node() {
     let mut cluster = FoundedOnLocalhost::start(None).await;
     cluster.until_both_vote().await;
     correct(&cluster.client, &cluster.two, 1, &cluster.one).await;
-    until_it_says(&cluster.client, &cluster.two, is_well).await;
+    until_well(&cluster.client, &cluster.two).await;
     cluster.nodes.stop_all().await;
 }
 
@@ -514,6 +525,6 @@ async fn a_leader_reports_that_a_new_node_cannot_reach_it() {
     until_it_says(client, two, |error| error.contains("cannot reach node 1")).await;
     client.admin(update(1, one)).await.unwrap();
     cluster.until_both_vote().await;
-    until_it_says(client, one, is_well).await;
+    until_well(client, one).await;
     cluster.nodes.stop_all().await;
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raft_kv::api::Admin;
+use raft_kv::api::{Admin, NodeRole};
 use raft_kv::client::{Client, WriteError};
 use raft_kv::{Server, ServerConfig};
 use raft_kv_api::access::encode_hello;
@@ -162,7 +162,11 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
     let web = nodes.ca.user("web");
     let secure = nodes.client(Some(web.clone()));
     let status = secure.status(&nodes.cluster[&1]).await.unwrap();
-    assert!(status.error.contains("--tls-migrate: "), "{}", status.error);
+    assert!(
+        status.problems_text().contains("without --tls-migrate"),
+        "{}",
+        status.problems_text()
+    );
     let more = [
         Counter::start(nodes.client(Some(web.clone()))),
         Counter::start(nodes.client(Some(web.clone()))),
@@ -173,7 +177,15 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
     }
     for address in nodes.cluster.values() {
         let done = "no connection without TLS is open";
-        until(async || secure.status(address).await.unwrap().error.contains(done)).await;
+        until(async || {
+            secure
+                .status(address)
+                .await
+                .unwrap()
+                .problems_text()
+                .contains(done)
+        })
+        .await;
     }
     nodes.restart(|config| config).await;
 
@@ -209,8 +221,7 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
     let secure = nodes.client(Some(web));
     let count = secure.get("count").await.unwrap().kv.unwrap().value;
     assert_eq!(count, total.to_string());
-    let problems = async || secure.status(&nodes.cluster[&1]).await.unwrap().error;
-    until(async || is_well(&problems().await)).await;
+    until(async || is_well(&secure.status(&nodes.cluster[&1]).await.unwrap())).await;
 }
 
 /// The leader wants the certificate of the new node's id, whatever answers at the address.
@@ -652,7 +663,7 @@ async fn two_thousand_unfinished_handshakes_disturb_nobody() {
     let grown = now.saturating_sub(before);
     assert!(grown < 32 << 20, "{grown} bytes");
     let status = client.status(&leader.address).await.unwrap();
-    assert_eq!((status.term, status.role.as_str()), (term, "leader"));
+    assert_eq!((status.term, status.role), (term, NodeRole::Leader));
 }
 
 /// A client without a certificate must not be able to use much memory, nor the time of the leader.
@@ -705,7 +716,7 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
     let grown = most.saturating_sub(before);
     assert!(grown < 32 << 20, "{grown} bytes");
     let status = client.status(&leader.address).await.unwrap();
-    assert_eq!((status.term, status.role.as_str()), (term, "leader"));
+    assert_eq!((status.term, status.role), (term, NodeRole::Leader));
 }
 
 /// Without optimization, 300 handshakes take as long as thousands in a released program.
@@ -739,5 +750,5 @@ async fn many_clients_return_to_a_node_and_cause_no_election() {
     );
     client.put("a", "2").await.unwrap();
     let status = client.status(&leader.address).await.unwrap();
-    assert_eq!((status.term, status.role.as_str()), (term, "leader"));
+    assert_eq!((status.term, status.role), (term, NodeRole::Leader));
 }

@@ -7,6 +7,7 @@ use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId};
 use raft_kv::ServerConfig;
 use raft_kv::api::{Admin, AdminReply, MemberStatus};
 use raft_kv::client::Client;
+use raft_kv_command_line::advice;
 use raft_net_tcp::Role;
 use raft_node_machine::wire::cluster_id;
 use raft_node_replica::bootstrap::{Bootstrap, Formed, Verdict};
@@ -71,7 +72,7 @@ async fn a_member_counts_in_no_majority_until_its_node_has_joined() {
     nodes.stop(leader).await;
     client.put("k", "w").await.unwrap();
     member_when(&client, 4, MemberStatus::is_unstarted).await;
-    let notes = client.overview().await.notes().join("\n");
+    let notes = client.overview().await.notes(advice::STORE).join("\n");
     let command = format!("raft-kv serve --id 4 --listen {address} --data-dir DIR --join");
     for part in ["not a voter yet", &command, "raft-cli member promote 4"] {
         assert!(notes.contains(part), "{notes}");
@@ -105,7 +106,9 @@ async fn a_member_is_bound_to_one_data_directory() {
     nodes.run(joining(&nodes, 2)).await;
     until(async || {
         let status = client.status(&nodes.cluster[&1]).await.unwrap();
-        status.error.contains("node 2 has a new data directory")
+        status
+            .problems_text()
+            .contains("node 2 has a new data directory")
     })
     .await;
     // The leader looks for nodes to bind at every tick.
@@ -183,10 +186,16 @@ async fn nodes_that_list_an_existing_cluster_wait_to_be_added() {
     let addresses = [2, 3].map(|id| (id, plan_node(&mut nodes, id)));
     for (id, address) in &addresses {
         nodes.again(*id).await;
-        let command =
-            format!("waiting to be added with `raft-cli member add {id} {address} --voter`");
+        let command = format!("waiting to be added; `raft-cli member add {id} {address} --voter`");
         let node = client_of(address);
-        until(async || node.status(address).await.unwrap().error.contains(&command)).await;
+        until(async || {
+            node.status(address)
+                .await
+                .unwrap()
+                .problems_text()
+                .contains(&command)
+        })
+        .await;
     }
 
     for (id, address) in &addresses {

@@ -27,11 +27,19 @@ async fn a_leader_whose_certificate_has_ended_is_replaced() {
     nodes.client(Some(user)).put("a", "2").await.unwrap();
     let status = client.status(&nodes.cluster[&old]).await.unwrap();
     let why = "clients cannot connect to this node: the certificate has expired";
-    assert!(status.error.contains(why), "{}", status.error);
+    assert!(
+        status.problems_text().contains(why),
+        "{}",
+        status.problems_text()
+    );
 
     nodes.ca.lifetime = None;
     nodes.ca.node(old);
     nodes.running[&old].reload_certificates().await;
     let status = soon(nodes.running[&old].status()).await.unwrap();
-    assert!(!status.error.contains("cannot connect"), "{}", status.error);
+    assert!(
+        !status.problems_text().contains("cannot connect"),
+        "{}",
+        status.problems_text()
+    );
 }

@@ -6,10 +6,11 @@ use std::time::Duration;
 use clap::Args;
 use raft_kv_api::{NodeStatus, counted};
 use raft_kv_client::{Health, Overview};
+use raft_kv_command_line::advice;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::status::{no_answer, overview};
+use super::status::{in_words, no_answer, overview};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
 use crate::values::duration;
@@ -109,12 +110,12 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
     }
 
     let mut problems: Vec<String> = overview.expiring_certificates().collect();
-    problems.extend(overview.different_data());
+    problems.extend(overview.different_data().map(|it| in_words(&overview, it)));
     if let Some(committed) = committed {
         // Stays the same in later checks, because new entries would move the goal.
         *committed = committed.or(overview.leader().map(|leader| leader.commit));
         let found = overview.member_problems(committed.unwrap_or(0));
-        problems.extend(found.into_iter().map(|problem| problem.what));
+        problems.extend(found.into_iter().map(|problem| problem.text));
     }
 
     Report {
@@ -164,7 +165,11 @@ fn warnings(leader: &NodeStatus, lagging: Vec<(u64, u64)>) -> Vec<String> {
     for (id, lag) in lagging {
         warnings.push(format!("node {id} is {} behind", counted(lag, "entry")));
     }
-    warnings.extend(leader.state_warning());
+    warnings.extend(
+        leader
+            .state_warning()
+            .map(|it| advice::STORE.advise(it).to_string()),
+    );
     warnings
 }
 
@@ -219,7 +224,7 @@ mod tests {
             warnings(&leader, lagging),
             [
                 "node 2 is 7 entries behind",
-                "the data takes 90 % of --state-max"
+                "the data takes 90 % of its size limit; for more space, raise --state-max of every node"
             ]
         );
         leader.state_bytes = 7;

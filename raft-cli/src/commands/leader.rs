@@ -140,7 +140,7 @@ fn no_leader(overview: &Overview) -> Failure {
 fn answer(member: &Member) -> String {
     match &member.status {
         Err(answer) => answer.to_string(),
-        Ok(status) if status.error.is_empty() => status.role.clone(),
-        Ok(status) => format!("{}, {}", status.role, status.error.replace('\n', "; ")),
+        Ok(status) if status.problems.is_empty() => status.role.name().to_owned(),
+        Ok(status) => format!("{}, {}", status.role.name(), status.problems_text()),
     }
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::leader::{unexpected_answer, wait_for_leader};
-use super::status::overview;
+use super::status::{in_words, overview, replacements};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{add, printable, table};
@@ -161,8 +161,14 @@ async fn list(context: &mut Context, changed: Option<bool>) -> Outcome {
     print(context, changed, members)?;
 
     let unstarted = members.iter().filter(|member| member.is_unstarted());
-    let advice = unstarted.map(|it| format!("node {}: {}", it.id, overview.how_to_start(it)));
-    let replacements = overview.replacements().map(str::to_owned);
+    let advice = unstarted.map(|it| {
+        format!(
+            "node {}: {}",
+            it.id,
+            in_words(&overview, overview.unstarted(it))
+        )
+    });
+    let replacements = replacements(&overview);
     print_notes(context, advice.chain(replacements))
 }
 
@@ -209,7 +215,7 @@ async fn wait_for_start(
         }
 
         let advice = members.iter().find(is_awaited);
-        let advice = advice.map(|member| overview.how_to_start(member));
+        let advice = advice.map(|member| in_words(&overview, overview.unstarted(member)));
         if advice.is_none() || Instant::now() + RETRY_INTERVAL >= until {
             return (members, advice);
         }
@@ -256,8 +262,8 @@ fn errors_of(overview: &Overview, nodes: [u64; 2]) -> String {
     let members = overview.members.iter();
     let errors: Vec<String> = members
         .filter_map(|member| member.status.as_ref().ok())
-        .filter(|status| nodes.contains(&status.id) && !status.error.is_empty())
-        .map(|status| format!("node {}: {}", status.id, status.error))
+        .filter(|status| nodes.contains(&status.id) && !status.problems.is_empty())
+        .map(|status| format!("node {}: {}", status.id, status.problems_text()))
         .collect();
     if errors.is_empty() {
         String::new()

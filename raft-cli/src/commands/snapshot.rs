@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 use raft_kv_client::{BackupFailure, BackupStream};
+use raft_kv_command_line::advice;
 use raft_kv_store::backup::{
     Backup, BackupError, BackupState, BackupWriteError, BackupWriter, Summary, is_stdout,
 };
@@ -208,7 +209,11 @@ impl From<BackupError> for Failure {
             _ if error.is_misnamed() => Exit::Usage,
             _ => Exit::Other,
         };
-        Failure::new(exit, error.to_string())
+        let failure = Failure::new(exit, error.to_string());
+        match advice::for_backup(&error) {
+            Some(hint) => failure.hint(hint),
+            None => failure,
+        }
     }
 }
 

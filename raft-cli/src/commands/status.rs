@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use raft_kv_api::{KvStatus, bytes_text, counted};
+use raft_kv_api::{Advisor, KvStatus, Problem, bytes_text, counted};
 use raft_kv_client::{Member, Overview};
+use raft_kv_command_line::advice;
 use raft_node_client::{Column, member_cell, member_row};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
@@ -90,6 +91,25 @@ pub(super) async fn overview(context: &Context, timeout: Duration) -> Overview {
     context.client().until(deadline).overview().await
 }
 
+/// The advice that suits the program of these nodes.
+pub(super) fn advisor(overview: &Overview) -> Advisor {
+    if overview.is_store() {
+        advice::STORE
+    } else {
+        advice::ANY_PROGRAM
+    }
+}
+
+/// A problem of this cluster, with advice.
+pub(super) fn in_words(overview: &Overview, problem: Problem) -> String {
+    advisor(overview).advise(problem).to_string()
+}
+
+/// What the leader says about replacements by standbys, a line each.
+pub(super) fn replacements(overview: &Overview) -> impl Iterator<Item = String> {
+    overview.replacements().map(|it| in_words(overview, it))
+}
+
 /// The failure if no member has answered.
 pub(super) fn no_answer(overview: &Overview) -> Failure {
     let members = overview.members.iter();
@@ -99,7 +119,7 @@ pub(super) fn no_answer(overview: &Overview) -> Failure {
 
 fn overview_json(overview: &Overview) -> Value {
     let row = |member: &Member| {
-        let error = overview.problems(member).join("; ");
+        let error = overview.problems_text(member, advisor(overview));
         json!(member_row(
             overview,
             member,
@@ -111,7 +131,7 @@ fn overview_json(overview: &Overview) -> Value {
         "leader": overview.leader().map(|status| status.id),
         "cluster_version": overview.leader().map(|status| status.cluster_version),
         "cluster_version_held_back": overview.held_back().map(|(_, why)| why),
-        "replacements": overview.replacements().collect::<Vec<_>>(),
+        "replacements": replacements(overview).collect::<Vec<_>>(),
     })
 }
 
@@ -137,7 +157,7 @@ fn render(overview: &Overview, wide: bool) -> String {
     let heading: Vec<&str> = columns.iter().map(|column| column.heading()).collect();
     let mut text = table(&heading, &Column::NUMBERS.map(Column::heading), &rows);
     let usage = usage(overview).into_iter();
-    let notes: Vec<String> = usage.chain(overview.notes()).collect();
+    let notes: Vec<String> = usage.chain(overview.notes(advisor(overview))).collect();
     if !notes.is_empty() {
         text.push('\n');
     }
@@ -231,6 +251,8 @@ fn wrap(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_api::NodeRole;
+
     use raft_kv_client::EndpointState;
     use raft_kv_client::api::{MemberStatus, NodeStatus};
 
@@ -249,7 +271,7 @@ mod tests {
         };
         let leader = NodeStatus {
             id: 1,
-            role: "leader".into(),
+            role: NodeRole::Leader,
             term: 3,
             commit: 90,
             applied: 88,
@@ -364,8 +386,8 @@ mod tests {
         leader.cluster_version_max = leader.cluster_version;
 
         let cell = |column| member_cell(&overview, &overview.members[0], column);
-        assert_eq!(cell("LOG"), "empty");
-        assert_eq!(cell("CLUSTER VERSION"), "1");
+        assert_eq!(cell(Column::Log), "empty");
+        assert_eq!(cell(Column::ClusterVersion), "1");
     }
 
     /// Seven members with long host names and large numbers. Node 6 is disconnected from the
@@ -379,27 +401,30 @@ mod tests {
             silent_ms: Some(if id == 6 { 12_001 } else { 80 }),
             ..MemberStatus::default()
         };
-        let member = |id: u64| {
-            Member {
+        let member = |id: u64| Member {
             address: address(id),
             id: Some(id),
             seen: Some(known(id)),
             status: Ok(NodeStatus {
                 id,
-                role: if id == 1 { "leader" } else { "follower" }.into(),
+                role: if id == 1 {
+                    NodeRole::Leader
+                } else {
+                    NodeRole::Follower
+                },
                 term: 1234,
                 commit: 12_345_678_901,
                 applied: 12_345_678_901 - id,
                 election_timeout_ms: 1000,
                 members: (1..=7).map(known).collect(),
-                error: match id {
-                    6 => "cannot reach nodes 1, 2, 3, 4, 5, 7: connection accepted, but no answer within 200ms",
+                problems: vec![Problem::other(match id {
+                    6 => {
+                        "cannot reach nodes 1, 2, 3, 4, 5, 7: connection accepted, but no answer within 200ms"
+                    }
                     _ => "cannot reach node 6: connection accepted, but no answer within 200ms",
-                }
-                .into(),
+                })],
                 ..NodeStatus::default()
             }),
-        }
         };
         Overview {
             members: (1..=7).map(member).collect(),

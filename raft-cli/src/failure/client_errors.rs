@@ -2,6 +2,7 @@
 
 use raft_kv_client::api::{Denied, DeniedAction, KvError, Refusal, RequestError, RevisionError};
 use raft_kv_client::{AdminError, ConnectError, ReadError, WatchError, WriteError, WriteRefusal};
+use raft_kv_command_line::advice;
 use serde_json::{Value, json};
 
 use super::{Exit, Failure};
@@ -25,6 +26,14 @@ impl Failure {
             RequestError::App(KvError::ShareUsed { user, .. }) => failure.hint(format!(
                 "an admin can set a limit in percent of --state-max: raft-cli user limit {user} 60"
             )),
+            RequestError::StateFull => {
+                failure.hint("raise --state-max of every node; see `raft-cli status`")
+            }
+            RequestError::DiskFull => failure.hint("see `raft-cli status`"),
+            RequestError::NotNow(problem) | RequestError::Conflict(problem) => Failure {
+                hint: advice::ANY_PROGRAM.advice(&problem.kind).map(Into::into),
+                ..failure
+            },
             _ => failure,
         }
     }
@@ -139,7 +148,8 @@ pub(crate) fn refused_write(refusal: &WriteRefusal) -> Failure {
         WriteRefusal::Store(Refusal::Forbidden(denied)) => {
             Failure::refused(&RequestError::App(KvError::Forbidden(denied.clone())))
         }
-        refusal => Failure::new(Exit::Refused, refusal.to_string()),
+WriteRefusal::Store(error @ Refusal::TooManyDeleted) => Failure::new(Exit::Refused, error.to_string()).hint("use `raft-cli delete --prefix`"),
+ refusal => Failure::new(Exit::Refused, refusal.to_string()),
     }
 }
 

@@ -44,11 +44,11 @@ pub use protocol::{
 };
 pub use query::{Hidden, KeyValue, Query, QueryReply, SortBy};
 pub use raft_node_protocol::{
-    Activity, Admin, AdminReply, Alarm, AlarmKind, BackupChunk, CERTIFICATES_UNUSED, DISK_HANGS,
-    DISK_IS_FULL, DamagedFile, FILE_DAMAGED, FileCheck, FileKind, Freshness, Header, LeaderHint,
-    MemberAddresses, MemberStatus, NodeStatus, PAUSE_MS_MAX, Protocol, QuotaUse, Readability,
-    SessionId, SessionReply, TASK_FAILED, bytes_text, counted, days_until, escape, escape_json,
-    expires_in, host_of, release, state_percent,
+    AccessMode, Activity, Admin, AdminReply, Advisor, Alarm, AlarmKind, BackupChunk, DamagedFile,
+    FileCheck, FileKind, Freshness, Header, LeaderHint, MemberAddresses, MemberStatus, NodeRole,
+    NodeStatus, PAUSE_MS_MAX, Problem, ProblemKind, Protocol, QuotaUse, Readability, SessionId,
+    SessionReply, StoreCounts, bytes_text, counted, days_until, escape, escape_json, expires_in,
+    host_of, release, state_percent,
 };
 pub use range_set::RangeSet;
 pub use status::KvStatus;

@@ -1,12 +1,8 @@
 //! The figures that the store adds to the status of a node.
 
-use crate::NodeStatus;
+use crate::{NodeStatus, StoreCounts};
 
-const KEYS: &str = "keys";
-const LEASES: &str = "leases";
-const WATCHES: &str = "watches";
-
-/// The [figures](NodeStatus::figures) of a node that runs the store.
+/// The [counts](NodeStatus::store) of a node that runs the store.
 pub trait KvStatus {
     /// The number of keys. None if the node replicates another state machine.
     fn keys(&self) -> Option<u64>;
@@ -23,20 +19,22 @@ pub trait KvStatus {
 
 impl KvStatus for NodeStatus {
     fn keys(&self) -> Option<u64> {
-        self.figure(KEYS)
+        self.store.map(|store| store.keys)
     }
 
     fn leases(&self) -> u64 {
-        self.figure(LEASES).unwrap_or(0)
+        self.store.map_or(0, |store| store.leases)
     }
 
     fn watches(&self) -> u64 {
-        self.figure(WATCHES).unwrap_or(0)
+        self.store.map_or(0, |store| store.watches)
     }
 
     fn set_counts(&mut self, keys: u64, leases: u64, watches: u64) {
-        self.set_figure(KEYS, keys);
-        self.set_figure(LEASES, leases);
-        self.set_figure(WATCHES, watches);
+        self.store = Some(StoreCounts {
+            keys,
+            leases,
+            watches,
+        });
     }
 }

@@ -442,7 +442,7 @@ impl Cluster<'_> {
             let status = asker.timeout(ASK_WITHIN).status(&endpoint).await;
             let status = status.map_err(|answer| anyhow!("{endpoint}: {answer:?}"))?;
             return Ok(View {
-                leads: status.role == "leader",
+                leads: status.is_leader(),
                 applied: status.applied,
                 syncs: status.syncs,
             });

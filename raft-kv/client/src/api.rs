@@ -21,8 +21,9 @@ pub use raft_kv_api::{
 
 // The cluster.
 pub use raft_kv_api::{
-    Activity, Admin, AdminReply, Alarm, AlarmKind, DamagedFile, FileCheck, FileKind, KvStatus,
-    LeaderHint, MemberStatus, NodeStatus, PAUSE_MS_MAX, QuotaUse, Readability,
+    AccessMode, Activity, Admin, AdminReply, Advisor, Alarm, AlarmKind, DamagedFile, FileCheck,
+    FileKind, KvStatus, LeaderHint, MemberStatus, NodeRole, NodeStatus, PAUSE_MS_MAX, Problem,
+    ProblemKind, QuotaUse, Readability, StoreCounts,
 };
 
 // Errors.

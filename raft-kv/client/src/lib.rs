@@ -53,7 +53,7 @@ pub use lease::{Lease, LeaseError, Revoked};
 pub use lock::{Acquire, Lock, LockError};
 pub use put::{Put, Written};
 pub use raft_node_client::machine::{Config as MachineConfig, ReadFrom};
-pub use raft_node_client::{Comparison, ConnectError, Health, MemberProblem, Options};
+pub use raft_node_client::{Comparison, ConnectError, Health, Options};
 pub use range::{Listed, Range};
 pub use read::ReadError;
 pub use transaction::{Transacted, Transaction};

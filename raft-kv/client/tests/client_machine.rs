@@ -15,8 +15,8 @@ use bytes::Bytes;
 
 use raft_kv_api::{
     Command, CommandReply, Freshness, Header, KeyRange, KvError, KvReply, KvRequest, LeaderHint,
-    MemberStatus, NodeStatus, Operation, Put, PutReply, Query, QueryReply, Reply, Request,
-    RequestError, Response, SessionReply,
+    MemberStatus, NodeRole, NodeStatus, Operation, Put, PutReply, Query, QueryReply, Reply,
+    Request, RequestError, Response, SessionReply,
 };
 use raft_kv_client::raw::machine::{
     Ask, Config, ConnectionId, End, Machine, NotSent, Output, Read, RequestKey, Time, WatchKey,
@@ -154,7 +154,7 @@ impl Script {
     }
 
     /// Answers the question for the leader.
-    fn say(&mut self, connection: ConnectionId, role: &str, term: u64, leader: Option<&str>) {
+    fn say(&mut self, connection: ConnectionId, role: NodeRole, term: u64, leader: Option<&str>) {
         let (id, _) = self
             .take(connection, |r| matches!(r, Request::Status))
             .expect("it was not asked who leads");
@@ -163,7 +163,7 @@ impl Script {
             address: address.to_owned(),
         });
         let status = NodeStatus {
-            role: role.to_owned(),
+            role,
             term,
             leader,
             ..NodeStatus::default()
@@ -194,7 +194,7 @@ impl Script {
         let mut script = Script::new(endpoints);
         let key = script.put(10_000);
         let connection = script.up(endpoints[0]);
-        script.say(connection, "leader", 1, None);
+        script.say(connection, NodeRole::Leader, 1, None);
         script.register(connection, 77);
         let (id, command) = script.take_write(connection);
         assert_eq!(
@@ -276,14 +276,14 @@ fn a_follower_is_only_asked_for_the_leader_even_if_that_is_a_new_address() {
     let mut script = Script::new(&["a:1"]);
     let key = script.put(5000);
     let a = script.up("a:1");
-    script.say(a, "follower", 3, Some("c:3"));
+    script.say(a, NodeRole::Follower, 3, Some("c:3"));
     assert!(
         script.sent.is_empty(),
         "a node that does not lead got the write"
     );
 
     let c = script.up("c:3");
-    script.say(c, "leader", 3, None);
+    script.say(c, NodeRole::Leader, 3, None);
     script.register(c, 5);
     let (id, _) = script.take_write(c);
     script.answer(c, id, applied(9));
@@ -308,7 +308,7 @@ fn members_in_a_status_become_endpoints() {
     };
     let members = vec![member("a:1"), member("b:1"), member("")];
     let status = NodeStatus {
-        role: "follower".into(),
+        role: NodeRole::Follower,
         members,
         ..NodeStatus::default()
     };
@@ -334,7 +334,7 @@ fn requests_in_flight_are_limited_in_number_and_bytes() {
             script.put(5000);
         }
         let a = script.up("a:1");
-        script.say(a, "leader", 1, None);
+        script.say(a, NodeRole::Leader, 1, None);
         script.register(a, 77);
         let writes = script.sent.len();
 
@@ -400,7 +400,7 @@ fn a_leader_that_refuses_everything_is_asked_rarely() {
             .iter()
             .any(|(_, _, r)| matches!(r, Request::Status))
         {
-            script.say(a, "leader", 1, None);
+            script.say(a, NodeRole::Leader, 1, None);
         } else {
             script.advance(1);
         }
@@ -478,13 +478,13 @@ fn a_leader_of_a_later_term_replaces_a_silent_one() {
     script.advance(400);
     assert!(script.sent.is_empty(), "suspected too soon");
     script.advance(200);
-    script.say(b, "leader", 0, None);
+    script.say(b, NodeRole::Leader, 0, None);
     assert!(
         script.take(b, |r| matches!(r, Request::Write(_))).is_none(),
         "a leader of an earlier term was believed"
     );
     script.advance(250);
-    script.say(b, "leader", 2, None);
+    script.say(b, NodeRole::Leader, 2, None);
     let (id, second) = script.take_write(b);
     assert_eq!(first.sequence, second.sequence);
     script.answer(b, id, applied(3));

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use raft_core::{Index, LogId, Term};
 use raft_kv_api::{
-    Command, Freshness, Header, KeyRange, KvReply, KvRequest, LeaderHint, NodeStatus, Operation,
-    Put, Query, Reply, Request, RequestError, Response, validate_command,
+    Command, Freshness, Header, KeyRange, KvReply, KvRequest, LeaderHint, NodeRole, NodeStatus,
+    Operation, Put, Query, Reply, Request, RequestError, Response, validate_command,
 };
 use raft_kv_client::raw::machine::{
     Ask, Config, ConnectionId, End, Machine, NotSent, Output, Read, RequestKey, Time,
@@ -319,13 +319,13 @@ impl World {
 
     fn status(&self, node: u64) -> NodeStatus {
         let role = if self.leader == Some(node) {
-            "leader"
+            NodeRole::Leader
         } else {
-            "follower"
+            NodeRole::Follower
         };
         NodeStatus {
             id: node,
-            role: role.into(),
+            role,
             term: self.term,
             leader: self.hint(),
             ..NodeStatus::default()

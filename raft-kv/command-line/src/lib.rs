@@ -2,6 +2,7 @@
 //!
 //! This crate is internal, and has no stable API.
 
+pub mod advice;
 pub mod documentation;
 pub mod environment;
 

@@ -90,7 +90,7 @@ statuses! {
     NO_SPACE = ResourceExhausted "etcdserver: mvcc: database space exceeded";
     TOO_MANY_REQUESTS = ResourceExhausted "etcdserver: too many requests";
     STREAM_OVERLOADED = Unavailable "etcdserver: too many streams, or too many requests in this one";
-    NO_MAJORITY_FOR_BACKUP = FailedPrecondition "etcdserver: no majority confirms who may save a snapshot, or that this node has caught up; if the majority is lost for good, stop this node and run `raft-kv recover` on its data directory";
+    NO_MAJORITY_FOR_BACKUP = FailedPrecondition "etcdserver: no majority confirms who may save a snapshot, or that this node has caught up; if the majority is lost for good, stop this node and recover a backup from its data directory";
     TOO_MANY_WATCHES = ResourceExhausted "etcdserver: too many watches of ranges that are not short prefixes";
     TOO_MANY_LEASES = ResourceExhausted "etcdserver: too many leases";
     RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would have more than 1 MiB of previous values; read the keys first, and leave out prev_kv";
@@ -140,8 +140,8 @@ statuses! {
     NO_ROOT_ROLE = FailedPrecondition "etcdserver: root user does not have root role";
     ADMIN_IS_RESERVED = InvalidArgument "etcdserver: the user admin is built in, may do everything, and cannot have a password; choose another name, and grant it the role root if it needs all rights";
     INVALID_MANAGEMENT = InvalidArgument "etcdserver: invalid auth management";
-    NEEDS_TLS = FailedPrecondition "etcdserver: users and roles need TLS; start the nodes with --tls-dir, and use the certificate of admin";
-    NODE_WITHOUT_TLS = FailedPrecondition "etcdserver: a node does not answer, or accepts connections without TLS; start all nodes with --tls-dir and without --tls-migrate";
+    NEEDS_TLS = FailedPrecondition "etcdserver: users and roles need TLS; start the nodes with `tls_dir`, and use the certificate of admin";
+    NODE_WITHOUT_TLS = FailedPrecondition "etcdserver: a node does not answer, or accepts connections without TLS; start all nodes with `tls_dir` and without `tls_migrate`";
     PERMISSION_DENIED = PermissionDenied "etcdserver: permission denied";
     INVALID_TOKEN = Unauthenticated "etcdserver: invalid auth token";
     TRANSFER_TIMED_OUT = Unknown "etcdserver: request timed out, leader transfer took too long";
@@ -177,13 +177,14 @@ impl From<RequestError> for Status {
             // Not etcd's text, because compacting and defragmenting do not help.
             RequestError::App(KvError::ShareUsed { .. }) => Self {
                 code: Code::ResourceExhausted,
-                text: format!("etcdserver: {error} (`raft-cli user limit`)").into(),
+                text: format!("etcdserver: {error}").into(),
             },
             RequestError::Busy => TOO_MANY_REQUESTS,
             RequestError::App(KvError::TooManyWatches) => TOO_MANY_WATCHES,
             RequestError::App(KvError::NoSuchLease) => NO_SUCH_LEASE,
             RequestError::App(KvError::Revision(error)) => error.into(),
             RequestError::Invalid(why) => Self::invalid(why),
+            RequestError::Conflict(why) => Self::invalid(why),
             RequestError::Unauthenticated => INVALID_TOKEN,
             RequestError::App(KvError::Forbidden(_)) => PERMISSION_DENIED,
             // etcd reports the same if it does not know whether the request was applied.
@@ -215,6 +216,9 @@ impl From<Refusal> for Status {
             Refusal::LeaseExists => LEASE_EXISTS,
             Refusal::Alarm(AlarmKind::NoSpace) => NO_SPACE,
             Refusal::Alarm(AlarmKind::Corrupt) => CORRUPT,
+            Refusal::TooManyDeleted => {
+                Self::invalid(format!("{refusal}, as `etcdctl del --prefix` does"))
+            }
             other => Self::invalid(other),
         }
     }

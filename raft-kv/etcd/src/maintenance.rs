@@ -322,7 +322,7 @@ pub(crate) async fn move_leader(
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {
     let (_, status) = own_status(&call.client).await?;
-    if status.role != "leader" {
+    if !status.is_leader() {
         return Err(NOT_LEADER);
     }
     let to = request.target_id;

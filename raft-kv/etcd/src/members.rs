@@ -161,21 +161,15 @@ async fn change(call: &Call, change: Admin) -> Result<Vec<MemberStatus>, Status>
         Ok(AdminReply::Members { members, .. }) => Ok(members),
         Ok(_) => Err(UNEXPECTED),
         Err(AdminError::Refused(RequestError::NotNow(_))) if removes => Err(UNHEALTHY),
-        Err(AdminError::Refused(RequestError::NotNow(why) | RequestError::Invalid(why))) => {
-            Err(Status {
-                code: Code::FailedPrecondition,
-                text: without_raft_cli(&why).to_owned().into(),
-            })
-        }
+        Err(AdminError::Refused(
+            error
+            @ (RequestError::NotNow(_) | RequestError::Invalid(_) | RequestError::Conflict(_)),
+        )) => Err(Status {
+            code: Code::FailedPrecondition,
+            text: error.to_string().into(),
+        }),
         Err(error) => Err(error.into()),
     }
-}
-
-/// Leaves out the end of a refusal if it names an option or a command that `etcdctl` lacks.
-fn without_raft_cli(why: &str) -> &str {
-    let starts = [", or use --force", ", see `raft-cli"];
-    let cut = starts.iter().find_map(|start| why.split_once(start));
-    cut.map_or(why, |(before, _)| before)
 }
 
 /// Whether a member is listed as a learner. As in etcd, an unstarted one that was added as a voter
@@ -230,18 +224,4 @@ fn member(call: &Call, member: &MemberStatus) -> Member {
         listed.client_ur_ls = url;
     }
     listed
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn refusals_name_no_options_of_raft_cli() {
-        let forced = "it still answers; give it another id, or use --force to replace it";
-        let expected = "it still answers; give it another id";
-        assert_eq!(without_raft_cli(forced), expected);
-        assert_eq!(without_raft_cli("wait, see `raft-cli status`"), "wait");
-        assert_eq!(without_raft_cli("use --join"), "use --join");
-    }
 }

@@ -79,10 +79,11 @@ pub use raft_node_runtime::{CustomTransport, Remote, Tunnel};
 
 // Its cluster.
 pub use raft_core::{ClusterId, NodeId};
-pub use raft_node_client::{Comparison, EndpointState, Health, Member, MemberProblem, Overview};
+pub use raft_node_client::{Comparison, EndpointState, Health, Member, Overview};
 pub use raft_node_protocol::{
-    Activity, Admin, AdminReply, Alarm, AlarmKind, DamagedFile, FileCheck, FileKind, LeaderHint,
-    MemberStatus, NodeStatus, QuotaUse, StateKind,
+    AccessMode, Activity, Admin, AdminReply, Advisor, Alarm, AlarmKind, DamagedFile, FileCheck,
+    FileKind, LeaderHint, MemberStatus, NodeRole, NodeStatus, Problem, ProblemKind, QuotaUse,
+    StateKind, StoreCounts,
 };
 
 // Backups.

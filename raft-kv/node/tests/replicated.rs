@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_node::{
-    Admin, Exit, Fatal, NodeConfig, NodeError, Replicated, StartError, State, assert_convertible,
+    Admin, Exit, Fatal, NodeConfig, NodeError, NodeRole, Replicated, StartError, State,
+    assert_convertible,
 };
 use raft_node_client::{Client, Options};
 use raft_node_protocol::Opaque;
@@ -537,7 +538,7 @@ async fn members_are_added_moved_replaced_and_removed() {
     .await;
     let left = first.remove_member(1).await.unwrap();
     assert_eq!(left.len(), 3);
-    assert_eq!(second.status().await.unwrap().role, "follower");
+    assert_eq!(second.status().await.unwrap().role, NodeRole::Follower);
     assert_eq!(second.apply(v1::deposit(1)).await, Ok(8));
 }
 

@@ -64,7 +64,7 @@ impl StoreMetrics {
             ),
             gauge(
                 &["raft_kv_history_limit_bytes"],
-                "Limit on the files with old revisions (--history-max, or less after the disk was full), above which the oldest are discarded",
+                "Limit on the files with old revisions (history_max, or less after the disk was full), above which the oldest are discarded",
                 self.history_bytes_max,
             ),
             gauge(

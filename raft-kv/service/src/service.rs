@@ -13,7 +13,7 @@ use raft_node_disk::WatchedFiles;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::wire::Encoded;
 use raft_node_replica::ticks::TICK;
-use raft_node_runtime::monitoring::{Figure, Gauge, StateSize};
+use raft_node_runtime::monitoring::{Gauge, StateSize};
 use raft_node_runtime::{
     Application, Context, Outlet, PendingRead, ReplicaOf, Responder, ServeHttp, Service, Write,
 };
@@ -77,19 +77,6 @@ impl Service for KvService {
     type InFlight = InFlight;
     type Writes = LongWrites;
     type Turn = Permit;
-
-    const FIGURES: &'static [Figure] = &[
-        Figure {
-            name: "leases",
-            singular: "lease",
-            is_replicated: true,
-        },
-        Figure {
-            name: "watches",
-            singular: "watch",
-            is_replicated: false,
-        },
-    ];
 
     fn rules<'a>(&'a self, backend: &'a StoreBackend) -> &'a Arc<Rules> {
         backend.store().rules()

@@ -1,6 +1,6 @@
 //! The store's part of the status of a node, and of the header of a response.
 
-use raft_kv_api::{Header, KvStatus, NodeStatus};
+use raft_kv_api::{AccessMode, Header, KvStatus, NodeStatus, Problem};
 use raft_kv_store::Store;
 use raft_kv_store::access::Rules;
 use raft_node_protocol::access::may_monitor;
@@ -25,18 +25,18 @@ pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64, watches: 
     let rules = store.rules();
     // Version 0 means that nobody has set an access document.
     if rules.version() > 0 {
-        node.access = if rules.is_closed() { "closed" } else { "open" }.into();
+        node.access = Some(if rules.is_closed() {
+            AccessMode::Closed
+        } else {
+            AccessMode::Open
+        });
     }
 
     node.alarms = store.alarms().collect();
     let alarm = store.alarms().map(|alarm| alarm.kind).max();
-    let alarm = alarm.map(|kind| kind.to_string());
-    for problem in node.state_warning().into_iter().chain(alarm) {
-        if !node.error.is_empty() {
-            node.error.push('\n');
-        }
-        node.error += &problem;
-    }
+    let alarm = alarm.map(|kind| Problem::other(kind.to_string()));
+    node.problems.extend(node.state_warning());
+    node.problems.extend(alarm);
 }
 
 /// Removes from the status what a user may not see. Until the node has caught up, access may be

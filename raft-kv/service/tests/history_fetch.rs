@@ -1,6 +1,6 @@
 //! Nodes fetch the history that they lack, and repair their damaged history files.
 
-use raft_kv_api::{Compact, Operation, Put, RequestError, Step, Transaction};
+use raft_kv_api::{Compact, Operation, ProblemKind, Put, RequestError, Step, Transaction};
 use raft_kv_files::history::HistoryConfig;
 use raft_log_sim::{Fault, SimDisk};
 
@@ -149,13 +149,13 @@ fn a_change_without_a_copy_delays_no_other_repair_and_the_advice_works() {
     cluster.nodes[1].hangs = true;
     cluster.wait(4000);
     let advice = cluster.nodes[0].keeper.missing_changes().unwrap();
-    assert!(advice.contains("start node 1"), "{advice}");
+    assert!(advice.text.contains("start node 1"), "{advice}");
 
     cluster.nodes[1].hangs = false;
     cluster.wait(60);
     assert_eq!(cluster.nodes[0].check(), 1);
     let advice = cluster.nodes[0].keeper.missing_changes().unwrap();
-    assert!(advice.ends_with("`raft-cli compact 22`"), "{advice}");
+    assert_eq!(advice.kind, ProblemKind::HistoryLost { revision: 21 });
 
     cluster.apply(&Operation::Compact(Compact { revision: 22 }));
     cluster.wait(1);

@@ -490,7 +490,7 @@ impl<A: App> World<A> {
                         .not_found()
                         .map(|it| format!(" ({})", it.what));
                     let replica = &process.replica;
-                    let problem = replica.backend().report().problem;
+                    let problem = replica.backend().report().problems.into_iter().next();
                     let lacks = lacks.or(problem.map(|it| format!(" ({it})")));
                     let lacks = lacks.unwrap_or_default();
                     format!(

@@ -32,7 +32,7 @@ fn orders(nodes: &[u64]) -> Vec<Vec<u64>> {
 }
 
 fn waits_for(world: &World, node: u64) -> Option<String> {
-    world.replica(node).waits_for()
+    world.replica(node).waits_for().map(|what| what.text)
 }
 
 #[track_caller]
@@ -141,7 +141,7 @@ fn different_lists_of_nodes_form_no_cluster_and_are_reported() {
     let here = waits_for(&world, 1).unwrap();
     assert!(
         here.contains(
-            "node 2 was started for a different cluster: it was started with a different --cluster"
+            "node 2 was started for a different cluster: it was started with a different list of initial members"
         ),
         "{here}"
     );
@@ -150,7 +150,10 @@ fn different_lists_of_nodes_form_no_cluster_and_are_reported() {
         "{here}"
     );
     let there = waits_for(&world, 2).unwrap();
-    assert!(there.contains("different --cluster"), "{there}");
+    assert!(
+        there.contains("different list of initial members"),
+        "{there}"
+    );
     assert!(world.leader().is_none());
 
     // The announcement of an initial member expires when the initial member is gone.

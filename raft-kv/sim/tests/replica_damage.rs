@@ -10,7 +10,7 @@ use raft_core::{
     Message, NodeId, Payload, RequestId, Sender, Snapshot, Term,
 };
 use raft_kv_api::wire::encode_command;
-use raft_kv_api::{Command, Condition, Grant, Operation, Put};
+use raft_kv_api::{Command, Condition, Grant, Operation, ProblemKind, Put};
 use raft_kv_files::data::{DataConfig, LostValues};
 use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryResult};
 use raft_kv_files::{StoreBackend, StoreFiles, StoreJob, StoreResult};
@@ -316,8 +316,10 @@ impl Node {
     }
 
     fn is_blocked(&mut self) -> bool {
-        let problem = self.scripted.replica.backend().report().problem;
-        problem.is_some_and(|problem| problem.contains("cannot be applied"))
+        let problems = self.scripted.replica.backend().report().problems;
+        problems
+            .iter()
+            .any(|it| it.kind == ProblemKind::EntryNeedsLostValue)
     }
 }
 
@@ -388,7 +390,7 @@ fn a_snapshot_ends_the_wait_for_a_lost_value() {
     node.receive_snapshot();
     node.run(1);
     node.scripted.replica.snapshot_restored(RECEIVED, state());
-    assert_eq!(node.scripted.replica.backend().report().problem, None);
+    assert_eq!(node.scripted.replica.backend().report().problems, []);
     assert!(!node.scripted.replica.backend().status().is_waiting);
 }
 

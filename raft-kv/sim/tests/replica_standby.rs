@@ -2,6 +2,7 @@
 //! nothing is replaced, and then lets the replacement happen.
 
 use raft_core::{ChangeStep, LogId, MemberId, MemberRole, MembershipChange, Status};
+use raft_kv_api::Problem;
 use raft_node_replica::wire::MemberContext;
 use raft_node_replica::{Notice, pause_replacements, standbys};
 
@@ -70,7 +71,7 @@ fn standby_members(world: &World) -> Vec<MemberId> {
 
 fn notes(world: &World) -> String {
     let leader = world.replica(world.leader().unwrap());
-    leader.replacement_notes(&status(world)).join("\n")
+    Problem::join(&leader.replacement_notes(&status(world)))
 }
 
 fn warnings(world: &World) -> usize {
@@ -274,7 +275,11 @@ fn a_pause_survives_new_leaders_and_restarts_and_then_ends() {
     move_leadership(&mut world, 2);
     stays(&mut world, T + SOON, "replacements are paused");
     restart(&mut world, &[1, 2, 4]);
-    stays(&mut world, 2 * T - 2 * SOON, "raft-cli member resume");
+    stays(
+        &mut world,
+        2 * T - 2 * SOON,
+        "replacements are paused for another",
+    );
     becomes(&mut world, 4 * SOON, &[1, 2, 4]);
 }
 

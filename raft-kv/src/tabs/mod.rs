@@ -52,7 +52,9 @@ pub(crate) fn site(port: &HttpPort<KvService>) -> Site {
         connect: reader::connector(port),
         turns: Turns::new(),
     };
-    Site::of(port).with_tabs(Arc::new(tabs))
+    Site::of(port)
+        .with_endpoints_variable("RAFT_ENDPOINTS")
+        .with_tabs(Arc::new(tabs))
 }
 
 /// Why a tab cannot show what was asked for.

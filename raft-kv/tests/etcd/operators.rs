@@ -169,7 +169,10 @@ async fn an_alarm_refuses_writes_until_it_is_disarmed() {
     let why = client.put("a", "1").await.unwrap_err().to_string();
     assert!(why.contains("alarm disarm"), "{why}");
     let status = client.status(&etcd.address).await.unwrap();
-    assert!(status.error.contains("alarm NOSPACE"), "{status:?}");
+    assert!(
+        status.problems_text().contains("alarm NOSPACE"),
+        "{status:?}"
+    );
 
     alarm("ACTIVATE", "CORRUPT");
     assert!(refused("kv/deleterange").ends_with("corrupt cluster"));

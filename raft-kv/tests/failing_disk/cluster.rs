@@ -145,7 +145,7 @@ impl Cluster {
     pub(super) async fn shows(&self, id: u64, words: &str, metric: &str) {
         let has_words = |fault: String| fault.contains(words);
         until(async || self.client.overview().await.disk_faults().any(has_words)).await;
-        assert!(self.status(id).await.error.contains(words));
+        assert!(self.status(id).await.problems_text().contains(words));
 
         let address = &self.addresses[&id];
         until(async || {

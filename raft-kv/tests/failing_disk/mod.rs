@@ -250,7 +250,7 @@ async fn a_follower_without_space_for_a_snapshot_says_so() {
     let words = "No space left on device";
     cluster.shows(follower, words, &failing("receive")).await;
     let leader = cluster.leader().await;
-    let problems = cluster.status(leader).await.error;
+    let problems = cluster.status(leader).await.problems_text();
     assert!(
         problems.contains("the disk of the follower is full"),
         "{problems}"

@@ -51,7 +51,7 @@ const LAYERS: [(&str, &[&str]); 36] = [
     ("raft-kv-recover", &["raft-kv-files", "raft-node-recover"]),
     ("raft-kv-service", &["raft-kv-files", "raft-node-runtime"]),
     // The programs.
-    ("raft-kv-command-line", &[]),
+    ("raft-kv-command-line", &["raft-node-machine"]),
     (
         "raft-kv",
         &[

@@ -59,6 +59,21 @@ const IMPURE: [&str; 19] = [
     "f64",
 ];
 
+/// The folders of the libraries. They must not name the flags or commands of a program.
+const LIBRARIES: [&str; 11] = [
+    "raft-core/src/",
+    "raft-log/src/",
+    "raft-net-tcp/src/",
+    "raft-kv/node/",
+    "raft-kv/api/",
+    "raft-kv/client/",
+    "raft-kv/etcd/",
+    "raft-kv/files/",
+    "raft-kv/recover/",
+    "raft-kv/service/",
+    "raft-kv/store/",
+];
+
 pub(super) fn check() -> Result<()> {
     let root = cargo::workspace_root();
     let mut wrong = Vec::new();
@@ -174,6 +189,13 @@ fn file_faults(name: &str, text: &str) -> Vec<String> {
             wrong.push(format!("{name}:{}: left behind: `{mark}`", number + 1));
         }
     }
+    if is_library(name) {
+        let shipped = text.lines().take_while(|line| *line != "mod tests {");
+        for (number, _) in (1..).zip(shipped).filter(|(_, line)| names_program(line)) {
+            wrong.push(format!("{name}:{number}: a library names a flag or a command; add it in raft-kv/command-line/src/advice.rs"));
+        }
+    }
+
     if name.starts_with("raft-core/src/") && !is_test_file(name) {
         for (number, line) in shipped_lines(text) {
             for word in IMPURE.into_iter().filter(|word| has_word(line, word)) {
@@ -184,6 +206,39 @@ fn file_faults(name: &str, text: &str) -> Vec<String> {
         }
     }
     wrong
+}
+
+/// Whether the file is shipped as a part of a library.
+fn is_library(name: &str) -> bool {
+    let is_program = ["/bench/", "/examples/", "/main.rs"]
+        .iter()
+        .any(|part| name.contains(part));
+    LIBRARIES.iter().any(|folder| name.starts_with(folder)) && !is_program && !is_test_file(name)
+}
+
+/// Whether a line of code has a flag, or one of our commands. Only a string literal can.
+fn names_program(line: &str) -> bool {
+    const VERBS: [&str; 7] = [
+        "serve",
+        "check-config",
+        "log",
+        "restore",
+        "recover",
+        "from-etcd",
+        "to-etcd",
+    ];
+
+    // Comments may name anything. The etcd front end may explain etcd's client.
+    if line.trim_start().starts_with("//") || line.contains("`etcdctl ") {
+        return false;
+    }
+
+    let mut after_hyphens = line.split("--").skip(1);
+    after_hyphens.any(|rest| rest.starts_with(|c: char| c.is_ascii_lowercase()))
+        || line.contains("raft-cli")
+        || VERBS
+            .iter()
+            .any(|verb| has_word(line, &format!("raft-kv {verb}")))
 }
 
 /// Whether the whole file is test code.
@@ -256,5 +311,21 @@ mod tests {
             file_faults("raft-core/tests/a.rs", "use std::fs;\n"),
             Vec::<String>::new()
         );
+    }
+
+    #[test]
+    fn only_programs_name_flags_and_commands() {
+        let faults = |name, line| file_faults(name, &format!("//! A file.\n{line}")).len();
+        for line in [
+            "\"use --force\"",
+            "\"see `raft-cli status`\"",
+            "\"run raft-kv recover\"",
+        ] {
+            assert_eq!(faults("raft-kv/node/disk/src/a.rs", line), 1, "{line}");
+            assert_eq!(faults("raft-cli/src/a.rs", line), 0, "{line}");
+        }
+        for line in ["// as with --force", "\"not a backup of raft-kv\""] {
+            assert_eq!(faults("raft-log/src/a.rs", line), 0, "{line}");
+        }
     }
 }

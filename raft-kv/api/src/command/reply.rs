@@ -91,7 +91,7 @@ pub enum Refusal {
     AccessUnreadable,
     /// The command would delete more than [`DELETED_MAX`](crate::DELETED_MAX) keys.
     #[error(
-        "nothing was deleted, because at most 100,000 keys can be deleted at one revision; delete them without a transaction, conditions or previous values, as `raft-cli delete --prefix` and `etcdctl del --prefix` do"
+        "nothing was deleted, because at most 100,000 keys can be deleted at one revision; delete them without a transaction, conditions or previous values"
     )]
     TooManyDeleted,
     /// The lease has [`DELETED_MAX`](crate::DELETED_MAX) keys, which are deleted when it ends.

@@ -87,7 +87,11 @@ impl Nodes {
             let leads = *address == self.addresses[self.leader];
             let body = match request {
                 Request::Status => Ok(Reply::Status(Box::new(NodeStatus {
-                    role: if leads { "leader" } else { "follower" }.to_owned(),
+                    role: if leads {
+                        NodeRole::Leader
+                    } else {
+                        NodeRole::Follower
+                    },
                     term: self.term,
                     ..NodeStatus::default()
                 }))),

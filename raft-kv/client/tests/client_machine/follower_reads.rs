@@ -15,8 +15,8 @@ fn connected(read_from: ReadFrom) -> (Script, ConnectionId, ConnectionId) {
     script.get(5000);
     let follower = script.up("a:1");
     let leader = script.up("b:1");
-    script.say(follower, "follower", 1, Some("b:1"));
-    script.say(leader, "leader", 1, None);
+    script.say(follower, NodeRole::Follower, 1, Some("b:1"));
+    script.say(leader, NodeRole::Leader, 1, None);
     let id = take_read(&mut script, leader, Freshness::Linearizable).unwrap();
     script.answer(leader, id, Ok(nothing_found()));
 

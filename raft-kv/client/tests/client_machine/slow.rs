@@ -15,7 +15,7 @@ fn a_slow_leader_keeps_its_requests_if_it_has_two_addresses() {
     let (id, _) = script.take_write(first);
     script.advance(600);
     let second = script.up("node-1:1");
-    script.say(second, "leader", 1, None);
+    script.say(second, NodeRole::Leader, 1, None);
     script.advance(600);
     let resent = script.take(second, |request| matches!(request, Request::Write(_)));
     assert_eq!(resent, None);
@@ -43,7 +43,7 @@ fn a_tick_starts_the_search_for_a_leader_that_it_makes_due() {
     let first = script.get(500);
     script.get(10_000);
     let leader = script.up("a:1");
-    script.say(leader, "leader", 1, None);
+    script.say(leader, NodeRole::Leader, 1, None);
 
     let is_read = |request: &Request| matches!(request, Request::App(KvRequest::Read { .. }));
     assert!(script.take(leader, is_read).is_some());

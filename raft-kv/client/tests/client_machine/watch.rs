@@ -210,7 +210,7 @@ fn a_watch_pauses_if_its_events_are_not_processed() {
     assert!(script.sent.is_empty(), "it rests");
 
     let put = script.put(1000);
-    script.say(a, "leader", 1, None);
+    script.say(a, NodeRole::Leader, 1, None);
     script.register(a, 7);
     let (write, _) = script.take_write(a);
     script.answer(a, write, applied(4));
@@ -283,7 +283,7 @@ fn a_watch_leaves_a_node_without_a_leader() {
     let a = script.up("a:1");
     script.begun(a);
     let b = script.up("b:1");
-    for role in ["follower", "pre-candidate"] {
+    for role in [NodeRole::Follower, NodeRole::Candidate] {
         script.advance(2000);
         script.say(a, role, 1, None);
     }
@@ -305,7 +305,7 @@ fn a_watch_leaves_a_node_that_is_behind() {
     script.watch(1);
     script.begun(b);
     let behind = NodeStatus {
-        role: "follower".to_owned(),
+        role: NodeRole::Follower,
         applied: 49,
         leader: Some(LeaderHint {
             node: 1,
@@ -331,7 +331,7 @@ fn a_watch_leaves_a_silent_node_even_if_it_leads() {
     script.begun(a);
     for _ in 0..14 {
         script.advance(2000);
-        script.say(a, "leader", 1, None);
+        script.say(a, NodeRole::Leader, 1, None);
     }
     assert!(
         script
@@ -414,7 +414,7 @@ fn a_lease_request_is_repeated_at_the_next_leader() {
     let is_question = |r: &Request| matches!(r, Request::App(KvRequest::Lease(_)));
     let (id, _) = script.take(a, is_question).unwrap();
     script.answer(a, id, not_leader(Some("b:1")));
-    script.say(b, "leader", 2, None);
+    script.say(b, NodeRole::Leader, 2, None);
     let (id, asked) = script.take(b, is_question).unwrap();
     assert_eq!(asked, Request::App(KvRequest::Lease(question.clone())));
     let kept = LeaseReply::KeptAlive { ttl_ms: 9 };

@@ -11,7 +11,7 @@ fn unanswered_writes_go_to_the_new_leader_with_their_old_numbers() {
     script.take_write(a);
     script.answer(a, first, not_leader(Some("b:1")));
     // All nodes are asked for the leader again, and only the new leader receives requests.
-    script.say(b, "leader", 2, None);
+    script.say(b, NodeRole::Leader, 2, None);
     let commands = [script.take_write(b), script.take_write(b)];
     assert_eq!(
         commands.each_ref().map(|(_, c)| (c.session, c.sequence)),
@@ -33,7 +33,7 @@ fn a_write_on_a_broken_connection_is_retried_with_its_number() {
     let (_, before) = script.take_write(a);
     script.down(a);
     let b = script.up("b:1");
-    script.say(b, "leader", 2, None);
+    script.say(b, NodeRole::Leader, 2, None);
     let (id, after) = script.take_write(b);
     assert_eq!(
         (before.session, before.sequence),
@@ -107,7 +107,7 @@ fn a_write_whose_leader_stepped_down_may_still_be_applied() {
     let key = script.put(1000);
     let (id, first) = script.take_write(a);
     script.answer(a, id, Err(RequestError::Unknown));
-    script.say(a, "leader", 2, None);
+    script.say(a, NodeRole::Leader, 2, None);
     let (id, second) = script.take_write(a);
     assert_eq!(first.sequence, second.sequence);
     script.answer(a, id, not_leader(None));
@@ -145,7 +145,7 @@ fn a_session_that_expires_between_two_attempts_leaves_the_outcome_unknown() {
     script.take_write(a);
     script.down(a);
     let b = script.up("b:1");
-    script.say(b, "leader", 2, None);
+    script.say(b, NodeRole::Leader, 2, None);
     let (id, _) = script.take_write(b);
     script.answer(b, id, expired());
     assert_eq!(script.unknown(key).cause, Cause::SessionExpired);
@@ -184,7 +184,7 @@ fn writes_stay_within_the_session_window_and_reads_do_not_wait() {
         script.put(5000);
     }
     let a = script.up("a:1");
-    script.say(a, "leader", 1, None);
+    script.say(a, NodeRole::Leader, 1, None);
     script.register(a, 1);
     let (first, _) = script.take_write(a);
     let (second, _) = script.take_write(a);

@@ -323,8 +323,12 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         };
 
         BackendReport {
-            problem: self.values.problem(store),
-            file_problem: self.history.missing_changes(),
+            problems: self
+                .values
+                .problem(store)
+                .into_iter()
+                .chain(self.history.missing_changes())
+                .collect(),
             damaged_files: data.chain(history).collect(),
             knows_its_files: self.history.listed_files().is_some(),
             awaited_lanes: self.awaited_lanes(),

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use raft_core::{Entry, Index, Payload};
 use raft_kv_store::large_value::LostValue;
 use raft_kv_store::{Item, ItemId, Store};
+use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::Notice;
 use raft_node_replica::fetch::Download;
 
@@ -215,26 +216,26 @@ impl Values {
     }
 
     /// Describes a lost value, and says what an operator can do.
-    pub(super) fn problem(&self, store: &Store) -> Option<String> {
+    pub(super) fn problem(&self, store: &Store) -> Option<Problem> {
         const NO_COPY: &str = "and no node that answers has a copy";
         if let Some(lost) = self.blocking() {
-            return Some(format!(
-                "entry {} cannot be applied, because it reads the damaged value of \"{}\", {NO_COPY}. Start all nodes. If that does not help, stop them and give all their data directories to `raft-kv recover`",
+            return Some(ProblemKind::EntryNeedsLostValue.with_text(format!(
+                "entry {} cannot be applied, because it reads the damaged value of \"{}\", {NO_COPY}. Start all nodes",
                 self.next_entry,
                 lost.key.escape_ascii()
-            ));
+            )));
         }
 
         let old = self.lost.values().find_map(Item::lost_value)?;
         let mut keys = self.lost_keys.iter();
         Some(match keys.find_map(|key| store.lost_value(key)) {
-            Some(lost) => format!(
-                "{lost}. Then run `raft-cli status` again: as long as it shows a damaged value, backups fail, the log grows, and a node that is new or far behind cannot catch up"
-            ),
-            None => format!(
-                "the history has a damaged value of \"{}\", {NO_COPY}; run `raft-cli compact` with the current revision, which `raft-cli --output json get KEY` shows. The damage is gone a minute later. Until then, a node that is new or far behind may not catch up",
+            Some(lost) => ProblemKind::ValueLost.with_text(format!(
+                "{lost}. As long as a value is damaged, backups fail, the log grows, and a node that is new or far behind cannot catch up"
+            )),
+            None => ProblemKind::OldValueLost.with_text(format!(
+                "the history has a damaged value of \"{}\", {NO_COPY}; the damage is gone a minute after a compaction. Until then, a node that is new or far behind may not catch up",
                 old.key.escape_ascii()
-            ),
+            )),
         })
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use raft_core::ClusterId;
 use raft_log::{FileHandle, Files};
 use raft_node_disk::Progress;
+use raft_node_protocol::{Problem, ProblemKind};
 
 use super::file::{self, HistoryFile, PREFIX, Span, Table};
 use super::{Archive, Keeper, Pending};
@@ -14,7 +15,7 @@ use crate::blocks::{BlockFile, Open};
 
 impl Keeper {
     /// Says what an operator can do about changes of damaged files that no member has supplied.
-    pub fn missing_changes(&self) -> Option<String> {
+    pub fn missing_changes(&self) -> Option<Problem> {
         let is_damaged = |revision| {
             self.archive
                 .damaged()
@@ -26,15 +27,14 @@ impl Keeper {
 
         let silent: Vec<String> = missing.silent.iter().map(ToString::to_string).collect();
         Some(if silent.is_empty() {
-            format!(
-                "revision {revision} of the history is damaged, and no member has a copy; discard the history up to there with `raft-cli compact {}`",
-                revision + 1
-            )
+            ProblemKind::HistoryLost { revision: *revision }.with_text(format!(
+                "revision {revision} of the history is damaged, and no member has a copy; discard the history up to there"
+            ))
         } else {
-            format!(
+            Problem::other(format!(
                 "revision {revision} of the history is damaged; start node {}, which may have the last copy",
                 silent.join(" and node ")
-            )
+            ))
         })
     }
 

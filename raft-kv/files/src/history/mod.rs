@@ -443,8 +443,8 @@ impl Keeper {
             warn!(
                 bytes,
                 bytes_max,
-                "the history takes over 80 % of --history-max; at the limit, its oldest part is \
-                 discarded; compact it with `raft-cli compact`, or raise the limit"
+                "the history takes over 80 % of `history_max`; at the limit, its oldest part is \
+                 discarded; compact it, or raise the limit"
             );
         } else if memory.compacted() >= wanted && bytes < bytes_max / 2 {
             // Warn again only after a compaction has freed much of the space, and not whenever the

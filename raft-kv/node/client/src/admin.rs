@@ -210,7 +210,7 @@ fn is_final<E: AppError>(error: &RequestError<E>) -> bool {
     error.is_denial()
         || matches!(
             error,
-            RequestError::Invalid(_) | RequestError::TooLarge { .. }
+            RequestError::Invalid(_) | RequestError::Conflict(_) | RequestError::TooLarge { .. }
         )
 }
 

@@ -3,7 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use raft_node_protocol::{Admin, AdminReply, AppError, Never, NodeStatus, Protocol};
+use raft_node_protocol::{
+    Admin, AdminReply, AppError, Never, NodeStatus, Problem, ProblemKind, Protocol,
+};
 use tokio::time::{Instant, sleep};
 
 use super::machine::Extension;
@@ -108,7 +110,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 impl<E: AppError> Overview<E> {
     /// Names the members whose data differ from those of the best informed one. Only an admin gets
     /// the hashes for this while access is closed.
-    pub fn different_data(&self) -> impl Iterator<Item = String> {
+    pub fn different_data(&self) -> impl Iterator<Item = Problem> {
         let best = self.best_informed();
         let others = statuses_to_compare(self).into_iter();
         others.filter_map(move |other| {
@@ -117,9 +119,9 @@ impl<E: AppError> Overview<E> {
                 return None;
             };
             (hash != expected).then(|| {
-                format!(
-                    "node {id} and node {best} have different data after entry {at}; see `raft-cli check`"
-                )
+                ProblemKind::DifferentData.with_text(format!(
+                    "node {id} and node {best} have different data after entry {at}"
+                ))
             })
         })
     }
@@ -185,7 +187,7 @@ fn newest_common(statuses: &[&NodeStatus]) -> Option<(u64, Vec<(u64, u64)>)> {
 mod tests {
     use super::*;
     use crate::Member;
-    use raft_node_protocol::MemberStatus;
+    use raft_node_protocol::{Advisor, MemberStatus, NodeRole};
 
     type Overview = super::Overview;
 
@@ -210,14 +212,14 @@ mod tests {
 
     #[test]
     fn members_with_different_data_are_named() {
-        let node = |id, role: &str, hashes: &[(u64, u64)]| Member {
+        let node = |id, role, hashes: &[(u64, u64)]| Member {
             address: format!("n{id}:1"),
             id: Some(id),
             seen: None,
             status: Ok(NodeStatus {
                 id,
                 applied: 600,
-                role: role.into(),
+                role,
                 hashes: hashes.to_vec(),
                 members: (1..=3)
                     .map(|id| MemberStatus {
@@ -232,21 +234,24 @@ mod tests {
         let differing = |last: &[(u64, u64)]| {
             let overview = Overview {
                 members: vec![
-                    node(1, "leader", &[(512, 8), (600, 9)]),
-                    node(2, "follower", &[(512, 8), (590, 1)]),
-                    node(3, "follower", last),
+                    node(1, NodeRole::Leader, &[(512, 8), (600, 9)]),
+                    node(2, NodeRole::Follower, &[(512, 8), (590, 1)]),
+                    node(3, NodeRole::Follower, last),
                 ],
             };
             assert_eq!(
-                overview.different_data().collect::<Vec<_>>(),
-                overview.notes()
+                overview
+                    .different_data()
+                    .map(|it| it.text)
+                    .collect::<Vec<_>>(),
+                overview.notes(Advisor::default())
             );
-            overview.notes()
+            overview.notes(Advisor::default())
         };
         assert_eq!(differing(&[(512, 8), (600, 9)]), Vec::<String>::new());
         assert_eq!(
             differing(&[(512, 5)]),
-            ["node 3 and node 1 have different data after entry 512; see `raft-cli check`"]
+            ["node 3 and node 1 have different data after entry 512"]
         );
     }
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use raft_node_protocol::{
-    AppError, CERTIFICATES_UNUSED, MemberStatus, NodeStatus, RequestError, counted, expires_in,
-    host_of,
+    AccessMode, Advisor, AppError, MemberStatus, NodeStatus, Problem, ProblemKind, RequestError,
+    counted, expires_in,
 };
 
 use super::failure::EndpointState;
@@ -23,15 +23,6 @@ pub struct Health {
     pub reached: usize,
     /// Why the cluster does not work. Empty if it does.
     pub failures: Vec<String>,
-}
-
-/// What is wrong with one member of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberProblem {
-    /// In words, such as `node 3 does not answer`.
-    pub what: String,
-    /// A command that repairs it, or shows more.
-    pub command: String,
 }
 
 impl Health {
@@ -71,7 +62,7 @@ impl<E: AppError> Overview<E> {
     pub fn health(&self) -> Health {
         let forming: Vec<String> = self
             .forming()
-            .map(|status| format!("node {}: {}", status.id, status.error))
+            .map(|status| format!("node {}: {}", status.id, status.problems_text()))
             .collect();
         let Some((voters, reached)) = self.voters() else {
             // Nodes that still form their cluster say what they wait for.
@@ -111,12 +102,19 @@ impl<E: AppError> Overview<E> {
     fn alarms(&self) -> Option<String> {
         let leader = self.leader()?;
         let raised = leader.alarms.iter().map(|alarm| alarm.kind).max();
-        let full = || {
-            leader
-                .has_full_state()
-                .then(|| RequestError::<E>::StateFull.to_string())
+        if let Some(kind) = raised {
+            return Some(kind.to_string());
+        }
+        if !leader.has_full_state() {
+            return None;
+        }
+
+        let reported = leader.problem(&ProblemKind::StateFull);
+        let full = Problem {
+            text: RequestError::<E>::StateFull.to_string(),
+            ..reported.cloned().unwrap_or_default()
         };
-        raised.map(|kind| kind.to_string()).or_else(full)
+        Some(full.to_string())
     }
 
     /// Says that writes are refused, if the disk of the leader or of a majority is full.
@@ -148,7 +146,7 @@ impl<E: AppError> Overview<E> {
     /// What is wrong with each member. A healthy member answers, follows the leader, and has
     /// applied all entries up to `committed`. Under load, some entries are always on their way, so
     /// this should be the leader's commit index of a moment ago.
-    pub fn member_problems(&self, committed: u64) -> Vec<MemberProblem> {
+    pub fn member_problems(&self, committed: u64) -> Vec<Problem> {
         let members = self.best_informed().map(|status| &status.members);
         let members = members.into_iter().flatten();
         members
@@ -156,14 +154,13 @@ impl<E: AppError> Overview<E> {
             .collect()
     }
 
-    fn member_problem(&self, member: &MemberStatus, committed: u64) -> Option<MemberProblem> {
+    fn member_problem(&self, member: &MemberStatus, committed: u64) -> Option<Problem> {
         let id = member.id;
-        let address = shell_word(&member.address);
-        let problem = |what: String, command: String| Some(MemberProblem { what, command });
-        let ask_it = || format!("raft-cli --endpoints {address} status");
+        let address = || member.address.clone();
+        let unwell = |text| Some(ProblemKind::MemberUnwell { address: address() }.with_text(text));
         if member.is_unstarted() {
-            let command = self.join_command(member).unwrap_or_else(ask_it);
-            return problem(format!("node {id} has not started yet"), command);
+            let kind = self.unstarted(member).kind;
+            return Some(kind.with_text(format!("node {id} has not started yet")));
         }
 
         let leader = self.leader();
@@ -173,23 +170,27 @@ impl<E: AppError> Overview<E> {
         let runs = leader.is_some_and(|leader| leader.hears(member));
         if answers.is_empty() || (itself.is_none() && runs) {
             let row = self.members.iter().find(|row| row.id == Some(id));
-            let command = match row.map(|row| &row.status) {
-                // Other programs have their own way to start a node.
-                Some(Err(EndpointState::Unreachable(_))) if self.is_store() => {
-                    start_command(self, id, &member.address, "")
-                }
-                // The process runs, or it is another program.
-                _ => ask_it(),
+            let kind = match row.map(|row| &row.status) {
+                Some(Err(EndpointState::Unreachable(_))) => ProblemKind::MemberDown {
+                    node: id,
+                    address: address(),
+                    tls: self.uses_tls(),
+                },
+                // The process runs.
+                _ => ProblemKind::MemberUnwell { address: address() },
             };
-            return problem(format!("node {id} does not answer"), command);
+            return Some(kind.with_text(format!("node {id} does not answer")));
         }
         // The checks below need a leader. `health` reports a missing one.
         let leader = leader?;
         let Some(status) = itself else {
-            let standby = if member.standby { " --standby" } else { "" };
-            return problem(
-                format!("node {id} has another data directory than before"),
-                format!("raft-cli member add {id} {address}{standby}"),
+            let kind = ProblemKind::MemberReplaced {
+                node: id,
+                address: address(),
+                standby: member.standby,
+            };
+            return Some(
+                kind.with_text(format!("node {id} has another data directory than before")),
             );
         };
         let follows = status
@@ -197,24 +198,23 @@ impl<E: AppError> Overview<E> {
             .as_ref()
             .is_some_and(|hint| hint.node == leader.id);
         if id != leader.id && !follows {
-            return problem(format!("node {id} does not hear the leader"), ask_it());
+            return unwell(format!("node {id} does not hear the leader"));
         }
         if !leader.hears(member) {
-            return problem(format!("node {id}: {}", member.silence()), ask_it());
+            return unwell(format!("node {id}: {}", member.silence()));
         }
         // Otherwise, people might notice these only when the old certificate expires, or when the
         // log has filled the disk.
-        let mut lines = status.error.lines();
-        let unused = lines.find(|line| line.starts_with(CERTIFICATES_UNUSED));
-        if let Some(line) = unused.or(status.disk_faults().next().map(|(_, line)| line)) {
-            return problem(format!("node {id}: {line}"), ask_it());
+        let unused = status.problem(&ProblemKind::CertificatesUnused);
+        if let Some(problem) = unused.or(status.disk_faults().next()) {
+            return unwell(format!("node {id}: {problem}"));
         }
         match committed.saturating_sub(status.applied) {
             0 => None,
-            behind => problem(
-                format!("node {id} is {} behind", counted(behind, "entry")),
-                "raft-cli status --watch".into(),
-            ),
+            behind => {
+                let text = format!("node {id} is {} behind", counted(behind, "entry"));
+                Some(ProblemKind::MemberBehind.with_text(text))
+            }
         }
     }
 
@@ -222,32 +222,23 @@ impl<E: AppError> Overview<E> {
     pub fn disk_faults(&self) -> impl Iterator<Item = String> {
         self.answered().flat_map(|status| {
             let faults = status.disk_faults();
-            faults.map(|(_, line)| format!("node {}: {line}", status.id))
+            faults.map(|fault| format!("node {}: {fault}", status.id))
         })
     }
 
-    /// The command that starts the node of an unstarted member. None if the cluster belongs to
-    /// another program.
-    fn join_command(&self, member: &MemberStatus) -> Option<String> {
-        let command = || start_command(self, member.id, &member.address, " --join");
-        self.is_store().then(command)
-    }
-
-    /// Says that the node of a member has not started yet, and how to start it.
-    pub fn how_to_start(&self, member: &MemberStatus) -> String {
-        let advice = match self.join_command(member) {
-            Some(command) => format!("run `{command}`"),
-            None => "start its program with `NodeConfig::joining`".to_owned(),
+    /// Says that the node of a member has not started yet.
+    pub fn unstarted(&self, member: &MemberStatus) -> Problem {
+        let kind = ProblemKind::MemberUnstarted {
+            node: member.id,
+            address: member.address.clone(),
+            tls: self.uses_tls(),
+            promotable: member.promotable,
         };
-        if !member.promotable {
-            return format!("not started yet; {advice}");
-        }
-
-        let wait = format!(
-            "`raft-cli member promote {}` waits until it votes",
-            member.id
-        );
-        format!("not a voter yet, because it has not started; {advice}; then {wait}")
+        kind.with_text(if member.promotable {
+            "not a voter yet, because it has not started"
+        } else {
+            "not started yet"
+        })
     }
 
     /// Names the nodes whose certificate expires within a week.
@@ -265,7 +256,7 @@ impl<E: AppError> Overview<E> {
     /// Says that no member answered, and why.
     pub fn no_answer(&self) -> String {
         let answers = self.members.iter().map(|member| {
-            let problems = self.problems(member).join("; ");
+            let problems = Problem::join(&self.problems(member));
             format!("{}: {problems}", member.address)
         });
         let answers: Vec<String> = answers.collect();
@@ -288,9 +279,9 @@ impl<E: AppError> Overview<E> {
 
     /// What is wrong with a member: what the leader and this client see of it, then what it says
     /// itself.
-    pub fn problems(&self, member: &Member<E>) -> Vec<String> {
+    pub fn problems(&self, member: &Member<E>) -> Vec<Problem> {
         if let Some(seen) = member.seen.as_ref().filter(|seen| seen.is_unstarted()) {
-            return vec![self.how_to_start(seen)];
+            return vec![self.unstarted(seen)];
         }
 
         let known = self.leader().and_then(|leader| {
@@ -302,40 +293,54 @@ impl<E: AppError> Overview<E> {
             // Without an answer, it matters whether the leader hears the member: it tells a broken
             // member from a broken network here.
             Err(answer) => {
-                return vec![match known {
+                return vec![Problem::other(match known {
                     Some((true, _)) => format!("{answer}; but it answers the leader"),
                     Some((false, silence)) => format!("{answer}; {silence}"),
                     None => answer.to_string(),
-                }];
+                })];
             }
             // Ignore the node's own report, because it wrongly believes that it is the member.
             Ok(status) if member.id.is_none() => {
-                return vec![format!(
+                return vec![Problem::other(format!(
                     "it has the id of member {}, but is not a member; stop this node",
                     status.id
-                )];
+                ))];
             }
             Ok(status) => status,
         };
-        let mut problems: Vec<String> = status.error.lines().map(str::to_owned).collect();
+        let mut problems = status.problems.clone();
         match (self.is_member(member), known) {
             // What such a node says itself is more precise.
-            (Some(false), _) if problems.is_empty() => problems.push(NOT_A_MEMBER.to_owned()),
+            (Some(false), _) if problems.is_empty() => {
+                let text = "not a member of the cluster; stop this node, or add it";
+                problems.push(ProblemKind::NotAMember.with_text(text));
+            }
             (Some(true), Some((false, silence))) => {
                 // First, because it can be the cause of the others.
-                problems.insert(0, format!("it answers clients, but {silence}"));
+                problems.insert(
+                    0,
+                    Problem::other(format!("it answers clients, but {silence}")),
+                );
             }
             _ => {}
         }
         problems
     }
 
+    /// The [problems](Self::problems) of a member on one line, with advice.
+    pub fn problems_text(&self, member: &Member<E>, advisor: Advisor) -> String {
+        let problems = self.problems(member).into_iter();
+        let problems: Vec<Problem> = problems.map(|problem| advisor.advise(problem)).collect();
+        Problem::join(&problems)
+    }
+
     /// Everything that is wrong, a line each: each problem once, with the nodes that have it.
-    pub fn notes(&self) -> Vec<String> {
+    pub fn notes(&self, advisor: Advisor) -> Vec<String> {
         // A list and not a map, to keep the order of the members.
         let mut problems: Vec<(Vec<&Member<E>>, String)> = Vec::new();
         for member in &self.members {
             for problem in self.problems(member) {
+                let problem = advisor.advise(problem).to_string();
                 match problems.iter_mut().find(|(_, known)| *known == problem) {
                     Some((members, _)) => members.push(member),
                     None => problems.push((vec![member], problem)),
@@ -352,20 +357,21 @@ impl<E: AppError> Overview<E> {
             format!("cluster version {in_force} is in force, and not {newest}: {why}")
         });
 
-        let access = self.leader().map_or("", |leader| leader.access.as_str());
+        let access = self.leader().and_then(|leader| leader.access);
         let access = match access {
-            "open" => {
+            Some(AccessMode::Open) => {
                 Some("access is open: everyone with a certificate or a token may do everything")
             }
-            "closed" => Some("access is closed: users may do only what their grants allow"),
+            Some(AccessMode::Closed) => {
+                Some("access is closed: users may do only what their grants allow")
+            }
             _ => None,
         };
         let access = access.map(str::to_owned);
 
-        let differences = self.different_data();
+        let of_cluster = self.replacements().chain(self.different_data());
         lines
-            .chain(self.replacements().map(str::to_owned))
-            .chain(differences)
+            .chain(of_cluster.map(|problem| advisor.advise(problem).to_string()))
             .chain(held_back)
             .chain(access)
             .collect()
@@ -373,9 +379,9 @@ impl<E: AppError> Overview<E> {
 
     /// Says whether replacements by standbys are paused, and why silent voters are not replaced
     /// yet, a line each.
-    pub fn replacements(&self) -> impl Iterator<Item = &str> {
+    pub fn replacements(&self) -> impl Iterator<Item = Problem> {
         let leader = self.leader().into_iter();
-        leader.flat_map(|leader| leader.replacements.lines())
+        leader.flat_map(|leader| leader.replacements.clone())
     }
 
     /// The newest cluster version that the members could use, and why it is not in force.
@@ -402,33 +408,6 @@ impl<E: AppError> Overview<E> {
     }
 }
 
-/// The command that starts a node of the store that does not run. `options` may have more
-/// options for `raft-kv serve`.
-pub fn start_command<E: AppError>(
-    overview: &Overview<E>,
-    id: u64,
-    address: &str,
-    options: &str,
-) -> String {
-    // If systemd started this process, it probably starts the other nodes, too.
-    if std::env::var_os("NOTIFY_SOCKET").is_some() {
-        return start_service(address);
-    }
-
-    let uses_tls = |status: &NodeStatus| status.certificate_days.is_some();
-    let tls = if overview.answered().any(uses_tls) {
-        " --tls-dir DIR"
-    } else {
-        ""
-    };
-    let address = shell_word(address);
-    format!("raft-kv serve --id {id} --listen {address} --data-dir DIR{options}{tls}")
-}
-
-/// What is said of a node that runs, and that the leader does not count.
-const NOT_A_MEMBER: &str =
-    "not a member of the cluster; stop this node, or add it with `raft-cli member add`";
-
 fn names<E: AppError>(members: &[&Member<E>]) -> String {
     let name = |member: &&Member<E>| match member.id {
         Some(id) => id.to_string(),
@@ -442,28 +421,11 @@ fn names<E: AppError>(members: &[&Member<E>]) -> String {
     }
 }
 
-/// The command that starts the service of the package on another machine. With `raft-kv serve`,
-/// root would create files that the service cannot open.
-fn start_service(address: &str) -> String {
-    let host = shell_word(host_of(address));
-    format!("ssh root@{host} systemctl start raft-kv")
-}
-
-/// An address as a word of a shell command. It may come from a node that is not to be trusted.
-pub fn shell_word(address: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_=,".contains(c);
-    if address.chars().all(is_plain) {
-        address.to_owned()
-    } else {
-        // In the shell, a quote within the word ends it, is quoted itself, and begins it again.
-        format!("'{}'", address.replace('\'', r"'\''"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use raft_node_protocol::NodeRole;
+
     use super::*;
-    use raft_node_protocol::{DISK_HANGS, DISK_IS_FULL, TASK_FAILED};
 
     type Overview = super::Overview;
 
@@ -483,7 +445,11 @@ mod tests {
             let status = NodeStatus {
                 id: seen.id,
                 incarnation: seen.id,
-                role: if seen.id == 1 { "leader" } else { "follower" }.into(),
+                role: if seen.id == 1 {
+                    NodeRole::Leader
+                } else {
+                    NodeRole::Follower
+                },
                 leader: Some(raft_node_protocol::LeaderHint {
                     node: 1,
                     address: "n1:1".into(),
@@ -491,7 +457,6 @@ mod tests {
                 term: 4,
                 commit: 90,
                 applied: 90,
-                figures: vec![("keys".to_owned(), 1)],
                 election_timeout_ms: 1_000,
                 members: members.clone(),
                 ..NodeStatus::default()
@@ -512,10 +477,10 @@ mod tests {
         overview.members[id - 1].status.as_mut().unwrap()
     }
 
-    fn problems(overview: &Overview) -> Vec<(String, String)> {
+    fn problems(overview: &Overview) -> Vec<(String, ProblemKind)> {
         let problems = overview.member_problems(90).into_iter();
         problems
-            .map(|problem| (problem.what, problem.command))
+            .map(|problem| (problem.text, problem.kind))
             .collect()
     }
 
@@ -526,48 +491,48 @@ mod tests {
         assert!(health.works());
         assert_eq!(health.summary(), "node 1 leads, 3 of 3 voters answer");
         assert_eq!(problems(&overview), []);
-        assert_eq!(overview.notes(), Vec::<String>::new());
+        assert_eq!(overview.notes(Advisor::default()), Vec::<String>::new());
     }
 
     #[test]
-    fn each_problem_of_a_member_has_a_command() {
+    fn each_problem_of_a_member_has_its_kind() {
         let refused = || Err(EndpointState::Unreachable("refused".into()));
-        let case = |change: fn(&mut Overview), what: &str, command: &str| {
+        let case = |change: fn(&mut Overview), what: &str, kind: &ProblemKind| {
             let mut overview = healthy();
             change(&mut overview);
-            assert_eq!(problems(&overview), [(what.to_owned(), command.to_owned())]);
+            assert_eq!(problems(&overview), [(what.to_owned(), kind.clone())]);
+        };
+        let down = |tls| ProblemKind::MemberDown {
+            node: 3,
+            address: "n3:1".into(),
+            tls,
         };
         let mut stopped = healthy();
         stopped.members[2].status = refused();
         assert_eq!(
             problems(&stopped),
-            [(
-                "node 3 does not answer".to_owned(),
-                "raft-kv serve --id 3 --listen n3:1 --data-dir DIR".to_owned()
-            )]
+            [("node 3 does not answer".to_owned(), down(false))]
         );
         status(&mut stopped, 1).certificate_days = Some(300);
-        let command = &problems(&stopped)[0].1;
-        assert!(
-            command.ends_with(" --data-dir DIR --tls-dir DIR"),
-            "{command}"
-        );
-        let ask_3 = "raft-cli --endpoints n3:1 status";
+        assert_eq!(problems(&stopped)[0].1, down(true));
+        let unwell = &ProblemKind::MemberUnwell {
+            address: "n3:1".into(),
+        };
         case(
             |all| all.members[2].status = Err(EndpointState::Silent),
             "node 3 does not answer",
-            ask_3,
+            unwell,
         );
         // It runs, although it does not accept this client.
         case(
             |all| all.members[2].status = Err(EndpointState::TlsMismatch("TLS only".into())),
             "node 3 does not answer",
-            ask_3,
+            unwell,
         );
         case(
             |all| status(all, 3).incarnation = 99,
             "node 3 does not answer",
-            ask_3,
+            unwell,
         );
         case(
             |all| {
@@ -575,51 +540,61 @@ mod tests {
                 status(all, 1).members[2].silent_ms = None;
             },
             "node 3 has another data directory than before",
-            "raft-cli member add 3 n3:1",
+            &ProblemKind::MemberReplaced {
+                node: 3,
+                address: "n3:1".into(),
+                standby: false,
+            },
         );
         case(
             |all| status(all, 3).leader = None,
             "node 3 does not hear the leader",
-            ask_3,
+            unwell,
         );
         case(
             |all| status(all, 1).members[2].silent_ms = Some(12_001),
             "node 3: the leader last heard from it 13 s ago",
-            ask_3,
+            unwell,
         );
         case(
             |all| status(all, 3).applied = 88,
             "node 3 is 2 entries behind",
-            "raft-cli status --watch",
+            &ProblemKind::MemberBehind,
         );
     }
 
     #[test]
-    fn the_command_for_a_wiped_standby_adds_it_as_a_standby() {
+    fn a_wiped_standby_is_reported_as_a_standby() {
         let mut overview = healthy();
         status(&mut overview, 3).incarnation = 99;
         let seen = &mut status(&mut overview, 1).members[2];
         seen.voter = false;
         seen.standby = true;
         seen.silent_ms = None;
-        let command = "raft-cli member add 3 n3:1 --standby";
-        assert_eq!(problems(&overview)[0].1, command);
+        let kind = ProblemKind::MemberReplaced {
+            node: 3,
+            address: "n3:1".into(),
+            standby: true,
+        };
+        assert_eq!(problems(&overview)[0].1, kind);
     }
 
     #[test]
     fn a_renewal_that_failed_is_a_problem() {
         let mut overview = healthy();
-        status(&mut overview, 3).error = format!("{CERTIFICATES_UNUSED}: tls.key is old");
-        let what = "node 3: the new certificates are not used: tls.key is old";
+        status(&mut overview, 3).problems =
+            vec![ProblemKind::CertificatesUnused.with_text("tls.key is old")];
+        let what = "node 3: tls.key is old";
         assert_eq!(problems(&overview)[0].0, what);
     }
 
     #[test]
     fn a_fault_of_the_disk_is_a_problem() {
-        for kind in [DISK_HANGS, TASK_FAILED] {
+        for kind in [ProblemKind::DiskHangs, ProblemKind::TaskFailed] {
             let mut overview = healthy();
-            status(&mut overview, 3).error = format!("something else\n{kind}: why");
-            let what = format!("node 3: {kind}: why");
+            status(&mut overview, 3).problems =
+                vec![Problem::other("the disk hangs"), kind.with_text("why")];
+            let what = "node 3: why";
             assert_eq!(problems(&overview)[0].0, what);
             assert_eq!(overview.disk_faults().collect::<Vec<_>>(), [what]);
         }
@@ -645,7 +620,7 @@ mod tests {
         let full = |ids: &[usize]| {
             let mut overview = healthy();
             for &id in ids {
-                status(&mut overview, id).error = DISK_IS_FULL.into();
+                status(&mut overview, id).problems = vec![ProblemKind::DiskFull.with_text("full")];
             }
             overview.health()
         };
@@ -658,6 +633,8 @@ mod tests {
         let leader = status(&mut overview, 1);
         leader.state_bytes = 10;
         leader.state_max = 10;
+        let advisor = Advisor::new(|_| Some("raise --state-max".into()));
+        leader.problems = vec![advisor.advise(leader.state_warning().unwrap())];
         let summary = overview.health().summary();
         assert!(summary.contains("raise --state-max"), "{summary}");
     }
@@ -671,17 +648,17 @@ mod tests {
             status.cluster_version_max = newest;
         }
         let note = "cluster version 1 is in force, and not 2: upgrade nodes 1, 3";
-        assert_eq!(overview.notes(), [note]);
+        assert_eq!(overview.notes(Advisor::default()), [note]);
 
         let mut one_is_down = overview.clone();
         one_is_down.members[2].status = Err(EndpointState::Silent);
         let note = "cluster version 1 is in force, and not 2: upgrade node 1";
-        assert_eq!(one_is_down.notes().last().unwrap(), note);
+        assert_eq!(one_is_down.notes(Advisor::default()).last().unwrap(), note);
 
         status(&mut overview, 1).cluster_version_max = 2;
         status(&mut overview, 1).held_back = "node 3 runs release 1".into();
         let note = "cluster version 1 is in force, and not 2: node 3 runs release 1";
-        assert_eq!(overview.notes(), [note]);
+        assert_eq!(overview.notes(Advisor::default()), [note]);
     }
 
     #[test]
@@ -705,22 +682,5 @@ mod tests {
             missing,
             ["node 1 does not answer", "node 2 does not answer"]
         );
-    }
-
-    #[test]
-    fn a_service_is_started_on_its_machine() {
-        assert_eq!(
-            start_service("10.0.0.3:7101"),
-            "ssh root@10.0.0.3 systemctl start raft-kv"
-        );
-        let ipv6 = start_service("[::1]:7101");
-        assert_eq!(ipv6, "ssh root@::1 systemctl start raft-kv");
-    }
-
-    #[test]
-    fn an_address_is_quoted_as_one_shell_word() {
-        assert_eq!(shell_word("node-1.example:7101"), "node-1.example:7101");
-        assert_eq!(shell_word("[::1]:7101"), "'[::1]:7101'");
-        assert_eq!(shell_word("a;b '$(c)':1"), r"'a;b '\''$(c)'\'':1'");
     }
 }

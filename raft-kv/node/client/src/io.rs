@@ -609,7 +609,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use raft_net_tcp::{Hello, Listener, Plain};
-    use raft_node_protocol::{Custom, Header, NodeStatus, Opaque, Reply, SessionReply};
+    use raft_node_protocol::{Custom, Header, NodeRole, NodeStatus, Opaque, Reply, SessionReply};
     use tokio::time::sleep;
 
     use super::super::machine::{self, Ask};
@@ -674,7 +674,7 @@ mod tests {
                 }
                 Request::Write(_) => Reply::Session(SessionReply::Registered { session: 1 }),
                 _ => Reply::Status(Box::new(NodeStatus {
-                    role: "leader".into(),
+                    role: NodeRole::Leader,
                     ..NodeStatus::default()
                 })),
             }

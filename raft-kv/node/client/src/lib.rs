@@ -32,7 +32,7 @@ pub use backup::{BackupFailure, BackupStream};
 pub use client::{Client, ConnectError, OpenedStream, Options};
 pub use comparison::{Comparison, ComparisonError};
 pub use failure::{Cause, EndpointReport, EndpointState, Failure};
-pub use health::{Health, MemberProblem, shell_word, start_command};
+pub use health::Health;
 pub use in_process::{LocalNode, Respond};
 pub use status::{Column, Member, MemberRow, Overview, member_cell, member_row};
 

@@ -15,9 +15,6 @@ use super::machine::{Ask, End, Extension};
 
 /// The most addresses to ask.
 const MEMBERS_MAX: usize = 64;
-/// The figure in the status that only the nodes of raft-kv report. The advice for operators names
-/// that program.
-const STORE_FIGURE: &str = "keys";
 
 /// An address, and what the node there has answered.
 type StatusAt<E> = (String, Result<NodeStatus, EndpointState<E>>);
@@ -92,7 +89,7 @@ impl<E: AppError> Member<E> {
         let is_standby = self.seen.as_ref().is_some_and(|seen| seen.standby);
         match &self.status {
             Ok(status) if is_standby && status.is_learner() => "standby",
-            Ok(status) => &status.role,
+            Ok(status) => status.role.name(),
             Err(_) if self.is_unstarted() => "unstarted",
             Err(_) => "unreachable",
         }
@@ -150,8 +147,13 @@ impl<E: AppError> Overview<E> {
 
     /// Whether the cluster runs the key-value store, and not the state machine of another program.
     pub fn is_store(&self) -> bool {
+        self.answered().any(|status| status.store.is_some())
+    }
+
+    /// Whether a node that answered has a certificate.
+    pub fn uses_tls(&self) -> bool {
         self.answered()
-            .any(|status| status.figure(STORE_FIGURE).is_some())
+            .any(|status| status.certificate_days.is_some())
     }
 
     /// The nodes that answered and do not belong to a cluster yet.
@@ -202,7 +204,7 @@ pub fn member_row<'a, E: AppError>(
     let status = member.status.as_ref().ok();
     let seen = member.seen.as_ref();
     let number = |of: fn(&NodeStatus) -> u64| status.map(of);
-    let keys = status.and_then(|status| status.figure(STORE_FIGURE));
+    let keys = status.and_then(|status| Some(status.store?.keys));
     // If the node does not answer, another one may still know it.
     let incarnation = status
         .map(|s| s.incarnation)
@@ -586,25 +588,27 @@ fn cluster_version_text(status: &NodeStatus) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raft_node_protocol::{Advisor, NodeRole};
+
     use super::*;
 
     type Overview = super::Overview;
 
-    fn node(id: u64, role: &str, term: u64) -> NodeStatus {
+    fn node(id: u64, role: NodeRole, term: u64) -> NodeStatus {
         let members = (1..=3)
             .map(|id| MemberStatus {
                 id,
                 incarnation: id * 10,
                 address: format!("n{id}:1"),
                 voter: true,
-                silent_ms: (role == "leader").then_some(if id == 3 { 5_000 } else { 80 }),
+                silent_ms: (role == NodeRole::Leader).then_some(if id == 3 { 5_000 } else { 80 }),
                 ..MemberStatus::default()
             })
             .collect();
         NodeStatus {
             id,
             incarnation: id * 10,
-            role: role.into(),
+            role,
             term,
             members,
             election_timeout_ms: 1_000,
@@ -615,10 +619,10 @@ mod tests {
     #[test]
     fn every_member_has_one_row() {
         let answers = vec![
-            ("proxy:1".to_owned(), Ok(node(1, "leader", 4))),
-            ("n1:1".to_owned(), Ok(node(1, "leader", 4))),
+            ("proxy:1".to_owned(), Ok(node(1, NodeRole::Leader, 4))),
+            ("n1:1".to_owned(), Ok(node(1, NodeRole::Leader, 4))),
             ("n3:1".to_owned(), Err(EndpointState::Silent)),
-            ("n2:1".to_owned(), Ok(node(2, "follower", 4))),
+            ("n2:1".to_owned(), Ok(node(2, NodeRole::Follower, 4))),
             (
                 "x:1".to_owned(),
                 Err(EndpointState::Unreachable("refused".into())),
@@ -649,9 +653,9 @@ mod tests {
     #[test]
     fn only_voters_that_answer_the_leader_count() {
         let answers = vec![
-            ("n1:1".to_owned(), Ok(node(1, "leader", 4))),
-            ("n2:1".to_owned(), Ok(node(2, "follower", 4))),
-            ("n3:1".to_owned(), Ok(node(3, "candidate", 4))),
+            ("n1:1".to_owned(), Ok(node(1, NodeRole::Leader, 4))),
+            ("n2:1".to_owned(), Ok(node(2, NodeRole::Follower, 4))),
+            ("n3:1".to_owned(), Ok(node(3, NodeRole::Candidate, 4))),
         ];
         let mut overview = Overview {
             members: merge(answers),
@@ -669,11 +673,11 @@ mod tests {
             incarnation: 31,
             ..node(3, role, 4)
         };
-        let mut leader = node(1, "leader", 4);
+        let mut leader = node(1, NodeRole::Leader, 4);
         leader.members[2].silent_ms = Some(80);
         let rows = |leader: &NodeStatus, member| {
             let answers = vec![
-                ("old:1".to_owned(), Ok(old("candidate"))),
+                ("old:1".to_owned(), Ok(old(NodeRole::Candidate))),
                 ("n1:1".to_owned(), Ok(leader.clone())),
                 ("n3:1".to_owned(), member),
             ];
@@ -691,10 +695,10 @@ mod tests {
             (Some(3), "n3:1".to_owned()),
             (None, "old:1".to_owned()),
         ];
-        let overview = rows(&leader, Ok(node(3, "follower", 4)));
+        let overview = rows(&leader, Ok(node(3, NodeRole::Follower, 4)));
         assert_eq!(named(&overview), two);
         assert_eq!(
-            overview.notes(),
+            overview.notes(Advisor::default()),
             ["old:1: it has the id of member 3, but is not a member; stop this node"]
         );
         // The member answers the leader, but not this client.
@@ -707,12 +711,12 @@ mod tests {
 
     #[test]
     fn a_removed_node_that_still_runs_is_not_a_member() {
-        let mut leader = node(1, "leader", 4);
+        let mut leader = node(1, NodeRole::Leader, 4);
         leader.members.retain(|member| member.id != 3);
         let answers = vec![
             ("n1:1".to_owned(), Ok(leader)),
-            ("n2:1".to_owned(), Ok(node(2, "follower", 4))),
-            ("n3:1".to_owned(), Ok(node(3, "learner", 4))),
+            ("n2:1".to_owned(), Ok(node(2, NodeRole::Follower, 4))),
+            ("n3:1".to_owned(), Ok(node(3, NodeRole::Learner, 4))),
             ("n4:1".to_owned(), Err(EndpointState::Silent)),
         ];
         let overview = Overview {
@@ -727,7 +731,7 @@ mod tests {
     fn a_cluster_without_a_membership_has_no_voters() {
         let forming = |id| NodeStatus {
             id,
-            role: "forming".into(),
+            role: NodeRole::Forming,
             ..NodeStatus::default()
         };
         let answers = vec![
@@ -743,11 +747,11 @@ mod tests {
 
     #[test]
     fn the_leader_of_the_later_term_counts_and_a_wiped_voter_does_not() {
-        let mut wiped = node(3, "learner", 0);
+        let mut wiped = node(3, NodeRole::Learner, 0);
         wiped.incarnation = 99;
         let answers = vec![
-            ("n1:1".to_owned(), Ok(node(1, "leader", 4))),
-            ("n2:1".to_owned(), Ok(node(2, "leader", 5))),
+            ("n1:1".to_owned(), Ok(node(1, NodeRole::Leader, 4))),
+            ("n2:1".to_owned(), Ok(node(2, NodeRole::Leader, 5))),
             ("n3:1".to_owned(), Ok(wiped)),
         ];
         let overview = Overview {

@@ -95,13 +95,13 @@ pub enum DirectoryError {
         dir: PathBuf,
     },
     /// An earlier restore into this directory did not finish.
-    #[error("data directory {} was made by `raft-kv restore`, which did not finish; remove the directory and run that command again", dir.display())]
+    #[error("data directory {} was made by a restore, which did not finish; remove the directory and restore the backup again", dir.display())]
     Unfinished {
         /// The data directory.
         dir: PathBuf,
     },
     /// The restored state cannot be written or read.
-    #[error("data directory {}: the restored state cannot be used: {source}; remove the directory and run `raft-kv restore` again", dir.display())]
+    #[error("data directory {}: the restored state cannot be used: {source}; remove the directory and restore the backup again", dir.display())]
     RestoredState {
         /// The data directory.
         dir: PathBuf,
@@ -119,7 +119,7 @@ pub enum DirectoryError {
         given: String,
     },
     /// The content of the log is invalid.
-    #[error("data directory {}: {source}; restore the directory, or start a newer version of raft-kv", dir.display())]
+    #[error("data directory {}: {source}; restore the directory, or start a newer version of the program", dir.display())]
     Content {
         /// The data directory.
         dir: PathBuf,

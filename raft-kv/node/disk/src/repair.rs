@@ -20,7 +20,7 @@ use crate::{DirectoryError, DiskError, recovered};
 pub enum NoRepair {
     /// Entries may be lost, and no other node can have them.
     #[error(
-        "Entries after {kept} may be lost, and there is no other voter that could send them. No data was changed; restore a backup, or save what is left with `raft-kv recover`"
+        "Entries after {kept} may be lost, and there is no other voter that could send them. No data was changed; restore a backup"
     )]
     OnlyVoter {
         /// The last readable entry.

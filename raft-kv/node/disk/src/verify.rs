@@ -39,11 +39,13 @@ pub struct Findings {
     /// One for each file. Those of the log come first.
     pub files: Vec<FoundDamage>,
     /// Whether a file that the node needs is missing, or is not its own.
-    lacks_file: bool,
+    pub lacks_file: bool,
     /// Whether a start may need entries or a snapshot of other nodes.
-    needs_others: bool,
-    is_restored_state_damaged: bool,
-    has_one_voter: bool,
+    pub needs_others: bool,
+    /// Whether the state that a restore has written is damaged.
+    pub is_restored_state_damaged: bool,
+    /// Whether no other voter has a copy.
+    pub has_one_voter: bool,
 }
 
 impl Findings {
@@ -97,24 +99,6 @@ impl Findings {
                 let found = FoundDamage::new(FileKind::Snapshot, &path, error.to_string());
                 self.files.push(found);
             }
-        }
-    }
-
-    /// What an operator should do.
-    #[must_use]
-    pub fn advice(&self) -> &'static str {
-        if self.is_restored_state_damaged {
-            "check the disk, remove the directory, and run `raft-kv restore` again"
-        } else if self.lacks_file && self.has_one_voter {
-            "put this node's own file back. If it is lost, restore a backup, or save what is left with `raft-kv recover`"
-        } else if self.lacks_file {
-            "put this node's own file back. If it is lost, replace the node, using an empty directory"
-        } else if self.has_one_voter && self.needs_others {
-            "check the disk. No other voter has a copy, so restore a backup, or save what is left with `raft-kv recover`"
-        } else if self.has_one_voter {
-            "check the disk, start the node, and run `raft-cli check --files`. No other voter has a copy of a damaged value or history file, so `raft-cli status` says how to give it up"
-        } else {
-            "check the disk, start the node, and run `raft-cli check --files`. The node repairs its files from the other nodes, or says why it cannot"
         }
     }
 }

@@ -5,13 +5,12 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use raft_node_client::{
-    Client, EndpointState, Health, Member, MemberProblem, Options, Overview, shell_word,
-    start_command,
+use raft_node_client::{Client, EndpointState, Health, Member, Options, Overview};
+use raft_node_protocol::{
+    Advisor, AppError, NodeStatus, Problem, ProblemKind, Protocol, RequestError,
 };
-use raft_node_protocol::{AppError, NodeStatus, Protocol, RequestError};
 use raft_node_replica::Freshness;
-use raft_node_runtime::monitoring::{Figure, NodeState, SendRequest};
+use raft_node_runtime::monitoring::{NodeState, SendRequest};
 use raft_node_runtime::reachable;
 use tokio::time::Instant;
 
@@ -58,7 +57,7 @@ fn without_protocol<E: AppError>(member: Member<E>) -> Member {
     let in_words = |state: EndpointState<E>| match state {
         // Only this one has advice of its own: to start the node.
         EndpointState::Unreachable(why) => EndpointState::Unreachable(why),
-        other => EndpointState::Error(RequestError::NotNow(other.to_string())),
+        other => EndpointState::Error(RequestError::NotNow(other.to_string().into())),
     };
     Member {
         address: member.address,
@@ -89,6 +88,14 @@ struct Memory {
     answered: BTreeMap<u64, Instant>,
 }
 
+/// What the pages know of the program that runs the node.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Program {
+    pub(super) advisor: Advisor,
+    /// The environment variable in which its clients look for endpoints.
+    pub(super) endpoints_variable: Option<&'static str>,
+}
+
 /// The cluster at one moment.
 #[derive(Debug)]
 pub(super) struct ClusterReport {
@@ -99,11 +106,10 @@ pub(super) struct ClusterReport {
     /// All members, this node included.
     pub(super) overview: Overview,
     pub(super) health: Health,
-    pub(super) problems: Vec<MemberProblem>,
+    pub(super) problems: Vec<Problem>,
     /// For members that do not answer: how long ago they did, if a page was open then.
     pub(super) silent_for: BTreeMap<u64, Duration>,
-    /// What the page shows of the figures in the status of the members.
-    pub(super) figures: &'static [Figure],
+    pub(super) program: Program,
 }
 
 impl Members {
@@ -129,7 +135,7 @@ impl Members {
     pub(super) async fn report(
         &self,
         state: NodeState,
-        figures: &'static [Figure],
+        program: Program,
         send: &SendRequest,
     ) -> ClusterReport {
         let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -161,7 +167,7 @@ impl Members {
             health,
             problems,
             silent_for,
-            figures,
+            program,
         }
     }
 
@@ -220,41 +226,44 @@ impl Members {
         overview
     }
 
-    /// What this node waits for before it belongs to a cluster, with the commands to type.
-    fn awaited(&self, overview: &Overview) -> Vec<MemberProblem> {
+    /// What this node waits for before it belongs to a cluster.
+    fn awaited(&self, overview: &Overview) -> Vec<Problem> {
         let initial_members = self.initial_members.iter();
         let list: Vec<String> = initial_members
             .map(|(id, at)| format!("{id}={at}"))
             .collect();
-        let options = format!(" --cluster {}", shell_word(&list.join(",")));
 
         let problem = |member: &Member| {
-            let id = member.id?;
-            let address = shell_word(&member.address);
-            let (what, command) = match &member.status {
-                Err(_) => (
-                    format!("node {id} does not answer"),
-                    if overview.is_store() {
-                        start_command(overview, id, &member.address, &options)
-                    } else {
-                        format!("raft-cli --endpoints {address} status")
-                    },
-                ),
-                // It was started with --join.
-                Ok(_) if self.initial_members.is_empty() => (
-                    format!("node {id} is not a member yet"),
-                    format!("raft-cli member add {id} {address}"),
-                ),
-                Ok(_) => return None,
-            };
-            Some(MemberProblem { what, command })
+            let node = member.id?;
+            let address = member.address.clone();
+            match &member.status {
+                Err(_) => {
+                    let kind = ProblemKind::InitialMemberDown {
+                        node,
+                        address,
+                        tls: overview.uses_tls(),
+                        cluster: list.join(","),
+                    };
+                    Some(kind.with_text(format!("node {node} does not answer")))
+                }
+                // It was started to join.
+                Ok(_) if self.initial_members.is_empty() => {
+                    let kind = ProblemKind::Joining {
+                        node,
+                        address,
+                        voter: false,
+                    };
+                    Some(kind.with_text(format!("node {node} is not a member yet")))
+                }
+                Ok(_) => None,
+            }
         };
         overview.members.iter().filter_map(problem).collect()
     }
 
     /// What is wrong with members, compared with the last picture; and since when some do not
     /// answer.
-    fn compare(&self, overview: &Overview) -> (Vec<MemberProblem>, BTreeMap<u64, Duration>) {
+    fn compare(&self, overview: &Overview) -> (Vec<Problem>, BTreeMap<u64, Duration>) {
         // Nothing panics under the lock.
         let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
         let problems = overview.member_problems(memory.committed);
@@ -276,12 +285,12 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
-    use raft_node_protocol::Opaque;
+    use raft_node_protocol::{NodeRole, Opaque};
 
     use super::*;
 
     #[test]
-    fn before_bootstrap_the_page_shows_the_next_commands() {
+    fn before_bootstrap_the_page_shows_what_is_missing() {
         let address = |id: u64| format!("127.0.0.1:{id}");
         let member = |id, status| Member {
             address: address(id),
@@ -291,8 +300,7 @@ mod tests {
         };
         let node = NodeStatus {
             id: 1,
-            role: "forming".into(),
-            figures: vec![("keys".into(), 0)],
+            role: NodeRole::Forming,
             ..NodeStatus::default()
         };
         let own = Member {
@@ -310,18 +318,25 @@ mod tests {
                 members: rows.collect(),
             });
             let problems = members.awaited(&overview).into_iter();
-            problems.map(|p| p.command).collect::<Vec<_>>()
+            problems.map(|p| p.kind).collect::<Vec<_>>()
         };
         let silent = member(2, Err(EndpointState::Silent));
         assert_eq!(
             awaited(&members(&[1, 2]), &[&own, &silent]),
-            [
-                "raft-kv serve --id 2 --listen 127.0.0.1:2 --data-dir DIR --cluster 1=127.0.0.1:1,2=127.0.0.1:2"
-            ]
+            [ProblemKind::InitialMemberDown {
+                node: 2,
+                address: address(2),
+                tls: false,
+                cluster: "1=127.0.0.1:1,2=127.0.0.1:2".into()
+            }]
         );
         assert_eq!(
             awaited(&members(&[]), &[&own]),
-            ["raft-cli member add 1 127.0.0.1:1"]
+            [ProblemKind::Joining {
+                node: 1,
+                address: address(1),
+                voter: false
+            }]
         );
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{StatusCode, Uri};
-use raft_node_protocol::{AlarmKind, NodeStatus, Readability};
+use raft_node_protocol::{AlarmKind, NodeStatus, ProblemKind, Readability};
 use raft_node_replica::Freshness;
 use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
 use serde_json::json;
@@ -86,7 +86,7 @@ impl Check {
 async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> Verdict {
     // The read would end in the node loop, without a sign of the state of a database.
     if state.is_blocked {
-        return Err("this node cannot apply entries; see `raft-cli status`".into());
+        return Err(refer_to_status(site, "this node cannot apply entries"));
     }
     if runs_slow_command(state) {
         return Ok(());
@@ -101,6 +101,12 @@ async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> Verdict {
         Some(state) if runs_slow_command(&state) => Ok(()),
         _ => Err(why),
     }
+}
+
+/// A reason without details, and how an operator gets them.
+fn refer_to_status(site: &Site, why: &str) -> String {
+    let problem = ProblemKind::DetailsInStatus.with_text(why);
+    site.program.advisor.advise(problem).to_string()
 }
 
 fn runs_slow_command(state: &NodeState) -> bool {
@@ -125,7 +131,7 @@ fn is_member(state: &NodeState) -> Verdict {
     }
     match state.member_by {
         Some(_) => Ok(()),
-        None if state.node.is_forming() => Err(state.node.error.clone()),
+        None if state.node.is_forming() => Err(state.node.problems_text()),
         None => Err("not a member of the cluster".into()),
     }
 }
@@ -255,9 +261,10 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
 
     // Probes restart a node that fails a serializable check, and all nodes may have this fault.
     let is_serializable = values(uri, "serializable").next() == Some("true");
-    if !is_serializable && let Some((kind, _)) = state.node.disk_faults().next() {
+    let mut problems = state.node.problems.iter();
+    if !is_serializable && let Some(fault) = problems.find_map(|it| it.kind.disk_fault()) {
         // Only its kind, because strangers may ask.
-        return Err(format!("{kind}; see `raft-cli status`"));
+        return Err(refer_to_status(site, fault));
     }
 
     // Catching up depends on other nodes, and after a restart it would begin again.
@@ -309,7 +316,7 @@ fn words(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use raft_core::ClusterId;
-    use raft_node_protocol::LeaderHint;
+    use raft_node_protocol::{LeaderHint, NodeRole};
 
     use super::*;
 
@@ -364,7 +371,7 @@ mod tests {
             |state| state.behind_for = None,
             |state| state.member_by = None,
             |state| state.node.leader = None,
-            |state| state.node.role = "learner".into(),
+            |state| state.node.role = NodeRole::Learner,
         ];
         for change in changes {
             let mut state = ready();

@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use raft_core::ClusterId;
-use raft_node_client::{Column, Member, MemberProblem, Overview, member_cell, shell_word};
-use raft_node_protocol::{Activity, NodeStatus};
-use raft_node_runtime::monitoring::{Figure, SeenLeader};
+use raft_node_client::{Column, Member, Overview, member_cell};
+use raft_node_protocol::{Activity, Advisor, NodeStatus, Problem, shell_word};
+use raft_node_runtime::monitoring::SeenLeader;
 
 use super::cluster::ClusterReport;
 use super::html::{command, count, text, with_separators};
@@ -51,7 +51,7 @@ pub(super) fn main(report: &ClusterReport) -> String {
         text(&words),
         findings(report),
         table(report),
-        notes(&report.overview),
+        notes(&report.overview, report.program.advisor),
         facts(report),
     )
 }
@@ -79,7 +79,8 @@ impl Verdict {
 
         if health.works() {
             let reserve = reserve(health.voters, health.reached);
-            let is_well = report.problems.is_empty() && report.overview.notes().is_empty();
+            let is_well = report.problems.is_empty()
+                && report.overview.notes(report.program.advisor).is_empty();
             let (level, sign) = if is_well {
                 ("good", "●")
             } else {
@@ -120,12 +121,13 @@ fn reserve(voters: usize, reached: usize) -> String {
     }
 }
 
-/// What is wrong with members, each with a command.
+/// What is wrong with members, with the advice of the program.
 fn findings(report: &ClusterReport) -> String {
-    let finding = |problem: &MemberProblem| {
-        let what = text(&problem.what);
-        let command = command(&problem.command);
-        format!("<li><span>{what}</span> {command}</li>\n")
+    let finding = |problem: &Problem| {
+        let what = text(&problem.text);
+        let advice = report.program.advisor.advice(&problem.kind);
+        let advice = with_commands(&advice.unwrap_or_default());
+        format!("<li><span>{what}</span> {advice}</li>\n")
     };
     let findings: String = report.problems.iter().map(finding).collect();
     list("findings", &findings)
@@ -133,13 +135,13 @@ fn findings(report: &ClusterReport) -> String {
 
 /// What the nodes report, as `raft-cli status` has it below its table. Members that do not answer
 /// say why in the table.
-fn notes(overview: &Overview) -> String {
+fn notes(overview: &Overview, advisor: Advisor) -> String {
     let answer = |member: &&Member| member.status.is_ok();
     let answered = Overview {
         members: overview.members.iter().filter(answer).cloned().collect(),
     };
     let note = |note: &String| format!("<li>{}</li>\n", with_commands(note));
-    let notes: String = answered.notes().iter().map(note).collect();
+    let notes: String = answered.notes(advisor).iter().map(note).collect();
     list("notes", &notes)
 }
 
@@ -208,7 +210,11 @@ fn table(report: &ClusterReport) -> String {
 
 /// Why a member does not answer, and since when.
 fn silence(report: &ClusterReport, member: &Member) -> String {
-    let why = text(&report.overview.problems(member).join("; "));
+    let why = text(
+        &report
+            .overview
+            .problems_text(member, report.program.advisor),
+    );
     let leader_knows = member
         .seen
         .as_ref()
@@ -240,11 +246,7 @@ fn facts(report: &ClusterReport) -> String {
         now.push(format!("99 % of writes within {p99}"));
     }
 
-    let held = report
-        .figures
-        .iter()
-        .map(|figure| held(figure, &state.node, &statuses));
-    let mut held: Vec<String> = held.collect();
+    let mut held = held(&state.node, &statuses);
     let backups = statuses.iter().map(|s| s.activity.last_backup_seconds);
     if let Some(Some(backup)) = backups.max() {
         let ago = report.time.saturating_sub(Duration::from_secs(backup));
@@ -272,15 +274,19 @@ fn facts(report: &ClusterReport) -> String {
     format!("<dl>\n{}</dl>\n", rows.map(row).collect::<String>())
 }
 
-/// A figure of the service, for the whole cluster. `own` is the status of this node.
-fn held(figure: &Figure, own: &NodeStatus, all: &[&NodeStatus]) -> String {
-    let of = |status: &NodeStatus| status.figure(figure.name).unwrap_or(0);
-    let total = if figure.is_replicated {
-        of(own)
-    } else {
-        all.iter().map(|status| of(status)).sum()
+/// What the whole cluster holds, if it is a store. `own` is the status of this node.
+fn held(own: &NodeStatus, all: &[&NodeStatus]) -> Vec<String> {
+    let Some(store) = own.store else {
+        return Vec::new();
     };
-    count(total, figure.singular, figure.name)
+
+    // Leases are replicated, but each node has its own watches.
+    let stores = all.iter().filter_map(|status| status.store);
+    let watches = stores.map(|store| store.watches).sum();
+    vec![
+        count(store.leases, "lease", "leases"),
+        count(watches, "watch", "watches"),
+    ]
 }
 
 /// Its id, once it has one, and how to reach it from another machine.
@@ -290,8 +296,9 @@ fn cluster(report: &ClusterReport) -> Vec<String> {
     let members = report.overview.members.iter();
     let addresses: Vec<&str> = members.map(|member| member.address.as_str()).collect();
     let addresses = shell_word(&addresses.join(","));
-    let reach = command(&format!("export RAFT_ENDPOINTS={addresses}"));
-    id.into_iter().chain([reach]).collect()
+    let variable = report.program.endpoints_variable;
+    let reach = variable.map(|name| command(&format!("export {name}={addresses}")));
+    id.into_iter().chain(reach).collect()
 }
 
 fn seen_leader(report: &ClusterReport, seen: &SeenLeader) -> String {
@@ -350,23 +357,23 @@ mod tests {
     use std::collections::BTreeMap;
 
     use raft_node_client::EndpointState;
-    use raft_node_protocol::{LeaderHint, MemberStatus, Readability};
+    use raft_node_protocol::{
+        LeaderHint, MemberStatus, NodeRole, ProblemKind, Readability, StoreCounts,
+    };
     use raft_node_runtime::monitoring::NodeState;
 
     use super::*;
+    use crate::cluster::Program;
 
-    const FIGURES: &[Figure] = &[
-        Figure {
-            name: "leases",
-            singular: "lease",
-            is_replicated: true,
-        },
-        Figure {
-            name: "watches",
-            singular: "watch",
-            is_replicated: false,
-        },
-    ];
+    const PROGRAM: Program = Program {
+        advisor: Advisor::new(|kind| match kind {
+            ProblemKind::MemberDown { node, address, .. } => {
+                Some(format!("`start {node} {address}`"))
+            }
+            _ => None,
+        }),
+        endpoints_variable: Some("RAFT_ENDPOINTS"),
+    };
 
     /// Node 2 of three leads and draws the page. Node 3 does not answer.
     fn report() -> ClusterReport {
@@ -383,15 +390,19 @@ mod tests {
         let status = |id| NodeStatus {
             id,
             incarnation: id,
-            role: if id == 2 { "leader" } else { "follower" }.into(),
+            role: if id == 2 {
+                NodeRole::Leader
+            } else {
+                NodeRole::Follower
+            },
             term: 7,
             commit: 81_220,
             applied: 81_220,
-            figures: vec![
-                ("keys".into(), 1),
-                ("leases".into(), 1_234),
-                ("watches".into(), 5),
-            ],
+            store: Some(StoreCounts {
+                keys: 1,
+                leases: 1_234,
+                watches: 5,
+            }),
             version: "0.1.0".into(),
             election_timeout_ms: 1_000,
             leader: Some(LeaderHint {
@@ -446,7 +457,7 @@ mod tests {
             problems: overview.member_problems(0),
             overview,
             silent_for: BTreeMap::new(),
-            figures: FIGURES,
+            program: PROGRAM,
         }
     }
 
@@ -467,7 +478,7 @@ mod tests {
                 "<title>▲ Works: node 2 leads, 2 of 3 voters answer</title>",
                 "<span>Works: node 2 leads, 2 of 3 voters answer</span>",
                 "No other node may fail.",
-                "<span>node 3 does not answer</span> <code>raft-kv serve --id 3 --listen n3:1 --data-dir DIR</code>",
+                "<span>node 3 does not answer</span> <code>start 3 n3:1</code>",
                 "Members, seen by node 2 at 18:46:40 UTC",
                 "<td class=\"number\">81,220</td>",
                 "connection refused; the leader last heard from it 13 s ago",
@@ -488,15 +499,19 @@ mod tests {
             member.address = format!("{script}:1");
             if let Ok(status) = &mut member.status {
                 status.version = script.into();
-                status.role = script.into();
-                status.error = format!("{script} `{script}`");
+                status.problems = vec![Problem::other(format!("{script} `{script}`"))];
             }
         }
         report.health.read_failed(script);
         report.state.waits_for = Some(script.into());
-        report.problems.push(MemberProblem {
-            what: script.into(),
-            command: script.into(),
+        report.problems.push(Problem {
+            kind: ProblemKind::MemberDown {
+                node: 3,
+                address: script.into(),
+                tls: false,
+            },
+            text: script.into(),
+            advice: None,
         });
         for voters in [0, 3] {
             report.health.voters = voters;

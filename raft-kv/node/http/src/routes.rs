@@ -13,7 +13,7 @@ use raft_net_tcp::Security;
 use raft_node_client::{Member, MemberRow, Overview, member_row};
 use raft_node_protocol::access::{Caller, NODE, Token, may_monitor};
 use raft_node_replica::Freshness;
-use raft_node_runtime::monitoring::{Figure, Liveness, MonitorRequest, NodeState, SendRequest};
+use raft_node_runtime::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
 use raft_node_runtime::{
     Cached, DiskUse, HandshakePolicy, HttpPort, NodeConfig, NodeSecurity, Service,
 };
@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::cluster::Members;
+use super::cluster::{Members, Program};
 use super::handler::Handler;
 use super::health::{self, Probe, Verdict};
 use super::host::KnownHosts;
@@ -64,7 +64,7 @@ const NO_USER: &str = "give a valid certificate or token: only health checks wor
 
 /// The error for a request whose host is not among the [`KnownHosts`].
 pub const UNKNOWN_HOST: &str = "unknown host name: use the IP address, localhost, the host name of a member, or a name in \
-    the certificate of this node; or start the node with --http-hosts NAME";
+    the certificate of this node; or add the name to the setting `http_hosts`";
 
 /// A response whose body is complete.
 pub type HttpResponse = Response<Full<Bytes>>;
@@ -81,7 +81,7 @@ pub struct Site {
     hosts: KnownHosts,
     disk_use: DiskUse,
     members: Members,
-    figures: &'static [Figure],
+    pub(super) program: Program,
     /// Asks the node's loop for health checks, also while other requests keep their thread busy.
     health_runtime: Handle,
     state: Cached<Option<Arc<NodeState>>>,
@@ -127,10 +127,16 @@ impl Site {
             port.send.clone(),
         );
         Self {
-            figures: S::FIGURES,
             replaceable_max: REPLACEABLE_MIN.max(port.client_connections_max / 8),
             ..site
         }
+    }
+
+    /// Lets the status page show how to set this environment variable to the endpoints.
+    #[must_use]
+    pub fn with_endpoints_variable(mut self, name: &'static str) -> Self {
+        self.program.endpoints_variable = Some(name);
+        self
     }
 
     /// Creates a site from its parts, which need no running node.
@@ -157,7 +163,10 @@ impl Site {
             node_security,
             disk_use: DiskUse::new(config.data_dir.clone()),
             members,
-            figures: &[],
+            program: Program {
+                advisor: config.advisor,
+                endpoints_variable: None,
+            },
             health_runtime,
             state: Cached::new(STATE_FRESH),
             linearizable_read: Cached::new(STATE_FRESH),
@@ -442,7 +451,7 @@ impl Site {
         let mut state = NodeState::clone(&*self.node_state().await?);
         state.node.disk_bytes = disk_bytes;
 
-        let report = self.members.report(state, self.figures, &self.send).await;
+        let report = self.members.report(state, self.program, &self.send).await;
         let main = page::main(&report);
         Some(StatusPage {
             whole: page::whole(&main, &report, self.tab_list()).into(),
@@ -469,7 +478,7 @@ impl Site {
         let seen = node.members.iter().find(|member| member.id == node.id);
         let seen = seen.cloned();
         let address = seen.as_ref().map(|seen| seen.address.clone());
-        let error = Some(node.error.replace('\n', "; ")).filter(|error| !error.is_empty());
+        let error = Some(node.problems_text()).filter(|error| !error.is_empty());
         let member: Member = Member {
             address: address.unwrap_or_else(|| self.members.local_addr.to_string()),
             id: Some(node.id),

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::wire::DecodeError;
-use crate::{AppError, Never};
+use crate::{AppError, Never, Problem};
 
 /// Why a request failed. "Not applied" means that it never will be.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
@@ -19,14 +19,12 @@ pub enum RequestError<E = Never> {
     Busy,
     /// The disk of the leader, or of too many followers, is full. Not applied.
     #[error(
-        "the disk is full, on that node or on a majority; writes are refused until there is space (see `raft-cli status`)"
+        "the disk is full, on that node or on a majority; writes are refused until there is space"
     )]
     DiskFull,
     /// The data of the cluster takes as much space as the leader allows. Commands that add data
     /// are refused until some is deleted. The command was not applied.
-    #[error(
-        "the data has reached its size limit: delete keys, or raise --state-max of every node (see `raft-cli status`)"
-    )]
+    #[error("the data has reached its size limit: delete keys, or raise the limit of every node")]
     StateFull,
     /// The node has not joined a cluster yet. Says what it waits for. Not applied.
     #[error("this node has not joined a cluster yet: {0}")]
@@ -43,7 +41,7 @@ pub enum RequestError<E = Never> {
     Invalid(String),
     /// The request is not possible at the moment and was not applied. It may work soon.
     #[error("{0}")]
-    NotNow(String),
+    NotNow(Box<Problem>),
     /// The request, or a part of it, exceeds a size limit. Not applied.
     #[error("{what} is {bytes} bytes; at most {max} are allowed")]
     TooLarge {
@@ -64,6 +62,10 @@ pub enum RequestError<E = Never> {
     /// does not help.
     #[error(transparent)]
     App(E),
+    /// An operator's request does not fit the state of a node or of the membership. Not applied, and a
+    /// retry does not help.
+    #[error("{0}")]
+    Conflict(Box<Problem>),
 }
 
 impl<E: AppError> RequestError<E> {

@@ -20,6 +20,7 @@ mod command;
 mod error;
 mod file_check;
 pub mod padding;
+mod problem;
 mod protocol;
 pub mod release;
 mod reply;
@@ -36,16 +37,16 @@ pub use alarm::{Alarm, AlarmKind};
 pub use command::{Command, SessionId, SessionReply, validate_numbers};
 pub use error::{LeaderHint, RequestError, at_most, unreadable_request};
 pub use file_check::{DamagedFile, FileCheck, FileKind};
+pub use problem::{Advisor, Problem, ProblemKind};
 pub use protocol::{AppError, Custom, LogOperation, Never, Opaque, Part, Protocol};
 pub use reply::{BackupChunk, Header, Reply, Response};
 pub use request::{BACKUP_WINDOW, Freshness, Request};
 pub use state_kind::StateKind;
 pub use status::{
-    Activity, CERTIFICATES_UNUSED, DISK_HANGS, DISK_IS_FULL, FILE_DAMAGED, MemberAddresses,
-    MemberStatus, NodeStatus, QuotaUse, Readability, TASK_FAILED, days_until, expires_in,
-    state_percent,
+    AccessMode, Activity, MemberAddresses, MemberStatus, NodeRole, NodeStatus, QuotaUse,
+    Readability, StoreCounts, days_until, expires_in, state_percent,
 };
-pub use text::{bytes_text, counted, escape, escape_json, host_of, unescape};
+pub use text::{bytes_text, counted, escape, escape_json, host_of, shell_word, unescape};
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

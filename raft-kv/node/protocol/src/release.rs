@@ -5,10 +5,7 @@
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// Why TLS is not possible with a build without the feature `tls`.
-pub const NO_TLS: &str = "this build has no TLS; build it with `--features tls`";
-
-/// How messages name the setting of a node that waits to be added. Only `raft-kv` has the flag.
-pub const JOIN_OPTION: &str = "--join (in your own program: `NodeConfig::joining`)";
+pub const NO_TLS: &str = "this build has no TLS; build it with the feature `tls`";
 
 /// The oldest protocol version that this release supports, for connections between nodes and from
 /// clients.

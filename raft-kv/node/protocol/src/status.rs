@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Alarm, AlarmKind, LeaderHint};
+use super::{Alarm, AlarmKind, LeaderHint, Problem, ProblemKind};
 use crate::wire::packed;
 
 /// Whether a node shows its own state to clients: in stale reads, and on streams.
@@ -19,20 +19,64 @@ pub enum Readability {
     Removed,
 }
 
-/// The line in [`NodeStatus::error`] about a full disk.
-pub const DISK_IS_FULL: &str = "the disk is full";
+/// The role of a node, as it reports it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum NodeRole {
+    /// It belongs to no cluster yet.
+    Forming,
+    /// It receives the log, and has no vote.
+    Learner,
+    /// It is a voter that does not lead.
+    Follower,
+    /// It asks for votes.
+    Candidate,
+    /// It leads.
+    Leader,
+    /// A role that only a newer release knows. No node sends this, so new roles come before it.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
 
-/// The start of a line in [`NodeStatus::error`] about a file that is not repaired yet.
-pub const FILE_DAMAGED: &str = "a file is damaged";
+impl NodeRole {
+    /// The word for it in tables and in JSON.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Forming => "forming",
+            Self::Learner => "learner",
+            Self::Follower => "follower",
+            Self::Candidate => "candidate",
+            Self::Leader => "leader",
+            Self::Unknown => "unknown",
+        }
+    }
+}
 
-/// The start of the line in [`NodeStatus::error`] about a disk operation that does not return.
-pub const DISK_HANGS: &str = "the disk hangs";
+/// Whether the grants of users are enforced.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum AccessMode {
+    /// Everyone with a certificate or a token may do everything.
+    Open,
+    /// Users may do only what their grants allow.
+    Closed,
+    /// A mode that only a newer release knows. No node sends this, so new modes come before it.
+    #[serde(other)]
+    Unknown,
+}
 
-/// The start of a line in [`NodeStatus::error`] about a failure of a task in the background.
-pub const TASK_FAILED: &str = "a background task has failed";
-
-/// The start of the line in [`NodeStatus::error`] about a renewal that failed.
-pub const CERTIFICATES_UNUSED: &str = "the new certificates are not used";
+/// What a node of the key-value store counts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StoreCounts {
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of leases.
+    pub leases: u64,
+    /// The number of open watches on this node.
+    pub watches: u64,
+}
 
 /// The status of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -43,8 +87,8 @@ pub struct NodeStatus {
     pub incarnation: u64,
     /// How many times it was started.
     pub boot: u64,
-    /// `leader`, `follower`, `learner`, `candidate` or `forming`.
-    pub role: String,
+    /// Its role.
+    pub role: NodeRole,
     /// The leader, if the node knows it.
     pub leader: Option<LeaderHint>,
     /// The current term.
@@ -57,8 +101,8 @@ pub struct NodeStatus {
     pub first: u64,
     /// The last index in its log.
     pub last: u64,
-    /// Whether access is `open` or `closed`. Empty if users were never defined.
-    pub access: String,
+    /// None if users were never defined.
+    pub access: Option<AccessMode>,
     /// The size of its log on disk, in bytes. 0 if the client may not know it.
     pub disk_bytes: u64,
     /// The approximate size of the data, in bytes; at least `state_max` while there is no space for
@@ -85,10 +129,12 @@ pub struct NodeStatus {
     /// it is not.
     pub held_back: String,
     /// On the leader: whether replacements by standbys are paused, and why silent voters are not
-    /// replaced yet, one on each line.
-    pub replacements: String,
-    /// The problems of the node, one on each line. Empty if there are none.
-    pub error: String,
+    /// replaced yet.
+    #[serde(deserialize_with = "packed::list")]
+    pub replacements: Vec<Problem>,
+    /// The problems of the node. Without a cluster, the first is what it waits for.
+    #[serde(deserialize_with = "packed::list")]
+    pub problems: Vec<Problem>,
     /// The shortest election timeout, in milliseconds.
     pub election_timeout_ms: u64,
     /// The load by its clients.
@@ -103,9 +149,8 @@ pub struct NodeStatus {
     /// The alarms that admins have raised.
     #[serde(deserialize_with = "packed::list")]
     pub alarms: Vec<Alarm>,
-    /// What only the service of this node counts, by name, such as the keys of a store.
-    #[serde(deserialize_with = "packed::list")]
-    pub figures: Vec<(String, u64)>,
+    /// None if the node replicates another state machine than the store.
+    pub store: Option<StoreCounts>,
 }
 
 /// How full a node is, for programs that compare the size of etcd's database with its quota.
@@ -131,35 +176,40 @@ pub struct Activity {
 }
 
 impl NodeStatus {
-    /// One of the [`figures`](Self::figures). None if the service does not count it.
+    /// All problems on one line, for people. Empty if there are none.
     #[must_use]
-    pub fn figure(&self, name: &str) -> Option<u64> {
-        let found = self.figures.iter().find(|(known, _)| known == name);
-        found.map(|&(_, value)| value)
+    pub fn problems_text(&self) -> String {
+        match &self.problems[..] {
+            // Without a cluster, the other problems explain what the node waits for.
+            [waits_for, others @ ..] if self.is_forming() && !others.is_empty() => {
+                format!("{waits_for} ({})", Problem::join(others))
+            }
+            all => Problem::join(all),
+        }
     }
 
-    /// Adds or replaces one of the [`figures`](Self::figures).
-    pub fn set_figure(&mut self, name: &str, value: u64) {
-        self.figures.retain(|(known, _)| known != name);
-        self.figures.push((name.to_owned(), value));
+    /// The first problem of this kind.
+    #[must_use]
+    pub fn problem(&self, kind: &ProblemKind) -> Option<&Problem> {
+        self.problems.iter().find(|problem| problem.kind == *kind)
     }
 
     /// Whether the node is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.role == "leader"
+        self.role == NodeRole::Leader
     }
 
     /// Whether the node is a member without a vote.
     #[must_use]
     pub fn is_learner(&self) -> bool {
-        self.role == "learner"
+        self.role == NodeRole::Learner
     }
 
     /// Whether the node belongs to no cluster yet.
     #[must_use]
     pub fn is_forming(&self) -> bool {
-        self.role == "forming"
+        self.role == NodeRole::Forming
     }
 
     /// Whether this node leads and has heard from the member within an election timeout. Only such
@@ -233,16 +283,13 @@ impl NodeStatus {
     /// Whether the disk of the node is full.
     #[must_use]
     pub fn has_full_disk(&self) -> bool {
-        self.error.lines().any(|problem| problem == DISK_IS_FULL)
+        self.problem(&ProblemKind::DiskFull).is_some()
     }
 
-    /// The lines of [`error`](Self::error) that make the node unhealthy because of its disk, even
-    /// if it still serves requests. Each comes after its kind, which names no file and no data.
-    pub fn disk_faults(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        self.error.lines().filter_map(|line| {
-            let mut kinds = [DISK_HANGS, TASK_FAILED, FILE_DAMAGED].into_iter();
-            Some((kinds.find(|kind| line.starts_with(kind))?, line))
-        })
+    /// The problems that make the node unhealthy because of its disk, even if it still serves requests.
+    pub fn disk_faults(&self) -> impl Iterator<Item = &Problem> {
+        let problems = self.problems.iter();
+        problems.filter(|problem| problem.kind.disk_fault().is_some())
     }
 
     /// Hides how much data there is, except for what [`state_warning`](Self::state_warning) says
@@ -260,26 +307,27 @@ impl NodeStatus {
         };
     }
 
-    /// A warning if the data takes at least 80 % of `--state-max`, or that of a user as much of its
+    /// A warning if the data takes at least 80 % of `state_max`, or that of a user as much of its
     /// share.
     #[must_use]
-    pub fn state_warning(&self) -> Option<String> {
+    pub fn state_warning(&self) -> Option<Problem> {
+        use ProblemKind::{ShareNearLimit, StateFull, StateNearLimit};
+
         let data = state_percent(self.state_bytes, self.state_max);
-        let text = match (data, self.share_percent) {
-            (100.., _) => {
-                "the data has reached --state-max: no more is accepted while this node leads (alarm NOSPACE)".into()
+        Some(match (data, self.share_percent) {
+            (100.., _) => StateFull.with_text(
+                "the data has reached its size limit: no more is accepted while this node leads \
+                 (alarm NOSPACE)",
+            ),
+            (_, 100..) => ShareNearLimit.with_text("a user has used up its share of the data"),
+            (80.., _) => {
+                StateNearLimit.with_text(format!("the data takes {data} % of its size limit"))
             }
-            (_, 100..) => {
-                "a user has used up its share of the data; see `raft-cli user list`".into()
-            }
-            (80.., _) => format!("the data takes {data} % of --state-max"),
             (_, 80..) => {
-                "a user has used over 80 % of its share of the data; see `raft-cli user list`"
-                    .into()
+                ShareNearLimit.with_text("a user has used over 80 % of its share of the data")
             }
             _ => return None,
-        };
-        Some(text)
+        })
     }
 }
 
@@ -372,19 +420,19 @@ mod tests {
                 state_max,
                 ..NodeStatus::default()
             };
-            status.state_warning().unwrap_or_default()
+            status.state_warning().unwrap_or_default().text
         };
         assert_eq!(warning(799, 1000), "");
-        assert_eq!(warning(800, 1000), "the data takes 80 % of --state-max");
-        assert_eq!(warning(999, 1000), "the data takes 99 % of --state-max");
-        assert!(warning(1000, 1000).contains("has reached --state-max"));
+        assert_eq!(warning(800, 1000), "the data takes 80 % of its size limit");
+        assert_eq!(warning(999, 1000), "the data takes 99 % of its size limit");
+        assert!(warning(1000, 1000).contains("has reached its size limit"));
         assert_eq!(warning(u64::MAX, 0), "");
         let share = |share_percent| {
             let status = NodeStatus {
                 share_percent,
                 ..NodeStatus::default()
             };
-            status.state_warning().unwrap_or_default()
+            status.state_warning().unwrap_or_default().text
         };
         assert_eq!(share(79), "");
         assert!(share(80).starts_with("a user has used over 80 %"));
@@ -409,8 +457,8 @@ mod tests {
         };
         let [mut store, mut disk, mut unlimited, mut raised] = [(); 4].map(|()| healthy.clone());
         store.state_bytes = 1000;
-        disk.error = DISK_IS_FULL.into();
-        unlimited.error = DISK_IS_FULL.into();
+        disk.problems = vec![ProblemKind::DiskFull.with_text("any words")];
+        unlimited.problems = vec![ProblemKind::DiskFull.with_text("any words")];
         unlimited.state_max = 0;
         raised.alarms = vec![alarm];
         for full in [store, disk, unlimited, raised] {

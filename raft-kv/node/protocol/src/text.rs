@@ -136,6 +136,18 @@ macro_rules! debug_like_display {
     )+};
 }
 
+/// An address as a word of a shell command. It may come from a node that is not to be trusted.
+#[must_use]
+pub fn shell_word(address: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_=,".contains(c);
+    if address.chars().all(is_plain) {
+        address.to_owned()
+    } else {
+        // In the shell, a quote within the word ends it, is quoted itself, and begins it again.
+        format!("'{}'", address.replace('\'', r"'\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -165,5 +177,12 @@ mod tests {
     fn sizes_are_shown_with_units() {
         let sizes = [0, 1023, 1024, 1536, 5 << 30].map(bytes_text);
         assert_eq!(sizes, ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "5.0 GiB"]);
+    }
+
+    #[test]
+    fn an_address_is_quoted_as_one_shell_word() {
+        assert_eq!(shell_word("node-1.example:7101"), "node-1.example:7101");
+        assert_eq!(shell_word("[::1]:7101"), "'[::1]:7101'");
+        assert_eq!(shell_word("a;b '$(c)':1"), r"'a;b '\''$(c)'\'':1'");
     }
 }

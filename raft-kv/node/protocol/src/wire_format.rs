@@ -167,11 +167,16 @@
 //! | 5 | unknown | |
 //! | 6 | read failed | |
 //! | 7 | invalid | text |
-//! | 8 | not possible at the moment | text |
+//! | 8 | not possible at the moment | a problem |
 //! | 9 | too large | what: text, bytes `u64`, largest `u64` |
 //! | 10 | the client has not proven who it is; the node closes the connection | |
 //! | 11 | a node without an access document does not serve this user | the name |
 //! | 12 | an error that the protocol adds | that error |
+//! | 13 | an operator's request conflicts with a node or the membership | a problem |
+//!
+//! A problem contains its kind (bytes), a text, and an `Option` of advice (text). The bytes are a
+//! packed `ProblemKind` of `problem.rs`. A kind that the receiver cannot decode counts as `Other`.
+//! In a status, an unknown variant of the role or of the access mode counts as `Unknown`.
 //!
 //! # Client information
 //!

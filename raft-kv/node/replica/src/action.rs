@@ -9,7 +9,7 @@ use raft_core::{
 };
 use raft_node_machine::ApplyError;
 use raft_node_machine::wire::SnapshotFile;
-use raft_node_protocol::MemberAddresses;
+use raft_node_protocol::{MemberAddresses, Problem};
 
 use crate::bootstrap::{BootstrapError, NodeAddresses};
 use crate::fetch::Block;
@@ -288,7 +288,10 @@ pub enum NotDone {
     Refused(String),
     /// The same, but it may be possible soon.
     #[error("{0}")]
-    NotNow(String),
+    NotNow(Box<Problem>),
+    /// An operator's request does not fit the state of a node or of the membership.
+    #[error("{0}")]
+    Conflict(Box<Problem>),
     /// The leader could not confirm its leadership, or the index was not applied in time.
     #[error("it could not be confirmed by a majority; try again")]
     Failed,

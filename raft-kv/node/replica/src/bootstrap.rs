@@ -38,7 +38,7 @@ use std::fmt;
 use bytes::Bytes;
 use raft_core::{ClusterId, Incarnation, MemberId, Membership, NodeId};
 use raft_node_machine::wire::{RestoredState, cluster_id};
-use raft_node_protocol::release::JOIN_OPTION;
+use raft_node_protocol::{Problem, ProblemKind};
 
 use crate::unstarted::UNSTARTED;
 
@@ -70,10 +70,8 @@ pub enum BootstrapError {
     #[error(
         "node {} belongs to cluster {cluster} with incarnation {:x}, but this data directory has incarnation {:x}: the original \
          directory was lost or replaced, and a new one cannot vote under the old identity. Use the original directory. If it is \
-         lost, start this node without the list of initial members and with {JOIN_OPTION}, then run: raft-cli member add {} HOST:PORT. \
-         If its options cannot change, as in a StatefulSet, run `raft-cli member remove {}` and `raft-cli member add {} HOST:PORT --voter`, \
-         and start it again",
-        .member.node, .member.incarnation.0, .here.0, .member.node, .member.node, .member.node
+         lost, start this node without the list of initial members so that it joins, and add it again",
+        .member.node, .member.incarnation.0, .here.0
     )]
     OtherIncarnation {
         /// The existing cluster.
@@ -88,7 +86,7 @@ pub enum BootstrapError {
     #[error(
         "this data directory was restored for a new cluster, but cluster {cluster} already runs at the address of an initial member. If that is \
          the old cluster, stop all its nodes first, or use other addresses. If it is the new cluster, start node {node} in an empty \
-         directory with {JOIN_OPTION}, then run: raft-cli member add {node} HOST:PORT"
+         directory so that it joins, and add it"
     )]
     AnotherRuns {
         /// The existing cluster.
@@ -169,7 +167,7 @@ struct LastHello {
 #[derive(Clone, Debug)]
 struct Disagreement {
     /// The difference, and how to resolve it.
-    what: String,
+    what: Problem,
     silent_ticks: u32,
 }
 
@@ -380,12 +378,14 @@ impl Bootstrap {
         }
     }
 
-    /// What this node waits for, in words.
+    /// What this node waits for.
     #[must_use]
-    pub fn waits_for(&self) -> String {
+    pub fn waits_for(&self) -> Problem {
         // First, because this does not end by itself.
         if let Some((node, Disagreement { what, .. })) = self.disagreements.first_key_value() {
-            return format!("node {node} was started for a different cluster: {what}");
+            return what.kind.clone().with_text(format!(
+                "node {node} was started for a different cluster: {what}"
+            ));
         }
 
         let patience = self.patience_ticks();
@@ -400,7 +400,10 @@ impl Bootstrap {
             .filter(|node| *node != self.me.node && !speaks(node))
             .collect();
         if !missing.is_empty() {
-            return format!("waiting for {} to form the cluster", Nodes(&missing));
+            return Problem::other(format!(
+                "waiting for {} to form the cluster",
+                Nodes(&missing)
+            ));
         }
 
         let known = self.known();
@@ -412,12 +415,12 @@ impl Bootstrap {
             .map(|(node, _)| *node)
             .collect();
         if behind.is_empty() {
-            return "checking whether the cluster already exists".into();
+            return Problem::other("checking whether the cluster already exists");
         }
-        format!(
-            "waiting until {} can reach every node in --cluster",
+        Problem::other(format!(
+            "waiting until {} can reach every initial member",
             Nodes(&behind)
-        )
+        ))
     }
 
     /// The incarnations of this node and of all initial members that have sent it a hello.
@@ -432,13 +435,13 @@ impl Bootstrap {
 
     /// Describes how the list or the restored state of another node differs from this node's, and
     /// what to do. None if both are equal.
-    fn differences(&self, hello: &Hello) -> Option<String> {
+    fn differences(&self, hello: &Hello) -> Option<Problem> {
         let theirs = &hello.initial_members;
         if *theirs == self.initial_members {
             // The lists are equal, so only the restored states can differ.
-            return compare_restored_states(self.restored, hello.restored).map(|what| {
+            return compare_restored_states(self.restored, hello.restored).map(|what| { ProblemKind::RestoredDifferently.with_text(
                 format!("{what}; restore every node from the same file, with the same options, into an empty directory")
-            });
+            )});
         }
 
         let all: BTreeMap<NodeId, ()> = self
@@ -465,9 +468,9 @@ impl Bootstrap {
         }
 
         let lists = out.join(", ");
-        Some(format!(
-            "it was started with a different --cluster: {lists}; use the same list on every node"
-        ))
+        Some(ProblemKind::InitialMembersDiffer.with_text(format!(
+            "it was started with a different list of initial members: {lists}; use the same list on every node"
+        )))
     }
 }
 
@@ -497,14 +500,11 @@ fn compare_restored_states(
     }
     if here.file.last != there.file.last {
         return Some(format!(
-            "it was restored with another --revision-jump: its log starts after {} here and after {} there",
+            "it was restored with another revision jump: its log starts after {} here and after {} there",
             here.file.last.index, there.file.last.index
         ));
     }
-    Some(
-        "the same backup was restored with another --open-access, or by another version of raft-kv"
-            .into(),
-    )
+    Some("the same backup was restored with another choice of access, or by another release".into())
 }
 
 /// Formats a list of nodes for people.

@@ -44,9 +44,9 @@ fn nodes_with_different_restored_states_do_not_bootstrap() {
         ),
         (
             Some(restored(1, 200)),
-            Some("it was restored with another --revision-jump"),
+            Some("it was restored with another revision jump"),
         ),
-        (Some(other_file), Some("by another version of raft-kv")),
+        (Some(other_file), Some("by another release")),
     ];
     for (theirs, said) in cases {
         let list: NodeAddresses = [(NodeId(1), "a:1".into()), (NodeId(2), "b:1".into())].into();
@@ -76,7 +76,7 @@ fn nodes_with_different_restored_states_do_not_bootstrap() {
                     (one.verdict(), two.verdict()),
                     (Verdict::Wait, Verdict::Wait)
                 );
-                let why = one.waits_for();
+                let why = one.waits_for().text;
                 assert!(
                     why.contains("node 2 was started for a different cluster"),
                     "{why}"
@@ -111,7 +111,7 @@ fn a_restored_node_reports_a_running_cluster_at_its_addresses() {
     for word in [
         "restored for a new cluster",
         "stop all its nodes first",
-        "raft-cli member add 1",
+        "start node 1 in an empty directory",
     ] {
         assert!(said.contains(word), "{said}");
     }

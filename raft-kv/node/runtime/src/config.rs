@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raft_core::{Config, ConfigError, NodeId, SnapshotPolicy};
 use raft_net_tcp::Tunnels;
+use raft_node_protocol::Advisor;
 use raft_node_replica::REPLACE_AFTER;
 use raft_node_replica::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
 use raft_node_replica::ticks::TICK;
@@ -97,6 +98,9 @@ pub struct NodeConfig {
     /// in that transport. An address has up to 255 letters, digits and
     /// `._:/@[]%+=-`. The node serves no HTTP. Never together with `tls_dir` or `insecure`.
     pub transport: Option<CustomTransport>,
+    /// Adds the flags and commands of the program to the problems in the log, in the status and on
+    /// the status page. By default, the node only says what has happened.
+    pub advisor: Advisor,
 }
 
 /// Why the settings are invalid. The messages name fields of [`NodeConfig`] in backticks.
@@ -243,6 +247,7 @@ impl NodeConfig {
             tls_dir: None,
             tls_migrate: false,
             insecure: false,
+            advisor: Advisor::default(),
             transport: None,
         }
     }

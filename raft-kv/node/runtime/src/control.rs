@@ -124,7 +124,7 @@ impl<P: Protocol> NodeControl<P> {
         (self.node.monitor)(MonitorRequest::State(answer));
         let NodeState { node, .. } = state.await.ok()?;
         Some(match &node.leader {
-            _ if node.is_forming() => node.error,
+            _ if node.is_forming() => node.problems_text(),
             _ if node.is_leader() => format!("leader in term {}", node.term),
             Some(leader) => format!("follows node {}", leader.node),
             None => format!("no leader in term {}", node.term),

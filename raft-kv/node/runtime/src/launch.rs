@@ -8,6 +8,7 @@ use std::sync::Arc;
 use raft_core::{Identity, Membership, NodeId, Raft};
 use raft_net_tcp::{BindError, Listener, Secured};
 use raft_node_disk::{BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles};
+use raft_node_protocol::ProblemKind;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
 use raft_node_replica::{
@@ -280,6 +281,7 @@ fn run<S: Service>(
     let (port, dialer) = listening.accept(http_ended, &inbox, &clients);
 
     let parts = Parts {
+        advisor: config.advisor,
         port,
         handshake: dialer.handshake.clone(),
         peers: peers(config, replica.identity(), dialer),
@@ -450,11 +452,15 @@ fn log_list_differences(config: &NodeConfig, membership: Option<&Membership>) {
     let differs = |(node, address): (&NodeId, &String)| members.get(node) != Some(address);
     // The membership is empty before the cluster exists, and on a node that has just joined.
     if !members.is_empty() && initial_members_of(config).iter().any(differs) {
+        let problem = ProblemKind::InitialMembersOutdated.with_text(
+            "`cluster` differs from the membership and does not change it; \
+             its addresses are only a fallback",
+        );
         info!(
             membership = format_addresses(&members),
             cluster = format_addresses(&initial_members_of(config)),
-            "--cluster differs from the membership and does not change it; its addresses are only a fallback; \
-             use `raft-cli member add` or `raft-cli member update`"
+            "{}",
+            config.advisor.advise(problem)
         );
     }
 }

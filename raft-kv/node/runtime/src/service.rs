@@ -20,7 +20,7 @@ use crate::clients::metrics::Kind;
 use crate::clients::requests::{ClientRead, ClientWrite, Context, PendingRead, Write};
 use crate::clients::responder::{Outlet, Responder};
 use crate::clients::response::PreparedResponse;
-use crate::monitoring::{Figure, Gauge, StateSize};
+use crate::monitoring::{Gauge, StateSize};
 
 /// The replicated state of a node.
 pub type BackendOf<S> = <S as Service>::Backend;
@@ -112,9 +112,6 @@ pub trait Service: Admit {
     type Writes: Default + Send;
     /// What a write keeps until it has its result, see [`ClientWrite::Holding`].
     type Turn: Debug + Send;
-
-    /// The figures of [`add_status`](Self::add_status) that the status page shows.
-    const FIGURES: &'static [Figure] = &[];
 
     // The state, as connections see it.
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raft_node::database::DatabaseHandle;
-use raft_node::{Exit, Node, NodeConfig, NodeStatus, StartError};
+use raft_node::{Exit, Node, NodeConfig, NodeStatus, Problem, ProblemKind, StartError};
 use redb::{ReadableDatabase, ReadableTable};
 use tempfile::TempDir;
 
@@ -165,8 +165,8 @@ impl Cluster {
 
     /// Waits until a node reports no problem, apart from a slow disk. One stall can cause that.
     pub(super) async fn until_well(&self, node: usize) {
-        let is_slow_disk = |problem: &str| problem.starts_with("the disk is slow");
-        self.until(node, |it| it.error.lines().all(is_slow_disk))
+        let is_slow_disk = |problem: &Problem| problem.kind == ProblemKind::DiskSlow;
+        self.until(node, |it| it.problems.iter().all(is_slow_disk))
             .await;
     }
 

@@ -21,7 +21,10 @@ async fn a_leader_with_a_full_disk_transfers_leadership_and_catches_up_later() {
     cluster.increment(full).await;
     cluster.until(full, NodeStatus::has_no_space).await;
     let status = cluster.status(full).await;
-    assert!(status.error.contains("free some space"), "{status:?}");
+    assert!(
+        status.problems_text().contains("free some space"),
+        "{status:?}"
+    );
     #[cfg(feature = "http")]
     assert_eq!(cluster.get(full, "/health").await.0, 503);
 
@@ -54,11 +57,14 @@ async fn a_node_that_starts_on_a_full_disk_asks_for_space_and_not_for_a_backup()
     faults.is_too_full_to_open.store(true, Ordering::Relaxed);
 
     cluster.start(0).await;
-    let asks_for_space = |status: &NodeStatus| status.error.contains("free some space");
+    let asks_for_space = |status: &NodeStatus| status.problems_text().contains("free some space");
     cluster.until(0, asks_for_space).await;
     let status = cluster.status(0).await;
     assert!(status.has_no_space(), "{status:?}");
-    assert!(!status.error.contains("restore a backup"), "{status:?}");
+    assert!(
+        !status.problems_text().contains("restore a backup"),
+        "{status:?}"
+    );
 
     faults.is_too_full_to_open.store(false, Ordering::Relaxed);
     cluster.increment(0).await;

@@ -121,7 +121,7 @@ async fn a_node_without_its_database_and_without_a_source_says_what_to_do() {
 
     cluster.start(0).await;
     cluster
-        .until(0, |it| it.error.contains("restore a backup"))
+        .until(0, |it| it.problems_text().contains("restore a backup"))
         .await;
     #[cfg(feature = "http")]
     assert_eq!(cluster.get(0, "/readyz").await.0, 503);

@@ -9,6 +9,7 @@ use raft_kv::backup::{
     restore,
 };
 use raft_kv_api::host_of;
+use raft_kv_command_line::advice;
 use raft_kv_store::backup::{BackupWriter, is_stdout};
 use serde_json::{Value, json};
 
@@ -38,7 +39,14 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
             RestoreError::Backup(BackupError::Io { .. }) => EXIT_OTHER,
             _ => EXIT_DATA,
         };
-        Failure::new(status, with_options(&error.to_string(), None))
+        let hint = match &error {
+            RestoreError::Backup(error) => advice::for_backup(error).map(str::to_owned),
+            _ => None,
+        };
+        Failure {
+            hint,
+            ..Failure::new(status, with_options(&error.to_string(), None))
+        }
     })?;
 
     let mut out = io::stdout().lock();

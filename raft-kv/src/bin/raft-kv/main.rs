@@ -8,6 +8,7 @@ mod audit_log;
 mod disaster_recovery;
 mod etcd_options;
 mod flags;
+mod hints;
 mod lines;
 mod log;
 #[cfg(feature = "etcd")]

@@ -11,6 +11,7 @@ use raft_kv::ServerConfig;
 use raft_kv::backup::BackupError;
 use raft_kv::backup::etcd::{EtcdLogin, EtcdOptions, MoveError, Moved, from_etcd, to_etcd};
 use raft_kv_api::{bytes_text, counted};
+use raft_kv_command_line::advice;
 use raft_kv_store::backup::{BackupWriter, is_stdout};
 
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal};
@@ -238,7 +239,14 @@ fn run(moving: impl Future<Output = Result<Moved, MoveError>>) -> Result<Moved, 
             MoveError::Backup(_) | MoveError::Unfit { .. } => EXIT_DATA,
             _ => EXIT_OTHER,
         };
-        Failure::new(status, error.to_string())
+        let hint = match &error {
+            MoveError::Backup(error) => advice::for_backup(error).map(str::to_owned),
+            _ => None,
+        };
+        Failure {
+            hint,
+            ..Failure::new(status, error.to_string())
+        }
     })
 }
 

@@ -1,6 +1,5 @@
 //! `raft-kv serve`: runs a node.
 
-use std::error::Error;
 use std::io::{self, IsTerminal, Read};
 use std::sync::Arc;
 
@@ -20,9 +19,7 @@ use crate::flags::{LogFormat, with_options};
 use crate::settings::Settings;
 use crate::system::{self, ReloadSignal, StopSignals};
 use crate::systemd::Supervisor;
-use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, etcd_options, stderr};
-
-const OWNER_HINT: &str = "if root has created the files of a service: chown -R raft-kv: /etc/raft-kv/tls /var/lib/raft-kv/node";
+use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, audit_log, etcd_options, hints, stderr};
 
 /// Runs a node until it is told to stop.
 pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
@@ -122,7 +119,10 @@ async fn run(settings: Settings) -> Result<(), Failure> {
             info!("stopped");
             Ok(())
         }
-        exit => Err(Failure::new(exit_status(&exit), exit.to_string())),
+        exit => Err(Failure {
+            hint: hints::for_exit(&exit),
+            ..Failure::new(exit_status(&exit), exit.to_string())
+        }),
     }
 }
 
@@ -137,31 +137,8 @@ async fn received(signal: &mut Option<ReloadSignal>) {
 fn not_started(error: &StartError, given: &ArgMatches) -> Failure {
     let message = with_options(&error.to_string(), Some(given));
     Failure {
-        hint: start_hint(error).map(str::to_owned),
+        hint: hints::for_start(error).map(str::to_owned),
         ..Failure::new(start_status(error), message)
-    }
-}
-
-fn start_hint(error: &StartError) -> Option<&'static str> {
-    let StartError::Node(error) = error else {
-        return None;
-    };
-
-    match error {
-        NodeStartError::Config(NodeConfigError::NoCluster) => {
-            Some("add --cluster 1=HOST:PORT,2=HOST:PORT,… with all members")
-        }
-        NodeStartError::Config(NodeConfigError::TlsPermission(_)) => Some(OWNER_HINT),
-        NodeStartError::Directory(error) if is_permission_denied(error) => Some(OWNER_HINT),
-        _ => None,
-    }
-}
-
-/// Whether the cause of an error is that the operating system has denied access.
-fn is_permission_denied(error: &(dyn Error + 'static)) -> bool {
-    match error.downcast_ref::<io::Error>() {
-        Some(error) => error.kind() == io::ErrorKind::PermissionDenied,
-        None => error.source().is_some_and(is_permission_denied),
     }
 }
 

@@ -132,6 +132,7 @@ fn server(flags: Flags) -> Result<ServerConfig, Failure> {
     let cluster = flags.cluster.unwrap_or_default().0;
     let hosts = flags.http_hosts.iter().flat_map(|hosts| hosts.split(','));
     let mut node = NodeConfig::new(id, data_dir, cluster);
+    node.advisor = raft_kv_command_line::advice::STORE;
     // Without --listen, the node listens on its own address in --cluster.
     if let Some(listen) = flags.listen {
         node.listen = listen;

@@ -357,6 +357,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.retry(key, false);
             }
             error @ (RequestError::Invalid(_)
+            | RequestError::Conflict(_)
             | RequestError::TooLarge { .. }
             | RequestError::StateFull
             | RequestError::Unauthenticated

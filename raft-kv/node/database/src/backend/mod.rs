@@ -16,7 +16,7 @@ use bytes::Bytes;
 use raft_core::{ClusterId, Entry, Index, MemberId, Term};
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::release::Release;
-use raft_node_protocol::{DISK_IS_FULL, FileKind};
+use raft_node_protocol::{FileKind, Problem, ProblemKind};
 use raft_node_replica::fetch::Download;
 use raft_node_replica::{
     Backend, BackendReport, BackendStatus, Fatal, FoundDamage, IncomingSnapshot, NotReceived,
@@ -184,11 +184,11 @@ impl DatabaseBackend {
         self.is_full() || (self.has_cluster && !self.is_usable)
     }
 
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<Problem> {
         if let Some(why) = self.why_full() {
-            return Some(format!(
+            return Some(ProblemKind::DiskFull.with_text(format!(
                 "the disk of the database is full, so this node applies no commands: {why}; free some space"
-            ));
+            )));
         }
         if self.is_usable || !self.has_cluster {
             return None;
@@ -199,7 +199,7 @@ impl DatabaseBackend {
             (None, None) if self.replacement.is_some() => "is behind",
             (None, _) => "is not usable",
         };
-        Some(match &self.backoff {
+        Some(Problem::other(match &self.backoff {
             None => format!("the database {state}, so this node fetches that of another member"),
             Some(Backoff {
                 cause: Failure { why, .. },
@@ -208,7 +208,7 @@ impl DatabaseBackend {
                 "the database {state}: {why}. If no member has an intact one, keep a copy of the \
                  directory `{DATABASE_DIR}`, and restore a backup"
             ),
-        })
+        }))
     }
 
     /// The failure that keeps the next attempt waiting.
@@ -386,9 +386,7 @@ impl Backend for DatabaseBackend {
             FoundDamage::new(FileKind::Database, Path::new(DATABASE_DIR), what)
         };
         BackendReport {
-            problem: self.problem(),
-            // This line raises the alarm NOSPACE, as a full disk of the log does.
-            file_problem: self.is_full().then(|| DISK_IS_FULL.to_owned()),
+            problems: Vec::from_iter(self.problem()),
             damaged_files: Vec::from_iter(self.damage().map(found)),
             knows_its_files: true,
             awaited_lanes: Vec::new(),

@@ -204,7 +204,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_quota_bytes", "etcd_server_quota_backend_bytes"],
-        "--state-max; without that limit, missing until the disk is full",
+        "state_max; without that limit, missing until the disk is full",
         |all| {
             let limit = Some(all.node.node.quota_use().limit_bytes).filter(|max| *max > 0);
             limit.into_iter().flat_map(one).collect()
@@ -215,12 +215,12 @@ pub(super) const METRICS: &[Metric] = &[
             "raft_kv_state_bytes",
             "etcd_mvcc_db_total_size_in_use_in_bytes",
         ],
-        "Size of all keys and values, in memory or not; at least --state-max while the store is full",
+        "Size of all keys and values, in memory or not; at least state_max while the store is full",
         |all| one(all.node.node.state_bytes),
     ),
     gauge(
         &["raft_kv_state_limit_bytes"],
-        "Limit on the size of all keys and values (--state-max), above which a leader refuses new keys and longer values; missing if there is none",
+        "Limit on the size of all keys and values (state_max), above which a leader refuses new keys and longer values; missing if there is none",
         |all| {
             let limit = Some(all.node.node.state_max).filter(|max| *max > 0);
             limit.into_iter().flat_map(one).collect()

@@ -142,7 +142,7 @@ mod tests {
 
     use raft_core::ClusterId;
     use raft_log::Counters;
-    use raft_node_protocol::{FileKind, MemberStatus, NodeStatus};
+    use raft_node_protocol::{FileKind, MemberStatus, NodeRole, NodeStatus};
     use raft_node_runtime::monitoring::{
         AtomicHistogram, Gauge, PeerMetrics, TaskMetrics, Traffic,
     };
@@ -171,7 +171,7 @@ mod tests {
             node: NodeMetrics {
                 node: NodeStatus {
                     version: "0.1.0 \"x\"\\".into(),
-                    role: "leader".into(),
+                    role: NodeRole::Leader,
                     state_max: 1 << 50,
                     members: vec![MemberStatus::default(); 1 + peers as usize],
                     ..NodeStatus::default()

@@ -51,6 +51,18 @@ pub enum BackupError {
         /// What is wrong.
         detail: &'static str,
     },
+    /// The file is a snapshot from a data directory.
+    #[error("{}: not a backup of raft-kv: it is a node's snapshot, whose keys are in other files", file.display())]
+    NodeSnapshot {
+        /// The file.
+        file: PathBuf,
+    },
+    /// The file is a snapshot that etcd has written.
+    #[error("{}: not a backup of raft-kv: it is a snapshot of etcd itself", file.display())]
+    EtcdSnapshot {
+        /// The file.
+        file: PathBuf,
+    },
     /// All checksums are correct, but the header or the state cannot be decoded.
     #[error("{}: all checksums are correct, but {what}; it was written by another program or a faulty release", file.display())]
     Content {

@@ -93,9 +93,9 @@ impl<'a> BackupInput<'a> {
         let read = wire::read_head_and_ids(from);
         match read.map_err(|error| read_error(self.path, error))? {
             (head, None) => Ok(head),
-            (_, Some(_)) => Err(self.foreign(
-                "it is a node's snapshot, whose keys are in other files; `raft-kv recover` creates a backup from the directory",
-            )),
+            (_, Some(_)) => Err(BackupError::NodeSnapshot {
+                file: self.path.to_path_buf(),
+            }),
         }
     }
 
@@ -128,10 +128,7 @@ impl<'a> BackupInput<'a> {
             system::read_exact_at(&self.file, &mut found, offset as u64).is_ok() && found == magic
         };
         if has(ETCD.0, ETCD.1) {
-            return BackupError::Foreign {
-                file,
-                detail: "it is a snapshot of etcd itself; start etcd from it, and use `raft-kv from-etcd`",
-            };
+            return BackupError::EtcdSnapshot { file };
         }
 
         let mut wrappers = WRAPPERS.into_iter();

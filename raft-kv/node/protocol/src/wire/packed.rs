@@ -65,6 +65,26 @@ pub fn pack_whole<T: Serialize>(value: &T) -> Bytes {
     seal(append(open(), value))
 }
 
+/// For an enum with fields to which a newer release may add variants. It is packed into a byte
+/// string, so that an older release can skip it, and use the default instead.
+pub(crate) mod extensible {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(crate) fn serialize<T: Serialize, S: Serializer>(
+        value: &T,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(&super::append(Vec::new(), value))
+    }
+
+    pub(crate) fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<T, D::Error> {
+        let bytes = <&[u8]>::deserialize(from)?;
+        Ok(postcard::from_bytes(bytes).unwrap_or_default())
+    }
+}
+
 /// Decodes a value, whose lists may have `elements_max` elements altogether.
 pub fn unpack<T: for<'a> Deserialize<'a>>(
     what: &'static str,

@@ -43,3 +43,25 @@ fn an_output_that_is_encoded_already_gives_the_same_response() {
         assert_eq!(join(&applied), join(&plain));
     }
 }
+
+#[test]
+fn the_kinds_of_a_newer_release_decode() {
+    let newer = [
+        &[100][..],                              // a role
+        &[100],                                  // an access mode
+        &[4, 200, 1, 7, 7, 1, b't', 1, 1, b'a'], // a problem whose kind has fields
+        &[1, 2, 1, b'f', 0],                     // a known problem after it
+    ];
+
+    let decoded = wire::packed::unpack("status", &newer.concat().into(), 0);
+
+    let unknown = Problem {
+        advice: Some("a".into()),
+        ..Problem::other("t")
+    };
+    let known = ProblemKind::DiskFull.with_text("f");
+    assert_eq!(
+        decoded,
+        Ok((NodeRole::Unknown, AccessMode::Unknown, unknown, known))
+    );
+}

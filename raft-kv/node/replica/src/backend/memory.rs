@@ -49,8 +49,7 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
 
     fn report(&self) -> BackendReport {
         BackendReport {
-            problem: None,
-            file_problem: None,
+            problems: Vec::new(),
             damaged_files: Vec::new(),
             knows_its_files: true,
             awaited_lanes: Vec::new(),

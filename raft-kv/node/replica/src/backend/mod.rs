@@ -16,6 +16,7 @@ use bytes::Bytes;
 use raft_core::{Entry, Index, Term};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateSnapshot};
+use raft_node_protocol::Problem;
 use raft_node_protocol::release::Release;
 
 use crate::fetch::Download;
@@ -149,10 +150,8 @@ pub struct BackendStatus {
 /// The condition of a backend's files.
 #[derive(Debug)]
 pub struct BackendReport {
-    /// What keeps the backend from using its state, and what an operator can do.
-    pub problem: Option<String>,
-    /// The same for files that the present state does not need.
-    pub file_problem: Option<String>,
+    /// What an operator has to solve. If the backend is blocked, the first one says why.
+    pub problems: Vec<Problem>,
     /// The damaged files that the next start would still need.
     pub damaged_files: Vec<FoundDamage>,
     /// Whether [`Backend::file_list`] is complete.

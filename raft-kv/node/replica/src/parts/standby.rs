@@ -23,6 +23,7 @@ use std::mem::{Discriminant, discriminant};
 use raft_core::{
     ChangeStep, Index, MemberId, MemberRole, Membership, NodeId, RoleName, Status, Term,
 };
+use raft_node_protocol::{Problem, ProblemKind};
 
 use super::pings::{Pings, silent_after_ms};
 use super::upgrade::{Upgrade, is_settled};
@@ -347,7 +348,7 @@ impl Standbys {
     /// On the leader: a line for a pause, one for each silent voter that says why it is not
     /// replaced yet, and one for each silent standby. Without standbys, silent voters are not
     /// named.
-    pub(crate) fn replacement_notes(&self, situation: &Situation<'_>) -> Vec<String> {
+    pub(crate) fn replacement_notes(&self, situation: &Situation<'_>) -> Vec<Problem> {
         let status = situation.status;
         if status.role != RoleName::Leader {
             return Vec::new();
@@ -356,7 +357,8 @@ impl Standbys {
         let (left, _) = self.time_left(situation);
         let pause = (left.pause_ms > 0).then(|| {
             let time = time_text(left.pause_ms);
-            format!("replacements are paused for another {time}; to end this pause, run `raft-cli member resume`")
+            ProblemKind::ReplacementsPaused
+                .with_text(format!("replacements are paused for another {time}"))
         });
 
         let silent = voters(&status.membership).filter(|voter| situation.is_silent(*voter));
@@ -377,7 +379,8 @@ impl Standbys {
             )
         });
 
-        pause.into_iter().chain(notes).chain(useless).collect()
+        let others = notes.chain(useless).map(Problem::other);
+        pause.into_iter().chain(others).collect()
     }
 
     /// On the leader: the number of standbys that could replace a voter now.

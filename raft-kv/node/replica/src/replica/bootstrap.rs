@@ -6,6 +6,7 @@
 
 use raft_core::{Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
 use raft_node_machine::wire::{RestoredState, SnapshotHead, cluster_id};
+use raft_node_protocol::{Problem, ProblemKind};
 
 use super::Replica;
 use crate::bootstrap::{BootstrapMessage, Formed, Hello, Verdict};
@@ -115,14 +116,19 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     /// What a node that waits to be added says about itself.
-    pub(super) fn how_to_be_added(&self) -> String {
+    pub(super) fn how_to_be_added(&self) -> Problem {
         let me = self.local.me().node;
         // Only a node that has given up a bootstrap knows addresses.
         match self.addresses.peers().get(&me) {
-            Some(address) => format!(
-                "the cluster already exists without this node; waiting to be added with `raft-cli member add {me} {address} --voter`"
-            ),
-            None => "waiting to be added with `raft-cli member add`".into(),
+            Some(address) => {
+                let kind = ProblemKind::Joining {
+                    node: me.0,
+                    address: address.clone(),
+                    voter: true,
+                };
+                kind.with_text("the cluster already exists without this node; waiting to be added")
+            }
+            None => ProblemKind::NotAMember.with_text("waiting to be added"),
         }
     }
 

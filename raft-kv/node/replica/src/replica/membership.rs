@@ -4,6 +4,7 @@ use raft_core::{
     ChangeError, LogId, MemberId, MembershipChange, NodeId, ProposalId, RoleName, Status,
     TransferError,
 };
+use raft_node_protocol::Problem;
 
 use super::Replica;
 use crate::parts::Outbox;
@@ -51,7 +52,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 | ChangeError::Transferring
                 | ChangeError::UnderWay { .. }
                 | ChangeError::Stale { .. }),
-            ) => Err(NotDone::NotNow(error.to_string())),
+            ) => Err(NotDone::NotNow(error.to_string().into())),
             Err(error) => Err(NotDone::Refused(error.to_string())),
         }
     }
@@ -88,7 +89,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         core.transfer_leadership(to).map_err(|error| match error {
             TransferError::NotLeader { .. } => not_leader,
             TransferError::NoTarget | TransferError::UnderWay { .. } => {
-                NotDone::NotNow(error.to_string())
+                NotDone::NotNow(error.to_string().into())
             }
             error => NotDone::Refused(error.to_string()),
         })
@@ -144,7 +145,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// On the leader: a line for a pause of replacements, and one for each silent member that
     /// concerns them.
     #[must_use]
-    pub fn replacement_notes(&self, status: &Status) -> Vec<String> {
+    pub fn replacement_notes(&self, status: &Status) -> Vec<Problem> {
         self.standbys.replacement_notes(&self.situation(status))
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raft_core::{Raft, RoleName};
-use raft_node_protocol::{DISK_HANGS, Readability};
+use raft_node_protocol::{ProblemKind, Readability};
 
 use super::Replica;
 use crate::parts::reads::{fail_reads, pass_on};
@@ -43,11 +43,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return refuse_writes(batch, &why, &mut self.actions);
         }
         if self.backend.status().is_blocked {
-            let why = NotDone::NotNow(self.backend.report().problem.unwrap_or_default());
+            let problem = self.backend.report().problems.into_iter().next();
+            let why = NotDone::NotNow(Box::new(problem.unwrap_or_default()));
             return refuse_writes(batch, &why, &mut self.actions);
         }
         if self.backlog.is_stalled() {
-            let why = NotDone::NotNow(format!("{DISK_HANGS}; see `raft-cli status`"));
+            let why = NotDone::NotNow(Box::new(ProblemKind::DiskHangs.with_text("the disk hangs")));
             return refuse_writes(batch, &why, &mut self.actions);
         }
 
@@ -127,7 +128,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             Readability::CatchingUp => "this node has not caught up yet; try again soon",
             Readability::Removed => "this node was removed from the cluster; ask a member",
         };
-        let not_formed = self.waits_for().map(NotDone::NotFormed);
+        let not_formed = self.waits_for().map(|what| NotDone::NotFormed(what.text));
         Some(not_formed.unwrap_or_else(|| NotDone::NotNow(why.into())))
     }
 
@@ -136,6 +137,6 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if self.local.stopped || self.is_shutting_down() {
             return Some(NotDone::Stopping);
         }
-        self.waits_for().map(NotDone::NotFormed)
+        self.waits_for().map(|what| NotDone::NotFormed(what.text))
     }
 }

@@ -1,8 +1,8 @@
 //! What a replica tells about itself.
 
 use raft_core::{Identity, MemberId, NodeId, Raft, Status};
-use raft_node_protocol::Readability;
 use raft_node_protocol::release::Release;
+use raft_node_protocol::{Problem, Readability};
 
 use super::Replica;
 use crate::bootstrap::NodeAddresses;
@@ -34,12 +34,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// What the node waits for, in words; none once the cluster is formed.
+    /// What the node waits for; none once the cluster is formed.
     #[must_use]
-    pub fn waits_for(&self) -> Option<String> {
+    pub fn waits_for(&self) -> Option<Problem> {
         match &self.local.phase {
             Phase::Forming(bootstrap) => Some(bootstrap.waits_for()),
-            Phase::Restoring(_) => Some("writing the restored state".into()),
+            Phase::Restoring(_) => Some(Problem::other("writing the restored state")),
             Phase::Joining => Some(self.how_to_be_added()),
             Phase::Formed(_) => None,
         }

@@ -11,8 +11,7 @@ use std::time::Duration;
 use raft_core::{ClusterId, Index, NodeId};
 use raft_net_tcp::{CloseReason, ConnectError, Refusal, Role};
 use raft_node_protocol::access::{AUDIT, Caller};
-use raft_node_protocol::release::JOIN_OPTION;
-use raft_node_protocol::{Admin, AdminReply, Command, Protocol, RequestError, wire};
+use raft_node_protocol::{Admin, AdminReply, Command, ProblemKind, Protocol, RequestError, wire};
 use raft_node_replica::{Freshness, NotDone, ReadRequest, WriteFailure};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -200,8 +199,10 @@ async fn find_moved_node<S: Service>(
     match find_node(clients, id, address).await? {
         Search::Found(node) => Ok(node),
         // The node may have just been started, so the client should try again.
-        Search::Silent(why) => Err(NotDone::NotNow(format!(
-            "node {id} cannot be reached: {why}; start it there first, or use --force"
+        Search::Silent(why) => Err(NotDone::NotNow(Box::new(
+            ProblemKind::NeedsForce.with_text(format!(
+                "node {id} cannot be reached: {why}; start it there first"
+            )),
         ))),
     }
 }
@@ -223,9 +224,9 @@ async fn find_node<S: Service>(
     };
     let foreign = |theirs: [u8; 16]| {
         let theirs = ClusterId(theirs);
-        NotDone::Refused(format!(
-            "{node} at {address} belongs to cluster {theirs}, but this is cluster {cluster}; to add the node here, start it with {JOIN_OPTION} and a new data directory"
-        ))
+        NotDone::Conflict(Box::new(ProblemKind::MustJoin.with_text(format!(
+            "{node} at {address} belongs to cluster {theirs}, but this is cluster {cluster}; to add the node here, let it join with a new data directory"
+        ))))
     };
 
     let mut dialer = clients.dialer.get().ok_or(NotDone::Stopping)?.clone();
@@ -257,7 +258,7 @@ async fn find_node<S: Service>(
             Err(NotDone::Refused(error.to_string()))
         }
         // A node runs there, and may be too busy at the moment.
-        CloseReason::Remote(_) => Err(NotDone::NotNow(error.to_string())),
+        CloseReason::Remote(_) => Err(NotDone::NotNow(error.to_string().into())),
         // A proxy accepts connections even if nothing runs behind it.
         _ => Ok(Search::Silent(error.to_string())),
     }
@@ -285,9 +286,11 @@ async fn change_members<S: Service>(
                 sleep(Duration::from_millis(20)).await;
             }
             ChangeOutcome::InProgress => {
-                return Err(RequestError::NotNow(
-                    "another membership change or version upgrade is in progress; try again when it has finished, see `raft-cli status`".into(),
-                ));
+                let problem = ProblemKind::DetailsInStatus.with_text(
+                    "another membership change or version upgrade is in progress; \
+                     try again when it has finished",
+                );
+                return Err(RequestError::NotNow(problem.into()));
             }
             ChangeOutcome::NotMade(why) => return Err(not_done(why)),
             ChangeOutcome::Unknown => return Err(RequestError::Unknown),

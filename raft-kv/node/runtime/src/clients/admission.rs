@@ -168,7 +168,7 @@ impl<A: Admit> Admission<'_, A> {
             // A new leader may still have to apply the upgrade, so the client tries again.
             return Err(RequestError::NotNow(format!(
                 "the command needs cluster version {needed}, but version {in_force} is in force; upgrade every node first"
-            )));
+            ).into()));
         }
 
         at_most("the request", command.len(), COMMAND_BYTES_MAX)

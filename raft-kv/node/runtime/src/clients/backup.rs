@@ -249,7 +249,8 @@ async fn serve(
             let EncodedChunk { bytes, end } = match encoded {
                 Ok(chunk) => chunk,
                 Err(why) => {
-                    let why = format!("cannot create the backup: {why}; see `raft-cli status`");
+                    let why =
+                        format!("cannot create the backup: {why}; see the status of the node");
                     let _ = answer.send(Err(why));
                     return;
                 }

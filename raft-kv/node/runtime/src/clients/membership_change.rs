@@ -3,8 +3,7 @@
 use raft_core::{
     ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, Status,
 };
-use raft_node_protocol::PAUSE_MS_MAX;
-use raft_node_protocol::release::JOIN_OPTION;
+use raft_node_protocol::{PAUSE_MS_MAX, ProblemKind};
 use raft_node_replica::unstarted::{UNSTARTED, is_unstarted};
 use raft_node_replica::wire::MemberContext;
 use raft_node_replica::{NotDone, convert, pause_replacements};
@@ -151,9 +150,16 @@ fn check_found(now: &Membership, found: MemberId, address: &str) -> Result<(), N
     let is_member = now.contains(found) || is_unstarted(now, found.node);
     match (is_member, found.node) {
         (true, _) => Ok(()),
-        (false, id) => refuse(format!(
-            "node {id} at {address} has a different data directory than the member; to replace the member, run `raft-cli member add {id} {address}`"
-        )),
+        (false, id) => conflict(
+            ProblemKind::MemberReplaced {
+                node: id.0,
+                address: address.to_owned(),
+                standby: false,
+            },
+            &format!(
+                "node {id} at {address} has a different data directory than the member; to replace the member, add the node"
+            ),
+        ),
     }
 }
 
@@ -212,11 +218,14 @@ fn add(
     }
     if keeps(member.node) {
         // Refuse it only for now: if the member has just stopped, it was heard a moment ago.
-        return Err(NotDone::NotNow(format!(
-            "member {} still answers at {}, and this is another node; give the new node another id, or use --force to replace the member",
-            member.node,
-            address_of(there)
-        )));
+        return not_now(
+            ProblemKind::NeedsForce,
+            &format!(
+                "member {} still answers at {}, and this is another node; give the new node another id",
+                member.node,
+                address_of(there)
+            ),
+        );
     }
 
     // The node lost its data directory, so it is a new member. It gets the same role as before, or
@@ -245,9 +254,10 @@ fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotDone> {
     let highest = members.chain(now.removed().iter().copied()).max();
     match highest.unwrap_or_default().0.checked_add(1) {
         Some(id) => Ok(NodeId(id)),
-        None => refuse(format!(
-            "no higher id is left; start the node first, with {JOIN_OPTION}"
-        )),
+        None => conflict(
+            ProblemKind::MustJoin,
+            "no higher id is left; start the node first",
+        ),
     }
 }
 
@@ -261,9 +271,12 @@ fn add_unstarted(
 ) -> Planned {
     if now.member(node).is_some() && !is_unstarted(now, node) {
         // Refuse it only for now: the node may have just been started.
-        return Err(NotDone::NotNow(format!(
-            "node {node} is a member already, and cannot be reached: {why_silent}; to replace the member, first start the new node with {JOIN_OPTION}, or remove the member"
-        )));
+        return not_now(
+            ProblemKind::MustJoin,
+            &format!(
+                "node {node} is a member already, and cannot be reached: {why_silent}; to replace the member, first start the new node, or remove the member"
+            ),
+        );
     }
 
     let member = MemberId {
@@ -345,14 +358,25 @@ fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bo
     let answering = left.iter().filter(|voter| answers(**voter)).count();
     if now.is_voter(member) && answering * 2 <= left.len() && !force {
         // Refuse it only for now: a new leader has not heard from any member yet.
-        return Err(NotDone::NotNow(format!(
-            "only {answering} of the {} remaining voters can be reached, which is not a majority, so the cluster would be unavailable; \
-             start the others first, or use --force",
-            left.len()
-        )));
+        return not_now(
+            ProblemKind::NeedsForce,
+            &format!(
+                "only {answering} of the {} remaining voters can be reached, which is not a majority, so the cluster would be unavailable; \
+             start the others first",
+                left.len()
+            ),
+        );
     }
 
     Ok(Some(MembershipChange::of(ChangeStep::Remove(member))))
+}
+
+fn conflict<T>(kind: ProblemKind, why: &str) -> Result<T, NotDone> {
+    Err(NotDone::Conflict(kind.with_text(why).into()))
+}
+
+fn not_now<T>(kind: ProblemKind, why: &str) -> Result<T, NotDone> {
+    Err(NotDone::NotNow(kind.with_text(why).into()))
 }
 
 fn refuse<T>(why: String) -> Result<T, NotDone> {
@@ -517,8 +541,10 @@ mod tests {
     fn invalid_changes_are_refused() {
         let now = membership(MemberRole::Voter, 0);
         let refused = |planned: Planned, why: &str| {
-            let Err(NotDone::Refused(said)) = planned else {
-                panic!("{planned:?}");
+            let said = match planned {
+                Err(NotDone::Refused(said)) => said,
+                Err(NotDone::Conflict(problem)) => problem.text,
+                other => panic!("{other:?}"),
             };
             assert!(said.contains(why), "{said}");
         };
@@ -558,7 +584,9 @@ mod tests {
         let now = membership(MemberRole::Voter, 0);
         let answers = |node: NodeId| node.0 == 3;
         let refused = add(&now, id(3, 9), "h:1", Voter, answers);
-        assert!(matches!(refused, Err(NotDone::NotNow(why)) if why.contains("--force")));
+        assert!(
+            matches!(refused, Err(NotDone::NotNow(why)) if why.kind == ProblemKind::NeedsForce)
+        );
         // Its role may still change, and other nodes can be added.
         assert_eq!(add(&now, id(3, 3), HERE, Voter, answers), Ok(None));
         assert!(matches!(
@@ -574,7 +602,9 @@ mod tests {
         assert_eq!(remove(&now, 3, false, |_| true), gone);
         let one = |voter: NodeId| voter.0 == 1;
         let refused = remove(&now, 3, false, one);
-        assert!(matches!(refused, Err(NotDone::NotNow(why)) if why.contains("--force")));
+        assert!(
+            matches!(refused, Err(NotDone::NotNow(why)) if why.kind == ProblemKind::NeedsForce)
+        );
         assert_eq!(remove(&now, 3, true, one), gone);
         // The removal of a learner leaves all voters.
         let learner = membership(MemberRole::Learner, 0);

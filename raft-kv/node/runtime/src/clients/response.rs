@@ -108,6 +108,7 @@ pub fn not_done<E>(why: NotDone) -> RequestError<E> {
         NotDone::Full => RequestError::DiskFull,
         NotDone::TooLarge => RequestError::Invalid("the command is too large for the log".into()),
         NotDone::Refused(why) => RequestError::Invalid(why),
+        NotDone::Conflict(why) => RequestError::Conflict(why),
         NotDone::NotNow(why) => RequestError::NotNow(why),
         NotDone::Failed => RequestError::ReadFailed,
         // The request was not processed, and the node will be gone soon. Without a hint, the client

@@ -70,16 +70,6 @@ pub struct NodeState {
     pub stopping: bool,
 }
 
-/// Describes one of the [figures](NodeStatus::figures) of a service.
-#[derive(Clone, Copy, Debug)]
-pub struct Figure {
-    /// Its name, which is what it counts, in the plural.
-    pub name: &'static str,
-    pub singular: &'static str,
-    /// Whether all nodes count the same things. Otherwise, the cluster has the sum.
-    pub is_replicated: bool,
-}
-
 /// A leader, as this node saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SeenLeader {

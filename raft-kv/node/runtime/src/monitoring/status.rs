@@ -2,7 +2,7 @@
 
 use raft_core::{PeerStatus, RoleName, Status};
 use raft_log::Counters;
-use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeStatus};
+use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeRole, NodeStatus, Problem};
 use raft_node_replica::ticks::millis;
 use raft_node_replica::{Backend, Replica, convert, standbys};
 
@@ -25,8 +25,8 @@ pub struct ClusterView {
 pub struct Inspection<'a, S: Backend, W, R> {
     pub replica: &'a Replica<S, W, R>,
     pub counters: Counters,
-    /// Problems with this node and with others, in words.
-    pub problems: Vec<String>,
+    /// Problems with this node and with others.
+    pub problems: Vec<Problem>,
     /// How busy the clients keep the node.
     pub activity: Activity,
     /// Days until the node's certificate expires.
@@ -65,7 +65,6 @@ pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) ->
         ..NodeStatus::default()
     };
 
-    let problems = &inspection.problems;
     match replica.status() {
         Some(status) => {
             // The core knows only the memberships in the log.
@@ -76,34 +75,29 @@ pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) ->
             } else {
                 status.role
             };
-            node.role = role(shown).into();
+            node.role = role(shown);
             node.commit = status.commit.0;
             node.first = status.first.0;
             node.last = status.last.index.0;
             node.members = member_statuses(&status);
-            node.replacements = replica.replacement_notes(&status).join("\n");
-            node.error = problems.join("\n");
+            node.replacements = replica.replacement_notes(&status);
         }
         None => {
-            node.role = "forming".into();
-            let waits_for = replica.waits_for().unwrap_or_default();
-            // Without a cluster, the problems explain what the node waits for.
-            node.error = if problems.is_empty() {
-                waits_for
-            } else {
-                format!("{waits_for} ({})", problems.join("; "))
-            };
+            node.role = NodeRole::Forming;
+            node.problems.extend(replica.waits_for());
         }
     }
-
+    node.problems.extend_from_slice(&inspection.problems);
     node
 }
 
-fn role(role: RoleName) -> &'static str {
+fn role(role: RoleName) -> NodeRole {
     match role {
+        RoleName::Learner => NodeRole::Learner,
+        RoleName::Follower => NodeRole::Follower,
         // Operators only need to know that the node asks for votes.
-        RoleName::PreCandidate => RoleName::Candidate.as_str(),
-        role => role.as_str(),
+        RoleName::PreCandidate | RoleName::Candidate => NodeRole::Candidate,
+        RoleName::Leader => NodeRole::Leader,
     }
 }
 

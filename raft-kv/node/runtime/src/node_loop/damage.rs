@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use raft_core::Raft;
-use raft_node_protocol::{DamagedFile, FILE_DAMAGED, FileCheck, FileKind, counted};
+use raft_node_protocol::{DamagedFile, FileCheck, FileKind, Problem, ProblemKind, counted};
 use raft_node_replica::{Backend, DiskEvent, FoundDamage, WorkerResult, convert};
 use tracing::{info, warn};
 
@@ -104,14 +104,17 @@ impl DamagedFiles {
     }
 
     /// The lines for the status.
-    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         let line = |file: &Unrepaired| {
             let what = &file.found.what;
-            format!("{FILE_DAMAGED}, and is not repaired yet: {what}; check the disk")
+            ProblemKind::FileDamaged.with_text(format!(
+                "a file is damaged, and is not repaired yet: {what}; check the disk"
+            ))
         };
 
         let more = self.unrepaired.len().saturating_sub(SHOWN_MAX);
-        let more = (more > 0).then(|| format!("also damaged: {}", counted(more, "more file")));
+        let more = (more > 0)
+            .then(|| Problem::other(format!("also damaged: {}", counted(more, "more file"))));
         let shown = self.unrepaired.values().take(SHOWN_MAX);
         shown.map(line).chain(more)
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use raft_core::{Index, Raft};
-use raft_node_protocol::TASK_FAILED;
+use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::{Backend, DiskEvent, Notice, WorkerResult, Written};
 
 use super::damage::DamagedFiles;
@@ -152,11 +152,14 @@ impl Failures {
     }
 
     /// The lines for the status.
-    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
+    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.present.iter().map(|(task, failure)| match task {
             // A node must not count as unhealthy because of another one.
-            Task::Transfer => failure.why.clone(),
-            _ => format!("{TASK_FAILED}: {}; check the disk", failure.why),
+            Task::Transfer => Problem::other(&failure.why),
+            _ => ProblemKind::TaskFailed.with_text(format!(
+                "a background task has failed: {}; check the disk",
+                failure.why
+            )),
         })
     }
 
@@ -185,7 +188,7 @@ mod tests {
 
     fn status(failures: &Failures) -> NodeStatus {
         NodeStatus {
-            error: failures.problems().collect::<Vec<_>>().join("\n"),
+            problems: failures.problems().collect(),
             ..NodeStatus::default()
         }
     }
@@ -196,10 +199,10 @@ mod tests {
         failures.add(Task::Files, "first".into(), 0);
         failures.add(Task::Files, "second".into(), 10);
         failures.expire(None, SHOWN_TICKS);
-        assert!(status(&failures).error.contains("first"));
+        assert!(status(&failures).problems_text().contains("first"));
 
         failures.expire(None, SHOWN_TICKS + 10);
-        assert_eq!(status(&failures).error, "");
+        assert_eq!(status(&failures).problems_text(), "");
         let mut metrics = failures.metrics(&DamagedFiles::default());
         let files = metrics.pop().unwrap();
         assert_eq!((files.is_failing, files.failures), (false, 2));
@@ -209,7 +212,7 @@ mod tests {
     fn a_follower_that_takes_no_snapshot_does_not_make_its_leader_unhealthy() {
         let mut failures = Failures::default();
         failures.add(Task::Transfer, "why".into(), 0);
-        assert_eq!(status(&failures).error, "why");
+        assert_eq!(status(&failures).problems_text(), "why");
         assert_eq!(status(&failures).disk_faults().count(), 0);
     }
 }

@@ -48,9 +48,9 @@ impl<S: Service> NodeLoop<S> {
                 }
             }
             Some(_) => ChangeOutcome::NotMade(replica.not_leader()),
-            None => {
-                ChangeOutcome::NotMade(NotDone::NotFormed(replica.waits_for().unwrap_or_default()))
-            }
+            None => ChangeOutcome::NotMade(NotDone::NotFormed(
+                replica.waits_for().unwrap_or_default().text,
+            )),
         };
 
         let _ = answer.send(done);

@@ -31,7 +31,7 @@ use std::time::Duration;
 use raft_core::ProposalId;
 use raft_log::Reader;
 use raft_node_disk::WatchedFiles;
-use raft_node_protocol::{Header, Readability};
+use raft_node_protocol::{Advisor, Header, Readability};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::{
     Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage, WithSessions,
@@ -89,6 +89,7 @@ pub(crate) struct Parts<S: Service> {
     pub(crate) removed: Arc<MarkerFile>,
     pub(crate) processor: ProcessorMonitor,
     pub(crate) port: Port,
+    pub(crate) advisor: Advisor,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) view: watch::Sender<ClusterView>,
 }
@@ -135,6 +136,7 @@ pub(crate) struct NodeLoop<S: Service> {
 impl<S: Service> NodeLoop<S> {
     pub(crate) fn new(mut parts: Parts<S>, check_interval: Duration) -> Self {
         Self {
+            problems: Problems::new(parts.advisor),
             checks: Checks::new(check_interval),
             damage: DamagedFiles::after_start(std::mem::take(&mut parts.damage_at_start)),
             parts,
@@ -149,7 +151,6 @@ impl<S: Service> NodeLoop<S> {
             silent_ticks: 0,
             service_is_busy: false,
             waiting_writes: S::Writes::default(),
-            problems: Problems::default(),
             failures: Failures::default(),
             watchdog: Watchdog::default(),
             health: Health::default(),

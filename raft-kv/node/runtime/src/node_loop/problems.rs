@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_core::{Index, MemberId, NodeId, Raft, Slowness};
-use raft_node_protocol::{DISK_IS_FULL, NodeStatus, state_percent};
+use raft_node_protocol::{Advisor, NodeStatus, Problem, ProblemKind, state_percent};
 use raft_node_replica::repair::NotFound;
 use tracing::{info, warn};
 
@@ -17,7 +17,6 @@ const WARN_TICKS: u64 = 3_000;
 
 /// After this time without a leader, a node that has lost entries logs what to do.
 const NO_SENDER_TICKS: u64 = 500;
-const NO_SENDER_ADVICE: &str = "If this lasts for a minute, stop them and give all their data directories to `raft-kv recover`";
 
 /// A sync that takes this long makes writes slow. Usual disks need up to 20 ms.
 const SLOW_SYNC: Duration = Duration::from_millis(200);
@@ -28,6 +27,7 @@ const CONTRADICTION_TICKS: u64 = 1_000;
 /// The present problems.
 #[derive(Debug, Default)]
 pub(super) struct Problems {
+    advisor: Advisor,
     no_space: bool,
     /// How long a sync takes, if that is too long.
     slow_sync: Option<Duration>,
@@ -35,10 +35,11 @@ pub(super) struct Problems {
     unheard: bool,
     unusable: bool,
     /// What this node has lost to damage and not received again, in words.
-    lost_entries: Option<String>,
+    lost_entries: Option<Problem>,
     /// Since when it has waited for these entries without a leader, and whether that was logged.
     no_sender: Option<(u64, bool)>,
-    backend: Option<String>,
+    /// Those that were logged. The status asks the backend itself.
+    backend: Vec<Problem>,
     /// Why the node of an unstarted member is refused.
     cannot_join: Option<String>,
     state_size: StateSize,
@@ -84,6 +85,17 @@ impl StateSize {
 }
 
 impl Problems {
+    pub(super) fn new(advisor: Advisor) -> Self {
+        Self {
+            advisor,
+            ..Self::default()
+        }
+    }
+
+    fn warn(&self, problem: Problem) {
+        warn!("{}", self.advisor.advise(problem));
+    }
+
     /// Records whether the disk has no space for the log.
     pub(super) fn full(&mut self, full: bool) {
         match (std::mem::replace(&mut self.no_space, full), full) {
@@ -112,9 +124,9 @@ impl Problems {
     }
 
     /// Records why clients cannot connect to this node, if they cannot.
-    pub(super) fn unusable(&mut self, why: Option<String>) {
+    pub(super) fn unusable(&mut self, why: Option<Problem>) {
         match (std::mem::replace(&mut self.unusable, why.is_some()), why) {
-            (false, Some(why)) => warn!("{why}"),
+            (false, Some(why)) => self.warn(why),
             (true, None) => info!("clients can connect to this node again"),
             _ => {}
         }
@@ -137,15 +149,15 @@ impl Problems {
         if (self.state_size > before.0 || self.share_size > before.1)
             && let Some(warning) = status.state_warning()
         {
-            warn!(state_bytes, state_max, "{warning}");
+            warn!(state_bytes, state_max, "{}", self.advisor.advise(warning));
         }
     }
 
     /// Records why no other node seems to reach this one, if that is so.
-    pub(super) fn unheard(&mut self, why: Option<String>) {
+    pub(super) fn unheard(&mut self, why: Option<Problem>) {
         let before = std::mem::replace(&mut self.unheard, why.is_some());
         if let (false, Some(why)) = (before, why) {
-            warn!("{why}");
+            self.warn(why);
         }
     }
 
@@ -174,40 +186,47 @@ impl Problems {
         };
 
         if raft.leader().is_some() {
-            self.lost_entries = Some(format!("{lost}; the leader is sending them"));
+            self.lost_entries = Some(Problem::other(format!(
+                "{lost}; the leader is sending them"
+            )));
             self.no_sender = None;
             return;
         }
         let Some(not_found) = not_found else {
-            self.lost_entries = Some(format!("{lost}; it is asking the other nodes for them"));
+            self.lost_entries = Some(Problem::other(format!(
+                "{lost}; it is asking the other nodes for them"
+            )));
             return;
         };
 
-        let advice = match &not_found.silent[..] {
-            [] => format!("all nodes have answered. {NO_SENDER_ADVICE}"),
+        let (kind, answers) = match &not_found.silent[..] {
+            [] => (ProblemKind::EntriesLost, "all nodes have answered".into()),
             silent => {
                 let nodes: Vec<_> = silent.iter().map(|node| format!("node {node}")).collect();
-                format!("waiting for {}", nodes.join(" and "))
+                (
+                    ProblemKind::Other,
+                    format!("waiting for {}", nodes.join(" and ")),
+                )
             }
         };
-        let problem = format!(
-            "{lost}, there is no leader, and {}; {advice}",
+        let problem = kind.with_text(format!(
+            "{lost}, there is no leader, and {}; {answers}",
             not_found.what
-        );
+        ));
 
         let (since, is_logged) = self.no_sender.get_or_insert((now_ticks, false));
         if now_ticks - *since >= NO_SENDER_TICKS && !std::mem::replace(is_logged, true) {
-            warn!("{problem}");
+            self.warn(problem.clone());
         }
         self.lost_entries = Some(problem);
     }
 
-    /// Records what the backend has lost and no node has supplied, if there is anything.
-    pub(super) fn backend(&mut self, problem: Option<String>) {
-        if let Some(new) = problem.as_ref().filter(|_| problem != self.backend) {
-            warn!("{new}");
+    /// Records the problems of the backend.
+    pub(super) fn backend(&mut self, problems: Vec<Problem>) {
+        for new in problems.iter().filter(|it| !self.backend.contains(it)) {
+            self.warn(new.clone());
         }
-        self.backend = problem;
+        self.backend = problems;
     }
 
     /// Records why the node of an unstarted member is refused, if one is.
@@ -279,23 +298,24 @@ impl Problems {
         }
     }
 
-    /// The problems in words, for the status.
-    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
-        let full = self.no_space.then(|| DISK_IS_FULL.to_owned());
+    /// The problems, for the status.
+    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
+        let full = self
+            .no_space
+            .then(|| ProblemKind::DiskFull.with_text("the disk is full"));
         let slow = self.slow_sync.map(slow_disk);
         full.into_iter()
             .chain(slow)
             .chain(self.lost_entries.clone())
-            .chain(self.backend.clone())
-            .chain(self.cannot_join.clone())
+            .chain(self.cannot_join.clone().map(Problem::other))
     }
 }
 
-fn slow_disk(sync_time: Duration) -> String {
-    format!(
+fn slow_disk(sync_time: Duration) -> Problem {
+    ProblemKind::DiskSlow.with_text(format!(
         "the disk is slow: a sync takes {} ms; move the data directory to a faster disk",
         sync_time.as_millis()
-    )
+    ))
 }
 
 /// Describes a member that is much slower than a majority, and says what helps.
@@ -324,7 +344,7 @@ mod tests {
         problems.full(true);
         assert_eq!(
             problems.problems().collect::<Vec<_>>(),
-            ["the disk is full"]
+            [ProblemKind::DiskFull.with_text("the disk is full")]
         );
         problems.full(false);
         assert_eq!(problems.problems().count(), 0);
@@ -335,7 +355,7 @@ mod tests {
         let mut problems = Problems::default();
         let mut problem = |millis: Option<u64>| {
             problems.sync_time(millis.map(Duration::from_millis));
-            problems.problems().next().unwrap_or_default()
+            problems.problems().next().unwrap_or_default().text
         };
         assert_eq!(problem(Some(199)), "");
         assert!(problem(Some(400)).contains("a sync takes 400 ms"));

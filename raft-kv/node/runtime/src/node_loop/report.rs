@@ -1,7 +1,7 @@
 //! What a node reports about itself: its status, its metrics, and problems with other nodes.
 
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
-use raft_node_protocol::{LeaderHint, NodeStatus, Readability, days_until};
+use raft_node_protocol::{LeaderHint, NodeStatus, Problem, ProblemKind, Readability, days_until};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::unstarted::{UNSTARTED, started_members};
 use raft_node_replica::{Backend, Defragmentation, ReadRequest, WithSessions, convert, standbys};
@@ -38,16 +38,16 @@ impl<S: Service> NodeLoop<S> {
             self.parts.replica.on_refused_by_cluster();
         }
 
-        let what_for = self.parts.replica.waits_for();
-        let in_vain = self.waits_in_vain();
+        let what_for = self.parts.replica.waits_for().map(|it| self.in_words(it));
+        let in_vain = self.waits_in_vain().map(|it| self.in_words(it));
         self.problems.waits_for(what_for, in_vain, ticks);
         let unheard = self.unheard();
         self.problems.unheard(unheard);
         let replica = &self.parts.replica;
         self.problems
             .lost_entries(replica.raft(), replica.not_found(), ticks);
-        let lost = self.parts.replica.backend().report().problem;
-        self.problems.backend(lost);
+        let of_backend = self.parts.replica.backend().report().problems;
+        self.problems.backend(of_backend);
 
         self.watch_disk(elapsed);
         self.poll_damage();
@@ -62,6 +62,11 @@ impl<S: Service> NodeLoop<S> {
             self.parts.replica.on_node_without_cluster(node);
         }
         self.bind_started_nodes();
+    }
+
+    /// A problem with the advice of the program.
+    fn in_words(&self, problem: Problem) -> String {
+        self.parts.advisor.advise(problem).to_string()
     }
 
     /// Records the failures that no event reports, and forgets those that have ended.
@@ -127,7 +132,7 @@ impl<S: Service> NodeLoop<S> {
     /// Clients may ask for this without a pause, so it must take only microseconds.
     fn inspection(&self) -> Inspection<'_, S::Backend, ClientWrite<S>, ClientRead<S>> {
         let problems = self.problems.problems().chain(self.peer_problems());
-        let of_backend = self.parts.replica.backend().report().file_problem;
+        let of_backend = self.parts.replica.backend().report().problems;
         let damage = self.damage.problems().chain(of_backend);
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
         let problems = problems
@@ -197,6 +202,10 @@ impl<S: Service> NodeLoop<S> {
             .map(|(at, hash)| (at.0, hash))
             .collect();
         self.parts.clients.service.add_status(&mut node, backend);
+
+        for problem in node.problems.iter_mut().chain(&mut node.replacements) {
+            problem.advice = self.parts.advisor.advice(&problem.kind);
+        }
         node
     }
 
@@ -215,7 +224,7 @@ impl<S: Service> NodeLoop<S> {
             recent: replica.raft().map(recent_terms).unwrap_or_default(),
             member_by: member.map(|status| status.membership_at.index.0),
             cluster: replica.identity().cluster,
-            waits_for: replica.waits_for(),
+            waits_for: replica.waits_for().map(|it| self.in_words(it)),
             leaders: self.health.leaders(replica.ticks()),
             same_leader_for: self.health.same_leader_for(replica.ticks()),
             behind_for: replica.has_caught_up().then_some(behind_for),
@@ -281,10 +290,12 @@ impl<S: Service> NodeLoop<S> {
     }
 
     /// Problems with the other members. Former members do not count.
-    fn peer_problems(&self) -> Vec<String> {
+    fn peer_problems(&self) -> Vec<Problem> {
         let replica = &self.parts.replica;
         if replica.readability() == Readability::Removed {
-            return vec!["this node was removed from the cluster; stop it".into()];
+            return vec![Problem::other(
+                "this node was removed from the cluster; stop it",
+            )];
         }
 
         let known = |node| {
@@ -304,9 +315,9 @@ impl<S: Service> NodeLoop<S> {
         let mut problems = self.parts.peers.problems(matters, expected, is_standby);
         if members > 1 && self.parts.peers.connected_member(|_| true).is_none() {
             let me = replica.identity().member.node;
-            problems.push(format!(
-                "no other member answers; if they have moved, start node {me} with their new addresses in --cluster"
-            ));
+            problems.push(ProblemKind::Isolated.with_text(format!(
+                "no other member answers; if they have moved, start node {me} with their new addresses"
+            )));
         }
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
 
@@ -314,16 +325,16 @@ impl<S: Service> NodeLoop<S> {
         problems.extend(slow.map(|(node, why)| {
             // A slow leader stays if transfers have not helped, or if its own has failed.
             let leads = node == replica.identity().member.node;
-            let hint = if leads {
-                ", or run `raft-cli leader move`"
+            let kind = if leads {
+                ProblemKind::SlowLeader
             } else {
-                ""
+                ProblemKind::Other
             };
-            slow_member(node, why) + hint
+            kind.with_text(slow_member(node, why))
         }));
 
         let contradictions = self.problems.contradictions_at(replica.ticks());
-        problems.extend(contradictions.cloned());
+        problems.extend(contradictions.map(Problem::other));
 
         for now in replica.wiped() {
             let trouble = self
@@ -352,7 +363,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     /// Why the cluster that this node waits for may never be formed, if there is a sign of that.
-    fn waits_in_vain(&self) -> Option<String> {
+    fn waits_in_vain(&self) -> Option<Problem> {
         let forming = self.parts.replica.is_forming();
         forming.then(|| self.parts.peers.why_bootstrap_waits())?
     }
@@ -370,7 +381,7 @@ impl<S: Service> NodeLoop<S> {
 
     /// What to do if no member reaches this node, although this node reaches others. It may have
     /// been started at another address than the one in the membership.
-    fn unheard(&self) -> Option<String> {
+    fn unheard(&self) -> Option<Problem> {
         let patience = UNHEARD_TIMEOUTS * u64::from(self.parts.replica.election_timeout_ticks());
         if self.silent_ticks < patience {
             return None;
@@ -385,10 +396,10 @@ impl<S: Service> NodeLoop<S> {
         let (_, context) = members.find(|(member, _)| *member == me)?;
         let address = convert::address(context)?;
 
-        Some(format!(
-            "node {other} is connected, but no member can reach this node at {address}, its address in the membership; if the address has changed, run `raft-cli member update {node} HOST:PORT`; if node {node} also runs there, stop this one",
+        Some(ProblemKind::Unheard { node: me.node.0 }.with_text(format!(
+            "node {other} is connected, but no member can reach this node at {address}, its address in the membership; if node {node} also runs there, stop this one",
             node = me.node
-        ))
+        )))
     }
 }
 

@@ -4,7 +4,7 @@
 //! `docs/operations.md` lists all waits.
 
 use raft_node_disk::{Call, ThreadRole};
-use raft_node_protocol::DISK_HANGS;
+use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::{Backend, Lane};
 use tracing::{info, warn};
@@ -35,12 +35,12 @@ fn is_awaited(role: ThreadRole, writers: &[Lane]) -> bool {
 
 impl Watchdog {
     /// The line for the status.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(super) fn problem(&self) -> Option<Problem> {
         let call = self.hanging.as_ref()?;
-        Some(format!(
-            "{DISK_HANGS}: for {} s, {call}; check the disk",
+        Some(ProblemKind::DiskHangs.with_text(format!(
+            "the disk hangs: for {} s, {call}; check the disk",
             self.hanging_seconds()
-        ))
+        )))
     }
 
     /// 0 unless a call hangs.

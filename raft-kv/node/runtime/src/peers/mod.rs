@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use raft_core::{Boot, Incarnation, MemberId, NodeId};
 use raft_net_tcp::{
-    CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Role, Transport,
+    CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Refusal, Role, Transport,
 };
 use raft_node_machine::wire::MEMBERS_MAX;
-use raft_node_protocol::release::{JOIN_OPTION, Release};
+use raft_node_protocol::release::Release;
+use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{PeerMessage, convert};
 use tokio::runtime::Handle;
@@ -304,9 +305,9 @@ impl Peers {
         matters: impl Fn(NodeId) -> bool,
         expected: impl Fn(NodeId) -> Option<Incarnation>,
         is_standby: impl Fn(NodeId) -> bool,
-    ) -> Vec<String> {
+    ) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let mut unreached = BTreeMap::<String, Vec<String>>::new();
+        let mut unreached = BTreeMap::<String, (ProblemKind, Vec<String>)>::new();
         for (node, peer) in self.peers.iter().filter(|(node, _)| matters(**node)) {
             // One problem for each node, because the first one explains the others.
             if let (Some(here), Some(expected)) = (connected_identity(peer), expected(*node))
@@ -319,29 +320,36 @@ impl Peers {
             {
                 problems.push(moved);
             } else if let Some(why) = connection_error(peer) {
-                unreached.entry(why).or_default().push(node.to_string());
+                let (_, nodes) = unreached.entry(why.text).or_insert((why.kind, Vec::new()));
+                nodes.push(node.to_string());
             }
         }
 
-        problems.extend(unreached.into_iter().map(|(why, nodes)| {
+        problems.extend(unreached.into_iter().map(|(why, (kind, nodes))| {
             let plural = if nodes.len() > 1 { "s" } else { "" };
-            format!("cannot reach node{plural} {}: {why}", nodes.join(", "))
+            kind.with_text(format!(
+                "cannot reach node{plural} {}: {why}",
+                nodes.join(", ")
+            ))
         }));
         problems
     }
 
-    /// The command to type when a member answers at another address than that in the membership.
-    fn describe_moved(&self, node: NodeId, peer: &Peer) -> Option<String> {
+    /// Describes a member that answers at another address than that in the membership.
+    fn describe_moved(&self, node: NodeId, peer: &Peer) -> Option<Problem> {
         let status = peer.status();
         let status = status.borrow();
         let at = status.connected.as_ref()?.address.as_str();
         let address = self.address(node)?;
 
         (at != address).then(|| {
-            format!(
-                "node {node} answers at {at}, but the membership has {address}: \
-                 `raft-cli member update {node} {at}`"
-            )
+            let kind = ProblemKind::MemberMoved {
+                node: node.0,
+                address: at.to_owned(),
+            };
+            kind.with_text(format!(
+                "node {node} answers at {at}, but the membership has {address}"
+            ))
         })
     }
 
@@ -385,7 +393,7 @@ impl Peers {
     /// Explains why a bootstrap may never finish: another node belongs to a cluster already. If
     /// that cluster has this node as a member, it tells this node within moments, and this text is
     /// not shown for long.
-    pub(crate) fn why_bootstrap_waits(&self) -> Option<String> {
+    pub(crate) fn why_bootstrap_waits(&self) -> Option<Problem> {
         let (node, _) = self.peers.iter().find(|(_, peer)| {
             let status = peer.status();
             let connected = &status.borrow().connected;
@@ -394,9 +402,9 @@ impl Peers {
         })?;
 
         let me = self.me;
-        Some(format!(
-            "node {node} already belongs to a cluster, and expects node {me} at another address; see `raft-cli status`"
-        ))
+        Some(ProblemKind::DetailsInStatus.with_text(format!(
+            "node {node} already belongs to a cluster, and expects node {me} at another address"
+        )))
     }
 
     /// Whether the node is connected with this incarnation.
@@ -405,22 +413,26 @@ impl Peers {
     }
 
     /// Describes a member that returned with a new data directory.
-    pub(crate) fn describe_wiped(&self, node: NodeId, is_standby: bool) -> String {
+    pub(crate) fn describe_wiped(&self, node: NodeId, is_standby: bool) -> Problem {
         let address = self.addresses.get(&node).map_or("HOST:PORT", |at| at);
         if is_standby {
-            format!(
-                "standby {node} has a new data directory; once it runs with {JOIN_OPTION}, the leader adds it again after --replace-after, unless replacements are paused"
-            )
+            ProblemKind::StandbyWiped.with_text(format!(
+                "standby {node} has a new data directory; once it waits to join, the leader adds it again, unless replacements are paused"
+            ))
         } else {
-            format!(
-                "node {node} has a new data directory, so its votes are ignored; once it runs with {JOIN_OPTION}, add it: `raft-cli member add {node} {address}`"
-            )
+            let kind = ProblemKind::MemberWiped {
+                node: node.0,
+                address: address.to_owned(),
+            };
+            kind.with_text(format!(
+                "node {node} has a new data directory, so its votes are ignored until it joins and is added"
+            ))
         }
     }
 }
 
 /// Why there is no connection to a peer. Leaves out the address, which the status shows already.
-fn connection_error(peer: &Peer) -> Option<String> {
+fn connection_error(peer: &Peer) -> Option<Problem> {
     let (main, bulk) = (peer.status(), peer.bulk_status());
     let (main, bulk) = (main.borrow(), bulk.borrow());
     let status = match main.connected {
@@ -430,12 +442,20 @@ fn connection_error(peer: &Peer) -> Option<String> {
     };
 
     // Without an error, the first attempt has not ended yet.
-    Some(match status.last_error.as_ref()? {
+    let error = status.last_error.as_ref()?;
+    let kind = match error {
+        PeerError::Connect(ConnectError::Handshake {
+            reason: CloseReason::Tls(_) | CloseReason::Remote(Refusal::TlsOnly | Refusal::NoTls),
+            ..
+        }) => ProblemKind::TlsMismatch,
+        _ => ProblemKind::Other,
+    };
+    Some(kind.with_text(match error {
         PeerError::Closed { reason, .. } => reason.to_string(),
         PeerError::Connect(ConnectError::Tcp { kind, .. }) => kind.to_string(),
         PeerError::Connect(error) => error.reason(),
         error => error.to_string(),
-    })
+    }))
 }
 
 /// The identity of a connected peer.

@@ -234,9 +234,9 @@ impl Policy for SharedHandshakePolicy {
         if !same_cluster && !known && !lists_this_node {
             let NodeId(node) = member.node;
             let (code, advice) = if ours.has_cluster() {
-                (CLUSTER_WITHOUT_NODE, "add it, or check --id and --cluster")
+                (CLUSTER_WITHOUT_NODE, "add it, or check `id` and `cluster`")
             } else {
-                (NOT_A_MEMBER, "check --id and --cluster on both sides")
+                (NOT_A_MEMBER, "check `id` and `cluster` on both sides")
             };
             let message = format!("node {node} does not belong to this cluster; {advice}");
             return Err(Refusal::Application { code, message });

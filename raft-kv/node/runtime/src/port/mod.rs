@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_net_tcp::{Link, Listener, Role, Sender};
+use raft_node_protocol::Problem;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -94,7 +95,7 @@ impl Port {
     }
 
     /// What an operator has to do about the security of connections.
-    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.security.problems(self.connections.plain())
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use raft_core::{MemberId, Membership};
 use raft_net_tcp::{OnlyTls, Plain, Security, Transport};
 use raft_node_disk::WatchedFiles;
-use raft_node_protocol::{CERTIFICATES_UNUSED, days_until, expires_in};
+use raft_node_protocol::{Advisor, Problem, ProblemKind, days_until, expires_in};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -27,16 +27,15 @@ const LOG_EVERY: Duration = Duration::from_secs(3600);
 const WARNING_DAYS: u64 = 30;
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
 
-const NEEDS_TLS: &str = "access is closed, so nobody can connect without TLS: start this node with \
-    --tls-dir; if access was opened while the node was stopped, remove the file access-closed from \
+const NEEDS_TLS: &str = "access is closed, so nobody can connect without TLS; \
+    if access was opened while the node was stopped, remove the file access-closed from \
     its data directory";
 
 /// The file in the data directory that exists while access is closed. After a start, the node may
 /// not know the closing yet, because its snapshot may be older.
 const CLOSED_FILE: &str = "access-closed";
 
-const MIGRATES_IN_VAIN: &str =
-    "--tls-migrate has no effect while access is closed; restart this node without it";
+const MIGRATES_IN_VAIN: &str = "the migration to TLS has no effect while access is closed";
 
 /// The files of a node with TLS.
 trait Files: Send + Sync {
@@ -95,6 +94,7 @@ pub struct NodeSecurity {
     closed_file: Arc<MarkerFile>,
     failure: Mutex<Option<Failure>>,
     own_certificate: Mutex<CertificateCheck>,
+    advisor: Advisor,
 }
 
 /// The result of the last check of the node's own certificate. A check verifies signatures, which
@@ -154,6 +154,7 @@ impl NodeSecurity {
             closed_file,
             failure: Mutex::default(),
             own_certificate: Mutex::default(),
+            advisor: config.advisor,
         };
 
         security.check_certificate();
@@ -309,12 +310,15 @@ impl NodeSecurity {
     ///
     /// If the clock is wrong, the node's own certificate seems invalid, too. Then the node refuses
     /// the certificates of clients.
-    pub fn unusable(&self) -> Option<String> {
-        let why = match &self.files {
-            Some(_) => self.own_certificate().refusal.clone()?,
-            None => (self.is_closed() && !self.uses_tls()).then(|| NEEDS_TLS.to_owned())?,
+    pub fn unusable(&self) -> Option<Problem> {
+        let (kind, why) = match &self.files {
+            Some(_) => (ProblemKind::Other, self.own_certificate().refusal.clone()?),
+            None if self.is_closed() && !self.uses_tls() => {
+                (ProblemKind::NeedsTls, NEEDS_TLS.to_owned())
+            }
+            None => return None,
         };
-        Some(format!("clients cannot connect to this node: {why}"))
+        Some(kind.with_text(format!("clients cannot connect to this node: {why}")))
     }
 
     /// Logs who can connect to this node.
@@ -323,15 +327,17 @@ impl NodeSecurity {
             return info!("the program opens, accepts and secures all connections");
         }
         if self.is_closed() && !self.uses_tls() {
-            return error!("{NEEDS_TLS}");
+            let problem = ProblemKind::NeedsTls.with_text(NEEDS_TLS);
+            return error!("{}", self.advisor.advise(problem));
         }
 
         match (self.uses_tls(), self.allows_plain) {
             (true, false) => info!(%listen, "every connection uses TLS"),
-            (true, true) => warn!(
-                %listen,
-                "--tls-migrate: connections without TLS are possible; restart this node without it as soon as all clients use TLS"
-            ),
+            (true, true) => {
+                let problem =
+                    ProblemKind::TlsMigration.with_text("connections without TLS are possible");
+                warn!(%listen, "{}", self.advisor.advise(problem));
+            }
             (false, _) => info!(
                 %listen,
                 "connections are neither encrypted nor authenticated: expose this port only to cluster nodes and clients"
@@ -346,7 +352,7 @@ impl NodeSecurity {
             if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
                 && let Some(warning) = self.expiry_warning()
             {
-                warn!("{warning}");
+                warn!("{}", self.advisor.advise(warning));
                 warned = Some(Instant::now());
             }
 
@@ -380,7 +386,7 @@ impl NodeSecurity {
                     let logged = failure.as_ref().map(|failure| failure.logged);
                     let recent = logged.filter(|logged| logged.elapsed() < LOG_EVERY);
                     if recent.is_none() {
-                        error!("{CERTIFICATES_UNUSED}: {why}");
+                        error!("{}", certificates_unused(&why));
                     }
                     let logged = recent.unwrap_or_else(Instant::now);
                     *failure = Some(Failure { why, logged });
@@ -391,11 +397,11 @@ impl NodeSecurity {
     }
 
     /// Says that the certificate expires soon, if it does.
-    fn expiry_warning(&self) -> Option<String> {
+    fn expiry_warning(&self) -> Option<Problem> {
         let days = days_until(self.certificate_expiry()?);
         let warning = || {
             let when = expires_in(days);
-            format!("the certificate {when}; renew it with `raft-cli certs node`")
+            ProblemKind::CertificateExpires.with_text(format!("the certificate {when}"))
         };
         (days <= WARNING_DAYS).then(warning)
     }
@@ -408,18 +414,18 @@ impl NodeSecurity {
 
     /// What an operator has to do, for the status. `plain` is the number of connections without
     /// TLS.
-    pub fn problems(&self, plain: u64) -> impl Iterator<Item = String> {
+    pub fn problems(&self, plain: u64) -> impl Iterator<Item = Problem> {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         let failure = failure.as_ref();
-        let unused = failure.map(|failure| format!("{CERTIFICATES_UNUSED}: {}", failure.why));
+        let unused = failure.map(|failure| certificates_unused(&failure.why));
 
         let closed = self.is_closed();
         let migrates = self.files.as_ref().filter(|_| self.allows_plain);
         let migrates = migrates.map(|files| {
             if closed {
-                MIGRATES_IN_VAIN.to_owned()
+                ProblemKind::TlsMigration.with_text(MIGRATES_IN_VAIN)
             } else {
-                migration(plain, files.last_plain())
+                ProblemKind::TlsMigration.with_text(migration(plain, files.last_plain()))
             }
         });
 
@@ -445,6 +451,10 @@ impl fmt::Debug for NodeSecurity {
     }
 }
 
+fn certificates_unused(why: &str) -> Problem {
+    ProblemKind::CertificatesUnused.with_text(format!("the new certificates are not used: {why}"))
+}
+
 /// Says who still uses no TLS. `open` is the number of open connections of nodes and clients. Other
 /// programs, and clients that connect for a moment, show only in `last`.
 fn migration(open: u64, last: Option<(Duration, IpAddr)>) -> String {
@@ -463,7 +473,7 @@ fn migration(open: u64, last: Option<(Duration, IpAddr)>) -> String {
         Some((ago, from)) => format!("the last one came {} h ago from {from}", ago / 3600),
     };
 
-    format!("--tls-migrate: {open}; {last}")
+    format!("migration to TLS: {open}; {last}")
 }
 
 /// Whether the certificate is for a node that the membership does not contain.
@@ -533,9 +543,9 @@ mod tests {
             (expiry, security.unusable(), security.problems(0).next())
         };
         let why = |checks| {
-            Some(format!(
+            Some(Problem::other(format!(
                 "clients cannot connect to this node: {checks} checks"
-            ))
+            )))
         };
         for _ in 0..3 {
             assert_eq!(report(), (Some(0), why(1), why(1)));

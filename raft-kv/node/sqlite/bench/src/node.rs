@@ -109,7 +109,7 @@ impl Node {
         match name {
             "ready" => {}
             "leads" => answer = self.database.watch_cluster().borrow().is_leader.to_string(),
-            "problems" => answer = self.database.status().await?.error.replace('\n', "; "),
+            "problems" => answer = self.database.status().await?.problems_text(),
             "execute" => drop(self.database.execute(arguments, ()).await?),
             "select" => answer = self.select(arguments).await?,
             "compare" => self.compare().await?,

@@ -92,10 +92,11 @@ pub(super) fn other_replies() -> Vec<Sample> {
             "status reply",
             respond(Ok(Reply::Status(Box::new(status())))),
             "0101 636c75737465722d6964656e7469747901020304 0002 \
-                010203066c6561646572010203623a320405060708046f70656eac02b81780808080080c0207ac02 \
+                01020304010203623a3204050607080100ac02b81780808080080c0207ac02 \
                 08ad020b03302e310102386e6f646520332072756e732072656c6561736520302e312e302c207768 \
-                69636820666f6c6c6f777320757020746f2076657273696f6e203101720165e8070c0d010e011101 \
-                120101022203623a320100000801140101030001046b6579730a",
+                69636820666f6c6c6f777320757020746f2076657273696f6e2031 010100017200 01020b090165010161 \
+                e8070c0d010e011101 \
+                120101022203623a3201000008011401010300010a0f10",
         ),
         (
             "not leader",
@@ -192,16 +193,20 @@ fn status() -> NodeStatus {
         id: 1,
         incarnation: 2,
         boot: 3,
-        role: "leader".into(),
+        role: NodeRole::Leader,
         leader: Some(hint()),
         term: 4,
         commit: 5,
         applied: 6,
         first: 7,
         last: 8,
-        access: "open".into(),
+        access: Some(AccessMode::Open),
         disk_bytes: 300,
-        figures: vec![("keys".into(), 10)],
+        store: Some(StoreCounts {
+            keys: 10,
+            leases: 15,
+            watches: 16,
+        }),
         state_bytes: 3000,
         state_max: 2 << 30,
         share_percent: 12,
@@ -211,8 +216,12 @@ fn status() -> NodeStatus {
         cluster_version: 1,
         cluster_version_max: 2,
         held_back: "node 3 runs release 0.1.0, which follows up to version 1".into(),
-        replacements: "r".into(),
-        error: "e".into(),
+        replacements: vec![Problem::other("r")],
+        problems: vec![Problem {
+            kind: ProblemKind::HistoryLost { revision: 9 },
+            text: "e".into(),
+            advice: Some("a".into()),
+        }],
         election_timeout_ms: 1000,
         activity: Activity {
             reads: 12,
@@ -321,7 +330,14 @@ pub(super) fn no_room() -> Vec<Sample> {
         (
             "not now",
             respond(Err(RequestError::NotNow("why".into()))),
-            "0101 636c75737465722d6964656e7469747901020304 0108 03776879",
+            "0101 636c75737465722d6964656e7469747901020304 0108 0100 03776879 00",
+        ),
+        (
+            "conflict",
+            respond(Err(RequestError::Conflict(
+                ProblemKind::MustJoin.with_text("why").into(),
+            ))),
+            "0101 636c75737465722d6964656e7469747901020304 010d 0119 03776879 00",
         ),
     ]
 }

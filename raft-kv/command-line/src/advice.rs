@@ -1,0 +1,223 @@
+//! What operators can type to solve a problem.
+//!
+//! The libraries only say what has happened, because other programs use them too. `raft-kv` gives
+//! [`STORE`] to its node, for the log, the status and the status page. `raft-cli` adds advice to
+//! refusals, and to what it finds out itself.
+
+use raft_node_machine::backup_file::BackupError;
+use raft_node_protocol::{Advisor, ProblemKind, host_of, shell_word};
+
+/// For a cluster whose nodes run `raft-kv serve`.
+pub const STORE: Advisor = Advisor::new(for_store);
+
+/// For a cluster whose nodes may run another program.
+pub const ANY_PROGRAM: Advisor = Advisor::new(for_any_program);
+
+const JOIN: &str = "--join (in your own program: `NodeConfig::joining`)";
+const RECOVER: &str = "stop all nodes and give their data directories to `raft-kv recover`";
+
+fn for_store(kind: &ProblemKind) -> Option<String> {
+    Some(match kind {
+        ProblemKind::EntriesLost => format!("if this lasts for a minute, {RECOVER}"),
+        ProblemKind::EntryNeedsLostValue => format!("if that does not help, {RECOVER}"),
+        ProblemKind::ValueLost => "afterwards, run `raft-cli status` again".into(),
+        ProblemKind::OldValueLost => "run `raft-cli compact` with the current revision, \
+            which `raft-cli --output json get KEY` shows"
+            .into(),
+        ProblemKind::HistoryLost { revision } => {
+            format!("run `raft-cli compact {}`", revision.saturating_add(1))
+        }
+        ProblemKind::StateNearLimit | ProblemKind::StateFull => {
+            "for more space, raise --state-max of every node".into()
+        }
+        ProblemKind::ShareNearLimit => "see `raft-cli user list`".into(),
+        ProblemKind::NeedsTls => "for TLS, start this node with --tls-dir".into(),
+        ProblemKind::TlsMigration => {
+            "when all clients use TLS, restart this node without --tls-migrate".into()
+        }
+        ProblemKind::TlsMismatch => "check --tls-dir of both nodes".into(),
+        ProblemKind::InitialMembersDiffer => "check --cluster".into(),
+        ProblemKind::RestoredDifferently => {
+            "give `raft-kv restore` the same file, --revision-jump and --open-access".into()
+        }
+        ProblemKind::Isolated => "they belong in --cluster".into(),
+        ProblemKind::StandbyWiped => "start it with --join, and wait for --replace-after".into(),
+        ProblemKind::MemberWiped { node, address } => {
+            format!("start it with --join, then run {}", add(*node, address, ""))
+        }
+        ProblemKind::MemberDown { node, address, tls } => serve(*node, address, "", *tls),
+        ProblemKind::InitialMemberDown {
+            node,
+            address,
+            tls,
+            cluster,
+        } => {
+            let options = format!(" --cluster {}", shell_word(cluster));
+            serve(*node, address, &options, *tls)
+        }
+        ProblemKind::MemberUnstarted {
+            node,
+            address,
+            tls,
+            promotable,
+        } => {
+            let start = serve(*node, address, " --join", *tls);
+            format!("run {start}{}", then_promote(*node, *promotable))
+        }
+        _ => return for_any_program(kind),
+    })
+}
+
+fn for_any_program(kind: &ProblemKind) -> Option<String> {
+    Some(match kind {
+        ProblemKind::DetailsInStatus => "see `raft-cli status`".into(),
+        ProblemKind::CertificateExpires => "renew it with `raft-cli certs node`".into(),
+        ProblemKind::InitialMembersOutdated => {
+            "use `raft-cli member add` or `raft-cli member update`".into()
+        }
+        ProblemKind::NotAMember => "use `raft-cli member add`".into(),
+        ProblemKind::Joining {
+            node,
+            address,
+            voter,
+        } => add(*node, address, if *voter { " --voter" } else { "" }),
+        ProblemKind::MustJoin => format!("start it with {JOIN}"),
+        ProblemKind::NeedsForce => "to do it anyway, use --force".into(),
+        ProblemKind::Unheard { node } => {
+            format!("if the address has changed, run `raft-cli member update {node} HOST:PORT`")
+        }
+        ProblemKind::SlowLeader => "or run `raft-cli leader move`".into(),
+        ProblemKind::ReplacementsPaused => "to end this pause, run `raft-cli member resume`".into(),
+        ProblemKind::MemberMoved { node, address } => {
+            format!("`raft-cli member update {node} {}`", shell_word(address))
+        }
+        ProblemKind::MemberWiped { node, address } => {
+            format!("start it with {JOIN}, then run {}", add(*node, address, ""))
+        }
+        ProblemKind::MemberReplaced {
+            node,
+            address,
+            standby,
+        } => add(*node, address, if *standby { " --standby" } else { "" }),
+        ProblemKind::MemberDown { address, .. } | ProblemKind::MemberUnwell { address } => {
+            format!("`raft-cli --endpoints {} status`", shell_word(address))
+        }
+        ProblemKind::MemberUnstarted {
+            node, promotable, ..
+        } => {
+            let then = then_promote(*node, *promotable);
+            format!("start its program with `NodeConfig::joining`{then}")
+        }
+        ProblemKind::MemberBehind => "`raft-cli status --watch`".into(),
+        ProblemKind::DifferentData => "see `raft-cli check`".into(),
+        _ => return None,
+    })
+}
+
+/// How to get a backup, if the file is something similar.
+#[must_use]
+pub fn for_backup(error: &BackupError) -> Option<&'static str> {
+    match error {
+        BackupError::NodeSnapshot { .. } => {
+            Some("`raft-kv recover` creates a backup from the directory")
+        }
+        BackupError::EtcdSnapshot { .. } => Some("start etcd from it, and use `raft-kv from-etcd`"),
+        _ => None,
+    }
+}
+
+fn add(node: u64, address: &str, options: &str) -> String {
+    format!(
+        "`raft-cli member add {node} {}{options}`",
+        shell_word(address)
+    )
+}
+
+fn then_promote(node: u64, promotable: bool) -> String {
+    if promotable {
+        format!("; then `raft-cli member promote {node}` waits until it votes")
+    } else {
+        String::new()
+    }
+}
+
+/// The command that starts a node of the store.
+fn serve(node: u64, address: &str, options: &str, tls: bool) -> String {
+    // If systemd started this process, it probably starts the other nodes, too.
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        return format!("`{}`", start_service(address));
+    }
+
+    let tls = if tls { " --tls-dir DIR" } else { "" };
+    let address = shell_word(address);
+    format!("`raft-kv serve --id {node} --listen {address} --data-dir DIR{options}{tls}`")
+}
+
+/// The command that starts the service of the package on another machine. With `raft-kv serve`,
+/// root would create files that the service cannot open.
+fn start_service(address: &str) -> String {
+    let host = shell_word(host_of(address));
+    format!("ssh root@{host} systemctl start raft-kv")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[track_caller]
+    fn assert_command(kind: &ProblemKind, command: &str) {
+        let advice = STORE.advice(kind).unwrap();
+        assert!(advice.ends_with(&format!("`{command}`")), "{advice}");
+    }
+
+    #[test]
+    fn only_the_nodes_of_the_store_are_started_with_our_program() {
+        let down = |tls| ProblemKind::MemberDown {
+            node: 3,
+            address: "n3:1".into(),
+            tls,
+        };
+        let initial = ProblemKind::InitialMemberDown {
+            node: 3,
+            address: "n3:1".into(),
+            tls: false,
+            cluster: "1=n1:1,3=n3:1".into(),
+        };
+
+        let serve = "raft-kv serve --id 3 --listen n3:1 --data-dir DIR";
+        assert_command(&down(false), serve);
+        assert_command(&down(true), &format!("{serve} --tls-dir DIR"));
+        assert_command(&initial, &format!("{serve} --cluster 1=n1:1,3=n3:1"));
+
+        let ask = "`raft-cli --endpoints n3:1 status`";
+        assert_eq!(ANY_PROGRAM.advice(&down(false)).unwrap(), ask);
+        assert_eq!(ANY_PROGRAM.advice(&ProblemKind::EntriesLost), None);
+    }
+
+    #[test]
+    fn commands_contain_the_details_of_the_problem() {
+        let replaced = |standby| ProblemKind::MemberReplaced {
+            node: 3,
+            address: "n3:1".into(),
+            standby,
+        };
+        assert_command(&replaced(false), "raft-cli member add 3 n3:1");
+        assert_command(&replaced(true), "raft-cli member add 3 n3:1 --standby");
+        assert_command(
+            &ProblemKind::HistoryLost { revision: 21 },
+            "raft-cli compact 22",
+        );
+        assert_command(&ProblemKind::MemberBehind, "raft-cli status --watch");
+        assert_command(&ProblemKind::ReplacementsPaused, "raft-cli member resume");
+    }
+
+    #[test]
+    fn a_service_is_started_on_its_machine() {
+        assert_eq!(
+            start_service("10.0.0.3:7101"),
+            "ssh root@10.0.0.3 systemctl start raft-kv"
+        );
+        let ipv6 = start_service("[::1]:7101");
+        assert_eq!(ipv6, "ssh root@::1 systemctl start raft-kv");
+    }
+}

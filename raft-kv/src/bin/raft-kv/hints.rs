@@ -1,0 +1,83 @@
+//! What to type after an error that only this program can have. The advice that it shares with
+//! `raft-cli` is in [`raft_kv_command_line::advice`].
+
+use std::error::Error;
+use std::io;
+
+use raft_kv::{Exit, Fatal, NodeConfigError, NodeStartError, StartError};
+use raft_node_disk::verify::Findings;
+use raft_node_disk::{DirectoryError, NoRepair};
+use raft_node_replica::bootstrap::BootstrapError;
+
+const OWNER_HINT: &str = "if root has created the files of a service: chown -R raft-kv: /etc/raft-kv/tls /var/lib/raft-kv/node";
+
+/// For a node that has not started.
+pub(crate) fn for_start(error: &StartError) -> Option<&'static str> {
+    let StartError::Node(error) = error else {
+        return None;
+    };
+
+    match error {
+        NodeStartError::Config(NodeConfigError::NoCluster) => {
+            Some("add --cluster 1=HOST:PORT,2=HOST:PORT,… with all members")
+        }
+        NodeStartError::Config(NodeConfigError::TlsPermission(_)) => Some(OWNER_HINT),
+        NodeStartError::Directory(error) if is_permission_denied(error) => Some(OWNER_HINT),
+        NodeStartError::Directory(
+            DirectoryError::Unfinished { .. } | DirectoryError::RestoredState { .. },
+        ) => Some("run `raft-kv restore` again"),
+        NodeStartError::Directory(DirectoryError::Damaged {
+            why: NoRepair::OnlyVoter { .. },
+            ..
+        }) => Some("without a backup, save what is left with `raft-kv recover`"),
+        _ => None,
+    }
+}
+
+/// Whether the cause of an error is that the operating system has denied access.
+fn is_permission_denied(error: &(dyn Error + 'static)) -> bool {
+    match error.downcast_ref::<io::Error>() {
+        Some(error) => error.kind() == io::ErrorKind::PermissionDenied,
+        None => error.source().is_some_and(is_permission_denied),
+    }
+}
+
+/// For a node that has stopped by itself.
+pub(crate) fn for_exit(exit: &Exit) -> Option<String> {
+    let Exit::Fatal(Fatal::CannotBootstrap(error)) = exit else {
+        return None;
+    };
+
+    let join = |node| {
+        format!(
+            "to join, use --join instead of --cluster, then run: raft-cli member add {node} HOST:PORT"
+        )
+    };
+    match error {
+        BootstrapError::OtherIncarnation { member, .. } => Some(format!(
+            "{}. If the options cannot change, as in a StatefulSet, run `raft-cli member remove {node}` \
+             and `raft-cli member add {node} HOST:PORT --voter`, and start the node again",
+            join(member.node),
+            node = member.node
+        )),
+        BootstrapError::AnotherRuns { node, .. } => Some(join(*node)),
+        _ => None,
+    }
+}
+
+/// For the damage that `log verify` has found.
+pub(crate) fn for_damage(findings: &Findings) -> &'static str {
+    if findings.is_restored_state_damaged {
+        "check the disk, remove the directory, and run `raft-kv restore` again"
+    } else if findings.lacks_file && findings.has_one_voter {
+        "put this node's own file back. If it is lost, restore a backup, or save what is left with `raft-kv recover`"
+    } else if findings.lacks_file {
+        "put this node's own file back. If it is lost, replace the node, using an empty directory"
+    } else if findings.has_one_voter && findings.needs_others {
+        "check the disk. No other voter has a copy, so restore a backup, or save what is left with `raft-kv recover`"
+    } else if findings.has_one_voter {
+        "check the disk, start the node, and run `raft-cli check --files`. No other voter has a copy of a damaged value or history file, so `raft-cli status` says how to give it up"
+    } else {
+        "check the disk, start the node, and run `raft-cli check --files`. The node repairs its files from the other nodes, or says why it cannot"
+    }
+}
