@@ -394,7 +394,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
 
         // The snapshot lacks the older changes, and the log that has them is compacted after it.
         let before = self.store().history().replicated();
-        self.write_waiting_snapshot(context);
+        assert!(self.waiting.is_none(), "snapshots do not overlap");
         self.waiting = Some(WaitingSnapshot {
             before,
             request,

@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use raft_core::{
-    ClusterId, CompletionError, Event, FetchJob, Index, LogId, MemberId, Membership, NodeId,
-    Outcome, PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
+    ClusterId, Event, FetchJob, Index, LogId, MemberId, Membership, NodeId, Outcome, PersistJob,
+    ProposalId, Rejected, RoleName, StartError, Term,
 };
 use raft_node_machine::ApplyError;
 use raft_node_machine::wire::SnapshotFile;
@@ -445,9 +445,6 @@ pub enum Fatal {
     /// The database has failed, or does not belong to the log. The text says what to do.
     #[error("this node stopped because of its database: {0}")]
     Database(String),
-    /// The node loop passed an answer that the core had not asked for.
-    #[error("internal error: {0}")]
-    Completion(CompletionError),
     /// The file of a snapshot that should be installed does not exist.
     #[error(
         "cannot install the snapshot at {0}: its file is missing; restart the node. If this happens again, replace the node"

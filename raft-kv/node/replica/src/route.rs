@@ -61,7 +61,9 @@ impl OwnLog {
     pub fn of(raft: &Raft) -> Self {
         let id_at = |index| LogId {
             index,
-            term: raft.term_at(index).unwrap_or_default(),
+            term: raft
+                .term_at(index)
+                .expect("only committed entries are compacted"),
         };
 
         let mut ends = Vec::new();

@@ -142,13 +142,14 @@ impl Download {
 
     /// The next block has arrived, but its content is wrong. Another source is asked for it.
     pub fn reject(&mut self) {
-        if let Some(slot) = self.slots.front_mut()
-            && let State::Arrived { content, source } = &slot.state
-        {
-            self.arrived_bytes -= cost(content);
-            slot.lacking |= source;
-            slot.state = State::Wanted;
-        }
+        let slot = self.slots.front_mut().expect("a block is left");
+        let State::Arrived { content, source } = &slot.state else {
+            panic!("only a block that has arrived is rejected");
+        };
+
+        self.arrived_bytes -= cost(content);
+        slot.lacking |= source;
+        slot.state = State::Wanted;
     }
 
     /// Whether all blocks are accepted.
@@ -259,12 +260,12 @@ impl Download {
             return None;
         }
         let (source, blocks) = self.choose_blocks(config)?;
-        if is_full && blocks.first()?.position != self.accepted {
+        if is_full && blocks.first().expect("no request is empty").position != self.accepted {
             return None;
         }
 
         for &block in &blocks {
-            self.slot(block)?.state = State::Asked;
+            self.slot(block).expect("a chosen block has a slot").state = State::Asked;
         }
 
         let request = FetchRequest {
@@ -273,7 +274,7 @@ impl Download {
             blocks: blocks.iter().map(|block| block.id).collect(),
             bytes_max: config.response_bytes,
         };
-        let source = self.sources.get_mut(source)?;
+        let source = self.sources.get_mut(source).expect("no source is removed");
         source.add_request(OpenRequest {
             id,
             blocks,

@@ -79,7 +79,7 @@ fn announcement_interval(local: &LocalNode) -> Option<u32> {
 }
 
 fn announce_to_all(addresses: &Addresses, local: &LocalNode, out: &mut impl Outbox) {
-    let Some(status) = local.status() else { return };
+    let status = local.core().status();
     // A removed node must not disturb the others.
     if status.member_role.is_none() {
         return;
@@ -91,7 +91,7 @@ fn announce_to_all(addresses: &Addresses, local: &LocalNode, out: &mut impl Outb
 }
 
 fn announce_to_silent(heartbeat_ticks: u32, local: &LocalNode, out: &mut impl Outbox) {
-    let Some(status) = local.status() else { return };
+    let status = local.core().status();
     let membership = &status.membership;
 
     let is_silent = |peer: &&PeerStatus| {
@@ -114,7 +114,7 @@ pub(crate) fn announce_to(
     out: &mut impl Outbox,
 ) {
     let Phase::Formed(member) = &local.phase else {
-        return;
+        panic!("only a member announces the membership");
     };
     // The receiver checks the cluster id against it. A node that was added may not have it yet.
     let Some(initial_membership) = &member.initial_membership else {

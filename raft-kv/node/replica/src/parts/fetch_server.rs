@@ -88,7 +88,12 @@ impl FetchServer {
         blocks: Bytes,
         local: &LocalNode,
     ) -> Option<FetchResponse> {
-        let queued = self.queued.get_mut(&to.node).filter(|_| !local.stopped)?;
+        if local.stopped {
+            return None;
+        }
+
+        let queued = self.queued.get_mut(&to.node);
+        let queued = queued.expect("each result belongs to a queued request");
         queued.pop_front();
         if queued.is_empty() {
             self.queued.remove(&to.node);
@@ -121,7 +126,7 @@ fn object_to_read<B: Backend>(
 
     Some(match object {
         Object::Snapshot { .. } => ObjectToRead::Snapshot {
-            file: object.snapshot_file()?,
+            file: object.snapshot_file().expect("the object is a snapshot"),
             log_end,
         },
         Object::Entries { term } => ObjectToRead::Entries {

@@ -118,6 +118,17 @@ impl LocalNode {
         }
     }
 
+    /// The core, in code that only runs once the cluster is formed.
+    pub(crate) fn core(&self) -> &Raft {
+        self.raft().expect("the cluster is formed")
+    }
+
+    /// The same for passing an event, in code that never runs after the node has stopped.
+    pub(crate) fn core_mut(&mut self) -> &mut Raft {
+        self.raft_mut()
+            .expect("the cluster is formed, and the node has not stopped")
+    }
+
     pub(crate) fn status(&self) -> Option<Status> {
         self.raft().map(Raft::status)
     }

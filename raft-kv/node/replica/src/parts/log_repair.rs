@@ -79,6 +79,10 @@ impl LogRepair {
         inventories.chain(entries)
     }
 
+    pub(crate) fn waits_for_snapshot(&self) -> bool {
+        matches!(self.stage, Stage::Snapshot(..))
+    }
+
     /// Leaves silent members out of an attempt.
     fn drop_sources(&mut self, attempt: &mut Attempt, silent: &[NodeId]) {
         if !silent.is_empty() {
@@ -195,8 +199,8 @@ impl LogRepair {
         receiver: &mut Receiver,
         out: &mut impl Outbox,
     ) {
-        let best_route = |raft| attempt.inventories.best_route(&OwnLog::of(raft));
-        let Some(route) = local.raft().and_then(best_route) else {
+        let own = OwnLog::of(local.core());
+        let Some(route) = attempt.inventories.best_route(&own) else {
             return self.end_attempt(attempt, local);
         };
 
@@ -219,11 +223,9 @@ impl LogRepair {
         out: &mut impl Outbox,
     ) {
         let Stage::Snapshot(mut attempt, mut route) = std::mem::take(&mut self.stage) else {
-            return;
+            panic!("a repair that stops waiting for a snapshot ends its transfer");
         };
-        let Some(file) = route.snapshot.take() else {
-            return;
-        };
+        let file = route.snapshot.take().expect("the route has a snapshot");
 
         match received {
             Ok(()) if snapshots.install_repaired(local) => {
@@ -246,7 +248,10 @@ impl LogRepair {
     /// Begins to fetch the entries of the route's next term.
     fn fetch_entries(&mut self, attempt: Attempt, mut route: Route, local: &LocalNode) {
         route.ends.pop_if(|end| *end == route.prev);
-        let Some(end) = route.ends.last().filter(|_| needs_repair(local)) else {
+        if !needs_repair(local) {
+            return self.end_attempt(attempt, local);
+        }
+        let Some(end) = route.ends.last() else {
             return self.end_attempt(attempt, local);
         };
 
@@ -264,7 +269,7 @@ impl LogRepair {
         mut download: Download,
         local: &mut LocalNode,
     ) {
-        let term = route.ends.last().map_or(0, |end| end.term.0);
+        let term = route.ends.last().expect("a term is being fetched").term.0;
         let arrived = download.arrived().count();
         let entries = download.arrived().map_while(|block| entry(term, block));
         let entries: Vec<Entry> = entries.collect();
@@ -277,7 +282,7 @@ impl LogRepair {
         if let Some(last) = entries.last().map(|entry| entry.id) {
             let prev = std::mem::replace(&mut route.prev, last);
             // The core also refuses the entries if a leader has appeared. Then no reason is shown.
-            if !(local.raft_mut()).is_some_and(|core| core.repair_entries(prev, entries.into())) {
+            if !local.core_mut().repair_entries(prev, entries.into()) {
                 let why = "it cannot append the copies of the other nodes; its disk may be full";
                 attempt.obstacle = Some(why.into());
                 return self.end_attempt(attempt, local);
@@ -297,10 +302,11 @@ impl LogRepair {
     /// Records what is missing, unless the claim has ended.
     fn end_attempt(&mut self, attempt: Attempt, local: &LocalNode) {
         self.not_before = local.ticks + local.timeouts(PAUSE_TIMEOUTS);
-        let Some(raft) = local.raft().filter(|raft| raft.claim().is_some()) else {
+        let raft = local.core();
+        if raft.claim().is_none() {
             self.not_found = None;
             return;
-        };
+        }
 
         let what = attempt.obstacle.unwrap_or_else(|| {
             if local.other_members().next().is_none() {

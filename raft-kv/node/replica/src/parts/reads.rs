@@ -67,6 +67,24 @@ impl<R> Reads<R> {
         self.confirming_len + self.waiting.len()
     }
 
+    pub(crate) fn check_invariants(&self, applied: Index) {
+        let confirming: usize = self.confirming.values().map(Vec::len).sum();
+        assert_eq!(self.confirming_len, confirming, "each read counts once");
+        assert!(
+            self.timed.keys().all(|id| self.confirming.contains_key(id)),
+            "only open batches are timed"
+        );
+
+        assert_eq!(
+            self.deadlines.len(),
+            self.waiting.len(),
+            "each waiting read has one deadline"
+        );
+        if let Some((lowest, _)) = self.waiting.keys().next() {
+            assert!(*lowest > applied, "no read waits for an applied entry");
+        }
+    }
+
     /// Lets the core confirm linearizable reads.
     pub(crate) fn confirm(
         &mut self,
@@ -90,7 +108,8 @@ impl<R> Reads<R> {
             pass_on(&mut linearizable, out);
         }
 
-        let capacity = local.config.reads_max.saturating_sub(self.len());
+        let capacity = local.config.reads_max.checked_sub(self.len());
+        let capacity = capacity.expect("the open reads are within their limit");
         let excess = linearizable.split_off(capacity.min(linearizable.len()));
         fail_reads(excess, &NotDone::Busy, out);
 
@@ -101,9 +120,8 @@ impl<R> Reads<R> {
         }
 
         let heartbeat_ticks = u64::from(local.config.core.heartbeat_ticks);
-        let Some(core) = local.raft_mut() else { return };
         // One read of the core covers the whole batch, because all requests arrived before it.
-        match core.read() {
+        match local.core_mut().read() {
             Ok(id) => {
                 self.add_batch(id, linearizable);
                 if is_timed {
@@ -177,7 +195,8 @@ impl<R> Reads<R> {
 
     /// Removes a batch that the core has decided on.
     fn take_batch(&mut self, id: ReadId) -> Vec<ReadRequest<R>> {
-        let requests = self.confirming.remove(&id).unwrap_or_default();
+        let requests = self.confirming.remove(&id);
+        let requests = requests.expect("the core decides on each batch once");
         self.confirming_len -= requests.len();
         requests
     }
@@ -215,10 +234,10 @@ impl<R> Reads<R> {
             && deadline <= self.now_ticks
         {
             self.deadlines.pop_first();
-            if let Some((_, ReadRequest { waiter, .. })) = self.waiting.remove(&(index, number)) {
-                let why = NotDone::Failed;
-                out.push(Action::ReadFailed { waiter, why });
-            }
+            let waiting = self.waiting.remove(&(index, number));
+            let (_, ReadRequest { waiter, .. }) = waiting.expect("each deadline has its read");
+            let why = NotDone::Failed;
+            out.push(Action::ReadFailed { waiter, why });
         }
     }
 

@@ -102,20 +102,18 @@ impl Snapshots {
     /// Prepares for a received snapshot that the log is about to refer to.
     fn adopt(&mut self, file: SnapshotFile, initial_membership: Membership, local: &mut LocalNode) {
         // A node that was added or damaged may not have the first membership.
-        if let Phase::Formed(member) = &mut local.phase {
-            member.initial_membership.get_or_insert(initial_membership);
-        }
+        let Phase::Formed(member) = &mut local.phase else {
+            panic!("only a member receives snapshots");
+        };
+        member.initial_membership.get_or_insert(initial_membership);
         self.remember(file);
     }
 
     /// Passes the received snapshot to the core. Returns whether it has replaced the log.
     pub(crate) fn install_repaired(&mut self, local: &mut LocalNode) -> bool {
-        let Some((file, head)) = self.received.clone() else {
-            return false;
-        };
+        let (file, head) = self.received.clone().expect("the snapshot has arrived");
 
-        let is_installed =
-            (local.raft_mut()).is_some_and(|core| core.repair_snapshot(head.snapshot));
+        let is_installed = local.core_mut().repair_snapshot(head.snapshot);
         if is_installed {
             self.adopt(file, head.initial_membership, local);
         }
@@ -133,7 +131,7 @@ pub(crate) fn set_interval_factor(file: SnapshotFile, factor_min: u64, local: &m
     let factor = file.bytes / 2 / (policy.bytes_max as u64).max(1);
     let factor = factor.max(factor_min).clamp(1, INTERVAL_FACTOR_MAX);
     if let Some(core) = local.raft_mut() {
-        core.set_snapshot_interval_factor(u32::try_from(factor).unwrap_or(1));
+        core.set_snapshot_interval_factor(u32::try_from(factor).expect("the factor is limited"));
     }
 }
 

@@ -217,7 +217,8 @@ impl Standbys {
             return Err(Obstacle::Paused);
         }
 
-        let silent_ms = situation.pings.silent_ms(silent).unwrap_or(0);
+        let silent_ms = situation.pings.silent_ms(silent);
+        let silent_ms = silent_ms.expect("only a member that is pinged counts as silent");
         let early_ms = after_ms.saturating_sub(silent_ms);
         if left.wait_ms > early_ms {
             return Err(Obstacle::RecentReplacement(left.wait_ms));

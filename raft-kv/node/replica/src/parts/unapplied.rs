@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use raft_core::{Entries, LogId, Snapshot};
 
+use super::LocalNode;
+
 /// How long a round applies entries, though always at least one.
 const APPLY_TIME: Duration = Duration::from_millis(5);
 
@@ -58,6 +60,23 @@ impl Unapplied {
     pub(crate) fn put_back(&mut self, rest: Entries) {
         if !rest.is_empty() {
             self.tasks.push_front(Task::Apply(rest));
+        }
+    }
+
+    pub(crate) fn check_invariants(&self, local: &LocalNode) {
+        let mut last = local.applied;
+        for task in &self.tasks {
+            match task {
+                Task::Apply(entries) => {
+                    let first = entries.first().expect("no task is empty");
+                    assert_eq!(first.id.index, last.next(), "the tasks have no gap");
+                    last = last.plus(entries.len() as u64);
+                }
+                Task::TakeSnapshot(snapshot) => {
+                    assert_eq!(snapshot.last.index, last, "a snapshot follows its entries");
+                    assert!(!local.is_taking_snapshot, "snapshots do not overlap");
+                }
+            }
         }
     }
 

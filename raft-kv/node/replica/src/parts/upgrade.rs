@@ -170,7 +170,7 @@ impl Upgrade {
         }
         self.look_in_ticks = local.config.core.heartbeat_ticks;
 
-        let Some(status) = local.status() else { return };
+        let status = local.core().status();
         let Some(version) = self.version_of_all(&status, local) else {
             return;
         };
@@ -178,10 +178,8 @@ impl Upgrade {
             return;
         }
 
-        let command = backend.upgrade_command(version);
-        let core = local.raft_mut();
-        if let (Some(command), Some(core)) = (command, core)
-            && let Ok(ids) = core.propose(vec![command])
+        if let Some(command) = backend.upgrade_command(version)
+            && let Ok(ids) = local.core_mut().propose(vec![command])
         {
             // One upgrade at a time. `note_version` ends it.
             self.raising = ids.iter().next().map(|id| (id, version));

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use raft_core::{Index, LogId, Outcome, ProposalId, ProposalIds, ProposeError};
 
 use super::addresses::Addresses;
-use super::local_node::Phase;
 use super::{LocalNode, Outbox};
 use crate::{Action, NotDone, WriteFailure};
 
@@ -53,6 +52,12 @@ impl<W> Writes<W> {
         self.proposed.0.len() + self.committed.0.len()
     }
 
+    pub(crate) fn check_invariants(&self, applied: Index) {
+        if let Some((oldest, _)) = self.committed.0.front() {
+            assert!(*oldest > applied, "no write waits for an applied entry");
+        }
+    }
+
     /// Proposes as many commands as may be open, and refuses the others.
     pub(crate) fn admit(
         &mut self,
@@ -61,7 +66,8 @@ impl<W> Writes<W> {
         local: &mut LocalNode,
         out: &mut impl Outbox<Write = W>,
     ) {
-        let capacity = local.config.writes_max.saturating_sub(self.len());
+        let capacity = local.config.writes_max.checked_sub(self.len());
+        let capacity = capacity.expect("the open writes are within their limit");
         let excess = batch.split_off(capacity.min(batch.len()));
         refuse_writes(excess, &NotDone::Busy, out);
         if !batch.is_empty() {
@@ -76,13 +82,8 @@ impl<W> Writes<W> {
         local: &mut LocalNode,
         out: &mut impl Outbox<Write = W>,
     ) {
-        // The replica refuses writes in the other phases.
-        let Phase::Formed(member) = &mut local.phase else {
-            return;
-        };
-
         let commands = batch.iter().map(|(command, _)| command.clone()).collect();
-        match member.core.propose(commands) {
+        match local.core_mut().propose(commands) {
             Ok(ids) => self.add(ids, batch.into_iter().map(|(_, waiter)| waiter)),
             // A command that does not fit must not take the others with it.
             Err(ProposeError::Busy | ProposeError::BadBatch) if batch.len() > 1 => {
@@ -128,6 +129,7 @@ impl<W> Writes<W> {
         outcome: Outcome,
         out: &mut impl Outbox<Write = W>,
     ) {
+        // Nobody waits for the commands that the node proposes by itself.
         let Some(waiter) = self.proposed.remove(id) else {
             return;
         };

@@ -8,7 +8,7 @@ use raft_core::{Entry, Payload};
 use super::Replica;
 use crate::parts::announcer::announce_members;
 use crate::parts::unapplied::Task;
-use crate::{Action, Backend, Fatal};
+use crate::{Action, Backend};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Does the next task for the state machine, or a part of it. Returns false if there is none,
@@ -106,8 +106,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.reads.on_applied(&self.local, &mut self.actions);
 
         let applied = self.local.applied;
-        if let Some(Err(error)) = self.local.raft_mut().map(|core| core.applied(applied)) {
-            self.fail(Fatal::Completion(error));
-        }
+        let answer = self.local.core_mut().applied(applied);
+        answer.expect("the core has handed out the applied entries");
     }
 }

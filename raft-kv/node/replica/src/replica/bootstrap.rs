@@ -146,7 +146,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Tells a node that tries to bootstrap that the cluster already exists.
     fn answer_hello(&mut self, from: MemberId, hello: &Hello) {
         let Phase::Formed(member) = &self.local.phase else {
-            return;
+            panic!("only a member answers a hello");
         };
         // After a power loss, this node might not belong to the cluster any more.
         if hello.from != from || !member.durable {
@@ -188,7 +188,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Sends this node's hello when it is due, and starts the cluster once all nodes agree.
     pub(super) fn continue_bootstrap(&mut self) {
         let Phase::Forming(bootstrap) = &mut self.local.phase else {
-            return;
+            panic!("the bootstrap is in progress");
         };
 
         if let Some(hello) = bootstrap.next_hello() {
@@ -211,10 +211,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Starts the cluster with its first membership. The core sends nothing before that is durable.
     fn bootstrap(&mut self, initial_membership: Membership) {
-        let restored = match &self.local.phase {
-            Phase::Forming(bootstrap) => bootstrap.restored(),
-            _ => None,
+        let Phase::Forming(bootstrap) = &self.local.phase else {
+            panic!("a node starts at most one cluster");
         };
+        let restored = bootstrap.restored();
 
         // All nodes get the same id, because it is a hash of the first membership.
         self.local.identity.cluster = cluster_id(&initial_membership);
@@ -274,7 +274,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// The snapshot at `last` is durable, or could not be written.
     pub(super) fn on_restored_state_written(&mut self, last: LogId, written: bool) {
         let Phase::Restoring(head) = &self.local.phase else {
-            return;
+            panic!("the node is writing a restored state");
         };
 
         let SnapshotHead {
@@ -282,7 +282,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             snapshot,
             ..
         } = (**head).clone();
-        if !written || snapshot.last != last {
+        assert_eq!(snapshot.last, last, "it is the only snapshot so far");
+        if !written {
             return self.fail(Fatal::NoInitialSnapshot(snapshot.last));
         }
 

@@ -36,10 +36,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return Err(why);
         }
 
-        let Some(core) = self.local.raft_mut() else {
-            return Err(NotDone::Stopping);
-        };
-        match core.change_membership(change, expect) {
+        match self.local.core_mut().change_membership(change, expect) {
             Ok(id) => {
                 // Commands and changes share the ids of proposals. This tells the outcome apart.
                 self.changes.insert(id);

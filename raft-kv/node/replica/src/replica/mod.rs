@@ -17,6 +17,7 @@ mod backend;
 mod bootstrap;
 pub(crate) mod events;
 mod fetch;
+mod invariants;
 mod membership;
 pub(crate) mod persist;
 mod requests;
@@ -236,6 +237,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let refuses_writes = self.backend.status().is_blocked || self.backlog.is_stalled();
         self.machine_clock
             .note_round(self.takes_requests() && !refuses_writes);
+
+        self.check_invariants();
         None
     }
 

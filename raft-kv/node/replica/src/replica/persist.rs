@@ -7,7 +7,7 @@ use super::Replica;
 use crate::parts::Outbox;
 use crate::parts::local_node::Phase;
 use crate::wire::{self, Fallback, Metadata};
-use crate::{Action, Backend, Fatal, Notice, convert};
+use crate::{Action, Backend, Notice, convert};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     pub(super) fn on_persist(&mut self, job: PersistJob) {
@@ -69,9 +69,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let Some(core) = self.local.raft_mut() else {
             return;
         };
-        if let Err(error) = core.persisted(job) {
-            return self.fail(Fatal::Completion(error));
-        }
+        core.persisted(job)
+            .expect("the log completes the jobs of the core in order, and each once");
 
         // The first job records that the node belongs to the cluster.
         if let Phase::Formed(member) = &mut self.local.phase

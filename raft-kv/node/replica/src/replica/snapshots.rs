@@ -24,12 +24,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         );
 
         let Phase::Formed(member) = &mut self.local.phase else {
-            return;
+            panic!("only the core asks for a snapshot");
         };
         // The head of a snapshot contains the first membership.
         let Some(initial_membership) = member.initial_membership.clone() else {
             let answer = member.core.snapshot_failed(snapshot.last);
-            return self.check_completion(answer);
+            return answer.expect("the core has asked for this snapshot");
         };
 
         let head = SnapshotHead {
@@ -43,6 +43,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     pub(super) fn take_snapshot(&mut self, head: SnapshotHead, garbage: Garbage) {
+        assert!(
+            !self.local.is_taking_snapshot,
+            "only one snapshot is taken at a time"
+        );
+
         self.local.is_taking_snapshot = true;
         let request = SnapshotRequest {
             head: Box::new(head),
@@ -55,7 +60,17 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// The snapshot at `last` is durable in this file, or could not be written.
     pub fn snapshot_taken(&mut self, last: LogId, file: Option<SnapshotFile>) {
+        assert!(
+            self.local.is_taking_snapshot,
+            "the snapshot at {last} has a result, but has not begun"
+        );
+
         self.local.is_taking_snapshot = false;
+        self.end_snapshot(last, file);
+    }
+
+    /// Answers the request for a snapshot, whether that has begun or not.
+    fn end_snapshot(&mut self, last: LogId, file: Option<SnapshotFile>) {
         if let Some(file) = file {
             self.set_snapshot_interval_factor(file);
             self.announcements
@@ -73,7 +88,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 Some(_) => core.snapshot_taken(last),
                 None => core.snapshot_failed(last),
             };
-            self.check_completion(answer);
+            answer.expect("the core has asked for this snapshot");
         }
     }
 
@@ -82,7 +97,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     pub(super) fn on_install_snapshot(&mut self, snapshot: &Snapshot) {
         // The snapshot covers the entries that are not applied yet.
         for last in self.unapplied.clear() {
-            self.snapshot_taken(last, None);
+            self.end_snapshot(last, None);
         }
 
         match self.snapshots.file(snapshot.last) {
@@ -90,6 +105,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 let state = self.backend.empty_state();
                 self.actions.start_job(WorkerJob::Restore { file, state });
             }
+            // A peer can cause this: later files displace it, even if the core rejects them.
             None => self.fail(Fatal::NoFile(snapshot.last)),
         }
 
@@ -107,6 +123,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return;
         }
 
+        assert!(
+            last.index > self.local.applied && self.unapplied.is_empty(),
+            "a snapshot is ahead of the state, and nothing is applied while it is restored"
+        );
+
         self.replace_state(state);
         if let Some(file) = self.snapshots.file(last) {
             self.set_snapshot_interval_factor(file);
@@ -118,22 +139,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.writes.give_up(last.index, &mut self.actions);
         self.reads.on_applied(&self.local, &mut self.actions);
 
-        if let Some(core) = self.local.raft_mut() {
-            let answer = core.snapshot_installed(last);
-            self.check_completion(answer);
-        }
+        let answer = self.local.core_mut().snapshot_installed(last);
+        answer.expect("the core has asked to install this snapshot");
     }
 
     pub(super) fn replace_state(&mut self, state: B::State) {
         let replaced = self.backend.install(state);
         self.actions.start_job(WorkerJob::Forget(replaced));
-    }
-
-    /// An answer that the core does not accept is a mistake of the node loop.
-    fn check_completion(&mut self, answer: Result<(), raft_core::CompletionError>) {
-        if let Err(error) = answer {
-            self.fail(Fatal::Completion(error));
-        }
     }
 
     pub(super) fn set_snapshot_interval_factor(&mut self, file: SnapshotFile) {

@@ -72,14 +72,12 @@ impl Announcements {
     ) {
         let to = envelope.to.node;
         let Message::SnapshotRequest { id, snapshot } = &envelope.message else {
-            return;
+            panic!("the core sends a snapshot with a request to install it");
         };
         let id = *id;
         let Some(file) = snapshots.file(snapshot.last) else {
             // A newer snapshot has replaced this one. The core tries again with that.
-            if let Some(core) = local.raft_mut() {
-                core.snapshot_transfer_ended(id, false);
-            }
+            local.core_mut().snapshot_transfer_ended(id, false);
             return;
         };
 
@@ -112,7 +110,7 @@ impl Announcements {
     }
 
     fn end_of_announcement(&self, to: NodeId, local: &LocalNode) -> Option<Ended> {
-        let announcement = self.announced.get(&to)?;
+        let announcement = self.announced.get(&to).expect("it is announced");
 
         if local.role() != RoleName::Leader || announcement.envelope.term < local.term() {
             // The next leader continues the transfer.
@@ -128,10 +126,10 @@ impl Announcements {
 
     /// Sends the announcement if it is due.
     fn announce_snapshot(&mut self, to: NodeId, local: &LocalNode, out: &mut impl Outbox) {
-        let announcement = self.announced.get_mut(&to);
-        let Some(announcement) = announcement.filter(|it| it.repeat_at <= local.ticks) else {
+        let announcement = self.announced.get_mut(&to).expect("it is announced");
+        if local.ticks < announcement.repeat_at {
             return;
-        };
+        }
         announcement.repeat_at = local.ticks + 2 * u64::from(local.config.core.heartbeat_ticks);
 
         let file = announcement.file;
@@ -190,7 +188,7 @@ impl Announcements {
             return;
         };
         let Message::SnapshotRequest { id, .. } = envelope.message else {
-            return;
+            panic!("an announcement ends with a request to install its snapshot");
         };
 
         if !self.is_announced(file) {
@@ -261,9 +259,7 @@ impl Announcements {
 
 /// The followers that respond, and have all entries of a snapshot.
 fn sources_of(file: SnapshotFile, to: NodeId, local: &LocalNode) -> Vec<MemberId> {
-    let Some(status) = local.status() else {
-        return Vec::new();
-    };
+    let status = local.core().status();
 
     let is_source = |peer: &&PeerStatus| {
         peer.member.node != to

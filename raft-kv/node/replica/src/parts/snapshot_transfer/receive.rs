@@ -199,10 +199,7 @@ impl Receiver {
     /// Takes the next step, or gives up.
     pub(crate) fn poll(&mut self, local: &LocalNode, out: &mut impl Outbox) -> Option<ForRepair> {
         let receiving = self.receiving.as_mut()?;
-        let commit = local
-            .raft()
-            .expect("only a member fetches snapshots")
-            .commit();
+        let commit = local.core().commit();
         let is_replaying = receiving.replay.goes_on(commit, local);
 
         // A repair ends its transfer itself.
