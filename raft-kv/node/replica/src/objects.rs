@@ -3,7 +3,7 @@
 //! # Format
 //!
 //! The name of an object is an [`Object`], encoded with postcard. Its variants say what the blocks
-//! are. Names that begin with 3 or more belong to the [backend](crate::Backend::object_to_read).
+//! are. Names that begin with 3 or more belong to the [backend](crate::Backend::object).
 //!
 //! Segments differ between members, and so are no objects. A node never fetches its term, its vote
 //! or its incarnation.

@@ -76,7 +76,10 @@ pub(super) fn unpack(
             continue;
         }
 
-        let content = (length as usize <= rest.len()).then(|| rest.split_to(length as usize))?;
+        if length as usize > rest.len() {
+            return None;
+        }
+        let content = rest.split_to(length as usize);
         let is_intact = rest.try_get_u32_le().ok()? == checksum(name_checksum, id, &content);
         contents.push(is_intact.then_some(content));
     }

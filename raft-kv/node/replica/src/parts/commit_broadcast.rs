@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use raft_core::Raft;
-
 use super::LocalNode;
 
 /// How long the commit index waits for an append that it can go with. A client that writes without
@@ -30,11 +28,18 @@ impl CommitBroadcast {
 
     /// Broadcasts the commit index if it is time. Returns whether that causes actions.
     pub(crate) fn poll(&mut self, now: Duration, local: &mut LocalNode) -> bool {
-        let due = self.at.take_if(|at| *at <= now).is_some();
+        if self.at.is_none_or(|at| now < at) {
+            return false;
+        }
+        self.at = None;
+
         // An append may have sent it meanwhile.
-        let core = local
-            .raft_mut()
-            .filter(|core| due && core.needs_commit_broadcast());
-        core.map(Raft::broadcast_commit).is_some()
+        if let Some(core) = local.raft_mut()
+            && core.needs_commit_broadcast()
+        {
+            core.broadcast_commit();
+            return true;
+        }
+        false
     }
 }

@@ -24,8 +24,15 @@ pub(crate) struct Damage {
     newest_segment: String,
     /// While the node waits for a new segment: when to ask again, in ticks since the start.
     retire_again_at: Option<u64>,
-    /// The content of the file `members` after a failure to write it, and when to try again.
-    record_again: Option<(Index, Membership, u64)>,
+    record_again: Option<UnrecordedMembers>,
+}
+
+/// The content of the file `members` after a failure to write it.
+#[derive(Debug)]
+struct UnrecordedMembers {
+    at: Index,
+    membership: Membership,
+    retry_at_ticks: u64,
 }
 
 impl Damage {
@@ -85,8 +92,8 @@ impl Damage {
 
     /// Repeats a request for a new segment. On a full disk, the log does not answer it.
     pub(crate) fn poll_retirement(&mut self, local: &LocalNode, out: &mut impl Outbox) {
-        let again_at = &mut self.retire_again_at;
-        if again_at.take_if(|at| *at <= local.ticks).is_some() {
+        if self.retire_again_at.is_some_and(|at| at <= local.ticks) {
+            self.retire_again_at = None;
             self.retire_segments(local, out);
         }
     }
@@ -106,15 +113,18 @@ impl Damage {
         membership: Membership,
         local: &LocalNode,
     ) {
-        self.record_again = Some((at, membership, local.ticks + local.patience_ticks()));
+        self.record_again = Some(UnrecordedMembers {
+            at,
+            membership,
+            retry_at_ticks: local.ticks + local.patience_ticks(),
+        });
     }
 
     /// Writes the file `members` again, if that is due.
     pub(crate) fn tick(&mut self, local: &LocalNode, out: &mut impl Outbox) {
-        let due = self
-            .record_again
-            .take_if(|(.., again_at)| *again_at <= local.ticks);
-        if let Some((at, membership, _)) = due {
+        let unrecorded = self.record_again.as_ref();
+        let is_due = unrecorded.is_some_and(|it| it.retry_at_ticks <= local.ticks);
+        if is_due && let Some(UnrecordedMembers { at, membership, .. }) = self.record_again.take() {
             out.start_job(WorkerJob::RecordMembers { at, membership });
         }
     }

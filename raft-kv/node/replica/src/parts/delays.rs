@@ -29,10 +29,13 @@ impl RecentTimes {
 
     /// None until there are enough measurements. The first ones after a start are often slow.
     fn median_micros(&self) -> Option<u32> {
+        if self.0.len() < SAMPLES {
+            return None;
+        }
+
         let mut sorted: Vec<u32> = self.0.iter().copied().collect();
         sorted.sort_unstable();
-        let median = sorted.get(SAMPLES / 2).copied();
-        median.filter(|_| sorted.len() == SAMPLES)
+        sorted.get(SAMPLES / 2).copied()
     }
 }
 

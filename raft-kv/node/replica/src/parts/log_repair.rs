@@ -42,9 +42,15 @@ pub(crate) struct LogRepair {
     stage: Stage,
     /// The earliest time for the next attempt, in ticks since the start.
     not_before: u64,
-    /// The inventories of the last attempt, and when it may be repeated.
-    last_attempt: Option<(BTreeMap<NodeId, Inventory>, u64)>,
+    last_attempt: Option<LastAttempt>,
     not_found: Option<NotFound>,
+}
+
+#[derive(Debug)]
+struct LastAttempt {
+    inventories: BTreeMap<NodeId, Inventory>,
+    /// The earliest time for an attempt with the same inventories, in ticks since the start.
+    repeat_at: u64,
 }
 
 #[derive(Debug, Default)]
@@ -174,9 +180,9 @@ impl LogRepair {
         }
 
         // The same inventories would probably fail again, possibly after reading all data.
-        if let Some((last, until)) = &self.last_attempt
-            && *last == inventories
-            && local.ticks < *until
+        if let Some(last) = &self.last_attempt
+            && last.inventories == inventories
+            && local.ticks < last.repeat_at
         {
             self.not_before = local.ticks + local.timeouts(PAUSE_TIMEOUTS);
             return;
@@ -188,7 +194,10 @@ impl LogRepair {
             obstacle: None,
         };
         let repeat_at = local.ticks + local.timeouts(REPEAT_TIMEOUTS);
-        self.last_attempt = Some((inventories, repeat_at));
+        self.last_attempt = Some(LastAttempt {
+            inventories,
+            repeat_at,
+        });
         self.follow_best_route(attempt, local, receiver, out);
     }
 

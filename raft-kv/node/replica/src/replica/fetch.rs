@@ -62,7 +62,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     fn for_each_download(&mut self, mut visit: impl FnMut(&mut Requester, &mut Download)) {
         let mut visit = |download: &mut Download| visit(&mut self.requester, download);
         self.backend.downloads(Priority::High).for_each(&mut visit);
-        self.log_repair.downloads().into_iter().for_each(&mut visit);
+        self.log_repair.downloads().for_each(&mut visit);
         self.receiver.download().into_iter().for_each(&mut visit);
         self.backend.downloads(Priority::Low).for_each(&mut visit);
     }
