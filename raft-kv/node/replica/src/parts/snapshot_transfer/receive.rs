@@ -220,6 +220,12 @@ impl Receiver {
     /// Writes the blocks that have arrived. Gives up if no source has the next one.
     fn write_arrived(&mut self, local: &LocalNode, out: &mut impl Outbox) -> Option<ForRepair> {
         let receiving = self.receiving.as_mut().expect(IN_PROGRESS);
+        // The size comes from a peer. An impossible one has no blocks, so nothing would ever arrive.
+        if receiving.download.is_complete() {
+            let why = format!("no snapshot has {} bytes", receiving.snapshot.file.bytes);
+            return self.conclude(Err(NotReceived::not_stored(why, false)), out);
+        }
+
         let blocks: Vec<Block> = receiving.download.arrived().collect();
         if blocks.is_empty() {
             let not_found = receiving.snapshot.not_found(&receiving.download)?;
@@ -422,6 +428,21 @@ mod tests {
         repairing.poll(&local, &mut out);
         assert!(announced.receiving().is_none());
         assert!(repairing.is_receiving_for_repair());
+    }
+
+    #[test]
+    fn a_file_of_an_impossible_size_is_given_up() {
+        let local = node(2);
+        let mut receiver = Receiver::default();
+        let mut out = Actions::new();
+
+        for bytes in [0, 1] {
+            let file = SnapshotFile { bytes, ..file(9) };
+            receiver.receive_for_repair(file, &[member(1)], &local, &mut out);
+
+            assert!(matches!(receiver.poll(&local, &mut out), Some(Err(_))));
+            assert!(receiver.receiving().is_none());
+        }
     }
 
     #[test]
