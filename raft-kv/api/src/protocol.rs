@@ -1,14 +1,15 @@
 //! What the store adds to the requests, replies and errors of every node.
 
 use bytes::Bytes;
-use raft_node_protocol::{AppError, Freshness, Protocol};
+use raft_node_protocol::wire::Encoded;
+use raft_node_protocol::{AppError, Freshness, Kind, Protocol};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::{DecodeError, KEY_VALUES_MAX, packed};
 use crate::{
     Access, CommandReply, Denied, DeniedAction, LeaseReply, LeaseRequest, Operation, Query,
-    QueryReply, Refusal, Revision, RevisionError, Transaction, TransactionReply, Watch, WatchReply,
-    WouldRefuse, bytes_text,
+    QueryReply, Refusal, Revision, RevisionError, StepReply, Transaction, TransactionReply, Watch,
+    WatchReply, WouldRefuse, bytes_text,
 };
 
 /// The protocol of the key-value store.
@@ -26,10 +27,16 @@ pub type Response = raft_node_protocol::Response<Kv>;
 /// Why a [`Request`] failed.
 pub type RequestError = raft_node_protocol::RequestError<KvError>;
 
+// The positions in `KINDS`.
+const WATCH: Kind = Kind::Service(0);
+const LEASE: Kind = Kind::Service(1);
+
 impl Protocol for Kv {
     const ID: u8 = 1;
     const OTHER_PROTOCOL: &'static str =
         "this cluster runs the key-value store, which does not know the commands of other programs";
+    const KINDS: &'static [&'static str] = &["watch", "lease"];
+    const OUTPUT_BYTES_MAX: Option<usize> = None;
 
     type Operation = Operation;
     type Output = CommandReply;
@@ -44,6 +51,49 @@ impl Protocol for Kv {
     fn decode_output(bytes: Bytes) -> Result<CommandReply, DecodeError> {
         packed::unpack("reply", &bytes, KEY_VALUES_MAX)
     }
+
+    fn kind(request: &Request) -> Kind {
+        match request {
+            Request::Write(command) => match command.operation {
+                Some(Operation::Grant(_) | Operation::Revoke(_)) => LEASE,
+                _ => Kind::Write,
+            },
+            Request::App(KvRequest::Read { .. } | KvRequest::ReadTransaction { .. }) => Kind::Read,
+            Request::App(KvRequest::Lease(_)) => LEASE,
+            Request::App(
+                KvRequest::Watch(_) | KvRequest::Unwatch { .. } | KvRequest::WatchProgress { .. },
+            ) => WATCH,
+            Request::App(KvRequest::Access) => Kind::Admin,
+            _ => Kind::of(request),
+        }
+    }
+
+    fn is_refusal(output: &Encoded) -> bool {
+        CommandReply::is_refusal(output)
+    }
+
+    fn content_bytes(reply: &KvReply) -> usize {
+        match reply {
+            KvReply::Query(found) => found.content_bytes(),
+            KvReply::Transaction(Ok(reply)) => read_bytes(&reply.steps),
+            KvReply::Lease(LeaseReply::List { leases, .. }) => size_of_val(leases.as_slice()),
+            KvReply::Lease(LeaseReply::Info(Some(lease))) => {
+                let sizes = lease.keys.iter().map(|key| size_of_val(key) + key.len());
+                sizes.sum()
+            }
+            _ => 0,
+        }
+    }
+}
+
+/// The size of the replies to the steps of a transaction that only reads.
+fn read_bytes(steps: &[StepReply]) -> usize {
+    let content = steps.iter().map(|step| match step {
+        StepReply::Got(found) => found.content_bytes(),
+        StepReply::Transaction { steps, .. } => read_bytes(steps),
+        StepReply::Put { .. } | StepReply::Deleted { .. } => 0,
+    });
+    size_of_val(steps) + content.sum::<usize>()
 }
 
 /// A request that only the store knows, and that needs no log entry.

@@ -156,3 +156,12 @@ pub struct QueryReply {
     /// Whether a limit left out keys.
     pub more: bool,
 }
+
+impl QueryReply {
+    /// About how much memory the key-values take, in bytes.
+    #[must_use]
+    pub fn content_bytes(&self) -> usize {
+        let sizes = self.kvs.iter().map(|kv| kv.key.len() + kv.value.len());
+        size_of_val(self.kvs.as_slice()) + sizes.sum::<usize>()
+    }
+}

@@ -1,5 +1,8 @@
 //! Checks the rights and the content of requests, before they reach the node loop.
 
+use std::sync::Arc;
+
+use raft_core::Index;
 use raft_kv_api::{
     Command, Freshness, Kv, KvRequest, Operation, Request, RequestError, Revision, Step, Watch,
     validate_command, validate_query, validate_range,
@@ -7,14 +10,9 @@ use raft_kv_api::{
 use raft_kv_store::access::Rules;
 use raft_kv_store::access::need::{self, Need};
 use raft_node_protocol::access::Caller;
-use raft_node_runtime::{Access, Admission, Admit, Admitted, Kind};
+use raft_node_runtime::{Admit, Admitted, Authentication, Observed};
 
-use crate::KvService;
 use crate::reads::StoreRead;
-
-// The positions in `KINDS`.
-const WATCH: Kind = Kind::Service(0);
-const LEASE: Kind = Kind::Service(1);
 
 /// A valid request about a watch. `request` is the id of the request that has begun the watch.
 #[derive(Debug)]
@@ -24,37 +22,43 @@ pub enum WatchRequest {
     Progress { request: u64, revision: Revision },
 }
 
-impl Admit for KvService {
+/// The rights of users at the end of a round.
+#[derive(Clone, Debug)]
+pub struct KvRules(pub Arc<Rules>);
+
+impl PartialEq for KvRules {
+    /// The store replaces its rules as a whole, so the same pointer means no change.
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Admit for KvRules {
     type Protocol = Kv;
-    type Rules = Rules;
     type Read = StoreRead;
     type Stream = WatchRequest;
 
-    const KINDS: &'static [&'static str] = &["watch", "lease"];
+    const HAS_USERS: bool = true;
 
-    fn access(rules: &Rules) -> Option<Access> {
-        Some(Access {
-            version: rules.version(),
-            is_closed: rules.is_closed(),
-        })
-    }
-
-    fn knows(rules: &Rules, caller: &Caller) -> bool {
-        rules.knows(caller)
-    }
-
-    fn may_know(rules: &Rules, caller: &Caller) -> bool {
-        rules.admit(caller).is_ok()
+    fn authenticate(&self, caller: &Caller) -> Authentication {
+        if self.0.knows(caller) {
+            Authentication::Known
+        } else if self.0.admit(caller).is_ok() {
+            Authentication::Unknown
+        } else {
+            Authentication::Rejected
+        }
     }
 
     /// The node loop checks reads and watches against the state that answers them, and every
     /// replica checks commands when it applies them.
-    fn authorize(admission: &Admission<'_, Self>, request: &Request) -> Result<(), RequestError> {
-        let Admission {
-            caller,
-            rules,
-            observed,
-        } = *admission;
+    fn authorize(
+        &self,
+        caller: &Caller,
+        observed: &Observed,
+        request: &Request,
+    ) -> Result<(), RequestError> {
+        let rules = &*self.0;
         rules.admit(caller)?;
 
         // Whether the user owns a lease is checked later, against the state.
@@ -67,7 +71,7 @@ impl Admit for KvService {
             rules.authorize(&caller.user, &owns, |check| check(Need::ChangeAccess))?;
         }
 
-        if !knows_rights(admission) && needs_current_rights(request) {
+        if !knows_rights(rules, observed) && needs_current_rights(request) {
             let why = "this node may not know all changes of the rights yet";
             return Err(RequestError::NotNow(why.into()));
         }
@@ -88,13 +92,13 @@ impl Admit for KvService {
             Request::Write(command) => &command.principal,
             _ => &caller.user,
         };
-        if decides(admission, request) && !rules.is_idle() {
+        if decides(rules, observed, request) && !rules.is_idle() {
             rules.authorize(user, &owns, |check| need::of_request(request, check))?;
         }
         Ok(())
     }
 
-    fn validate(_: &Rules, command: &Command) -> Result<(), RequestError> {
+    fn validate(&self, command: &Command) -> Result<(), RequestError> {
         validate_command(command)
     }
 
@@ -115,13 +119,19 @@ impl Admit for KvService {
                 min_applied,
             } => {
                 transaction.validate_read()?;
-                Admitted::read(StoreRead::Transaction(transaction), freshness, min_applied)
+                Admitted::Read {
+                    // Conditions and steps take much more memory than their encoding.
+                    bytes: transaction.part_count() * size_of::<Step>(),
+                    request: StoreRead::Transaction(transaction),
+                    freshness,
+                    min_applied: Index(min_applied),
+                }
             }
             KvRequest::Lease(request) => linearizable(StoreRead::Lease(request)),
             KvRequest::Access => linearizable(StoreRead::Access),
             KvRequest::Watch(watch) => {
                 validate_range(&watch.keys)?;
-                Admitted::Stream(WatchRequest::Begin(watch))
+                Admitted::OpenStream(WatchRequest::Begin(watch))
             }
             KvRequest::Unwatch { request } => Admitted::Stream(WatchRequest::End { request }),
             KvRequest::WatchProgress { request, revision } => {
@@ -129,40 +139,11 @@ impl Admit for KvService {
             }
         })
     }
-
-    fn read_bytes(read: &StoreRead) -> usize {
-        match read {
-            // Conditions and steps take much more memory than their encoding.
-            StoreRead::Transaction(transaction) => transaction.part_count() * size_of::<Step>(),
-            StoreRead::Query(_) | StoreRead::Lease(_) | StoreRead::Access => 0,
-        }
-    }
-
-    fn opens_stream(request: &WatchRequest) -> bool {
-        matches!(request, WatchRequest::Begin(_))
-    }
-
-    fn kind(request: &Request) -> Kind {
-        match request {
-            Request::Write(command) => match command.operation {
-                Some(Operation::Grant(_) | Operation::Revoke(_)) => LEASE,
-                _ => Kind::Write,
-            },
-            Request::App(KvRequest::Read { .. } | KvRequest::ReadTransaction { .. }) => Kind::Read,
-            Request::App(KvRequest::Lease(_)) => LEASE,
-            Request::App(
-                KvRequest::Watch(_) | KvRequest::Unwatch { .. } | KvRequest::WatchProgress { .. },
-            ) => WATCH,
-            Request::App(KvRequest::Access) => Kind::Admin,
-            _ => Kind::of(request),
-        }
-    }
 }
 
 /// Whether this node knows the rights in force, or that everyone may do everything.
-fn knows_rights(admission: &Admission<'_, KvService>) -> bool {
-    let observed = admission.observed;
-    observed.has_caught_up && (observed.hears_leader || !admission.rules.is_closed())
+fn knows_rights(rules: &Rules, observed: &Observed) -> bool {
+    observed.has_caught_up && (observed.hears_leader || !rules.is_closed())
 }
 
 /// Whether only this node's rules protect the data from a user whose rights were taken away.
@@ -185,10 +166,10 @@ fn needs_current_rights(request: &Request) -> bool {
 
 /// Whether the rights for this request are checked here. Otherwise, the state that answers it is
 /// checked.
-fn decides(admission: &Admission<'_, KvService>, request: &Request) -> bool {
+fn decides(rules: &Rules, observed: &Observed, request: &Request) -> bool {
     match request {
         // Refuse it early, so that a removed user cannot fill the log.
-        Request::Write(_) => admission.observed.leads && admission.rules.is_closed(),
+        Request::Write(_) => observed.leads && rules.is_closed(),
         Request::Status | Request::Admin(_) | Request::Backup { .. } => true,
         Request::Confirm { .. }
         | Request::App(

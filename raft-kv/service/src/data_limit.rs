@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use raft_core::RoleName;
-use raft_kv_api::{Command, RequestError, wire};
+use raft_kv_api::{Command, Kv, RequestError, wire};
 use raft_kv_store::Store;
-use raft_node_runtime::{ClientWrite, ReplicaOf, Write, for_applied};
+use raft_node_machine::Sessions;
+use raft_node_replica::View;
+use raft_node_runtime::{ClientWrite, Write, for_applied};
 
-use crate::KvService;
 use crate::status::header;
 
 /// There is no room for a command.
@@ -19,16 +20,16 @@ struct Refused {
 /// Takes the commands for which there is no room out of a batch, and refuses them. Only the
 /// leader does that, because other nodes redirect the client to it.
 pub(crate) fn limit_data(
-    batch: &mut Vec<Write<KvService>>,
-    replica: &ReplicaOf<KvService>,
+    batch: &mut Vec<Write<Kv>>,
+    store: &Sessions<Store>,
+    view: &View,
     state_max: u64,
 ) {
-    let store = &replica.backend().machine;
-    if !store.limits_data(state_max) || replica.view().role != RoleName::Leader {
+    if view.role != RoleName::Leader {
         return;
     }
 
-    let header = header(&replica.view(), store);
+    let header = header(view, store);
     for (command, waiter) in std::mem::take(batch) {
         let Err(Refused { error, set_full }) = check_capacity(store, &command, state_max) else {
             batch.push((command, waiter));
@@ -47,7 +48,7 @@ pub(crate) fn limit_data(
         let sender = wire::split_command(&command).map(|(sender, _)| sender);
         let known = sender.ok().and_then(|sender| store.known(sender));
         match (known, set_full) {
-            (Some(outcome), _) => responder.respond(for_applied::<KvService>(header, outcome)),
+            (Some(outcome), _) => responder.respond(for_applied(header, outcome)),
             // The client waits for this command, so that it finds the alarm when it has the error.
             (None, Some(set_full)) => {
                 let waiter = ClientWrite::Refused(Box::new((responder, error)));

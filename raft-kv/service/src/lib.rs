@@ -2,8 +2,8 @@
 //!
 //! This crate is internal. Programs use `raft-kv`.
 //!
-//! [`KvService`] implements the two traits that a node asks for. A connection checks a request
-//! with the rules of the last round (`admission`). Then the node loop carries it out (`service`):
+//! A connection checks a request with the [`KvRules`] of the last round. Then the node loop passes
+//! it to the [`KvService`]:
 //!
 //! - A write waits for its turn if it is long (`long_writes`), and needs space (`data_limit`).
 //! - A read is answered from the state ([`reads`]). Threads answer those that take long
@@ -32,11 +32,10 @@ mod value_reads;
 mod watch_streams;
 pub mod watchers;
 
-pub use admission::WatchRequest;
+pub use admission::{KvRules, WatchRequest};
 pub use config::{StoreConfig, StoreConfigError};
-pub use long_writes::{LongWrites, Permit};
 pub use service::KvService;
-pub use watch_streams::{ConnectionWatches, InFlight, WatchChange};
+pub use watch_streams::ConnectionWatches;
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -2,18 +2,17 @@
 //! other things meanwhile.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::Header;
 use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
 use raft_node_replica::{NotDone, View};
-use raft_node_runtime::{PendingRead, not_done};
-use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
+use raft_node_runtime::{PendingRead, Scheduler, not_done};
+use tokio::time::Instant;
 
-use crate::KvService;
+use crate::KvRules;
 use crate::fair_queue::FairQueue;
 use crate::reads::read_store;
 use crate::status::header;
@@ -26,19 +25,12 @@ const COPY_SHARE: u32 = 10;
 const COPY_AGE_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct LongReads(Arc<Shared>);
-
-#[derive(Debug, Default)]
-struct Shared {
-    waiting: Mutex<Waiting>,
-    /// Notified when the thread is ready for another copy.
-    ready: Notify,
-}
+pub(super) struct LongReads(Arc<Mutex<Waiting>>);
 
 #[derive(Debug, Default)]
 struct Waiting {
     /// Each with the number of copies before it. Only a later copy contains all that it must see.
-    reads: FairQueue<(u64, PendingRead<KvService>)>,
+    reads: FairQueue<(u64, PendingRead<KvRules>)>,
     copies: u64,
     is_answering: bool,
 }
@@ -46,20 +38,25 @@ struct Waiting {
 impl LongReads {
     /// Never poisoned, because no code panics while it holds the lock.
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        let waiting = self.0.waiting.lock();
-        waiting.unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a read that can be answered from the current state.
-    pub(super) fn add(&self, read: PendingRead<KvService>) {
+    pub(super) fn add(&self, read: PendingRead<KvRules>) {
         let waiting = &mut *self.waiting();
         let user = read.caller.user.clone();
         waiting.reads.push(&user, (waiting.copies, read));
     }
 
     /// Begins to answer the waiting reads from the current state, unless the thread is still busy.
-    /// Call it after each round of the node loop, and when [`ready`](Self::ready) returns.
-    pub(super) fn begin(&self, store: &Store, archive: &Archive, view: View) {
+    /// Call it after each round of the node loop. The thread asks for one when it has ended.
+    pub(super) fn begin(
+        &self,
+        store: &Store,
+        archive: &Archive,
+        view: View,
+        scheduler: &Scheduler,
+    ) {
         let mut waiting = self.waiting();
         if waiting.is_answering || waiting.reads.next().is_none() {
             return;
@@ -68,19 +65,17 @@ impl LongReads {
         waiting.copies += 1;
         drop(waiting);
 
-        let begun = Instant::now();
+        let begun = scheduler.now();
         let copy = store.clone();
         let archive = archive.clone();
         // The node loop makes the copies, so they may take only a small share of its time.
-        let next_copy = begun + begun.elapsed() * COPY_SHARE;
+        let next_copy = begun + (scheduler.now() - begun) * COPY_SHARE;
 
-        let answering = Running(self.clone());
-        spawn_blocking(move || answering.run(copy, &archive, view, next_copy));
-    }
-
-    /// Waits until there is something to do for [`begin`](Self::begin).
-    pub(super) async fn ready(&self) {
-        self.0.ready.notified().await;
+        let answering = Running {
+            reads: self.clone(),
+            scheduler: scheduler.clone(),
+        };
+        scheduler.spawn(move || answering.run(copy, &archive, view, next_copy));
     }
 
     /// Refuses all waiting reads, because the node is stopping.
@@ -96,11 +91,14 @@ impl LongReads {
 }
 
 /// The work of the thread. When it is dropped, also by a panic, the next copy can be taken.
-struct Running(LongReads);
+struct Running {
+    reads: LongReads,
+    scheduler: Scheduler,
+}
 
 impl Running {
     fn run(self, mut copy: Store, archive: &Archive, view: View, next_copy: Instant) {
-        let mut now = Instant::now();
+        let mut now = self.scheduler.now();
         let stop = now + COPY_AGE_MAX;
 
         while now < stop
@@ -114,21 +112,21 @@ impl Running {
                 responder.send(header(&view, &copy), body);
             }
 
-            let work = now.elapsed().as_micros();
-            now = Instant::now();
-            let work = u64::try_from(work).unwrap_or(u64::MAX);
-            self.0.waiting().reads.add_work(&user, work);
+            let begun = now;
+            now = self.scheduler.now();
+            let work = u64::try_from((now - begun).as_micros()).unwrap_or(u64::MAX);
+            self.reads.waiting().reads.add_work(&user, work);
         }
 
         // First, because the store must copy what it changes as long as this copy exists.
         drop(copy);
-        std::thread::sleep(next_copy.saturating_duration_since(Instant::now()));
+        std::thread::sleep(next_copy.saturating_duration_since(self.scheduler.now()));
     }
 
     /// Takes the read whose turn it is. None if it needs a newer copy. So reads of other users do
     /// not wait until all old ones are answered.
-    fn next(&self) -> Option<(Bytes, PendingRead<KvService>)> {
-        let waiting = &mut *self.0.waiting();
+    fn next(&self) -> Option<(Bytes, PendingRead<KvRules>)> {
+        let waiting = &mut *self.reads.waiting();
         let (copies_before, _) = waiting.reads.next()?;
         if *copies_before == waiting.copies {
             return None;
@@ -140,8 +138,8 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.0.waiting().is_answering = false;
-        self.0.0.ready.notify_one();
+        self.reads.waiting().is_answering = false;
+        self.scheduler.wake();
     }
 }
 
@@ -181,6 +179,7 @@ mod tests {
         // One connection for both users shows the order of the responses.
         let mut client = TestConnection::new();
         let reads = LongReads::default();
+        let scheduler = Scheduler::default();
         for (number, user) in (0..).zip(["eve"; 20].into_iter().chain(["web"])) {
             reads.add(PendingRead {
                 request: all.clone(),
@@ -192,8 +191,8 @@ mod tests {
             });
         }
         while client.responses.len() < 3 {
-            reads.begin(&store, &Archive::default(), leader_view());
-            reads.ready().await;
+            reads.begin(&store, &Archive::default(), leader_view(), &scheduler);
+            scheduler.woken().await;
         }
 
         for number in [0, 20, 1] {
@@ -207,6 +206,7 @@ mod tests {
     async fn a_read_is_answered_from_a_copy_that_is_newer() {
         let mut client = TestConnection::new();
         let reads = LongReads::default();
+        let scheduler = Scheduler::default();
         let mut store = Store::new(Settings::default());
         let view = leader_view();
         for number in 1..=10 {
@@ -218,13 +218,13 @@ mod tests {
                 responder: client.responder(number),
             });
             // The thread may still be busy with earlier reads.
-            reads.begin(&store, &Archive::default(), view);
+            reads.begin(&store, &Archive::default(), view, &scheduler);
         }
         for number in 1..=10 {
             let answer = loop {
                 tokio::select! {
                     answer = client.responses.recv() => break answer.unwrap(),
-                    () = reads.ready() => reads.begin(&store, &Archive::default(), view),
+                    () = scheduler.woken() => reads.begin(&store, &Archive::default(), view, &scheduler),
                 }
             };
             let PreparedResponse::Response(response) = answer.response else {

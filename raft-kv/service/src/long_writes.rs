@@ -5,38 +5,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use raft_kv_api::Kv;
 use raft_kv_store::Store;
 use raft_kv_store::work::user_if_long;
-use raft_node_runtime::ClientWrite;
+use raft_node_runtime::{ClientWrite, WorkPermit};
 
-use crate::KvService;
 use crate::fair_queue::FairQueue;
 
 /// When long writes with this much work are in progress, the others wait. Applying them takes about
 /// 10 ms.
 const WORK_MAX: usize = 10_000;
 
-type Write = raft_node_runtime::Write<KvService>;
+type Write = raft_node_runtime::Write<Kv>;
 
 #[derive(Debug, Default)]
-pub struct LongWrites {
+pub(crate) struct LongWrites {
     waiting: FairQueue<Write>,
     /// The work of the long writes in progress.
     in_progress: Arc<AtomicUsize>,
-}
-
-/// Lets a long write be proposed. It is given back when dropped, which is when the write has its
-/// result.
-#[derive(Debug)]
-pub struct Permit {
-    in_progress: Arc<AtomicUsize>,
-    work: usize,
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        self.in_progress.fetch_sub(self.work, Ordering::Relaxed);
-    }
 }
 
 impl LongWrites {
@@ -58,12 +44,7 @@ impl LongWrites {
             // Estimated only now, because the state may have changed while the write waited.
             let work = store.work_of(&command);
             self.waiting.add_work(&user, work as u64);
-            self.in_progress.fetch_add(work, Ordering::Relaxed);
-
-            let permit = Permit {
-                in_progress: self.in_progress.clone(),
-                work,
-            };
+            let permit = WorkPermit::new(self.in_progress.clone(), work);
             batch.push((command, ClientWrite::Holding(Box::new(waiter), permit)));
         }
     }

@@ -3,10 +3,8 @@
 //! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test --lib documented`
 //! writes the second table in `docs/metrics.md`.
 
-use raft_node_runtime::ReplicaOf;
+use raft_kv_files::{HoldsStore, StoreBackend};
 use raft_node_runtime::monitoring::{Gauge, StateSize};
-
-use crate::KvService;
 
 /// The values at one moment. [`gauges`](Self::gauges) describes them.
 #[derive(Debug, Default)]
@@ -25,10 +23,14 @@ pub(crate) struct StoreMetrics {
 }
 
 impl StoreMetrics {
-    pub(crate) fn of(replica: &ReplicaOf<KvService>, size: StateSize, watches: usize) -> Self {
-        let store = &replica.backend().machine;
-        let keeper = replica.backend().history();
-        let (data_files, data_file_bytes) = replica.backend().catalog().size();
+    pub(crate) fn of(
+        backend: &StoreBackend<impl HoldsStore>,
+        size: StateSize,
+        watches: usize,
+    ) -> Self {
+        let store = backend.store();
+        let keeper = backend.history();
+        let (data_files, data_file_bytes) = backend.catalog().size();
 
         Self {
             data_files: data_files as u64,

@@ -4,8 +4,7 @@
 use raft_core::Term;
 use raft_kv_api::access::DeniedAction;
 use raft_kv_api::{
-    KvError, KvReply, LeaseReply, LeaseRequest, Query, QueryReply, Reply, RequestError, StepReply,
-    Transaction,
+    KvError, KvReply, LeaseReply, LeaseRequest, Query, Reply, RequestError, Transaction,
 };
 use raft_kv_files::history::{Archive, read_with_evicted};
 use raft_kv_store::access::need;
@@ -14,7 +13,7 @@ use raft_kv_store::{Item, Store};
 use raft_node_replica::NotDone;
 use raft_node_runtime::{PendingRead, not_done};
 
-use crate::KvService;
+use crate::KvRules;
 
 /// Limit on the bytes of key-values in one reply, which contains at least one key-value in any
 /// case. The limit on frames to clients
@@ -78,7 +77,7 @@ pub fn read_store(
 /// Like [`read_store`], but does not wait for the disk. Returns the items whose values the reply
 /// lacks, too.
 pub(crate) fn read_from_memory(
-    read: &PendingRead<KvService>,
+    read: &PendingRead<KvRules>,
     term: Term,
     store: &mut Store,
     archive: &Archive,
@@ -176,39 +175,10 @@ fn at_most(limit: u64, max: usize) -> usize {
     }
 }
 
-/// About how much memory the content of a reply takes.
-pub(crate) fn content_bytes(reply: &KvReply) -> usize {
-    match reply {
-        KvReply::Query(found) => found_bytes(found),
-        KvReply::Transaction(Ok(reply)) => read_bytes(&reply.steps),
-        KvReply::Lease(LeaseReply::List { leases, .. }) => size_of_val(leases.as_slice()),
-        KvReply::Lease(LeaseReply::Info(Some(lease))) => {
-            let sizes = lease.keys.iter().map(|key| size_of_val(key) + key.len());
-            sizes.sum()
-        }
-        _ => 0,
-    }
-}
-
-pub(crate) fn found_bytes(found: &QueryReply) -> usize {
-    let sizes = found.kvs.iter().map(|kv| kv.key.len() + kv.value.len());
-    size_of_val(found.kvs.as_slice()) + sizes.sum::<usize>()
-}
-
-/// The size of the replies to the steps of a transaction that only reads.
-fn read_bytes(steps: &[StepReply]) -> usize {
-    let content = steps.iter().map(|step| match step {
-        StepReply::Got(found) => found_bytes(found),
-        StepReply::Transaction { steps, .. } => read_bytes(steps),
-        StepReply::Put { .. } | StepReply::Deleted { .. } => 0,
-    });
-    size_of_val(steps) + content.sum::<usize>()
-}
-
 #[cfg(test)]
 mod tests {
     use raft_core::Index;
-    use raft_kv_api::{KeyRange, Operation, Put, SortBy, Step};
+    use raft_kv_api::{KeyRange, Operation, Put, QueryReply, SortBy, Step};
     use raft_kv_store::{Settings, with_sessions};
 
     use super::*;

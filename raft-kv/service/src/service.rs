@@ -1,62 +1,68 @@
-//! What the node loop and the connections call.
+//! What the node loop calls.
 
-use std::sync::Arc;
+use std::borrow::Borrow;
+use std::marker::PhantomData;
+use std::sync::OnceLock;
 
-use raft_kv_api::{CommandReply, Header, KvReply, NodeStatus, Readability, Reply, RequestError};
+use raft_kv_api::{Kv, KvReply, NodeStatus, Readability, Reply, RequestError};
 use raft_kv_files::data::DataConfig;
 use raft_kv_files::history::HistoryConfig;
-use raft_kv_files::{StoreBackend, StoreFiles};
-use raft_kv_store::access::Rules;
+use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles};
 use raft_kv_store::access::need::Need;
-use raft_kv_store::{CLOCK_STEP_MS, Settings, with_sessions};
+use raft_kv_store::{CLOCK_STEP_MS, Settings, Store, with_sessions};
 use raft_node_disk::WatchedFiles;
+use raft_node_machine::{EntryReply, Sessions};
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::wire::Encoded;
 use raft_node_replica::ticks::TICK;
-use raft_node_runtime::monitoring::{Gauge, StateSize};
+use raft_node_replica::{NotDone, View, WriteFailure};
+use raft_node_runtime::monitoring::StateSize;
 use raft_node_runtime::{
-    Application, Context, Outlet, PendingRead, ReplicaOf, Responder, ServeHttp, Service, Write,
+    Access, Application, Context, PendingRead, Polled, Right, Scheduler, ServeHttp, Service,
+    ServiceMetrics, StreamRequest, Viewer, Write, not_done,
 };
+use tokio::time::Instant;
 
-use crate::admission::WatchRequest;
+use crate::admission::{KvRules, WatchRequest};
 use crate::config::StoreConfig;
 use crate::data_limit::limit_data;
 use crate::long_reads::LongReads;
-use crate::long_writes::{LongWrites, Permit};
+use crate::long_writes::LongWrites;
 use crate::metrics::StoreMetrics;
 use crate::reads;
 use crate::status::{self, header};
 use crate::value_reads::{ValueRead, ValueReads};
-use crate::watch_streams::{ConnectionWatches, InFlight, WatchChange, WatchStreams};
+use crate::watch_streams::{ConnectionWatches, ENDED, WatchStreams};
+use crate::watchers::Bounds;
 
 // When the store decides whether a lease has expired, it allows for a clock that is late by one
 // tick.
 const _: () = assert!(TICK.as_millis() <= CLOCK_STEP_MS as u128);
 
-/// Serves the clients of the key-value store on one node.
-#[derive(Debug)]
-pub struct KvService {
+/// Serves the clients of the key-value store on one node. `M` is the state machine, which the
+/// simulator wraps.
+pub struct KvService<M = Sessions<Store>> {
     /// The limit on the data while this node leads; 0 for none.
     state_max: u64,
     watch_streams: WatchStreams,
     long_reads: LongReads,
     value_reads: ValueReads,
+    long_writes: LongWrites,
+    machine: PhantomData<M>,
 }
 
 impl KvService {
     /// Everything that a node needs to run the store. The settings must be
     /// [valid](StoreConfig::validate). Set [`Application::http2`] if the HTTP server speaks that.
     pub fn application(config: &StoreConfig, http: Option<ServeHttp<Self>>) -> Application<Self> {
-        let service = Self {
-            state_max: config.state_max,
-            watch_streams: WatchStreams::new(config.watch_progress_notify_interval),
-            long_reads: LongReads::default(),
-            value_reads: ValueReads::default(),
+        let progress_every_ms = config.watch_progress_notify_interval.as_millis();
+        let bounds = Bounds {
+            progress_every_ms: u64::try_from(progress_every_ms).unwrap_or(u64::MAX),
+            ..Bounds::default()
         };
 
         let data = DataConfig::new(config.value_memory);
         Application {
-            service: Arc::new(service),
+            service: Self::new(config.state_max, bounds),
             backend: StoreBackend::new(
                 with_sessions(Settings::default()),
                 HistoryConfig::new(config.history_max),
@@ -69,101 +75,58 @@ impl KvService {
     }
 }
 
-impl Service for KvService {
-    type Backend = StoreBackend;
-    type Files = StoreFiles<WatchedFiles>;
-    type Connection = ConnectionWatches;
-    type StreamChange = WatchChange;
-    type InFlight = InFlight;
-    type Writes = LongWrites;
-    type Turn = Permit;
-
-    fn rules<'a>(&'a self, backend: &'a StoreBackend) -> &'a Arc<Rules> {
-        backend.store().rules()
-    }
-
-    fn revision(backend: &StoreBackend) -> u64 {
-        backend.store().revision()
-    }
-
-    fn leads(backend: &StoreBackend) -> bool {
-        backend.store().leads()
-    }
-
-    fn authorize_admin(backend: &StoreBackend, caller: &Caller) -> Result<(), RequestError> {
-        let store = &backend.machine;
-        store.rules().admit(caller)?;
-        // Otherwise, admission has counted it already.
-        if store.rules().is_closed() {
-            store.authorize(&caller.user, |check| check(Need::Admin))?;
+impl<M: HoldsStore> KvService<M> {
+    /// Creates it with [a limit on the data](StoreConfig::state_max), and limits for watchers.
+    pub fn new(state_max: u64, bounds: Bounds) -> Self {
+        Self {
+            state_max,
+            watch_streams: WatchStreams::new(bounds),
+            long_reads: LongReads::default(),
+            value_reads: ValueReads::default(),
+            long_writes: LongWrites::default(),
+            machine: PhantomData,
         }
-        Ok(())
     }
 
-    fn authorize_confirm(backend: &StoreBackend, user: &[u8]) -> Result<(), RequestError> {
-        let store = &backend.machine;
-        if !store.rules().is_idle() {
-            store.authorize(user, |check| check(Need::KnownUser))?;
-        }
-        Ok(())
-    }
-
-    fn select_writes(
+    /// Answers a read from memory, or passes it to a thread. Only the renewal of a long lease is
+    /// returned, because the state must first record the full time.
+    pub(crate) fn read(
         &self,
-        waiting: &mut LongWrites,
-        batch: &mut Vec<Write<Self>>,
-        replica: &ReplicaOf<Self>,
-    ) {
-        // This adds long writes of earlier rounds, so it must run before the data limit is checked.
-        waiting.take_turns(batch, &replica.backend().machine);
-        limit_data(batch, replica, self.state_max);
-    }
-
-    fn has_ready_write(waiting: &mut LongWrites) -> bool {
-        waiting.is_ready()
-    }
-
-    fn end_writes(waiting: &mut LongWrites) -> Vec<Write<Self>> {
-        waiting.end()
-    }
-
-    fn is_refusal(output: &Encoded) -> bool {
-        CommandReply::is_refusal(output)
-    }
-
-    /// Only the renewal of a long lease has to wait, because the state must first record the full
-    /// time.
-    fn answer_read(
-        &self,
-        pending: PendingRead<Self>,
-        context: &mut Context<'_, StoreBackend>,
-        has_time: impl FnOnce() -> bool,
-    ) -> Option<PendingRead<Self>> {
-        let (store, archive) = context.backend.for_reading();
+        pending: PendingRead<KvRules>,
+        backend: &mut StoreBackend<M>,
+        view: View,
+        scheduler: &Scheduler,
+        deadline: Instant,
+    ) -> Option<PendingRead<KvRules>> {
+        let (store, archive) = backend.for_reading();
 
         // A follower may have learned only while the read waited that the token was revoked.
         if let Err(error) = store.rules().admit(&pending.caller) {
-            let header = header(&context.view, store);
+            let header = header(&view, store);
             pending.responder.send(header, Err(error));
             return None;
         }
 
-        if pending.request.is_long(store, has_time) {
+        if pending
+            .request
+            .is_long(store, || scheduler.now() < deadline)
+        {
             self.long_reads.add(pending);
             return None;
         }
 
-        let (body, evicted) = reads::read_from_memory(&pending, context.view.term, store, archive);
-        let header = header(&context.view, store);
+        let (body, evicted) = reads::read_from_memory(&pending, view.term, store, archive);
+        let header = header(&view, store);
         match body {
             Err(RequestError::Busy) => return Some(pending),
             Ok(KvReply::Query(reply)) if !evicted.is_empty() => {
-                self.value_reads.add(ValueRead {
+                let read = ValueRead {
                     pending,
                     header,
                     reply,
                     evicted,
-                });
+                };
+                self.value_reads.add(read, scheduler);
             }
             // The missing values may decide which branch is executed, so the thread starts again.
             Ok(KvReply::Transaction(_)) if !evicted.is_empty() => self.long_reads.add(pending),
@@ -171,84 +134,154 @@ impl Service for KvService {
         }
         None
     }
+}
 
-    fn content_bytes(reply: &KvReply) -> usize {
-        reads::content_bytes(reply)
+impl<M> Service for KvService<M>
+where
+    M: HoldsStore<Output = EntryReply> + Borrow<Sessions<Store>>,
+{
+    type Backend = StoreBackend<M>;
+    type Files = StoreFiles<WatchedFiles, M>;
+    type Rules = KvRules;
+    /// Empty until the first request about a watch.
+    type Streams = OnceLock<ConnectionWatches>;
+
+    fn revision(backend: &Self::Backend) -> u64 {
+        backend.store().revision()
     }
 
-    fn connect(&self, outlet: Outlet<Self>) -> ConnectionWatches {
-        self.watch_streams.connect(outlet)
+    fn authorize(
+        backend: &Self::Backend,
+        caller: &Caller,
+        right: Right,
+    ) -> Result<(), RequestError> {
+        let store = backend.store();
+        store.rules().admit(caller)?;
+
+        let need = match right {
+            Right::User if store.rules().is_idle() => return Ok(()),
+            Right::User => Need::KnownUser,
+            // Open access only counts what it would refuse, and admission has done that.
+            Right::Admin if !store.rules().is_closed() => return Ok(()),
+            Right::Admin => Need::Admin,
+        };
+        Ok(store.authorize(&caller.user, |check| check(need))?)
     }
 
-    fn request_stream(
-        connection: &ConnectionWatches,
-        caller: Caller,
-        request: WatchRequest,
-        responder: Responder<Self>,
-    ) -> WatchChange {
-        connection.request(caller, request, responder)
+    fn select_writes(&mut self, batch: &mut Vec<Write<Kv>>, context: &Context<'_, Self>) {
+        let store: &Sessions<Store> = context.replica.backend().machine.borrow();
+        // This adds long writes of earlier rounds, so it must run before the data limit is checked.
+        self.long_writes.take_turns(batch, store);
+        if store.limits_data(self.state_max) {
+            limit_data(batch, store, &context.replica.view(), self.state_max);
+        }
     }
 
-    fn change_stream(&self, change: WatchChange, header: Header, replica: &ReplicaOf<Self>) {
-        change.carry_out(header, replica);
+    fn answer_read(
+        &mut self,
+        pending: PendingRead<KvRules>,
+        context: &mut Context<'_, Self>,
+    ) -> Option<PendingRead<KvRules>> {
+        let view = context.replica.view();
+        let backend = context.replica.backend_mut();
+        self.read(pending, backend, view, context.scheduler, context.deadline)
     }
 
-    fn observe(&self, context: &Context<'_, StoreBackend>, readability: Readability) -> bool {
-        let store = context.backend.store();
-        let archive = context.backend.archive();
-        let header = header(&context.view, store);
-        self.long_reads.begin(store, archive, context.view);
+    fn change_stream(&mut self, stream: StreamRequest<Self>, context: &Context<'_, Self>) {
+        // The connection has closed meanwhile. Do not leave a watch behind.
+        let Some(watches) = stream.streams.upgrade() else {
+            return;
+        };
+        let responder = stream.responder;
+        let connect = || {
+            self.watch_streams
+                .connect(responder.outlet(), context.scheduler)
+        };
+        let watches = watches.get_or_init(connect);
+
+        let header = context.header();
+        let watch = match stream.request {
+            WatchRequest::Begin(watch) => watch,
+            WatchRequest::End { request } => return watches.end(request, responder, header),
+            WatchRequest::Progress { request, revision } => {
+                return watches.request_progress(request, revision);
+            }
+        };
+
+        // A watch "from now" would begin in the past. Before the cluster is formed, the state may
+        // be that of a backup, and the client still that of the old cluster.
+        if let Some(why) = context.replica.reason_not_to_show() {
+            return responder.send(header, Err(not_done(why)));
+        }
+        if context.replica.is_shutting_down() {
+            return responder.send(header, Ok(ENDED));
+        }
+
+        let store = context.replica.backend().store();
+        watches.begin(responder, &stream.caller, watch, store, header);
+    }
+
+    fn poll(&mut self, context: &Context<'_, Self>) -> Polled<KvRules> {
+        let Context {
+            replica, scheduler, ..
+        } = context;
+        let view = replica.view();
+        let store = replica.backend().store();
+        let archive = replica.backend().archive();
+        let rules = store.rules();
+        self.long_reads.begin(store, archive, view, scheduler);
 
         // This node may not know yet who was removed. Clients continue their watches elsewhere.
-        let may_miss_rights = store.rules().is_closed() && !context.view.hears_leader;
-        if may_miss_rights || readability == Readability::Removed {
+        let may_miss_rights = rules.is_closed() && !view.hears_leader;
+        let is_leaving =
+            replica.is_shutting_down() || replica.readability() == Readability::Removed;
+        let header = header(&view, store);
+        if may_miss_rights || is_leaving {
             self.watch_streams.end_all(header);
         }
-        self.watch_streams.notify(store, archive, header)
-    }
+        let has_more_changes = self.watch_streams.notify(store, archive, header, scheduler);
 
-    async fn has_work(&self) {
-        tokio::select! {
-            () = self.watch_streams.has_capacity() => {}
-            () = self.long_reads.ready() => {}
+        Polled {
+            rules: KvRules(rules.clone()),
+            access: Access {
+                version: rules.version(),
+                is_closed: rules.is_closed(),
+            },
+            leads: store.leads(),
+            has_work: has_more_changes || self.long_writes.is_ready(),
         }
     }
 
-    fn stop(&self, context: &Context<'_, StoreBackend>) {
-        self.watch_streams
-            .stop(header(&context.view, context.backend.store()));
+    fn stop(&mut self, context: &Context<'_, Self>) {
+        let header = context.header();
+        self.long_reads.stop(header);
+        for (_, waiter) in self.long_writes.end() {
+            waiter.done(header, Err(WriteFailure::NotApplied(NotDone::Stopping)));
+        }
     }
 
-    fn end(&self, context: &mut Context<'_, StoreBackend>) {
-        self.long_reads
-            .stop(header(&context.view, context.backend.store()));
-    }
-
-    fn add_status(&self, node: &mut NodeStatus, backend: &StoreBackend) {
-        let store = &backend.machine;
-        status::add_store(node, store, self.state_max, self.watch_streams.count());
-    }
-
-    fn hide_secrets(
+    fn add_status(
+        &self,
         node: &mut NodeStatus,
-        backend: &StoreBackend,
-        user: &[u8],
-        has_caught_up: bool,
+        backend: &Self::Backend,
+        viewer: Option<Viewer<'_>>,
     ) {
-        let store = &backend.machine;
-        status::hide_secrets(node, store.rules(), user, has_caught_up);
+        let store = backend.store();
+        status::add_store(node, store, self.state_max, self.watch_streams.count());
+        if let Some(viewer) = viewer {
+            status::hide_secrets(node, store.rules(), viewer.user, viewer.has_caught_up);
+        }
     }
 
-    fn state_size(&self, backend: &StoreBackend) -> StateSize {
-        let store = &backend.machine;
-        StateSize {
+    fn metrics(&self, backend: &Self::Backend) -> ServiceMetrics {
+        let store = backend.store();
+        let size = StateSize {
             bytes: store.used_bytes(self.state_max),
             bytes_max: self.state_max,
             share_percent: store.share_percent_max(self.state_max),
-        }
-    }
+        };
 
-    fn gauges(&self, replica: &ReplicaOf<Self>, size: StateSize) -> Vec<Gauge> {
-        StoreMetrics::of(replica, size, self.watch_streams.count()).gauges()
+        let gauges = StoreMetrics::of(backend, size, self.watch_streams.count()).gauges();
+        ServiceMetrics { size, gauges }
     }
 }

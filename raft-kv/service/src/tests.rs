@@ -1,20 +1,22 @@
 //! What the requests of the store count for the quota of their connection, and their responses.
 
-use std::time::Duration;
+use std::sync::Weak;
 
 use bytes::Bytes;
 use raft_kv_api::access::{Caller, Token};
 use raft_kv_api::{
-    CommandReply, Freshness, Header, KeyRange, KeyValue, KvReply, KvRequest, PutReply, Query,
+    CommandReply, Freshness, Header, KeyRange, KeyValue, Kv, KvReply, KvRequest, PutReply, Query,
     QueryReply, Refusal, Reply, RequestError, Response, TransactionReply, Watch,
 };
 use raft_kv_store::{Settings, Store};
 use raft_node_machine::EntryReply;
+use raft_node_protocol::Protocol;
 use raft_node_runtime::testing::TestConnection;
-use raft_node_runtime::{Admit, Admitted, PreparedResponse, Service, for_applied};
+use raft_node_runtime::{Admit, Admitted, PreparedResponse, Scheduler, StreamRequest, for_applied};
 
 use crate::watch_streams::WatchStreams;
-use crate::{KvService, WatchRequest};
+use crate::watchers::Bounds;
+use crate::{KvRules, KvService, WatchRequest};
 
 /// Otherwise, few reads could wait for one confirmation.
 #[test]
@@ -25,7 +27,7 @@ fn a_range_read_reserves_nothing_for_its_reply() {
         min_applied: 0,
     };
 
-    let admitted = KvService::admit(read).unwrap_or_else(|error| panic!("{error:?}"));
+    let admitted = KvRules::admit(read).unwrap_or_else(|error| panic!("{error:?}"));
 
     assert!(matches!(admitted, Admitted::Read { .. }));
     assert_eq!(admitted.extra_bytes(), 0);
@@ -34,7 +36,7 @@ fn a_range_read_reserves_nothing_for_its_reply() {
 /// Otherwise, small commands that return large values could fill the memory of the node.
 #[test]
 fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
-    let mut client = TestConnection::<KvService>::of_user("eve".into());
+    let mut client = TestConnection::<Kv>::of_user("eve".into());
     let header = Header::default();
     let value = Bytes::from(vec![0; 1 << 20]);
     for _ in 0..100 {
@@ -79,15 +81,17 @@ fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
 #[test]
 fn a_request_for_progress_counts_until_the_loop_has_processed_it() {
     let client = TestConnection::new();
-    let streams = WatchStreams::new(Duration::from_secs(5));
-    let watcher = streams.connect(client.outlet.clone());
     let progress = WatchRequest::Progress {
         request: 1,
         revision: 0,
     };
 
-    let change =
-        KvService::request_stream(&watcher, Caller::default(), progress, client.responder(2));
+    let change = StreamRequest::<KvService> {
+        request: progress,
+        caller: Caller::default(),
+        responder: client.responder(2),
+        streams: Weak::new(),
+    };
     assert!(!client.is_free());
     drop(change);
     assert!(client.is_free());
@@ -97,10 +101,9 @@ fn a_request_for_progress_counts_until_the_loop_has_processed_it() {
 #[test]
 fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
     let mut client = TestConnection::new();
-    let streams = WatchStreams::new(Duration::from_secs(5));
+    let mut streams = WatchStreams::new(Bounds::default());
     let header = Header::default();
-    let watcher = streams.connect(client.outlet.clone());
-    let handle = watcher.handle();
+    let watcher = streams.connect(client.outlet.clone(), &Scheduler::default());
     let store = Store::new(Settings::default());
     let begin = |responder, caller: &Caller| {
         let watch = Watch {
@@ -108,7 +111,7 @@ fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
             from: 0,
             want_previous: false,
         };
-        handle.begin(responder, caller, watch, &store, header);
+        watcher.begin(responder, caller, watch, &store, header);
     };
 
     let revoked = Caller {
@@ -127,7 +130,7 @@ fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
     begin(client.responder(7), &Caller::default());
     assert!(client.is_free() && client.responses.try_recv().is_err());
     assert_eq!(streams.count(), 1);
-    handle.end(client.responder(7), header);
+    watcher.end(7, client.responder(8), header);
     assert!(!client.is_free());
     assert_eq!(client.responses.try_recv().unwrap().request_id, 7);
     assert!(client.is_free());
@@ -180,8 +183,8 @@ fn encoded_and_decoded_replies_give_the_same_response() {
             let shared = |chunk: &Bytes| chunk.as_ptr() == value.as_ptr();
             assert!(encoded.chunks().any(shared), "{reply:?}");
         }
-        assert_eq!(KvService::is_refusal(&encoded), refusal, "{reply:?}");
-        let applied = for_applied::<KvService>(header, EntryReply::Machine(encoded));
+        assert_eq!(Kv::is_refusal(&encoded), refusal, "{reply:?}");
+        let applied = for_applied::<Kv>(header, EntryReply::Machine(encoded));
         let body = Ok(Reply::Command(reply));
         let plain = PreparedResponse::Response(Response { header, body });
         assert_eq!(applied.encode().concat(), plain.encode().concat());

@@ -5,12 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_kv_api::{Header, KvReply, QueryReply, Reply, RequestError};
 use raft_kv_store::Item;
-use raft_node_runtime::PendingRead;
-use tokio::task::spawn_blocking;
+use raft_node_runtime::{PendingRead, Scheduler};
 
-use crate::KvService;
+use crate::KvRules;
 use crate::fair_queue::FairQueue;
-use crate::reads::found_bytes;
 
 /// The most threads. A disk answers several reads at once in hardly more time than one.
 const THREADS_MAX: usize = 8;
@@ -18,7 +16,7 @@ const THREADS_MAX: usize = 8;
 /// A reply that lacks values.
 #[derive(Debug)]
 pub(super) struct ValueRead {
-    pub(super) pending: PendingRead<KvService>,
+    pub(super) pending: PendingRead<KvRules>,
     pub(super) header: Header,
     pub(super) reply: QueryReply,
     /// The items of the missing values, in the order of the reply.
@@ -40,8 +38,8 @@ impl ValueReads {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add(&self, mut read: ValueRead) {
-        if !read.pending.responder.reserve(found_bytes(&read.reply)) {
+    pub(super) fn add(&self, mut read: ValueRead, scheduler: &Scheduler) {
+        if !read.pending.responder.reserve(read.reply.content_bytes()) {
             let busy = Err(RequestError::Busy);
             return read.pending.responder.send(read.header, busy);
         }
@@ -52,7 +50,8 @@ impl ValueReads {
         if waiting.threads < THREADS_MAX {
             waiting.threads += 1;
             let reads = self.clone();
-            spawn_blocking(move || std::iter::from_fn(|| reads.next()).for_each(ValueRead::answer));
+            scheduler
+                .spawn(move || std::iter::from_fn(|| reads.next()).for_each(ValueRead::answer));
         }
     }
 
@@ -99,7 +98,7 @@ mod tests {
     use bytes::Bytes;
     use raft_core::Index;
     use raft_kv_api::access::Caller;
-    use raft_kv_api::{KeyRange, Operation, Put, Query};
+    use raft_kv_api::{KeyRange, Kv, Operation, Put, Query};
     use raft_kv_store::large_value::{ValueAddress, ValueFile, without_evicted};
     use raft_kv_store::{Settings, Store};
     use raft_node_runtime::testing::TestConnection;
@@ -130,7 +129,7 @@ mod tests {
         (item, disk)
     }
 
-    fn read(user: &'static str, client: &TestConnection<KvService>, item: &Item) -> ValueRead {
+    fn read(user: &'static str, client: &TestConnection<Kv>, item: &Item) -> ValueRead {
         let (kv, evicted) = without_evicted(|fetch| item.to_key_value(fetch));
         ValueRead {
             pending: PendingRead {
@@ -153,16 +152,17 @@ mod tests {
     #[tokio::test]
     async fn another_user_gets_the_next_free_thread() {
         let reads = ValueReads::default();
+        let scheduler = Scheduler::default();
         let eve = TestConnection::new();
         let (slow, disk) = evicted_item();
         for _ in 0..100 {
-            reads.add(read("eve", &eve, &slow));
+            reads.add(read("eve", &eve, &slow), &scheduler);
         }
         assert_eq!(reads.waiting().threads, THREADS_MAX);
 
         let mut web = TestConnection::new();
         let (fast, _) = evicted_item();
-        reads.add(read("web", &web, &fast));
+        reads.add(read("web", &web, &fast), &scheduler);
         disk.send(()).unwrap();
 
         let sent = tokio::time::timeout(Duration::from_mins(1), web.responses.recv()).await;

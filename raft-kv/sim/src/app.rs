@@ -26,7 +26,19 @@ use crate::trace::TraceEvent;
 pub(crate) type Output<A> = <<A as App>::Backend as Backend>::Output;
 
 /// The state of a node, as the code that serves clients sees it.
-pub(crate) type Context<'a, A> = raft_node_runtime::Context<'a, <A as App>::Backend>;
+pub(crate) struct Context<'a, A: App> {
+    pub(crate) backend: &'a mut A::Backend,
+    pub(crate) view: raft_node_replica::View,
+}
+
+impl<'a, A: App> Context<'a, A> {
+    pub(crate) fn of(replica: &'a mut AppReplica<A>) -> Self {
+        Self {
+            view: replica.view(),
+            backend: replica.backend_mut(),
+        }
+    }
+}
 
 /// The replica of an application's state machine.
 pub(crate) type AppReplica<A> = Replica<<A as App>::Backend, <A as App>::Write, <A as App>::Read>;

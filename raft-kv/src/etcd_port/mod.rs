@@ -92,7 +92,7 @@ impl Etcd {
             raw::in_process(node, clients.transport(), endpoints, options).ok()
         };
         let clients = port.clients.clone();
-        let password_salt = move |user: &str| clients.rules()?.password_salt(user);
+        let password_salt = move |user: &str| clients.rules()?.0.password_salt(user);
 
         Self {
             node: config.id,

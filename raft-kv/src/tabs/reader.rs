@@ -37,7 +37,7 @@ pub(super) fn connector(port: &HttpPort<KvService>) -> Box<Connect> {
     let clients = port.clients.clone();
     Box::new(move |visitor, deadline| {
         let not_running = || Error::Unavailable("it is starting or stopping".into());
-        let rules = clients.rules().ok_or_else(not_running)?;
+        let rules = clients.rules().ok_or_else(not_running)?.0;
         // Without a user, the reads would be those of the node itself, which may read everything.
         if visitor.user.is_empty() && rules.is_closed() {
             return Err(Error::Denied("it needs a certificate or a token".into()));

@@ -8,6 +8,7 @@ mod transfer;
 mod value_repair;
 mod values;
 
+use std::borrow::Borrow;
 use std::task::Poll;
 use std::{io, iter, mem};
 
@@ -16,7 +17,7 @@ use raft_core::{Entry, Index, Payload, Term};
 use raft_kv_api::Revision;
 use raft_kv_store::Store;
 use raft_node_disk::is_full;
-use raft_node_machine::{Sessions, StateSnapshot};
+use raft_node_machine::{EntryReply, Sessions, StateSnapshot};
 use raft_node_protocol::FileKind;
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire::operation_in;
@@ -485,16 +486,19 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     }
 }
 
-impl WithSessions for StoreBackend {
+impl<M> WithSessions for StoreBackend<M>
+where
+    M: HoldsStore<Output = EntryReply> + Borrow<Sessions<Store>>,
+{
     fn session_count(&self) -> usize {
-        self.machine.session_count()
+        self.machine.borrow().session_count()
     }
 
     fn hashes(&self) -> Vec<(Index, u64)> {
-        self.machine.hashes()
+        self.machine.borrow().hashes()
     }
 
     fn backup(&self) -> StateSnapshot {
-        self.machine.backup()
+        self.machine.borrow().backup()
     }
 }

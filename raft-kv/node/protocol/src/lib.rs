@@ -38,7 +38,7 @@ pub use command::{Command, SessionId, SessionReply, validate_numbers};
 pub use error::{LeaderHint, RequestError, at_most, unreadable_request};
 pub use file_check::{DamagedFile, FileCheck, FileKind};
 pub use problem::{Advisor, Problem, ProblemKind};
-pub use protocol::{AppError, Custom, LogOperation, Never, Opaque, Part, Protocol};
+pub use protocol::{AppError, Custom, Kind, LogOperation, Never, Opaque, Part, Protocol};
 pub use reply::{BackupChunk, Header, Reply, Response};
 pub use request::{BACKUP_WINDOW, Freshness, Request};
 pub use state_kind::StateKind;

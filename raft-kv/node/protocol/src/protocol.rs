@@ -6,7 +6,8 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{Chunks, DecodeError};
+use crate::Request;
+use crate::wire::{Chunks, DecodeError, Encoded};
 
 /// A part of a request or a reply.
 pub trait Part: Clone + Eq + Debug + Send + Sync + Unpin + 'static {}
@@ -19,6 +20,11 @@ pub trait Protocol: Part + Copy + Default {
     const ID: u8;
     /// What a node of this protocol says to a command or a request of another one.
     const OTHER_PROTOCOL: &'static str;
+    /// The names of its own kinds of requests in the metrics, see [`Kind::Service`].
+    const KINDS: &'static [&'static str];
+    /// Limit on the output of a command that a node sends, in bytes. None if the state machine
+    /// keeps its outputs small enough for a frame.
+    const OUTPUT_BYTES_MAX: Option<usize>;
 
     /// What a command does.
     type Operation: LogOperation;
@@ -39,6 +45,39 @@ pub trait Protocol: Part + Copy + Default {
     /// # Errors
     /// What is wrong with the bytes.
     fn decode_output(bytes: Bytes) -> Result<Self::Output, DecodeError>;
+
+    /// How the metrics count a request.
+    fn kind(request: &Request<Self>) -> Kind;
+
+    /// Whether an output says that the command was refused. For the metrics.
+    fn is_refusal(output: &Encoded) -> bool;
+
+    /// About how much memory the content of a reply takes, in bytes.
+    fn content_bytes(reply: &Self::Reply) -> usize;
+}
+
+/// The kind of a request, for the metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// It reads the state.
+    Read,
+    /// It is a command.
+    Write,
+    /// The kind at this position in [`Protocol::KINDS`].
+    Service(usize),
+    /// It is about the node or the cluster.
+    Admin,
+}
+
+impl Kind {
+    /// The kind of a request, if the protocol has no kinds of its own.
+    pub fn of<P: Protocol>(request: &Request<P>) -> Self {
+        match request {
+            Request::Write(_) => Self::Write,
+            Request::Confirm { .. } | Request::App(_) => Self::Read,
+            Request::Status | Request::Admin(_) | Request::Backup { .. } => Self::Admin,
+        }
+    }
 }
 
 /// The operation of a command. The log holds its encoding, and the state machine applies that.
@@ -92,6 +131,8 @@ pub struct Opaque;
 impl Protocol for Opaque {
     const ID: u8 = 0;
     const OTHER_PROTOCOL: &'static str = "this cluster runs the state machine of another program, not the key-value store; use that program to read and write";
+    const KINDS: &'static [&'static str] = &[];
+    const OUTPUT_BYTES_MAX: Option<usize> = Some(2 << 20);
 
     type Operation = Custom;
     type Output = Bytes;
@@ -105,6 +146,19 @@ impl Protocol for Opaque {
 
     fn decode_output(bytes: Bytes) -> Result<Bytes, DecodeError> {
         Ok(bytes)
+    }
+
+    fn kind(request: &Request<Self>) -> Kind {
+        Kind::of(request)
+    }
+
+    /// Only the program can read its outputs.
+    fn is_refusal(_: &Encoded) -> bool {
+        false
+    }
+
+    fn content_bytes(reply: &Never) -> usize {
+        match *reply {}
     }
 }
 

@@ -9,28 +9,23 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use raft_node_disk::{BackendFiles, MemoryFiles};
-use raft_node_machine::{AnyMachine, EntryReply, SessionSettings, Sessions, Validator};
+use raft_node_machine::{AnyMachine, SessionSettings, Sessions, Validator};
 use raft_node_protocol::access::{ADMIN, Caller};
-use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{
-    Command, Custom, Header, Never, Opaque, Request, RequestError, SessionReply, validate_numbers,
+    Command, Custom, Never, NodeStatus, Opaque, Request, RequestError, validate_numbers,
 };
 use raft_node_replica::{MemoryBackend, WithSessions};
 
-use crate::clients::admission::{Admission, Admitted};
-use crate::clients::requests::{Context, PendingRead};
-use crate::clients::responder::{Outlet, Responder};
-use crate::clients::response::{PreparedResponse, for_applied};
+use crate::clients::admission::{Admitted, Observed};
+use crate::clients::requests::{PendingRead, StreamRequest, Write};
 use crate::launch::Application;
-use crate::service::{Access, Admit, BackendOf, ReplicaOf, Service};
-
-/// Limit on the output of a command, in bytes.
-const OUTPUT_BYTES_MAX: usize = 2 << 20;
+use crate::service::{
+    Access, Admit, Authentication, Context, Polled, Right, Service, ServiceMetrics, Viewer,
+};
 
 /// Runs a boxed state machine or database, so that a node is compiled only once for all of them.
 pub struct AnyService<T = MemoryFiles<Sessions<AnyMachine>>> {
-    /// Connections check commands with it, because only the node loop has the state machine.
-    validator: Arc<Validator>,
+    pub(crate) rules: AnyRules,
     files: PhantomData<fn(&T)>,
 }
 
@@ -56,11 +51,11 @@ where
     /// Like [`application`](AnyService::application), with any backend.
     pub fn with_backend(backend: T::Backend, validator: Validator) -> Application<Self> {
         let service = Self {
-            validator: Arc::new(validator),
+            rules: AnyRules(Arc::new(validator)),
             files: PhantomData,
         };
         Application {
-            service: Arc::new(service),
+            service,
             backend,
             open_files: 0,
             http: None,
@@ -69,55 +64,61 @@ where
     }
 }
 
-fn has_no_user(caller: &Caller) -> bool {
-    caller.is_node || caller.user.is_empty()
+/// Rules that never change. Connections check commands with the validator, because only the node
+/// loop has the state machine.
+#[derive(Clone, Debug)]
+pub struct AnyRules(Arc<Validator>);
+
+impl PartialEq for AnyRules {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
 }
 
-impl<T: 'static> Admit for AnyService<T> {
+impl Admit for AnyRules {
     type Protocol = Opaque;
-    type Rules = Validator;
     type Read = Infallible;
     type Stream = Infallible;
 
-    fn access(_: &Validator) -> Option<Access> {
-        None
-    }
+    const HAS_USERS: bool = false;
 
-    fn knows(rules: &Validator, caller: &Caller) -> bool {
-        has_no_user(caller) || (Self::may_know(rules, caller) && caller.user == ADMIN)
-    }
-
-    fn may_know(_: &Validator, caller: &Caller) -> bool {
+    fn authenticate(&self, caller: &Caller) -> Authentication {
         // Nobody has issued any tokens.
-        caller.token.is_none()
-    }
-
-    fn authorize(admission: &Admission<'_, Self>, _: &Request<Opaque>) -> Result<(), RequestError> {
-        let Admission { caller, rules, .. } = admission;
-        if Self::knows(rules, caller) {
-            Ok(())
-        } else if Self::may_know(rules, caller) {
-            let user = String::from_utf8_lossy(&caller.user);
-            Err(RequestError::UnknownUser(user.into_owned()))
+        if caller.token.is_some() {
+            Authentication::Rejected
+        } else if caller.is_node || caller.user.is_empty() || caller.user == ADMIN {
+            Authentication::Known
         } else {
-            Err(RequestError::Unauthenticated)
+            Authentication::Unknown
         }
     }
 
-    fn validate(validator: &Validator, command: &Command<Custom>) -> Result<(), RequestError> {
+    fn authorize(
+        &self,
+        caller: &Caller,
+        _: &Observed,
+        _: &Request<Opaque>,
+    ) -> Result<(), RequestError> {
+        match self.authenticate(caller) {
+            Authentication::Known => Ok(()),
+            Authentication::Unknown => {
+                let user = String::from_utf8_lossy(&caller.user);
+                Err(RequestError::UnknownUser(user.into_owned()))
+            }
+            Authentication::Rejected => Err(RequestError::Unauthenticated),
+        }
+    }
+
+    fn validate(&self, command: &Command<Custom>) -> Result<(), RequestError> {
         validate_numbers(command)?;
         match &command.operation {
-            Some(custom) => validator(&custom.command).map_err(RequestError::Invalid),
+            Some(custom) => (self.0)(&custom.command).map_err(RequestError::Invalid),
             None => Ok(()),
         }
     }
 
     fn admit(request: Never) -> Result<Admitted<Self>, RequestError> {
         match request {}
-    }
-
-    fn read_bytes(read: &Infallible) -> usize {
-        match *read {}
     }
 }
 
@@ -127,57 +128,46 @@ where
 {
     type Backend = T::Backend;
     type Files = T;
-    type Connection = ();
-    type StreamChange = Infallible;
-    type InFlight = Infallible;
-    type Writes = ();
-    type Turn = Infallible;
+    type Rules = AnyRules;
+    type Streams = ();
 
-    fn rules<'a>(&'a self, _: &'a BackendOf<Self>) -> &'a Arc<Validator> {
-        &self.validator
-    }
-
-    fn revision(_: &BackendOf<Self>) -> u64 {
+    fn revision(_: &T::Backend) -> u64 {
         0
     }
 
-    fn leads(_: &BackendOf<Self>) -> bool {
-        false
-    }
-
-    fn authorize_admin(_: &BackendOf<Self>, _: &Caller) -> Result<(), RequestError> {
+    fn authorize(_: &T::Backend, _: &Caller, _: Right) -> Result<(), RequestError> {
         // The rights never change, so those that admission has checked are in force.
         Ok(())
     }
 
-    fn respond(header: Header, output: Encoded) -> PreparedResponse<Opaque> {
-        // A larger output fits into no frame, and no retry would change that.
-        if output.byte_count() > OUTPUT_BYTES_MAX {
-            return for_applied::<Self>(header, EntryReply::Session(SessionReply::Forgotten));
-        }
-        PreparedResponse::Applied(header, output)
-    }
+    fn select_writes(&mut self, _: &mut Vec<Write<Opaque>>, _: &Context<'_, Self>) {}
 
     fn answer_read(
-        &self,
-        read: PendingRead<Self>,
-        _: &mut Context<'_, Self::Backend>,
-        _: impl FnOnce() -> bool,
-    ) -> Option<PendingRead<Self>> {
+        &mut self,
+        read: PendingRead<AnyRules>,
+        _: &mut Context<'_, Self>,
+    ) -> Option<PendingRead<AnyRules>> {
         match read.request {}
     }
 
-    fn content_bytes(reply: &Never) -> usize {
-        match *reply {}
+    fn change_stream(&mut self, stream: StreamRequest<Self>, _: &Context<'_, Self>) {
+        match stream.request {}
     }
 
-    fn connect(&self, _: Outlet<Self>) {}
-
-    fn request_stream((): &(), _: Caller, request: Infallible, _: Responder<Self>) -> Infallible {
-        request
+    fn poll(&mut self, _: &Context<'_, Self>) -> Polled<AnyRules> {
+        Polled {
+            rules: self.rules.clone(),
+            access: Access::default(),
+            leads: false,
+            has_work: false,
+        }
     }
 
-    fn change_stream(&self, change: Infallible, _: Header, _: &ReplicaOf<Self>) {
-        match change {}
+    fn stop(&mut self, _: &Context<'_, Self>) {}
+
+    fn add_status(&self, _: &mut NodeStatus, _: &T::Backend, _: Option<Viewer<'_>>) {}
+
+    fn metrics(&self, _: &T::Backend) -> ServiceMetrics {
+        ServiceMetrics::default()
     }
 }

@@ -30,7 +30,7 @@ use crate::control::{NodeControl, NodeError, Shared};
 use crate::launch::{Application, Running, StartError, launch};
 use crate::monitoring::{LogTail, MonitorRequest};
 use crate::node_loop::inbox::LocalEvent;
-use crate::service::{Admit, BackendOf, Service};
+use crate::service::{Admit, BackendOf, ProtocolOf, Service};
 
 /// How long a request may take by default, all attempts together. An election takes one to two
 /// seconds.
@@ -39,11 +39,11 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Why a request to a node has failed.
-type HandleError<S> = NodeError<<<S as Admit>::Protocol as Protocol>::Error>;
+type HandleError<S> = NodeError<<ProtocolOf<S> as Protocol>::Error>;
 
 /// A running node. Clones refer to the same node. It stops when the last one is dropped.
 pub struct Handle<S: Service> {
-    control: NodeControl<S::Protocol>,
+    control: NodeControl<ProtocolOf<S>>,
     requests: RequestQueue<S>,
     readability: watch::Receiver<Readability>,
 }
@@ -296,7 +296,7 @@ impl Handle<AnyService> {
     }
 }
 
-impl<S: Service<Protocol = Opaque>> Handle<S> {
+impl<S: Service<Rules: Admit<Protocol = Opaque>>> Handle<S> {
     /// Replicates a command that the state machine knows since this version, and returns its
     /// output. Waits until the version is in force.
     pub async fn propose_for(&self, version: u16, command: Bytes) -> Result<Bytes, NodeError> {
@@ -358,7 +358,7 @@ impl<S: Service> Clone for Handle<S> {
 }
 
 impl<S: Service> Deref for Handle<S> {
-    type Target = NodeControl<S::Protocol>;
+    type Target = NodeControl<ProtocolOf<S>>;
 
     fn deref(&self) -> &Self::Target {
         &self.control

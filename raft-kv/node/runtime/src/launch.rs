@@ -48,7 +48,7 @@ const REMOVED_FILE: &str = "removed";
 
 /// What a node runs.
 pub struct Application<S: Service> {
-    pub service: Arc<S>,
+    pub service: S,
     /// It must not have applied anything, because the node applies the whole log to it.
     pub backend: S::Backend,
     /// The most files that the backend keeps open. Connections leave them to it.
@@ -103,7 +103,7 @@ pub(crate) async fn launch<S: Service>(
     let security = Arc::new(NodeSecurity::load(&config, versions)?);
     let network = network_with(&config, open_files);
     let connections_max = network.client.connections_max;
-    let (clients, closer) = Clients::new(&config, service, &backend, connections_max);
+    let (clients, closer) = Clients::new(&config, &backend, connections_max);
 
     // Check the address before anything is created on the disk.
     let source = Source::of(&config).await?;
@@ -115,7 +115,14 @@ pub(crate) async fn launch<S: Service>(
         security,
         http: http.filter(|_| config.transport.is_none()),
     };
-    run(&config, loaded, endpoint, Arc::new(clients), closer)
+    run(
+        &config,
+        service,
+        loaded,
+        endpoint,
+        Arc::new(clients),
+        closer,
+    )
 }
 
 /// Opens the data directory, and starts the replica on it.
@@ -247,6 +254,7 @@ impl<S: Service> Listening<S> {
 /// Opens the port, and starts the threads and the node loop.
 fn run<S: Service>(
     config: &NodeConfig,
+    service: S,
     loaded: Loaded<S>,
     endpoint: Endpoint<S>,
     clients: Arc<Clients<S>>,
@@ -287,6 +295,7 @@ fn run<S: Service>(
         peers: peers(config, replica.identity(), dialer),
         removed: recall_removal(config, &mut replica),
         replica,
+        service,
         arrivals,
         clients,
         reader: directory.reader,

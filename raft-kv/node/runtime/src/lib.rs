@@ -25,20 +25,23 @@ pub mod monitoring;
 mod node_loop;
 mod peers;
 mod port;
+mod scheduler;
 mod service;
 mod system;
 mod threads;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
-pub use any_service::AnyService;
+pub use any_service::{AnyRules, AnyService};
 pub use clients::admission::{Admission, Admitted, Observed, decode};
 pub use clients::backup::BackupRequest;
 pub use clients::in_process::LocalClients;
-pub use clients::metrics::{Kind, RequestStart};
+pub use clients::metrics::RequestStart;
 pub use clients::quota::Permit;
-pub use clients::requests::{ClientRead, ClientWrite, Context, PendingRead, ReadCallback, Write};
-pub use clients::responder::{Held, Outgoing, Outlet, Responder};
+pub use clients::requests::{
+    ClientRead, ClientWrite, PendingRead, ReadCallback, StreamRequest, WorkPermit, Write,
+};
+pub use clients::responder::{Held, InFlight, OnSent, Outgoing, Outlet, Responder};
 pub use clients::response::{
     PreparedResponse, for_applied, for_command, header, header_at, not_done,
 };
@@ -57,7 +60,12 @@ pub use port::http::{HttpPort, ServeHttp};
 pub use port::network::network;
 pub use port::security::NodeSecurity;
 pub use raft_net_tcp::{BindError, Remote, Tunnel};
-pub use service::{Access, Admit, BackendOf, ErrorOf, ReplicaOf, Service};
+pub use raft_node_protocol::Kind;
+pub use scheduler::{BackgroundJob, ManualDriver, Scheduler};
+pub use service::{
+    Access, Admit, AdmitError, Authentication, BackendOf, Context, ErrorOf, Polled, ProtocolOf,
+    ReplicaOf, Right, Service, ServiceMetrics, Viewer,
+};
 pub use threads::disk_use::{Cached, DiskUse};
 pub use threads::runtime::RuntimeThread;
 

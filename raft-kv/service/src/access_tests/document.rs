@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raft_kv_api::access::{NAMES_MAX, Token};
 use raft_node_runtime::testing::TestConnection;
-use raft_node_runtime::{Context, PendingRead, PreparedResponse, Service};
+use raft_node_runtime::{PendingRead, PreparedResponse, Scheduler};
 
 use super::*;
 use crate::reads::StoreRead;
@@ -179,12 +179,16 @@ async fn a_token_that_is_revoked_while_a_read_waits_reads_nothing() {
         responder: client.responder(1),
     };
 
-    let application = KvService::application(&StoreConfig::default(), None);
-    let mut context = Context {
-        view: node.view(),
-        backend: &mut node.backend,
-    };
-    let waiting = (application.service).answer_read(pending, &mut context, || true);
+    let service = KvService::application(&StoreConfig::default(), None).service;
+    let scheduler = Scheduler::default();
+    let view = node.view();
+    let waiting = service.read(
+        pending,
+        &mut node.backend,
+        view,
+        &scheduler,
+        scheduler.now(),
+    );
     assert!(waiting.is_none());
 
     let answer = client.responses.recv().await.unwrap();

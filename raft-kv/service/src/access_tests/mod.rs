@@ -23,11 +23,11 @@ use raft_kv_files::StoreBackend;
 use raft_kv_store::{Settings, Store, decode_reply, with_sessions};
 use raft_node_machine::StateMachine;
 use raft_node_replica::View;
-use raft_node_runtime::{Admission, Admitted, Observed, Service, decode};
+use raft_node_runtime::{Admission, Admitted, Observed, Right, Service, decode};
 
 use crate::reads::read_store;
 use crate::watchers::Watchers;
-use crate::{KvService, StoreConfig, WatchRequest};
+use crate::{KvRules, KvService, StoreConfig, WatchRequest};
 
 /// A node with its clients.
 struct Node {
@@ -180,11 +180,11 @@ impl Node {
         caller: Option<&Caller>,
         request: &Request,
         leads: bool,
-    ) -> Result<Admitted<KvService>, RequestError> {
+    ) -> Result<Admitted<KvRules>, RequestError> {
         let body: Bytes = wire::encode_request(request).concat().into();
-        let admission = Admission::<KvService> {
+        let admission = Admission {
             caller: caller.ok_or(RequestError::Unauthenticated)?,
-            rules: self.backend.machine.rules(),
+            rules: &KvRules(self.backend.machine.rules().clone()),
             observed: observed(leads),
         };
         admission.admit(wire::command_in(&body), decode(&body)?)
@@ -217,10 +217,10 @@ impl Node {
                 .map(Some)
             }
             Admitted::Confirm { .. } => {
-                KvService::authorize_confirm(&self.backend, &caller.unwrap().user)?;
+                KvService::authorize(&self.backend, caller.unwrap(), Right::User)?;
                 Ok(Some(Reply::Confirmed))
             }
-            Admitted::Stream(WatchRequest::Begin(watch)) => {
+            Admitted::OpenStream(WatchRequest::Begin(watch)) => {
                 let store: &Store = &self.backend.machine;
                 let begun = self.watchers.begin((1, 1), caller.unwrap(), watch, store);
                 begun.map(|()| None)

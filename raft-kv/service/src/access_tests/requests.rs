@@ -231,9 +231,9 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
         want_previous: false,
     }));
     let refuses = |node: &Node, observed, user: &str, request: &Request| {
-        let admission = Admission::<KvService> {
+        let admission = Admission {
             caller: &caller(user),
-            rules: node.backend.machine.rules(),
+            rules: &KvRules(node.backend.machine.rules().clone()),
             observed,
         };
         let admitted = admission.authorize(request);

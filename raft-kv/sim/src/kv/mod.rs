@@ -29,7 +29,7 @@ use raft_kv_client::raw::machine::{Ask, End};
 use raft_kv_files::StoreBackend;
 use raft_kv_files::history::Archive;
 use raft_kv_service::reads::{StoreRead, read_store};
-use raft_kv_service::{KvService, status};
+use raft_kv_service::status;
 use raft_kv_store::{Settings, Store};
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
@@ -318,7 +318,7 @@ impl App for Kv {
         result: Result<(LogId, EntryReply), WriteFailure>,
         sim: &mut Sim<'_, Self>,
     ) {
-        let response = for_command::<KvService>(header(context), result);
+        let response = for_command::<raft_kv_api::Kv>(header(context), result);
         Self::send(sim, waiter, response.encode());
     }
 

@@ -12,7 +12,7 @@ use raft_kv_api::{
     Header, KvReply, MemberAddresses, Reply, RequestError, Response, Watch, WatchReply,
 };
 use raft_kv_service::watchers::{Bounds, Notification, WatchId, Watchers};
-use raft_kv_service::{KvService, WatchRequest, status};
+use raft_kv_service::{KvRules, WatchRequest, status};
 use raft_kv_store::Store;
 use raft_net_tcp::Frame;
 use raft_node_replica::ReadRequest;
@@ -152,9 +152,9 @@ impl Kv {
 
         let host = host(context);
         let caller = self.caller(link);
-        let admission = Admission::<KvService> {
+        let admission = Admission {
             caller: &caller,
-            rules: context.backend.store().rules(),
+            rules: &KvRules(context.backend.store().rules().clone()),
             observed: Observed {
                 header: header(context),
                 cluster_version: context.backend.store().cluster_version(),
@@ -173,6 +173,7 @@ impl Kv {
                 request,
                 freshness,
                 min_applied,
+                ..
             }) => ClientRequest::Read(ReadRequest {
                 freshness,
                 min_applied,
@@ -183,14 +184,20 @@ impl Kv {
             Ok(Admitted::Confirm { .. } | Admitted::Admin(_) | Admitted::Backup(_)) => {
                 ClientRequest::HangUp
             }
-            Ok(Admitted::Stream(WatchRequest::Begin(watch))) => {
+            Ok(
+                Admitted::OpenStream(WatchRequest::Begin(watch))
+                | Admitted::Stream(WatchRequest::Begin(watch)),
+            ) => {
                 let store = context.backend.store();
                 match self.watching.begin(host, waiter, &caller, watch, store) {
                     Ok(()) => ClientRequest::Watch,
                     Err(error) => answer_at_once(waiter, &refused(context, error)),
                 }
             }
-            Ok(Admitted::Stream(WatchRequest::End { request })) => {
+            Ok(
+                Admitted::OpenStream(WatchRequest::End { request })
+                | Admitted::Stream(WatchRequest::End { request }),
+            ) => {
                 let watch = Waiter {
                     link,
                     request_id: request,
@@ -198,7 +205,10 @@ impl Kv {
                 self.watching.end(host, watch);
                 answer_at_once(watch, &Self::ended(context))
             }
-            Ok(Admitted::Stream(WatchRequest::Progress { request, revision })) => {
+            Ok(
+                Admitted::OpenStream(WatchRequest::Progress { request, revision })
+                | Admitted::Stream(WatchRequest::Progress { request, revision }),
+            ) => {
                 self.watching.nodes[host].request_progress((link, request), revision);
                 ClientRequest::Watch
             }

@@ -24,7 +24,7 @@ use super::response::not_done;
 use crate::config::check_address;
 use crate::monitoring::status::member_statuses;
 use crate::peers::FoundNode;
-use crate::service::{BackendOf, ErrorOf, Service};
+use crate::service::{BackendOf, ErrorOf, ProtocolOf, Right, Service};
 
 /// How long a change waits for an earlier one. After that, the client has to try again.
 const EARLIER_CHANGE_MAX: Duration = Duration::from_millis(500);
@@ -54,7 +54,7 @@ pub(super) async fn run<S: Service>(
     // The command has waited for its turn, and a new leader may know old rights.
     let user = caller.clone();
     read(inbox, Freshness::Linearizable, move |backend| {
-        S::authorize_admin(backend, &user)
+        S::authorize(backend, &user, Right::Admin)
     })
     .await??;
 
@@ -316,7 +316,7 @@ async fn hash_state<S: Service>(
     caller: &Caller,
 ) -> Result<AdminReply, ErrorOf<S>> {
     let (answer, applied) = oneshot::channel();
-    let command = wire::encode_command::<<S::Protocol as Protocol>::Operation>(&Command {
+    let command = wire::encode_command::<<ProtocolOf<S> as Protocol>::Operation>(&Command {
         principal: caller.user.clone(),
         ..Command::hash_state()
     });

@@ -11,7 +11,7 @@ use raft_node_replica::Freshness;
 
 use super::backup::BackupRequest;
 use crate::config::COMMAND_BYTES_MAX;
-use crate::service::{Admit, ErrorOf};
+use crate::service::{Admit, AdmitError};
 
 /// What a read counts while it waits until this node has applied an entry. This limits how many
 /// reads wait, in total and for each user.
@@ -27,12 +27,17 @@ pub enum Admitted<A: Admit> {
         request: A::Read,
         freshness: Freshness,
         min_applied: Index,
+        /// About how much memory the decoded request takes, in bytes. 0 for a small one.
+        bytes: usize,
     },
     /// A read that returns nothing.
     Confirm {
         freshness: Freshness,
         min_applied: Index,
     },
+    /// The metrics count it at once, because a stream has no final response.
+    OpenStream(A::Stream),
+    /// A request about an open stream.
     Stream(A::Stream),
     Status,
     Admin(Admin),
@@ -40,12 +45,13 @@ pub enum Admitted<A: Admit> {
 }
 
 impl<A: Admit> Admitted<A> {
-    /// A read that waits until this node has applied the entry `min_applied`.
+    /// A small read that waits until this node has applied the entry `min_applied`.
     pub fn read(request: A::Read, freshness: Freshness, min_applied: u64) -> Self {
         Self::Read {
             request,
             freshness,
             min_applied: Index(min_applied),
+            bytes: 0,
         }
     }
 
@@ -54,13 +60,15 @@ impl<A: Admit> Admitted<A> {
     pub fn extra_bytes(&self) -> usize {
         match self {
             Self::Read {
-                request,
-                min_applied,
-                ..
-            } => A::read_bytes(request).max(waiting_bytes(*min_applied)),
+                bytes, min_applied, ..
+            } => waiting_bytes(*min_applied).max(*bytes),
             Self::Confirm { min_applied, .. } => waiting_bytes(*min_applied),
             Self::Status => STATUS_BYTES,
-            Self::Write(_) | Self::Stream(_) | Self::Admin(_) | Self::Backup(_) => 0,
+            Self::Write(_)
+            | Self::OpenStream(_)
+            | Self::Stream(_)
+            | Self::Admin(_)
+            | Self::Backup(_) => 0,
         }
     }
 }
@@ -91,7 +99,7 @@ pub struct Admission<'a, A: Admit> {
     /// Who sends it.
     pub caller: &'a Caller,
     /// The rules that this node knows.
-    pub rules: &'a A::Rules,
+    pub rules: &'a A,
     /// The node after the last round of its loop.
     pub observed: Observed,
 }
@@ -119,14 +127,14 @@ impl<A: Admit> Admission<'_, A> {
         &self,
         encoded: Bytes,
         request: Request<A::Protocol>,
-    ) -> Result<Admitted<A>, ErrorOf<A>> {
+    ) -> Result<Admitted<A>, AdmitError<A>> {
         // First, so that a user without the right learns nothing from other errors.
         self.authorize(&request)?;
 
         match request {
             Request::Write(command) => {
                 self.check_encoded(&encoded)?;
-                A::validate(self.rules, &command)?;
+                self.rules.validate(&command)?;
                 Ok(Admitted::Write(encoded))
             }
             Request::App(request) => A::admit(request),
@@ -143,7 +151,7 @@ impl<A: Admit> Admission<'_, A> {
     }
 
     /// Checks whether the user may send a request.
-    pub fn authorize(&self, request: &Request<A::Protocol>) -> Result<(), ErrorOf<A>> {
+    pub fn authorize(&self, request: &Request<A::Protocol>) -> Result<(), AdmitError<A>> {
         // The replicas check the rights of the user that the command names.
         if let Request::Write(command) = request
             && command.principal != self.caller.principal()
@@ -153,11 +161,11 @@ impl<A: Admit> Admission<'_, A> {
             ));
         }
 
-        A::authorize(self, request)
+        self.rules.authorize(self.caller, &self.observed, request)
     }
 
     /// Checks the version and the size of a command.
-    fn check_encoded(&self, command: &Bytes) -> Result<(), ErrorOf<A>> {
+    fn check_encoded(&self, command: &Bytes) -> Result<(), AdmitError<A>> {
         let header = wire::command_header(command).map_err(unreadable_request)?;
         let needed = header.cluster_version;
         let in_force = self.observed.cluster_version;

@@ -11,7 +11,7 @@ use super::Clients;
 use super::admission::Admission;
 use super::responder::{Held, Outgoing, Outlet};
 use super::response::PreparedResponse;
-use crate::service::Service;
+use crate::service::{ProtocolOf, Service};
 
 /// The open connections, and what they were told.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(super) struct Announcements<S: Service> {
 
 #[derive(Debug)]
 struct Subscriber<S: Service> {
-    outlet: Outlet<S>,
+    outlet: Outlet<ProtocolOf<S>>,
     /// None if the client has not proven who it is.
     caller: Option<Caller>,
 }
@@ -59,7 +59,7 @@ impl<S: Service> Clients<S> {
         };
 
         let observed = *self.observed();
-        let admission = Admission::<S> {
+        let admission = Admission {
             caller,
             rules: &rules,
             observed,
@@ -97,7 +97,7 @@ pub(super) struct Subscription<S: Service> {
 impl<S: Service> Subscription<S> {
     pub(super) fn new(
         clients: &Arc<Clients<S>>,
-        outlet: Outlet<S>,
+        outlet: Outlet<ProtocolOf<S>>,
         caller: Option<Caller>,
     ) -> Self {
         let subscriber = Subscriber { outlet, caller };

@@ -6,6 +6,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,12 +23,13 @@ use super::backup::BackupRequest;
 use super::metrics::RequestStart;
 use super::quota::ConnectionQuota;
 use super::requests::{
-    ClientRead, ClientWrite, LoopRequest, PendingRead, RequestQueue, StatusRequest, Write,
+    ClientRead, ClientWrite, LoopRequest, PendingRead, RequestQueue, StatusRequest, StreamRequest,
+    Write,
 };
 use super::responder::{Outlet, Responder};
 use super::{Clients, admin};
 use crate::port::handshake::MAY_LACK_USERS;
-use crate::service::{Admit, ErrorOf, Service};
+use crate::service::{Admit, Authentication, ErrorOf, ProtocolOf, Service};
 
 /// How often the end of a token is checked, while its client sends nothing.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -38,9 +40,9 @@ const REASON_MAX: Duration = Duration::from_secs(2);
 
 /// The requests of one batch of frames that go to the node loop.
 struct Batch<S: Service> {
-    writes: Vec<Write<S>>,
+    writes: Vec<Write<ProtocolOf<S>>>,
     reads: Vec<ReadRequest<ClientRead<S>>>,
-    statuses: Vec<Responder<S>>,
+    statuses: Vec<Responder<ProtocolOf<S>>>,
 }
 
 impl<S: Service> Default for Batch<S> {
@@ -83,10 +85,7 @@ pub(super) enum End {
 
 /// Waits until a client may do nothing: its user was removed or is not known, or its token was
 /// revoked or has ended.
-async fn locked_out<A: Admit>(
-    caller: Option<Caller>,
-    mut rules: watch::Receiver<Option<Arc<A::Rules>>>,
-) {
+async fn locked_out<A: Admit>(caller: Option<Caller>, mut rules: watch::Receiver<Option<A>>) {
     let Some(caller) = caller else {
         // The first request gets the answer that says why, and nothing else.
         return sleep(REASON_MAX).await;
@@ -97,7 +96,9 @@ async fn locked_out<A: Admit>(
     loop {
         let is_known = {
             let rules = rules.borrow_and_update();
-            rules.as_ref().is_some_and(|rules| A::knows(rules, &caller))
+            rules
+                .as_ref()
+                .is_some_and(|rules| rules.authenticate(&caller) == Authentication::Known)
         };
 
         match (is_known, caller.token) {
@@ -122,9 +123,9 @@ pub(super) struct Connection<S: Service> {
     clients: Arc<Clients<S>>,
     quota: ConnectionQuota,
     inbox: RequestQueue<S>,
-    streams: S::Connection,
+    streams: Arc<S::Streams>,
     _announcements: Subscription<S>,
-    outgoing: Outlet<S>,
+    outgoing: Outlet<ProtocolOf<S>>,
 }
 
 /// The node has stopped, or no more responses can be sent.
@@ -137,7 +138,7 @@ impl<S: Service> Connection<S> {
         clients: Arc<Clients<S>>,
         inbox: RequestQueue<S>,
         caller: Option<Caller>,
-        outgoing: Outlet<S>,
+        outgoing: Outlet<ProtocolOf<S>>,
         requests_max: usize,
     ) -> Option<Self> {
         let mut closing = clients.closing.clone();
@@ -156,7 +157,7 @@ impl<S: Service> Connection<S> {
 
         Some(Self {
             quota,
-            streams: clients.service.connect(outgoing.clone()),
+            streams: Arc::default(),
             _announcements: Subscription::new(&clients, outgoing.clone(), caller.clone()),
             caller,
             clients,
@@ -166,10 +167,10 @@ impl<S: Service> Connection<S> {
     }
 
     /// Processes requests until the connection ends.
-    pub(super) async fn run(&self, source: &mut impl Source<S::Protocol>) -> End {
+    pub(super) async fn run(&self, source: &mut impl Source<ProtocolOf<S>>) -> End {
         let mut closing = self.clients.closing.clone();
         let rules = self.clients.rules.subscribe();
-        let locked_out = locked_out::<S>(self.caller.clone(), rules);
+        let locked_out = locked_out(self.caller.clone(), rules);
         let mut locked_out = pin!(locked_out);
 
         loop {
@@ -198,7 +199,7 @@ impl<S: Service> Connection<S> {
     /// Passes requests to the node loop, or answers them at once.
     async fn process(
         &self,
-        requests: impl Iterator<Item = Arrived<S::Protocol>>,
+        requests: impl Iterator<Item = Arrived<ProtocolOf<S>>>,
     ) -> Result<(), Closed> {
         let mut batch = Batch {
             writes: Vec::with_capacity(requests.size_hint().0),
@@ -216,7 +217,7 @@ impl<S: Service> Connection<S> {
         } in requests
         {
             let rules = self.rules();
-            let kind = request.as_ref().ok().map(S::kind);
+            let kind = request.as_ref().ok().map(Protocol::kind);
             let admission = self.admission(&rules);
             let mut admitted = admission.and_then(|admission| admission.admit(command, request?));
             let bytes = bytes + admitted.as_ref().map_or(0, Admitted::extra_bytes);
@@ -228,7 +229,7 @@ impl<S: Service> Connection<S> {
                     // responses make room.
                     self.forward(std::mem::take(&mut batch)).await?;
                     let permit = self.quota.take(bytes).await;
-                    if !Arc::ptr_eq(&rules, &self.rules()) {
+                    if rules != self.rules() {
                         let why = "the rights of users have changed meanwhile";
                         admitted = Err(RequestError::NotNow(why.into()));
                     }
@@ -261,8 +262,8 @@ impl<S: Service> Connection<S> {
     /// Adds a request to the batch for the node loop, or begins to answer it.
     async fn pass_on(
         &self,
-        admitted: Result<Admitted<S>, ErrorOf<S>>,
-        responder: Responder<S>,
+        admitted: Result<Admitted<S::Rules>, ErrorOf<S>>,
+        mut responder: Responder<ProtocolOf<S>>,
         batch: &mut Batch<S>,
     ) -> Result<(), Closed> {
         match admitted {
@@ -273,6 +274,7 @@ impl<S: Service> Connection<S> {
                 request,
                 freshness,
                 min_applied,
+                ..
             }) => batch.reads.push(ReadRequest {
                 freshness,
                 min_applied,
@@ -285,7 +287,7 @@ impl<S: Service> Connection<S> {
                 freshness,
                 min_applied,
                 waiter: ClientRead::Confirm {
-                    user: self.user(),
+                    caller: self.caller(),
                     responder,
                 },
             }),
@@ -294,6 +296,12 @@ impl<S: Service> Connection<S> {
             // requests.
             Ok(Admitted::Admin(admin)) => self.administer(admin, responder),
             Ok(Admitted::Backup(request)) => self.back_up(request, responder),
+            Ok(Admitted::OpenStream(request)) => {
+                if let Some(start) = responder.start.take() {
+                    self.clients.traffic.opened_stream(start.kind);
+                }
+                self.pass_stream(request, responder).await?;
+            }
             Ok(Admitted::Stream(request)) => self.pass_stream(request, responder).await?,
             Err(error) => {
                 let header = self.clients.observed().header;
@@ -304,12 +312,12 @@ impl<S: Service> Connection<S> {
     }
 
     /// The newest rules that this node knows.
-    fn rules(&self) -> Arc<S::Rules> {
+    fn rules(&self) -> S::Rules {
         let rules = self.clients.rules();
         rules.expect("a connection opens after the first round")
     }
 
-    fn admission<'a>(&'a self, rules: &'a S::Rules) -> Result<Admission<'a, S>, ErrorOf<S>> {
+    fn admission<'a>(&'a self, rules: &'a S::Rules) -> Result<Admission<'a, S::Rules>, ErrorOf<S>> {
         let caller = self.caller.as_ref();
         Ok(Admission {
             caller: caller.ok_or(RequestError::Unauthenticated)?,
@@ -318,7 +326,11 @@ impl<S: Service> Connection<S> {
         })
     }
 
-    fn reader(&self, request: S::Read, responder: Responder<S>) -> ClientRead<S> {
+    fn reader(
+        &self,
+        request: <S::Rules as Admit>::Read,
+        responder: Responder<ProtocolOf<S>>,
+    ) -> ClientRead<S> {
         ClientRead::Client(PendingRead {
             request,
             caller: self.caller(),
@@ -340,23 +352,20 @@ impl<S: Service> Connection<S> {
     /// Passes a request about a stream to the node loop, which has the state.
     async fn pass_stream(
         &self,
-        request: S::Stream,
-        mut responder: Responder<S>,
+        request: <S::Rules as Admit>::Stream,
+        responder: Responder<ProtocolOf<S>>,
     ) -> Result<(), Closed> {
-        // A stream has no final answer, so it is counted now.
-        if S::opens_stream(&request)
-            && let Some(start) = responder.start.take()
-        {
-            self.clients.traffic.opened_stream(start.kind);
-        }
-
-        let change = S::request_stream(&self.streams, self.caller(), request, responder);
-        let request = LoopRequest::Stream(change);
+        let request = LoopRequest::Stream(StreamRequest {
+            request,
+            caller: self.caller(),
+            responder,
+            streams: Arc::downgrade(&self.streams),
+        });
         self.inbox.send(request).await.map_err(|_| Closed)
     }
 
     /// Runs a command of an operator in a separate task, because it may take long.
-    fn administer(&self, admin: Admin, responder: Responder<S>) {
+    fn administer(&self, admin: Admin, responder: Responder<ProtocolOf<S>>) {
         let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
@@ -374,14 +383,13 @@ impl<S: Service> Connection<S> {
 
     /// Answers with a chunk of a backup in a separate task, because the chunk may not be encoded
     /// yet.
-    fn back_up(&self, request: BackupRequest, responder: Responder<S>) {
+    fn back_up(&self, request: BackupRequest, responder: Responder<ProtocolOf<S>>) {
         let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
 
         tokio::spawn(async move {
-            let access = clients.rules().and_then(|rules| S::access(&rules));
-            let is_closed = access.is_some_and(|access| access.is_closed);
+            let is_closed = clients.is_closed.load(Ordering::Relaxed);
             let traffic = clients.traffic.clone();
             let chunk = clients
                 .backups

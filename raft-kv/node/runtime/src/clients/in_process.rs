@@ -23,7 +23,7 @@ use super::responder::{Held, Outgoing};
 use crate::config::{NodeConfig, reachable};
 use crate::monitoring::status::ClusterView;
 use crate::port::security::NodeSecurity;
-use crate::service::Service;
+use crate::service::{ProtocolOf, Service};
 
 /// The most requests that are processed together.
 const REQUESTS_MAX: usize = 256;
@@ -87,7 +87,7 @@ impl<S: Service> LocalClients<S> {
     }
 
     /// The rules that this node knows. None before its first round, and after its end.
-    pub fn rules(&self) -> Option<Arc<S::Rules>> {
+    pub fn rules(&self) -> Option<S::Rules> {
         self.clients.upgrade()?.rules()
     }
 
@@ -97,7 +97,7 @@ impl<S: Service> LocalClients<S> {
         &self,
         endpoints: Vec<String>,
         options: Options,
-    ) -> Result<Client<S::Protocol>, ConnectError> {
+    ) -> Result<Client<ProtocolOf<S>>, ConnectError> {
         let node = self.local_node(&options);
         Client::in_process(node, self.transport(), endpoints, options)
     }
@@ -108,7 +108,7 @@ impl<S: Service> LocalClients<S> {
     }
 
     /// This node, for a client with these options.
-    pub fn local_node(&self, options: &Options) -> Arc<dyn LocalNode<S::Protocol>> {
+    pub fn local_node(&self, options: &Options) -> Arc<dyn LocalNode<ProtocolOf<S>>> {
         let user = options.machine.user.clone();
         let caller = match (user.is_empty(), self.security.uses_tls()) {
             (false, _) => Caller {
@@ -145,7 +145,7 @@ struct ForCaller<S: Service> {
 }
 
 #[async_trait]
-impl<S: Service> LocalNode<S::Protocol> for ForCaller<S> {
+impl<S: Service> LocalNode<ProtocolOf<S>> for ForCaller<S> {
     fn cluster_at(&self, address: &str) -> Option<[u8; 16]> {
         let clients = self.local.clients.upgrade();
         let clients = clients.filter(|_| self.local.is_here(address))?;
@@ -154,8 +154,8 @@ impl<S: Service> LocalNode<S::Protocol> for ForCaller<S> {
 
     async fn serve(
         &self,
-        mut requests: mpsc::UnboundedReceiver<(u64, Request<S::Protocol>)>,
-        respond: Box<Respond<S::Protocol>>,
+        mut requests: mpsc::UnboundedReceiver<(u64, Request<ProtocolOf<S>>)>,
+        respond: Box<Respond<ProtocolOf<S>>>,
     ) {
         // The node has stopped. Its own clients must not keep it alive, so they hold it weakly.
         let Some(clients) = self.local.clients.upgrade() else {
@@ -202,17 +202,17 @@ impl<P: Protocol> Source<P> for mpsc::UnboundedReceiver<(u64, Request<P>)> {
 }
 
 /// Passes responses to the client until no further one is possible.
-async fn pass_on<S: Service>(
-    mut responses: mpsc::UnboundedReceiver<Outgoing<S>>,
+async fn pass_on<P: Protocol>(
+    mut responses: mpsc::UnboundedReceiver<Outgoing<P>>,
     traffic: &Traffic,
-    respond: &Respond<S::Protocol>,
+    respond: &Respond<P>,
 ) {
     let mut batch = Vec::new();
     while responses.recv_many(&mut batch, RESPONSES_MAX).await > 0 {
         let now = Instant::now();
-        let ready = |outgoing: Outgoing<S>| {
+        let ready = |outgoing: Outgoing<P>| {
             if let Held::Request(_, Some(start)) = &outgoing.held {
-                traffic.answered::<S>(*start, &outgoing.response, now);
+                traffic.answered(*start, &outgoing.response, now);
             }
             (outgoing.request_id, outgoing.response.decoded())
         };

@@ -6,33 +6,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_net_tcp::HEADER_BYTES;
-use raft_node_protocol::{Protocol, Reply, Request, RequestError, SessionReply};
+use raft_node_protocol::{Kind, Protocol, Reply, RequestError, SessionReply};
 use tokio::time::Instant;
 
 use super::response::PreparedResponse;
 use crate::monitoring::{AtomicHistogram, Histogram};
-use crate::service::Service;
-
-/// The kind of a request, for the label `kind`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Read,
-    Write,
-    /// The kind at this position in [`Admit::KINDS`](crate::Admit::KINDS).
-    Service(usize),
-    Admin,
-}
-
-impl Kind {
-    /// The kind of a request, if the application has no kinds of its own.
-    pub fn of<P: Protocol>(request: &Request<P>) -> Self {
-        match request {
-            Request::Write(_) => Self::Write,
-            Request::Confirm { .. } | Request::App(_) => Self::Read,
-            Request::Status | Request::Admin(_) | Request::Backup { .. } => Self::Admin,
-        }
-    }
-}
 
 /// The kind of a request and the time of its arrival. It is counted when its response is sent.
 #[derive(Clone, Copy, Debug)]
@@ -126,15 +104,15 @@ impl Traffic {
     }
 
     /// Counts an answered request, and the time that it took.
-    pub(super) fn answered<S: Service>(
+    pub(super) fn answered<P: Protocol>(
         &self,
         start: RequestStart,
-        response: &PreparedResponse<S::Protocol>,
+        response: &PreparedResponse<P>,
         now: Instant,
     ) {
         let (_, requests) = self.of(start.kind);
         let result = match response.error() {
-            None if is_refusal::<S>(response) => &requests.refused,
+            None if is_refusal(response) => &requests.refused,
             None => &requests.ok,
             Some(RequestError::Unknown) => &requests.unknown,
             Some(
@@ -197,9 +175,9 @@ impl Traffic {
 }
 
 /// Whether the state machine or its sessions refused a command.
-fn is_refusal<S: Service>(response: &PreparedResponse<S::Protocol>) -> bool {
+fn is_refusal<P: Protocol>(response: &PreparedResponse<P>) -> bool {
     match response {
-        PreparedResponse::Applied(_, output) => S::is_refusal(output),
+        PreparedResponse::Applied(_, output) => P::is_refusal(output),
         PreparedResponse::Response(response) => {
             matches!(
                 response.body,
@@ -212,8 +190,7 @@ fn is_refusal<S: Service>(response: &PreparedResponse<S::Protocol>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::any_service::AnyService;
-    use raft_node_protocol::{Header, Response};
+    use raft_node_protocol::{Header, Opaque, Response};
 
     /// A client sends such a request again, so it was not refused.
     #[test]
@@ -225,7 +202,7 @@ mod tests {
             body: Err(RequestError::NotNow("the rights have changed".into())),
         });
         let kind = Kind::Read;
-        traffic.answered::<AnyService>(RequestStart { kind, at }, &response, at);
+        traffic.answered::<Opaque>(RequestStart { kind, at }, &response, at);
         let results = traffic.metrics().requests[0].results;
         assert!(results.contains(&("unavailable", 1)), "{results:?}");
     }

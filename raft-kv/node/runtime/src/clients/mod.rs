@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use raft_node_budget::Budgets;
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::{Header, NodeStatus, Readability, Reply};
+use raft_node_protocol::{Header, Protocol, Readability};
 use raft_node_replica::ticks::ticks_in;
 use raft_node_replica::{Backend, Freshness};
 use tokio::sync::{mpsc, watch};
@@ -40,14 +40,17 @@ use tokio::time::{sleep, timeout};
 use crate::config::NodeConfig;
 use crate::peers::Dialer;
 use crate::port::security::was_closed;
-use crate::service::{Access, BackendOf, ReplicaOf, Service};
+use crate::scheduler::Scheduler;
+use crate::service::{
+    Access, Admit, Authentication, BackendOf, Polled, ProtocolOf, ReplicaOf, Service,
+};
 use crate::threads::disk_use::DiskUse;
 use admission::Observed;
 use announcements::Announcements;
 use backup::Backups;
 use metrics::Traffic;
 use quota::Quota;
-use requests::{Context, LoopRequest, RequestQueue, StatusRequest};
+use requests::{LoopRequest, RequestQueue};
 use response::header;
 
 /// The pause between the attempts of a node to catch up after its start.
@@ -74,7 +77,7 @@ impl Closer {
 /// The state that all client connections share.
 #[derive(Debug)]
 pub(crate) struct Clients<S: Service> {
-    pub(crate) service: Arc<S>,
+    pub(crate) scheduler: Scheduler,
     pub(crate) budgets: Arc<Budgets>,
     quota: Arc<Quota>,
     disk_use: DiskUse,
@@ -94,10 +97,12 @@ pub(crate) struct Clients<S: Service> {
     may_lack_users: AtomicBool,
     /// Whether access was closed when the node last stopped.
     was_closed: bool,
+    /// Whether it is closed in the newest rules.
+    is_closed: AtomicBool,
     /// Whether the node showed its own state after the last round of its loop.
     readability: watch::Sender<Readability>,
     /// The rules after the last round of the node's loop. None before the first round.
-    rules: watch::Sender<Option<Arc<S::Rules>>>,
+    rules: watch::Sender<Option<S::Rules>>,
     announcements: Mutex<Announcements<S>>,
     pub(crate) traffic: Arc<Traffic>,
     closing: watch::Receiver<bool>,
@@ -111,20 +116,18 @@ impl<S: Service> Clients<S> {
     /// version, and clients may connect before the first round of the node loop.
     pub(crate) fn new(
         config: &NodeConfig,
-        service: Arc<S>,
         backend: &BackendOf<S>,
         connections_max: usize,
     ) -> (Self, Closer) {
         // Without TLS, and if access was open at the last stop, this node cannot miss any rights.
         let was_closed = was_closed(&config.data_dir);
         let has_caught_up = !config.authenticates() && !was_closed;
-        let has_users = S::access(service.rules(backend)).is_some();
 
         let (close, closing) = watch::channel(false);
         let (alive, connections) = mpsc::channel(1);
         let budgets = Arc::new(Budgets::default());
         let clients = Self {
-            service,
+            scheduler: Scheduler::default(),
             quota: Arc::new(Quota::new(&budgets, connections_max)),
             budgets,
             disk_use: DiskUse::new(config.data_dir.clone()),
@@ -141,12 +144,13 @@ impl<S: Service> Clients<S> {
                 has_caught_up,
             }),
             has_caught_up: AtomicBool::new(has_caught_up),
-            may_lack_users: AtomicBool::new(!has_caught_up && has_users),
+            may_lack_users: AtomicBool::new(!has_caught_up && S::Rules::HAS_USERS),
             was_closed,
+            is_closed: AtomicBool::new(false),
             readability: watch::Sender::new(Readability::CatchingUp),
             rules: watch::Sender::new(None),
             announcements: Mutex::default(),
-            traffic: Arc::new(Traffic::new(S::KINDS)),
+            traffic: Arc::new(Traffic::new(ProtocolOf::<S>::KINDS)),
             closing,
             _alive: alive,
         };
@@ -167,7 +171,7 @@ impl<S: Service> Clients<S> {
     /// wait for the next tick.
     async fn wake_loop(&self, inbox: &RequestQueue<S>) {
         loop {
-            self.service.has_work().await;
+            self.scheduler.woken().await;
             // An empty request starts a round.
             if inbox.send(LoopRequest::Wake).await.is_err() {
                 return;
@@ -181,31 +185,23 @@ impl<S: Service> Clients<S> {
     }
 
     /// The newest rules that this node knows. None before the first round of the node loop.
-    fn rules(&self) -> Option<Arc<S::Rules>> {
+    fn rules(&self) -> Option<S::Rules> {
         self.rules.borrow().clone()
     }
 
     /// Passes the rules to the connections. Logs whether access is open or closed.
-    fn observe_rules(&self, now: &Arc<S::Rules>) {
+    fn observe_rules(&self, rules: S::Rules, Access { version, is_closed }: Access) {
         self.rules.send_if_modified(|known| {
-            // The rules are replaced as a whole, so the same pointer means no change.
-            if known
-                .as_ref()
-                .is_some_and(|before| Arc::ptr_eq(now, before))
-            {
+            if known.as_ref() == Some(&rules) {
                 return false;
             }
 
-            let before = known.as_deref().and_then(S::access);
-            let was_closed = before.is_some_and(|access| access.is_closed);
-            if let Some(Access { version, is_closed }) = S::access(now)
-                && is_closed != was_closed
-            {
+            if self.is_closed.swap(is_closed, Ordering::Relaxed) != is_closed {
                 let state = if is_closed { "closed" } else { "open" };
                 tracing::info!(version, "access is {state} now");
             }
 
-            *known = Some(now.clone());
+            *known = Some(rules);
             true
         });
     }
@@ -213,56 +209,38 @@ impl<S: Service> Clients<S> {
 
 /// What the node calls.
 impl<S: Service> Clients<S> {
-    /// Called by the node loop after each round, with the node's current state. Returns whether it
-    /// should be called again soon, even if nothing happens.
+    /// Called by the node loop after each round, with the node's current state.
     pub(crate) fn observe(
         &self,
-        context: &Context<'_, S::Backend>,
+        replica: &ReplicaOf<S>,
+        polled: Polled<S::Rules>,
         readability: Readability,
-    ) -> bool {
+    ) {
         self.readability
             .send_if_modified(|known| std::mem::replace(known, readability) != readability);
 
         // If nobody has ever defined a user, there are no rights that a replay could miss.
-        let rules = self.service.rules(context.backend);
-        let has_no_users = !self.was_closed && S::access(rules).is_some_and(|it| it.version == 0);
+        let has_no_users = S::Rules::HAS_USERS && !self.was_closed && polled.access.version == 0;
         let needs_no_leader = has_no_users && readability == Readability::Readable;
+        let view = replica.view();
         *self.observed() = Observed {
-            header: header::<S>(&context.view, context.backend),
-            cluster_version: context.backend.status().version,
-            leads: S::leads(context.backend),
-            hears_leader: context.view.hears_leader,
+            header: header::<S>(&view, replica.backend()),
+            cluster_version: replica.backend().status().version,
+            leads: polled.leads,
+            hears_leader: view.hears_leader,
             has_caught_up: needs_no_leader || self.has_caught_up.load(Ordering::Relaxed),
         };
-        self.observe_rules(rules);
-
-        self.service.observe(context, readability)
-    }
-
-    /// Answers requests for the status. `node` lacks only the size of the data directory.
-    pub(crate) fn report_status(
-        &self,
-        request: StatusRequest<S>,
-        mut node: NodeStatus,
-        replica: &ReplicaOf<S>,
-    ) {
-        node.disk_bytes = request.disk_bytes;
-        let has_caught_up = self.observed().has_caught_up;
-        S::hide_secrets(&mut node, replica.backend(), &request.user, has_caught_up);
-
-        let header = header::<S>(&replica.view(), replica.backend());
-        for responder in request.responders {
-            responder.send(header, Ok(Reply::Status(Box::new(node.clone()))));
-        }
+        self.observe_rules(polled.rules, polled.access);
     }
 
     /// Whether only known users may do anything. Then connections need TLS. None if the node does
     /// not know it yet.
-    pub(crate) fn is_closed(&self, backend: &BackendOf<S>) -> Option<bool> {
-        let Some(Access { is_closed, .. }) = S::access(self.service.rules(backend)) else {
+    pub(crate) fn is_closed(&self) -> Option<bool> {
+        if !S::Rules::HAS_USERS {
             return Some(false);
-        };
+        }
 
+        let is_closed = self.is_closed.load(Ordering::Relaxed);
         // A snapshot may be from before the closing.
         let knows = is_closed || self.has_caught_up.load(Ordering::Relaxed);
         knows.then_some(is_closed)
@@ -281,14 +259,12 @@ impl<S: Service> Clients<S> {
 
     /// Whether a client may send requests now: its user is known, and its token is valid.
     pub(crate) fn admits(&self, caller: &Caller) -> bool {
-        self.rules().is_some_and(|rules| {
-            if self.has_caught_up.load(Ordering::Relaxed) {
-                S::knows(&rules, caller)
-            } else {
-                // This node may not know a new user yet.
-                S::may_know(&rules, caller)
-            }
-        })
+        match self.rules().map(|rules| rules.authenticate(caller)) {
+            Some(Authentication::Known) => true,
+            // This node may not know a new user yet.
+            Some(Authentication::Unknown) => !self.has_caught_up.load(Ordering::Relaxed),
+            Some(Authentication::Rejected) | None => false,
+        }
     }
 
     /// Called once, when the node starts to accept connections. Ends when the node stops.

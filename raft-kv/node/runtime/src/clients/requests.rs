@@ -1,40 +1,27 @@
 //! What connections pass to the node loop, and who waits for the result.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+
 use bytes::Bytes;
 use raft_core::{LogId, NodeId, Status};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::{FileCheck, Header, Reply};
-use raft_node_replica::{Backend, NotDone, ReadRequest, Replica, View, WriteFailure};
+use raft_node_protocol::{FileCheck, Header, Protocol, Reply, RequestError};
+use raft_node_replica::{Freshness, NotDone, ReadRequest, WriteFailure};
 use tokio::sync::{mpsc, oneshot};
 
 use super::membership_change::MemberCommand;
 use super::responder::Responder;
-use super::response::{for_command, header, not_done};
-use crate::service::{BackendOf, ErrorOf, Service};
+use super::response::{for_command, not_done};
+use crate::service::{Admit, BackendOf, Context, ErrorOf, ProtocolOf, Right, Service};
 
 /// The queue of the node loop for requests.
 pub(crate) type RequestQueue<S> = mpsc::Sender<LoopRequest<S>>;
 
-/// The node as an answer sees it. The answer to a read may change what the state machine keeps
-/// besides the replicated state.
-pub struct Context<'a, T: Backend> {
-    pub backend: &'a mut T,
-    pub view: View,
-}
-
-impl<'a, T: Backend> Context<'a, T> {
-    pub fn of<W, R>(replica: &'a mut Replica<T, W, R>) -> Self {
-        Self {
-            view: replica.view(),
-            backend: replica.backend_mut(),
-        }
-    }
-}
-
 /// A command as the log holds it, and who waits for its result.
-pub type Write<S> = (Bytes, ClientWrite<S>);
+pub type Write<P> = (Bytes, ClientWrite<P>);
 
 /// A copy of the state for a backup. None while a snapshot replaces the state.
 pub(crate) type BackupState = Option<(SnapshotHead, StateSnapshot)>;
@@ -43,10 +30,10 @@ pub(crate) type BackupState = Option<(SnapshotHead, StateSnapshot)>;
 pub(crate) enum LoopRequest<S: Service> {
     /// Apply commands, and read.
     Batch {
-        writes: Vec<Write<S>>,
+        writes: Vec<Write<ProtocolOf<S>>>,
         reads: Vec<ReadRequest<ClientRead<S>>>,
     },
-    Stream(S::StreamChange),
+    Stream(StreamRequest<S>),
     Status(StatusRequest<S>),
     /// Copy the state for a backup, if the rights in it allow that to the caller.
     Backup {
@@ -86,10 +73,10 @@ impl<S: Service> LoopRequest<S> {
 
 /// Requests of one client for the status of the node.
 pub(crate) struct StatusRequest<S: Service> {
-    pub(super) user: Bytes,
+    pub(crate) user: Bytes,
     /// The size of the data directory, in bytes.
-    pub(super) disk_bytes: u64,
-    pub(super) responders: Vec<Responder<S>>,
+    pub(crate) disk_bytes: u64,
+    pub(crate) responders: Vec<Responder<ProtocolOf<S>>>,
 }
 
 /// The outcome of a membership change.
@@ -107,16 +94,37 @@ pub(crate) enum ChangeOutcome {
 
 /// Someone who waits for the result of a command.
 #[derive(Debug)]
-pub enum ClientWrite<S: Service> {
+pub enum ClientWrite<P: Protocol> {
     /// A client.
-    Client(Responder<S>),
+    Client(Responder<P>),
     /// A client that gets this error when another command has ended. So it sees what that command
     /// has changed.
-    Refused(Box<(Responder<S>, ErrorOf<S>)>),
+    Refused(Box<(Responder<P>, RequestError<P::Error>)>),
     /// A write that has its turn.
-    Holding(Box<ClientWrite<S>>, S::Turn),
+    Holding(Box<ClientWrite<P>>, WorkPermit),
     /// A function of this process.
     Process(oneshot::Sender<Result<(LogId, EntryReply), WriteFailure>>),
+}
+
+/// Counts the work of a write until it is dropped, which is when the write has its result.
+#[derive(Debug)]
+pub struct WorkPermit {
+    in_progress: Arc<AtomicUsize>,
+    work: usize,
+}
+
+impl WorkPermit {
+    /// Adds `work` to `in_progress`.
+    pub fn new(in_progress: Arc<AtomicUsize>, work: usize) -> Self {
+        in_progress.fetch_add(work, Ordering::Relaxed);
+        Self { in_progress, work }
+    }
+}
+
+impl Drop for WorkPermit {
+    fn drop(&mut self) {
+        self.in_progress.fetch_sub(self.work, Ordering::Relaxed);
+    }
 }
 
 /// A function that gets the state, or the reason why it cannot be read.
@@ -125,11 +133,11 @@ pub type ReadCallback<S> = Box<dyn FnOnce(Result<&BackendOf<S>, NotDone>) + Send
 /// Someone who waits for a read.
 pub enum ClientRead<S: Service> {
     /// A client that waits for the answer of the service.
-    Client(PendingRead<S>),
+    Client(PendingRead<S::Rules>),
     /// A client that only asks whether a read succeeds.
     Confirm {
-        user: Bytes,
-        responder: Responder<S>,
+        caller: Caller,
+        responder: Responder<ProtocolOf<S>>,
     },
     /// A function of this process.
     Process(ReadCallback<S>),
@@ -137,38 +145,48 @@ pub enum ClientRead<S: Service> {
 
 /// The read of a client, until it is answered.
 #[derive(Debug)]
-pub struct PendingRead<S: Service> {
-    pub request: S::Read,
+pub struct PendingRead<A: Admit> {
+    pub request: A::Read,
     pub caller: Caller,
-    pub responder: Responder<S>,
+    pub responder: Responder<A::Protocol>,
 }
 
-impl<S: Service> ClientWrite<S> {
+/// A request about a stream, on its way to the service.
+pub struct StreamRequest<S: Service> {
+    pub request: <S::Rules as Admit>::Stream,
+    pub caller: Caller,
+    /// Holds the request's share of the quotas until it is processed, even if it gets no response.
+    pub responder: Responder<ProtocolOf<S>>,
+    /// Those of its connection, unless that has ended meanwhile.
+    pub streams: Weak<S::Streams>,
+}
+
+impl<P: Protocol> ClientWrite<P> {
     /// Whether the client's connection has ended, so that nobody gets the result.
     pub fn is_closed(&self) -> bool {
         matches!(self, Self::Client(client) if client.is_closed())
     }
 
     /// Passes the result on.
-    pub(crate) fn done(self, header: Header, result: Result<(LogId, EntryReply), WriteFailure>) {
+    pub fn done(self, header: Header, result: Result<(LogId, EntryReply), WriteFailure>) {
         match self {
-            Self::Client(client) => client.respond(for_command::<S>(header, result)),
+            Self::Client(client) => client.respond(for_command(header, result)),
             Self::Refused(refused) => {
                 let (client, error) = *refused;
                 client.send(header, Err(error));
             }
-            // Dropping the turn lets the next write begin.
-            Self::Holding(write, _turn) => write.done(header, result),
+            // Dropping the permit lets the next write begin.
+            Self::Holding(write, _permit) => write.done(header, result),
             Self::Process(waits) => drop(waits.send(result)),
         }
     }
 
     /// The client that waits, or the function of this process.
-    pub fn into_client(self) -> Result<Responder<S>, Self> {
+    pub fn into_client(self) -> Result<Responder<P>, Self> {
         match self {
             Self::Client(client) => Ok(client),
             Self::Refused(refused) => Ok(refused.0),
-            Self::Holding(write, _turn) => write.into_client(),
+            Self::Holding(write, _permit) => write.into_client(),
             Self::Process(_) => Err(self),
         }
     }
@@ -182,33 +200,35 @@ impl<S: Service> ClientRead<S> {
         }))
     }
 
-    /// Answers from the current state. Returns the read if it has to wait for the next entry. See
-    /// [`Service::answer_read`].
+    /// Answers from the current state. If the read has to wait for the next entry, returns the
+    /// request for that.
     #[must_use]
-    pub(crate) fn answer(
+    pub fn answer(
         self,
-        service: &S,
-        context: &mut Context<'_, S::Backend>,
-        has_time: impl FnOnce() -> bool,
-    ) -> Option<Self> {
+        service: &mut S,
+        context: &mut Context<'_, S>,
+    ) -> Option<ReadRequest<Self>> {
         match self {
             Self::Client(read) => {
-                return service
-                    .answer_read(read, context, has_time)
-                    .map(Self::Client);
+                let waiting = service.answer_read(read, context)?;
+                return Some(ReadRequest {
+                    // Its leadership is confirmed already.
+                    freshness: Freshness::Stale,
+                    min_applied: context.replica.view().applied.plus(1),
+                    waiter: Self::Client(waiting),
+                });
             }
-            Self::Confirm { user, responder } => {
-                let allowed = S::authorize_confirm(context.backend, &user);
-                let header = header::<S>(&context.view, context.backend);
-                responder.send(header, allowed.map(|()| Reply::Confirmed));
+            Self::Confirm { caller, responder } => {
+                let allowed = S::authorize(context.replica.backend(), &caller, Right::User);
+                responder.send(context.header(), allowed.map(|()| Reply::Confirmed));
             }
-            Self::Process(inspect) => inspect(Ok(context.backend)),
+            Self::Process(inspect) => inspect(Ok(context.replica.backend())),
         }
         None
     }
 
     /// Passes an error on.
-    pub(crate) fn fail(self, header: Header, why: NotDone) {
+    pub fn fail(self, header: Header, why: NotDone) {
         match self {
             Self::Client(PendingRead { responder, .. }) | Self::Confirm { responder, .. } => {
                 responder.send(header, Err(not_done(why)));

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_node_machine::EntryReply;
 use raft_node_protocol::wire::Encoded;
-use raft_node_protocol::{Header, LeaderHint, Protocol, Reply, RequestError, Response, wire};
+use raft_node_protocol::{
+    Header, LeaderHint, Protocol, Reply, RequestError, Response, SessionReply, wire,
+};
 use raft_node_replica::{NotDone, View, WriteFailure};
 
 use crate::service::{BackendOf, Service};
@@ -68,12 +70,12 @@ pub fn header_at(view: &View, revision: u64) -> Header {
 }
 
 /// The response to a command.
-pub fn for_command<S: Service>(
+pub fn for_command<P: Protocol>(
     header: Header,
     result: Result<(LogId, EntryReply), WriteFailure>,
-) -> PreparedResponse<S::Protocol> {
+) -> PreparedResponse<P> {
     let body = match result {
-        Ok((_, outcome)) => return for_applied::<S>(header, outcome),
+        Ok((_, outcome)) => return for_applied(header, outcome),
         Err(WriteFailure::Unknown) => Err(RequestError::Unknown),
         Err(WriteFailure::NotApplied(why)) => Err(not_done(why)),
     };
@@ -81,17 +83,20 @@ pub fn for_command<S: Service>(
 }
 
 /// The response to a command that was applied.
-pub fn for_applied<S: Service>(
-    header: Header,
-    outcome: EntryReply,
-) -> PreparedResponse<S::Protocol> {
-    match outcome {
-        EntryReply::Machine(output) => S::respond(header, output),
-        EntryReply::Session(reply) => {
-            let body = Ok(Reply::Session(reply));
-            PreparedResponse::Response(Response { header, body })
+pub fn for_applied<P: Protocol>(header: Header, outcome: EntryReply) -> PreparedResponse<P> {
+    let reply = match outcome {
+        // Such an output fits into no frame, and no retry would change that.
+        EntryReply::Machine(output)
+            if P::OUTPUT_BYTES_MAX.is_some_and(|max| output.byte_count() > max) =>
+        {
+            SessionReply::Forgotten
         }
-    }
+        EntryReply::Machine(output) => return PreparedResponse::Applied(header, output),
+        EntryReply::Session(reply) => reply,
+    };
+
+    let body = Ok(Reply::Session(reply));
+    PreparedResponse::Response(Response { header, body })
 }
 
 /// The error for a request that the replica has not carried out.

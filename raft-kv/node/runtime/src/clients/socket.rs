@@ -167,8 +167,8 @@ fn identify(link: &Link) -> Option<Caller> {
 
 /// Sends responses until the connection ends, no further response is possible, or one cannot be
 /// sent. Then closes the connection. It must not stay open without answering requests.
-async fn send_responses<S: Service>(
-    responses: mpsc::UnboundedReceiver<Outgoing<S>>,
+async fn send_responses<P: Protocol>(
+    responses: mpsc::UnboundedReceiver<Outgoing<P>>,
     sender: Sender,
     traffic: Arc<Traffic>,
 ) {
@@ -202,8 +202,8 @@ fn hold_until_sent<H: Send + 'static>(body: &mut [Bytes], held: H) -> Option<H> 
 }
 
 /// Encodes responses and queues them for sending. Waits while the connection's queue is full.
-async fn try_send_responses<S: Service>(
-    mut responses: mpsc::UnboundedReceiver<Outgoing<S>>,
+async fn try_send_responses<P: Protocol>(
+    mut responses: mpsc::UnboundedReceiver<Outgoing<P>>,
     sender: &Sender,
     traffic: &Traffic,
 ) -> Result<(), SendError> {
@@ -223,7 +223,7 @@ async fn try_send_responses<S: Service>(
         } in batch.drain(..)
         {
             if let Held::Request(_, Some(start)) = &held {
-                traffic.answered::<S>(*start, &response, now);
+                traffic.answered(*start, &response, now);
             }
 
             let mut body = response.encode();
@@ -253,7 +253,7 @@ mod tests {
         let common = Arc::new(Quota::new(&raft_node_budget::Budgets::default(), 1));
         let quota = ConnectionQuota::open(common, Bytes::new(), 1).unwrap();
         let is_free = || quota.is_idle(1);
-        let held = || Held::<crate::AnyService>::Request(quota.try_take(0).unwrap(), None);
+        let held = || Held::Request(quota.try_take(0).unwrap(), None);
         let large = Bytes::from(vec![7; HOLD_FROM_BYTES]);
         let mut body = vec![Bytes::from_static(b"head"), large.clone()];
         assert!(hold_until_sent(&mut body, held()).is_none());

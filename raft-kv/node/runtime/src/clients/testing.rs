@@ -1,24 +1,24 @@
-//! A connection without a client and without a node loop, for the tests of services.
+//! A connection without a client and without a node loop, for tests and the simulator.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_node_budget::Budgets;
+use raft_node_protocol::Protocol;
 use tokio::sync::mpsc;
 
 use super::quota::{ConnectionQuota, Quota, SOCKET_REQUESTS_MAX};
 use super::responder::{Outgoing, Outlet, Responder};
-use crate::service::Service;
 
 /// The quota and the responses of one connection.
 #[derive(Debug)]
-pub struct TestConnection<S: Service> {
-    pub outlet: Outlet<S>,
-    pub responses: mpsc::UnboundedReceiver<Outgoing<S>>,
+pub struct TestConnection<P: Protocol> {
+    pub outlet: Outlet<P>,
+    pub responses: mpsc::UnboundedReceiver<Outgoing<P>>,
     quota: ConnectionQuota,
 }
 
-impl<S: Service> TestConnection<S> {
+impl<P: Protocol> TestConnection<P> {
     /// A connection without TLS.
     pub fn new() -> Self {
         Self::of_user(Bytes::new())
@@ -40,7 +40,7 @@ impl<S: Service> TestConnection<S> {
     ///
     /// # Panics
     /// If the connection has too many requests in progress.
-    pub fn responder(&self, request_id: u64) -> Responder<S> {
+    pub fn responder(&self, request_id: u64) -> Responder<P> {
         let permit = self.quota.try_take(0).expect("the quota is not used up");
         Responder::new(request_id, self.outlet.clone(), permit, None)
     }
@@ -51,7 +51,7 @@ impl<S: Service> TestConnection<S> {
     }
 }
 
-impl<S: Service> Default for TestConnection<S> {
+impl<P: Protocol> Default for TestConnection<P> {
     fn default() -> Self {
         Self::new()
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft_node_machine::{AnyMachine, Machine, State};
 use raft_node_protocol::RequestError;
-use raft_node_protocol::{Command, Request, wire};
+use raft_node_protocol::{Command, Opaque, Request, wire};
 
 use super::admission::{Admission, Admitted};
 use super::response::PreparedResponse;
@@ -14,7 +14,7 @@ use crate::any_service::AnyService;
 /// Otherwise, small commands that return large values could fill the memory of the node.
 #[test]
 fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
-    let mut connection = TestConnection::<AnyService>::of_user("eve".into());
+    let mut connection = TestConnection::<Opaque>::of_user("eve".into());
     let value = Bytes::from(vec![0; 1 << 20]);
     let applied = || PreparedResponse::Applied(Header::default(), value.clone().into());
 
@@ -51,10 +51,10 @@ fn commands_are_accepted_before_the_first_round_of_the_node_loop() {
 
     let application = AnyService::application(AnyMachine::new(Machine::<Nothing>::default()));
     let config = NodeConfig::joining(1, "", "");
-    let (clients, _closer) = Clients::new(&config, application.service, &application.backend, 1);
-    let admission = Admission::<AnyService> {
+    let (clients, _closer) = Clients::<AnyService>::new(&config, &application.backend, 1);
+    let admission = Admission {
         caller: &Caller::default(),
-        rules: clients.service.rules(&application.backend),
+        rules: &application.service.rules,
         observed: *clients.observed(),
     };
 

@@ -15,7 +15,8 @@ use raft_node_replica::{Freshness, NotDone};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-pub use crate::clients::metrics::{Kind, KindMetrics, Traffic, TrafficMetrics};
+pub use crate::Kind;
+pub use crate::clients::metrics::{KindMetrics, Traffic, TrafficMetrics};
 pub use histogram::{AtomicHistogram, Histogram};
 pub use log_tail::LogTail;
 pub use raft_node_budget::BudgetMetrics;

@@ -4,18 +4,14 @@ use raft_core::{Event, PersistJob};
 use raft_log::OsFiles;
 use raft_log::writer::SubmitError;
 use raft_node_disk::restored_state;
-use raft_node_replica::{Action, Exit, Freshness, Notice, PeerMessage, ReadRequest};
-use tokio::time::Instant;
+use raft_node_replica::{Action, Exit, Notice, PeerMessage};
 
-use super::{NodeLoop, Parts, log};
-use crate::clients::requests::{ClientRead, ClientWrite, Context};
+use super::{ActionOf, NodeLoop, log};
+use crate::clients::requests::ClientRead;
 use crate::service::Service;
 
 impl<S: Service> NodeLoop<S> {
-    pub(super) fn carry_out(
-        &mut self,
-        action: Action<S::Backend, ClientWrite<S>, ClientRead<S>>,
-    ) -> Result<(), Exit> {
+    pub(super) fn carry_out(&mut self, action: ActionOf<S>) -> Result<(), Exit> {
         match action {
             Action::Send { to, message } => {
                 if let PeerMessage::Raft(envelope) = &message {
@@ -77,20 +73,9 @@ impl<S: Service> NodeLoop<S> {
     }
 
     fn answer_read(&mut self, waiter: ClientRead<S>) {
-        let Parts {
-            replica, clients, ..
-        } = &mut self.parts;
-        let context = &mut Context::of(replica);
-        let applied = context.view.applied;
-        let has_time = || Instant::now() < self.round.ends;
-
-        if let Some(waiter) = waiter.answer(&clients.service, context, has_time) {
-            replica.read(vec![ReadRequest {
-                // Its leadership is confirmed already.
-                freshness: Freshness::Stale,
-                min_applied: applied.plus(1),
-                waiter,
-            }]);
+        let (service, mut context) = self.service();
+        if let Some(waiting) = waiter.answer(service, &mut context) {
+            self.parts.replica.read(vec![waiting]);
         }
     }
 

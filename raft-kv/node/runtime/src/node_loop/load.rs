@@ -7,7 +7,8 @@ use raft_log::Counters;
 use raft_node_protocol::Activity;
 use raft_node_replica::ticks::tick_times;
 
-use crate::clients::metrics::{Kind, KindMetrics, TrafficMetrics};
+use crate::Kind;
+use crate::clients::metrics::{KindMetrics, TrafficMetrics};
 use crate::monitoring::Histogram;
 
 /// Time between two samples, in ticks: one second.

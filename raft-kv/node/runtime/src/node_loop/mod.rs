@@ -41,14 +41,14 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
 use crate::clients::Clients;
-use crate::clients::requests::{ChangeOutcome, ClientRead, ClientWrite, Context, LoopRequest};
+use crate::clients::requests::{ChangeOutcome, ClientRead, ClientWrite, LoopRequest};
 use crate::clients::response::header;
 use crate::monitoring::status::ClusterView;
 use crate::monitoring::{Liveness, StateSize};
 use crate::peers::Peers;
 use crate::port::Port;
 use crate::port::handshake::HandshakePolicy;
-use crate::service::{ReplicaOf, Service};
+use crate::service::{Context, ProtocolOf, ReplicaOf, Right, Service};
 use crate::threads::DiskThreads;
 use crate::threads::marker_file::MarkerFile;
 use crate::threads::processor_wait::ProcessorMonitor;
@@ -70,9 +70,12 @@ const REQUESTS_MAX: usize = 4096;
 /// How long a round works for clients. Then other events get their turn, whatever clients send.
 const CLIENTS_TIME: Duration = Duration::from_millis(5);
 
+type ActionOf<S> = Action<<S as Service>::Backend, ClientWrite<ProtocolOf<S>>, ClientRead<S>>;
+
 /// What the loop works with.
 pub(crate) struct Parts<S: Service> {
     pub(crate) replica: ReplicaOf<S>,
+    pub(crate) service: S,
     pub(crate) arrivals: InboxReceivers<S>,
     pub(crate) clients: Arc<Clients<S>>,
     pub(crate) peers: Peers,
@@ -113,8 +116,6 @@ pub(crate) struct NodeLoop<S: Service> {
     silent_ticks: u64,
     /// Whether the service has more to do than one round had time for.
     service_is_busy: bool,
-    /// The writes that the service holds back.
-    waiting_writes: S::Writes,
     problems: Problems,
     failures: Failures,
     checks: Checks,
@@ -150,7 +151,6 @@ impl<S: Service> NodeLoop<S> {
             started: Instant::now(),
             silent_ticks: 0,
             service_is_busy: false,
-            waiting_writes: S::Writes::default(),
             failures: Failures::default(),
             watchdog: Watchdog::default(),
             health: Health::default(),
@@ -173,18 +173,12 @@ impl<S: Service> NodeLoop<S> {
         }
 
         // Everyone who still waits gets an answer.
-        self.parts
-            .replica
-            .write(S::end_writes(&mut self.waiting_writes));
         self.parts.replica.stop();
         while let Some(action) = self.parts.replica.next_action() {
             let _ = self.carry_out(action);
         }
-        let parts = &mut self.parts;
-        parts
-            .clients
-            .service
-            .end(&mut Context::of(&mut parts.replica));
+        let (service, context) = self.service();
+        service.stop(&context);
 
         // No new connections. Those that are open still send their last responses.
         self.parts.port.stop_accepting();
@@ -203,9 +197,7 @@ impl<S: Service> NodeLoop<S> {
         let replica = &mut self.parts.replica;
         let wake = self.started + replica.wakes_at(self.started.elapsed());
         let takes_requests = replica.takes_requests();
-        let is_busy = replica.has_work_left()
-            || self.service_is_busy
-            || S::has_ready_write(&mut self.waiting_writes);
+        let is_busy = replica.has_work_left() || self.service_is_busy;
 
         let Round {
             local,
@@ -291,24 +283,16 @@ impl<S: Service> NodeLoop<S> {
                     all_writes.append(&mut writes);
                     all_reads.append(&mut reads);
                 }
-                LoopRequest::Stream(change) => {
-                    let Parts {
-                        clients, replica, ..
-                    } = &self.parts;
-                    let header = clients.observed().header;
-                    clients.service.change_stream(change, header, replica);
+                LoopRequest::Stream(request) => {
+                    let (service, context) = self.service();
+                    service.change_stream(request, &context);
                 }
-                LoopRequest::Status(request) => {
-                    let Parts {
-                        clients, replica, ..
-                    } = &self.parts;
-                    clients.report_status(request, self.status(), replica);
-                }
+                LoopRequest::Status(request) => self.report_status(request),
                 LoopRequest::Backup { caller, answer } => {
                     let replica = &self.parts.replica;
                     // Checked against the state that is copied, because the rights may have changed
                     // since admission.
-                    let allowed = S::authorize_admin(replica.backend(), &caller);
+                    let allowed = S::authorize(replica.backend(), &caller, Right::Admin);
                     let backup = || Some((replica.backup_head()?, replica.backend().backup()));
                     let _ = answer.send(allowed.map(|()| backup()));
                 }
@@ -321,7 +305,7 @@ impl<S: Service> NodeLoop<S> {
                     start,
                     answer,
                 } => {
-                    let allowed = S::authorize_admin(self.parts.replica.backend(), &caller);
+                    let allowed = S::authorize(self.parts.replica.backend(), &caller, Right::Admin);
                     let _ = answer.send(allowed.map(|()| self.check_for_operator(start)));
                 }
                 // It has begun a round, which is all that it is for.
@@ -329,11 +313,10 @@ impl<S: Service> NodeLoop<S> {
             }
         }
 
-        let parts = &mut self.parts;
-        let service = &parts.clients.service;
-        service.select_writes(&mut self.waiting_writes, &mut all_writes, &parts.replica);
-        parts.replica.write(all_writes);
-        parts.replica.read(all_reads);
+        let (service, context) = self.service();
+        service.select_writes(&mut all_writes, &context);
+        self.parts.replica.write(all_writes);
+        self.parts.replica.read(all_reads);
     }
 
     /// Takes the next request, unless the round has no more time. `count` is the number of requests
@@ -407,6 +390,10 @@ impl<S: Service> NodeLoop<S> {
         let is_removed = readability == Readability::Removed;
         self.parts.removed.set(is_removed, &self.parts.files);
 
+        let (service, context) = self.service();
+        let polled = service.poll(&context);
+        self.service_is_busy = polled.has_work;
+
         let Parts {
             clients,
             replica,
@@ -414,22 +401,32 @@ impl<S: Service> NodeLoop<S> {
             files,
             ..
         } = &mut self.parts;
-        self.service_is_busy = clients.observe(&Context::of(replica), readability);
+        clients.observe(replica, polled, readability);
         if replica.has_caught_up() {
             clients.note_caught_up();
         }
-        if let Some(is_closed) = clients.is_closed(replica.backend()) {
+        if let Some(is_closed) = clients.is_closed() {
             port.security.set_closed(is_closed, files);
         }
         Ok(())
     }
 
-    fn next_action(&mut self) -> Option<Action<S::Backend, ClientWrite<S>, ClientRead<S>>> {
+    fn next_action(&mut self) -> Option<ActionOf<S>> {
         let replica = &mut self.parts.replica;
         let started = self.started;
         replica
             .next_action()
             .or_else(|| replica.next_deferred_action(|| started.elapsed()))
+    }
+
+    /// The service, and what it works with.
+    fn service(&mut self) -> (&mut S, Context<'_, S>) {
+        let context = Context {
+            replica: &mut self.parts.replica,
+            scheduler: &self.parts.clients.scheduler,
+            deadline: self.round.ends,
+        };
+        (&mut self.parts.service, context)
     }
 
     /// The header of a response at this moment.
@@ -447,9 +444,5 @@ impl<S: Service> NodeLoop<S> {
         // Time to transfer leadership, and then to close the log.
         let patience = tick_times(election_timeout.into()) + CLOSE_MAX;
         self.ends_by = Some(Instant::now() + patience);
-
-        // Ends the streams, so that clients continue them on other nodes.
-        let parts = &mut self.parts;
-        parts.clients.service.stop(&Context::of(&mut parts.replica));
     }
 }

@@ -1,7 +1,9 @@
 //! What a node reports about itself: its status, its metrics, and problems with other nodes.
 
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
-use raft_node_protocol::{LeaderHint, NodeStatus, Problem, ProblemKind, Readability, days_until};
+use raft_node_protocol::{
+    LeaderHint, NodeStatus, Problem, ProblemKind, Readability, Reply, days_until,
+};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::unstarted::{UNSTARTED, started_members};
 use raft_node_replica::{Backend, Defragmentation, ReadRequest, WithSessions, convert, standbys};
@@ -9,10 +11,10 @@ use raft_node_replica::{Backend, Defragmentation, ReadRequest, WithSessions, con
 use super::NodeLoop;
 use super::failures::Task;
 use super::problems::slow_member;
-use crate::clients::requests::{ClientRead, ClientWrite};
+use crate::clients::requests::{ClientRead, ClientWrite, StatusRequest};
 use crate::monitoring::status::{Inspection, status_of_node};
 use crate::monitoring::{LogTail, MonitorRequest, NodeMetrics, NodeState, PeerMetrics};
-use crate::service::Service;
+use crate::service::{ProtocolOf, Service, Viewer};
 
 /// A node warns that no member reaches it after this number of election timeouts in which it heard
 /// no message, although it was connected to a member.
@@ -85,7 +87,11 @@ impl<S: Service> NodeLoop<S> {
             self.parts.processor.watch_this_thread();
 
             let clients = &self.parts.clients;
-            let size = clients.service.state_size(self.parts.replica.backend());
+            let size = self
+                .parts
+                .service
+                .metrics(self.parts.replica.backend())
+                .size;
             self.state_size = size;
             self.problems
                 .state_size(size.bytes, size.bytes_max, size.share_percent);
@@ -130,7 +136,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     /// Clients may ask for this without a pause, so it must take only microseconds.
-    fn inspection(&self) -> Inspection<'_, S::Backend, ClientWrite<S>, ClientRead<S>> {
+    fn inspection(&self) -> Inspection<'_, S::Backend, ClientWrite<ProtocolOf<S>>, ClientRead<S>> {
         let problems = self.problems.problems().chain(self.peer_problems());
         let of_backend = self.parts.replica.backend().report().problems;
         let damage = self.damage.problems().chain(of_backend);
@@ -192,8 +198,26 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// The status that clients get, without the size of the data directory.
-    pub(super) fn status(&self) -> NodeStatus {
+    /// Answers the requests of a client for the status.
+    pub(super) fn report_status(&self, request: StatusRequest<S>) {
+        let viewer = Viewer {
+            user: &request.user,
+            has_caught_up: self.parts.clients.observed().has_caught_up,
+        };
+        let node = self.status_for(Some(viewer), request.disk_bytes);
+
+        let header = self.header();
+        for responder in request.responders {
+            responder.send(header, Ok(Reply::Status(Box::new(node.clone()))));
+        }
+    }
+
+    /// The whole status, without the size of the data directory.
+    fn status(&self) -> NodeStatus {
+        self.status_for(None, 0)
+    }
+
+    fn status_for(&self, viewer: Option<Viewer<'_>>, disk_bytes: u64) -> NodeStatus {
         let mut node = status_of_node(&self.inspection());
         let backend = self.parts.replica.backend();
         node.hashes = backend
@@ -201,7 +225,8 @@ impl<S: Service> NodeLoop<S> {
             .into_iter()
             .map(|(at, hash)| (at.0, hash))
             .collect();
-        self.parts.clients.service.add_status(&mut node, backend);
+        node.disk_bytes = disk_bytes;
+        self.parts.service.add_status(&mut node, backend, viewer);
 
         for problem in node.problems.iter_mut().chain(&mut node.replacements) {
             problem.advice = self.parts.advisor.advice(&problem.kind);
@@ -285,7 +310,7 @@ impl<S: Service> NodeLoop<S> {
             sessions: replica.backend().session_count(),
             traffic: self.parts.clients.traffic.metrics(),
             budgets: self.parts.clients.budgets.metrics(),
-            gauges: self.parts.clients.service.gauges(replica, self.state_size),
+            gauges: self.parts.service.metrics(replica.backend()).gauges,
         }
     }
 

@@ -150,10 +150,10 @@ async fn a_node_stops_if_one_of_its_threads_panics() {
 fn commands_are_accepted_before_the_first_round_of_the_node_loop() {
     let application = AnyService::application(AnyMachine::new(Nothing));
     let config = NodeConfig::joining(1, "", "");
-    let (clients, _closer) = Clients::new(&config, application.service, &application.backend, 1);
-    let admission = Admission::<AnyService> {
+    let (clients, _closer) = Clients::<AnyService>::new(&config, &application.backend, 1);
+    let admission = Admission {
         caller: &Caller::default(),
-        rules: clients.service.rules(&application.backend),
+        rules: &application.service.rules,
         observed: *clients.observed(),
     };
 
