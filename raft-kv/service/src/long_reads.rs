@@ -106,9 +106,14 @@ impl Running {
         {
             if !read.responder.is_closed() {
                 let PendingRead {
-                    request, responder, ..
+                    request,
+                    caller,
+                    responder,
                 } = read;
-                let body = read_store(view.term, &mut copy, archive, &user, &request, Ok(()));
+                // The copy is newer than the state in which the node loop has checked the token.
+                let admitted = copy.rules().admit(&caller);
+                let body = admitted
+                    .and_then(|()| read_store(view.term, &mut copy, archive, &user, &request));
                 responder.send(header(&view, &copy), body);
             }
 
@@ -146,9 +151,9 @@ impl Drop for Running {
 #[cfg(test)]
 mod tests {
     use raft_core::{ClusterId, Index, NodeId, RoleName, Term};
-    use raft_kv_api::{KeyRange, KvReply, Operation, Put, Query, Reply};
+    use raft_kv_api::{KeyRange, KvReply, Operation, Put, Query, Reply, RequestError};
     use raft_kv_store::Settings;
-    use raft_node_protocol::access::Caller;
+    use raft_node_protocol::access::{Caller, TokenHash};
     use raft_node_runtime::PreparedResponse;
     use raft_node_runtime::testing::TestConnection;
 
@@ -199,6 +204,29 @@ mod tests {
             let sent = client.responses.try_recv().unwrap();
             assert_eq!((sent.request_id, sent.response.error()), (number, None));
         }
+    }
+
+    /// The token may have been revoked between the node loop's check and the copy.
+    #[tokio::test]
+    async fn a_token_that_the_copy_lacks_reads_nothing() {
+        let mut client = TestConnection::new();
+        let reads = LongReads::default();
+        reads.add(PendingRead {
+            request: StoreRead::Query(Query::new(KeyRange::Prefix("k".into()))),
+            caller: Caller {
+                user: "web".into(),
+                token: Some(TokenHash::of("revoked")),
+                is_node: false,
+            },
+            responder: client.responder(1),
+        });
+
+        let store = Store::new(Settings::default());
+        let scheduler = Scheduler::default();
+        reads.begin(&store, &Archive::default(), leader_view(), &scheduler);
+
+        let sent = client.responses.recv().await.unwrap();
+        assert_eq!(sent.response.error(), Some(&RequestError::Unauthenticated));
     }
 
     /// A read must see all writes that were acknowledged before it.

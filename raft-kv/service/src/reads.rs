@@ -10,8 +10,7 @@ use raft_kv_files::history::{Archive, read_with_evicted};
 use raft_kv_store::access::need;
 use raft_kv_store::large_value::{Fetch, without_evicted};
 use raft_kv_store::{Item, Store};
-use raft_node_replica::NotDone;
-use raft_node_runtime::{PendingRead, not_done};
+use raft_node_runtime::PendingRead;
 
 use crate::KvRules;
 
@@ -59,17 +58,15 @@ impl StoreRead {
     }
 }
 
-/// Answers the read of a user from the current state of the store, or passes the error on. Waits
-/// for the disk if it needs an old revision or an evicted value.
-pub fn read_store(
+/// Answers the read of a user from the current state of the store. Waits for the disk if it needs
+/// an old revision or an evicted value.
+pub(crate) fn read_store(
     term: Term,
     store: &mut Store,
     archive: &Archive,
     user: &[u8],
     request: &StoreRead,
-    result: Result<(), NotDone>,
 ) -> Result<Reply, RequestError> {
-    result.map_err(not_done)?;
     read_with_evicted(|fetch| read_store_with(term, store, archive, user, request, fetch))
         .map(Reply::App)
 }
@@ -195,7 +192,6 @@ mod tests {
             &Archive::default(),
             &[],
             &StoreRead::Query(query),
-            Ok(()),
         )? {
             Reply::App(KvReply::Query(found)) => Ok(found),
             reply => panic!("{reply:?}"),

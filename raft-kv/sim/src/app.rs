@@ -25,21 +25,6 @@ use crate::trace::TraceEvent;
 /// The output of the application's state machine.
 pub(crate) type Output<A> = <<A as App>::Backend as Backend>::Output;
 
-/// The state of a node, as the code that serves clients sees it.
-pub(crate) struct Context<'a, A: App> {
-    pub(crate) backend: &'a mut A::Backend,
-    pub(crate) view: raft_node_replica::View,
-}
-
-impl<'a, A: App> Context<'a, A> {
-    pub(crate) fn of(replica: &'a mut AppReplica<A>) -> Self {
-        Self {
-            view: replica.view(),
-            backend: replica.backend_mut(),
-        }
-    }
-}
-
 /// The replica of an application's state machine.
 pub(crate) type AppReplica<A> = Replica<<A as App>::Backend, <A as App>::Write, <A as App>::Read>;
 
@@ -103,38 +88,50 @@ pub(crate) trait App: Sized {
     }
 
     /// A node has accepted the connection of a client.
-    fn accepted(&mut self, context: &Context<'_, Self>, link: LinkId, sim: &mut Sim<'_, Self>) {
-        let _ = (context, link, sim);
+    fn accepted(&mut self, replica: &AppReplica<Self>, link: LinkId, sim: &mut Sim<'_, Self>) {
+        let _ = (replica, link, sim);
     }
 
     /// A node has applied another membership, and sends the addresses to its clients.
     fn members_changed(
         &mut self,
-        context: &Context<'_, Self>,
+        replica: &AppReplica<Self>,
         members: MemberAddresses,
         sim: &mut Sim<'_, Self>,
     ) {
-        let _ = (context, members, sim);
+        let _ = (replica, members, sim);
     }
 
     /// A node has received a request.
     fn on_request(
         &mut self,
-        context: &Context<'_, Self>,
+        replica: &mut AppReplica<Self>,
         link: LinkId,
         frame: Frame,
     ) -> ClientRequest<Self>;
 
-    /// Returns whether clients may watch this node.
-    fn has_watchers(&self, host: usize) -> bool {
-        let _ = host;
-        false
+    /// A node is about to propose the writes of a round.
+    fn select_writes(
+        &mut self,
+        replica: &mut AppReplica<Self>,
+        batch: &mut Vec<(Bytes, Self::Write)>,
+    ) {
+        let _ = (replica, batch);
     }
 
-    /// A node has finished a round. Returns whether the next round should follow at once.
-    fn after_round(&mut self, context: &Context<'_, Self>, sim: &mut Sim<'_, Self>) -> bool {
-        let _ = (context, sim);
-        false
+    /// The time for a job has come, see [`Effect::StartJob`].
+    fn run_job(&mut self, host: usize, sim: &mut Sim<'_, Self>) {
+        let _ = (host, sim);
+    }
+
+    /// A node has finished a round.
+    fn after_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut Sim<'_, Self>) {
+        let _ = (replica, sim);
+    }
+
+    /// A node that was told to stop has finished its last round.
+    fn after_last_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut Sim<'_, Self>) {
+        let _ = (replica, sim);
     }
 
     /// The connection of a client is closed at the node.
@@ -150,7 +147,7 @@ pub(crate) trait App: Sized {
     /// A node has the result of a write.
     fn written(
         &mut self,
-        context: &Context<'_, Self>,
+        replica: &AppReplica<Self>,
         waiter: Self::Write,
         result: Result<(LogId, Output<Self>), WriteFailure>,
         sim: &mut Sim<'_, Self>,
@@ -159,7 +156,7 @@ pub(crate) trait App: Sized {
     /// A node can answer a read now, or the read has failed.
     fn read(
         &mut self,
-        context: &mut Context<'_, Self>,
+        replica: &mut AppReplica<Self>,
         waiter: Self::Read,
         result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
@@ -237,10 +234,8 @@ pub(crate) enum ClientRequest<A: App> {
     Write(Bytes, A::Write),
     Read(ReadRequest<A::Read>),
     Status(A::Status),
-    /// A watch. Its answers follow later.
-    Watch,
-    /// The answer is already known.
-    Answer(OutgoingFrame),
+    /// It needs no replica. Its answers follow after the next round.
+    Handled,
     /// Not a valid request. The node closes the connection.
     HangUp,
 }
@@ -272,6 +267,15 @@ pub(crate) enum Effect<A: App> {
     SendResponse { link: LinkId, frame: OutgoingFrame },
     /// Pass a request to a node without a connection, like a program that embeds the node.
     CallNode { host: usize, call: LocalRequest<A> },
+    /// Begin another round of a node loop.
+    WakeNode { host: usize },
+    /// Call [`App::run_job`] when a thread of this node would have read from its disk.
+    StartJob { host: usize },
+    /// Give a read back to the replica of a node.
+    ReadAgain {
+        host: usize,
+        read: ReadRequest<A::Read>,
+    },
     /// Record in the trace that a client sends a request.
     TraceRequest {
         client: usize,

@@ -183,6 +183,18 @@ marks! {
     Forbidden,
     /// A watch ended because its user may not watch these keys any more.
     WatchForbidden,
+    /// The node loop answered a read from memory.
+    ReadInLoop,
+    /// A thread added evicted values to the answer to a read.
+    ReadOfEvicted,
+    /// A thread answered a long read from a copy of the store.
+    ReadFromCopy,
+    /// A token was revoked between the admission of a read and its answer.
+    RevokedWhileReading,
+    /// The renewal of a lease waited for the next entry.
+    RenewalWaited,
+    /// A long write of a user got its turn.
+    LongWrite,
     /// A leader left requests in their queue, because its disk had too much to write.
     RequestsHeldBack,
     /// A round had no time for all committed entries.

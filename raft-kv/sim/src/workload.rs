@@ -16,7 +16,7 @@ use raft_node_replica::{Freshness, MemoryBackend, NotDone, ReadRequest, WriteFai
 use raft_node_runtime::Inspection;
 
 use crate::app::{
-    App, ClientRequest, Context, Effect, HistoryResult, LocalRequest, Sim, concurrent,
+    App, AppReplica, ClientRequest, Effect, HistoryResult, LocalRequest, Sim, concurrent,
 };
 use crate::event_queue::Time;
 use crate::invariants::{LINEARIZABILITY, Violation};
@@ -256,7 +256,7 @@ impl<W: Workload> App for Custom<W> {
 
     fn written(
         &mut self,
-        _context: &Context<'_, Self>,
+        _: &AppReplica<Self>,
         waiter: u64,
         result: Result<(LogId, <W::Machine as StateMachine>::Output), WriteFailure>,
         sim: &mut Sim<'_, Self>,
@@ -272,14 +272,14 @@ impl<W: Workload> App for Custom<W> {
 
     fn read(
         &mut self,
-        context: &mut Context<'_, Self>,
+        replica: &mut AppReplica<Self>,
         waiter: u64,
         result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
     ) {
         match result {
             Ok(()) => self.answer(waiter, sim.now, |workload, ask| {
-                workload.read(unboxed::<W>(&context.backend.machine.inner), ask)
+                workload.read(unboxed::<W>(&replica.backend().machine.inner), ask)
             }),
             Err(why) => self.refused(waiter, &why),
         }
@@ -293,7 +293,7 @@ impl<W: Workload> App for Custom<W> {
 
     fn answered(&mut self, _: usize, _: LinkId, _: Frame, _: &mut Sim<'_, Self>) {}
 
-    fn on_request(&mut self, _: &Context<'_, Self>, _: LinkId, _: Frame) -> ClientRequest<Self> {
+    fn on_request(&mut self, _: &mut AppReplica<Self>, _: LinkId, _: Frame) -> ClientRequest<Self> {
         ClientRequest::HangUp
     }
 

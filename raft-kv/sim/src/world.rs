@@ -45,6 +45,8 @@ pub(crate) enum Event {
     },
     /// Complete the next task of a snapshot thread.
     SnapshotTask { host: usize, epoch: u64, lane: Lane },
+    /// Run the next background job of the application.
+    AppJob { host: usize, epoch: u64 },
     /// Handle an idle disk.
     DiskIdle {
         host: usize,
@@ -245,6 +247,10 @@ impl<A: App> World<A> {
             Event::WriteDone { host, epoch } => self.complete_write(host, epoch),
             Event::ReadDone { host, epoch, job } => self.fetch(host, epoch, job),
             Event::SnapshotTask { host, epoch, lane } => self.run_task(host, epoch, lane),
+            Event::AppJob { host, epoch } => match self.process(host, epoch) {
+                Some(_) => self.with_app(|app, sim| app.run_job(host, sim)),
+                None => Ok(()),
+            },
             Event::DiskIdle {
                 host,
                 epoch,
@@ -290,6 +296,7 @@ impl<A: App> World<A> {
             | Event::WriteDone { host, .. }
             | Event::ReadDone { host, .. }
             | Event::SnapshotTask { host, .. }
+            | Event::AppJob { host, .. }
             | Event::DiskIdle { host, .. }
             | Event::Close { host, .. }
             | Event::Late { host, .. }
@@ -358,6 +365,14 @@ impl<A: App> World<A> {
                     self.send_on(link, Side::Acceptor, frame)?;
                 }
                 Effect::CallNode { host, call } => self.call(host, call),
+                Effect::WakeNode { host } => self.schedule_round(host),
+                Effect::StartJob { host } => {
+                    let epoch = self.hosts[host].epoch;
+                    let delay = self.disk_time(host);
+                    self.events
+                        .schedule_in(delay, Event::AppJob { host, epoch });
+                }
+                Effect::ReadAgain { host, read } => self.read_again(host, read),
                 Effect::TraceRequest {
                     client,
                     operation,

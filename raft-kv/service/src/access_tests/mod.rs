@@ -212,7 +212,6 @@ impl Node {
                     &Default::default(),
                     &user,
                     &request,
-                    Ok(()),
                 )
                 .map(Some)
             }

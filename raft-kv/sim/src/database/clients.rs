@@ -18,7 +18,7 @@ use raft_node_runtime::Inspection;
 
 use super::{DatabaseWorkload, Input, Output};
 use crate::app::{
-    App, ClientRequest, Context, Effect, HistoryResult, LocalRequest, Sim, concurrent,
+    App, AppReplica, ClientRequest, Effect, HistoryResult, LocalRequest, Sim, concurrent,
 };
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -326,7 +326,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
     fn written(
         &mut self,
-        _: &Context<'_, Self>,
+        _: &AppReplica<Self>,
         waiter: Waiter,
         result: Result<(LogId, EntryReply), WriteFailure>,
         sim: &mut Sim<'_, Self>,
@@ -346,7 +346,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
     fn read(
         &mut self,
-        context: &mut Context<'_, Self>,
+        replica: &mut AppReplica<Self>,
         waiter: Waiter,
         result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
@@ -355,7 +355,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
             return;
         };
 
-        let access = context.backend.read_access().filter(|_| result.is_ok());
+        let access = replica.backend().read_access().filter(|_| result.is_ok());
         let read = |reader: &_| self.workload.read(reader, ask);
         let Some(Ok(answer)) = access.and_then(|it| it.read::<W::Database, _>(read)) else {
             return self.retry(waiter, result.as_ref().err(), sim);
@@ -373,7 +373,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
     fn answered(&mut self, _: usize, _: LinkId, _: Frame, _: &mut Sim<'_, Self>) {}
 
-    fn on_request(&mut self, _: &Context<'_, Self>, _: LinkId, _: Frame) -> ClientRequest<Self> {
+    fn on_request(&mut self, _: &mut AppReplica<Self>, _: LinkId, _: Frame) -> ClientRequest<Self> {
         ClientRequest::HangUp
     }
 

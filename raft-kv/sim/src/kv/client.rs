@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api as api;
+use raft_kv_api::access::Caller;
 use raft_kv_api::wire::{self, kind};
 use raft_kv_client::ReadFrom;
 use raft_kv_client::raw::machine::{Ask, ConnectionId, End, Machine, Output, RequestKey};
@@ -37,8 +38,8 @@ pub(super) struct Client {
     found: u64,
     /// The operation in the history that each open request belongs to.
     open: BTreeMap<RequestKey, usize>,
-    /// The name of the user, for access control.
-    name: Bytes,
+    /// The user and its proof, for access control.
+    caller: Caller,
     /// Changes the rights of the users, if this client does that.
     governor: Option<Governor>,
     /// Generates the requests.
@@ -59,16 +60,16 @@ impl Client {
         let given = given(setup, number);
         let machine_seed = rng.u64(..);
         let user = User::new(setup, number, &mut rng);
-        let name = rights::name(setup, number);
+        let caller = rights::caller(setup, number);
         let mut config = user.config();
-        config.user = name.clone();
+        config.user = caller.user.clone();
         if setup.reads_at_all_nodes {
             config.read_from = ReadFrom::AllNodes;
         }
 
         Self {
             machine: Machine::new(config, given.clone(), machine_seed),
-            name,
+            caller,
             governor: Governor::of(setup, number),
             links: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -115,9 +116,8 @@ impl Client {
         }
     }
 
-    /// Returns the name of its user.
-    pub(super) fn name(&self) -> Bytes {
-        self.name.clone()
+    pub(super) fn caller(&self) -> Caller {
+        self.caller.clone()
     }
 
     pub(super) fn user(&self) -> &User {

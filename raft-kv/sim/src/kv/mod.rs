@@ -1,5 +1,5 @@
-//! Simulates the key-value store with its clients. The store, the wire format, the validation of
-//! requests and the client library are the production code.
+//! Simulates the key-value store with its clients. The store, the wire format, the service
+//! and the client library are the production code.
 
 mod client;
 mod held_leases;
@@ -24,20 +24,19 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_core::LogId;
-use raft_kv_api::{MemberAddresses, Reply, Response, TTL_MS_MIN, wire};
+use raft_kv_api::access::Caller;
+use raft_kv_api::{self as api, MemberAddresses, Reply, TTL_MS_MIN};
 use raft_kv_client::raw::machine::{Ask, End};
 use raft_kv_files::StoreBackend;
 use raft_kv_files::history::Archive;
-use raft_kv_service::reads::{StoreRead, read_store};
-use raft_kv_service::status;
 use raft_kv_store::{Settings, Store};
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{EntryReply, SessionSettings, Sessions};
 use raft_node_replica::{NotDone, WriteFailure};
-use raft_node_runtime::{Inspection, for_command, status_of_node};
+use raft_node_runtime::{ClientRead, ClientWrite, Inspection, Responder, status_of_node};
 
-use crate::app::{App, ClientRequest, Context, Effect, HistoryResult, OutgoingFrame, Sim};
+use crate::app::{App, AppReplica, ClientRequest, HistoryResult, Sim};
 use crate::clock::{Clock, Clocks};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
@@ -51,7 +50,7 @@ use client::Client;
 use history_checker::HistoryChecker;
 use lock_checker::LockChecker;
 use oracle::{Applied, Oracle};
-use server::{Watching, header};
+use server::{Seen, Server, SimService, header, host};
 use user::User;
 use watcher::Stream;
 
@@ -71,13 +70,6 @@ pub(crate) struct Operation {
     pub(crate) ended: Option<(Time, End)>,
 }
 
-/// The request that an answer belongs to.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Waiter {
-    link: LinkId,
-    request_id: u64,
-}
-
 /// The key-value store, its clients, and their history.
 pub(crate) struct Kv {
     clients: Vec<Client>,
@@ -89,19 +81,15 @@ pub(crate) struct Kv {
     /// Whether a node may lack history that nobody has compacted.
     may_lack_history: bool,
     clocks: Clocks,
-    /// Whether any client watches keys.
-    watches: bool,
-    watching: Watching,
     /// For each node.
-    connected: Vec<server::Clients>,
+    servers: Vec<Server>,
+    seen: Seen,
     /// The client of each connection.
     owners: BTreeMap<LinkId, usize>,
     acknowledged: u64,
     open: usize,
     resting: bool,
     unknown: u64,
-    /// The first answer that a user was not allowed to get.
-    leak: Option<String>,
 }
 
 impl Kv {
@@ -121,41 +109,16 @@ impl Kv {
             // Otherwise, the members that have it may be out of reach for too long.
             may_lack_history: setup.hosts() > 1 || setup.may_lose_history(),
             clocks: Clocks::new(setup.hosts()),
-            watches: setup.coordination.watchers + setup.coordination.lockers > 0,
-            watching: Watching::new(setup.seed, setup.hosts()),
-            connected: vec![server::Clients::default(); setup.hosts()],
+            servers: (0..setup.hosts())
+                .map(|host| Server::new(setup.seed, host))
+                .collect(),
+            seen: Seen::default(),
             owners: BTreeMap::new(),
             acknowledged: 0,
             open: 0,
             resting: false,
             unknown: 0,
-            leak: None,
         }
-    }
-
-    /// Checks an answer before it is sent (I21).
-    fn note_shown(&mut self, context: &Context<'_, Self>, user: &[u8], response: &Response) {
-        if let Ok(reply) = &response.body
-            && let Err(leak) =
-                rights::check_shown(context.backend.store().rules().access(), user, reply)
-        {
-            self.leak.get_or_insert(leak);
-        }
-    }
-
-    fn reply(sim: &mut Sim<'_, Self>, waiter: Waiter, response: &Response) {
-        Self::send(sim, waiter, wire::encode_response(response));
-    }
-
-    fn send(sim: &mut Sim<'_, Self>, waiter: Waiter, body: Vec<Bytes>) {
-        sim.emit(Effect::SendResponse {
-            link: waiter.link,
-            frame: OutgoingFrame {
-                kind: wire::kind::RESPONSE,
-                request_id: waiter.request_id,
-                body,
-            },
-        });
     }
 
     /// Passes an event to a client, then carries out what it wants.
@@ -175,6 +138,10 @@ impl Kv {
     /// Compares what the clients saw and what the nodes have stored with the expected history.
     fn judge(&self, stores: &[(Store, Archive)], marks: &mut Marks) -> Result<(), Violation> {
         let oracle = Oracle::of(&self.applied, &self.settings, self.may_lack_history)?;
+
+        for shown in &self.seen.shown {
+            shown.check(oracle.access(shown.applied))?;
+        }
 
         let answers = HistoryChecker {
             operations: &self.history,
@@ -219,9 +186,9 @@ fn long_ttl_ms(setup: &Setup) -> u64 {
 
 impl App for Kv {
     type Backend = StoreBackend<Observed<Sessions<Store>>>;
-    type Write = Waiter;
-    type Read = (Waiter, Bytes, StoreRead);
-    type Status = Waiter;
+    type Write = ClientWrite<api::Kv>;
+    type Read = ClientRead<SimService>;
+    type Status = (Caller, Responder<api::Kv>);
 
     fn new_backend(&self, setup: &Setup, _: usize, _: &SimDisk, version_max: u16) -> Self::Backend {
         let store = Store::supporting(self.settings, version_max);
@@ -257,7 +224,9 @@ impl App for Kv {
     }
 
     fn answered(&mut self, client: usize, link: LinkId, frame: Frame, sim: &mut Sim<'_, Self>) {
-        self.watching.taken(link, frame.request_id);
+        for server in &mut self.servers {
+            server.delivered(link, frame.request_id, sim);
+        }
         self.drive(client, sim, |client, now| {
             client.answered(now, link, frame);
         });
@@ -271,94 +240,98 @@ impl App for Kv {
         self.clocks.note(now, host, clock);
     }
 
-    fn accepted(&mut self, context: &Context<'_, Self>, link: LinkId, sim: &mut Sim<'_, Self>) {
-        self.accept_client(context, link, sim);
+    fn accepted(&mut self, replica: &AppReplica<Self>, link: LinkId, sim: &mut Sim<'_, Self>) {
+        let owner = self.owners.get(&link);
+        let caller = owner.map_or_else(Caller::default, |&owner| self.clients[owner].caller());
+        self.servers[host(replica)].accept(replica, link, caller);
+        self.servers[host(replica)].flush(&mut self.seen, sim);
     }
 
     fn members_changed(
         &mut self,
-        context: &Context<'_, Self>,
+        replica: &AppReplica<Self>,
         members: MemberAddresses,
-        sim: &mut Sim<'_, Self>,
+        _: &mut Sim<'_, Self>,
     ) {
-        self.tell_members(context, members, sim);
+        self.servers[host(replica)].announce(replica, members);
     }
 
     fn on_request(
         &mut self,
-        context: &Context<'_, Self>,
+        replica: &mut AppReplica<Self>,
         link: LinkId,
         frame: Frame,
     ) -> ClientRequest<Self> {
-        self.admit(context, link, frame)
+        self.servers[host(replica)].admit(replica, link, &frame)
     }
 
-    fn has_watchers(&self, _host: usize) -> bool {
-        self.watches
+    fn select_writes(
+        &mut self,
+        replica: &mut AppReplica<Self>,
+        batch: &mut Vec<(Bytes, Self::Write)>,
+    ) {
+        self.servers[host(replica)].select_writes(replica, batch);
     }
 
-    fn after_round(&mut self, context: &Context<'_, Self>, sim: &mut Sim<'_, Self>) -> bool {
-        self.tell(context, sim)
+    fn run_job(&mut self, host: usize, sim: &mut Sim<'_, Self>) {
+        self.servers[host].run_job(&mut self.seen, sim);
+    }
+
+    fn after_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut Sim<'_, Self>) {
+        self.servers[host(replica)].poll(replica, &mut self.seen, sim);
+    }
+
+    fn after_last_round(&mut self, replica: &mut AppReplica<Self>, sim: &mut Sim<'_, Self>) {
+        self.servers[host(replica)].stop(replica, &mut self.seen, sim);
     }
 
     fn client_closed(&mut self, host: usize, link: LinkId) {
-        self.watching.client_closed(host, link);
-        self.connected[host].links.remove(&link);
+        self.servers[host].close(link);
     }
 
     fn node_stopped(&mut self, host: usize) {
-        self.watching.stopped(host);
-        self.connected[host] = server::Clients::default();
+        self.servers[host].reset();
     }
 
     fn written(
         &mut self,
-        context: &Context<'_, Self>,
-        waiter: Waiter,
+        replica: &AppReplica<Self>,
+        waiter: Self::Write,
         result: Result<(LogId, EntryReply), WriteFailure>,
-        sim: &mut Sim<'_, Self>,
+        _: &mut Sim<'_, Self>,
     ) {
-        let response = for_command::<raft_kv_api::Kv>(header(context), result);
-        Self::send(sim, waiter, response.encode());
+        if matches!(waiter, ClientWrite::Holding(..)) {
+            self.seen.marks.hit(Mark::LongWrite);
+        }
+        waiter.done(header(replica), result);
     }
 
     fn read(
         &mut self,
-        context: &mut Context<'_, Self>,
-        (waiter, user, asking): (Waiter, Bytes, StoreRead),
+        replica: &mut AppReplica<Self>,
+        waiter: Self::Read,
         result: Result<(), NotDone>,
         sim: &mut Sim<'_, Self>,
     ) {
-        let term = context.view.term;
-        let (store, archive) = context.backend.for_reading();
-        let body = read_store(term, store, archive, &user, &asking, result);
-        let response = Response {
-            header: header(context),
-            body,
-        };
-
-        self.note_shown(context, &user, &response);
-        Self::reply(sim, waiter, &response);
+        match result {
+            Ok(()) => self.servers[host(replica)].read(replica, waiter, &mut self.seen, sim),
+            Err(why) => waiter.fail(header(replica), why),
+        }
     }
 
     fn report_status(
         &mut self,
-        inspection: &Inspection<'_, Self::Backend, Waiter, (Waiter, Bytes, StoreRead)>,
-        waiter: Waiter,
-        sim: &mut Sim<'_, Self>,
+        inspection: &Inspection<'_, Self::Backend, Self::Write, Self::Read>,
+        (caller, responder): Self::Status,
+        _: &mut Sim<'_, Self>,
     ) {
-        let store = &inspection.replica.backend().machine.inner;
-        let header = status::header(&inspection.replica.view(), store);
+        let replica = inspection.replica;
         let mut node = status_of_node(inspection);
-        node.hashes = store
-            .hashes()
-            .into_iter()
-            .map(|(at, hash)| (at.0, hash))
-            .collect();
-        status::add_store(&mut node, store, 0, 0);
+        let hashes = replica.backend().machine.inner.hashes().into_iter();
+        node.hashes = hashes.map(|(at, hash)| (at.0, hash)).collect();
+        self.servers[host(replica)].add_status(&mut node, replica, &caller);
 
-        let body = Ok(Reply::Status(Box::new(node)));
-        Self::reply(sim, waiter, &Response { header, body });
+        responder.send(header(replica), Ok(Reply::Status(Box::new(node))));
     }
 
     fn set_resting(&mut self, rest: bool) {
@@ -386,12 +359,7 @@ impl App for Kv {
     }
 
     fn check_history(&mut self, stores: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult {
-        // This was found during the run, so the rest does not matter.
-        if let Some(what) = self.leak.take() {
-            let invariant = "I21 a user learns only what it may read";
-            return HistoryResult::Bad(Violation { invariant, what });
-        }
-
+        marks.add(&self.seen.marks);
         for _ in 0..self.unknown {
             marks.hit(Mark::Unknown);
         }

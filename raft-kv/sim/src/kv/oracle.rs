@@ -50,8 +50,8 @@ pub(super) struct Oracle {
     made: Vec<u64>,
     /// The changes of each revision, from revision 2 on.
     changes: Vec<Vec<Event>>,
-    /// The access document and its version.
-    access: (u64, Access),
+    /// Each version of the access document, with the entry that has set it.
+    access: Vec<(u64, Access)>,
 }
 
 impl Oracle {
@@ -70,7 +70,7 @@ impl Oracle {
             leader_commands: Vec::new(),
             made: Vec::new(),
             changes: Vec::new(),
-            access: (0, Access::default()),
+            access: vec![(0, Access::default())],
         };
 
         let mut retries = Retries::default();
@@ -106,9 +106,9 @@ impl Oracle {
                             .is_fresh(&command, SessionSettings::default().outstanding_max) =>
                     {
                         let reply = match operation {
-                            Operation::SetAccess(set) => oracle.set_access(set)?,
+                            Operation::SetAccess(set) => oracle.set_access(index, set)?,
                             _ if !rights::allows(
-                                &oracle.access.1,
+                                oracle.access(index),
                                 &command.principal,
                                 operation,
                             ) =>
@@ -148,17 +148,24 @@ impl Oracle {
     }
 
     /// Replaces the access document. Only an admin sends this.
-    fn set_access(&mut self, set: &SetAccess) -> Result<CommandReply, Violation> {
-        let version = self.access.0;
+    fn set_access(&mut self, index: u64, set: &SetAccess) -> Result<CommandReply, Violation> {
+        let version = self.access.len() as u64 - 1;
         if set.expected_version != version {
             return Ok(CommandReply::Refused(Refusal::AccessChanged { version }));
         }
 
         let access = set.access().map_err(|error| wrong(error.to_string()))?;
-        if access != self.access.1 {
-            self.access = (version + 1, access);
+        if access == *self.access(index) {
+            return Ok(CommandReply::AccessSet(version));
         }
-        Ok(CommandReply::AccessSet(self.access.0))
+        self.access.push((index, access));
+        Ok(CommandReply::AccessSet(version + 1))
+    }
+
+    /// Returns the access document after an entry.
+    pub(super) fn access(&self, index: u64) -> &Access {
+        let versions = self.access.partition_point(|(set_at, _)| *set_at <= index);
+        &self.access[versions - 1].1
     }
 
     /// Returns the state after an entry, or the last state if `index` is later.

@@ -6,14 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft_kv_api::access::ADMIN;
+use raft_kv_api::access::{ADMIN, Caller, TokenHash};
 use raft_kv_api::{
-    Access, Change, CommandReply, Condition, Event, KeyGrant, KeyRange, KeyValue, KvReply,
-    Operation, Put, Refusal, Reply, Rights, Role, SetAccess, Step, Transaction, User, WatchReply,
+    Access, AccessToken, Change, CommandReply, Condition, Event, KeyGrant, KeyRange, KeyValue,
+    KvReply, Operation, Put, Refusal, Reply, Rights, Role, SetAccess, Step, StepReply, Transaction,
+    User, WatchReply,
 };
 use raft_kv_client::raw::machine::{Ask, End};
 
 use crate::event_queue::Time;
+use crate::invariants::Violation;
 use crate::random::{Purpose, stream, until_next};
 use crate::setup::Setup;
 
@@ -37,12 +39,24 @@ fn first_locker(setup: &Setup) -> usize {
 }
 
 /// Returns the name of a client's user. It is empty if there is no access control.
-pub(super) fn name(setup: &Setup, client: usize) -> Bytes {
+fn name(setup: &Setup, client: usize) -> Bytes {
     let lockers = first_locker(setup)..first_locker(setup) + setup.coordination.lockers;
     match has_users(setup) {
         false => Bytes::new(),
         true if lockers.contains(&client) => Bytes::from_static(ADMIN.as_bytes()),
         true => format!("u{client}").into(),
+    }
+}
+
+/// Returns who a client is. Every second user proves that with a token, whose text is its name.
+pub(super) fn caller(setup: &Setup, client: usize) -> Caller {
+    let user = name(setup, client);
+    let has_token = !user.is_empty() && user != ADMIN && client % 2 == 1;
+    let token = has_token.then(|| TokenHash::of(&String::from_utf8_lossy(&user)));
+    Caller {
+        user,
+        token,
+        is_node: false,
     }
 }
 
@@ -109,7 +123,12 @@ impl Governor {
             ..Role::default()
         };
 
-        let mut user = |_: &String| User {
+        let mut user = |name: &String| User {
+            // Sometimes revoked, until the next change.
+            tokens: match self.rng.u8(0..4) {
+                0 => Vec::new(),
+                _ => vec![token(name)],
+            },
             grants: (0..self.rng.usize(0..=3))
                 .map(|_| grant(&mut self.rng))
                 .collect(),
@@ -132,6 +151,16 @@ impl Governor {
             roles: [("all".to_owned(), all)].into(),
             ..Access::default()
         }
+    }
+}
+
+/// It never expires, because that would depend on the real clock.
+fn token(user: &str) -> AccessToken {
+    AccessToken {
+        hash: TokenHash::of(user),
+        created_seconds: 0,
+        expires_seconds: None,
+        password_salt: None,
     }
 }
 
@@ -220,25 +249,61 @@ fn allows_step(access: &Access, user: &[u8], step: &Step) -> bool {
     }
 }
 
-/// Checks that the user may read every key that an answer or an event contains (I21). `access` is
-/// the document of the answering node.
-pub(super) fn check_shown(access: &Access, user: &[u8], reply: &Reply) -> Result<(), String> {
-    let keys: Vec<&KeyValue> = match reply {
-        Reply::App(KvReply::Query(reply)) => reply.kvs.iter().collect(),
-        Reply::App(KvReply::Watch(WatchReply::Changes { changes, .. })) => shown(changes),
-        _ => return Ok(()),
-    };
+/// The keys in an answer or in the message of a watch.
+pub(super) struct Shown {
+    caller: Caller,
+    /// The last entry in the state that has answered.
+    pub(super) applied: u64,
+    keys: Vec<Bytes>,
+}
 
-    match keys
-        .iter()
-        .find(|kv| !may(access, user, &kv.key, Rights::read))
-    {
-        None => Ok(()),
-        Some(kv) => Err(format!(
-            "user {} was shown {kv:?}, with the rights {access:?}",
-            String::from_utf8_lossy(user)
-        )),
+impl Shown {
+    pub(super) fn new(caller: &Caller, applied: u64, reply: &KvReply) -> Self {
+        let kvs = match reply {
+            KvReply::Query(reply) => reply.kvs.iter().collect(),
+            KvReply::Transaction(Ok(reply)) => read_by(&reply.steps),
+            KvReply::Watch(WatchReply::Changes { changes, .. }) => shown(changes),
+            _ => Vec::new(),
+        };
+
+        Self {
+            caller: caller.clone(),
+            applied,
+            keys: kvs.iter().map(|kv| kv.key.clone()).collect(),
+        }
     }
+
+    /// Checks that the token was valid, and that the user could read every key (I21). `access` is
+    /// the document in the state that has answered.
+    pub(super) fn check(&self, access: &Access) -> Result<(), Violation> {
+        let Caller { user, token, .. } = &self.caller;
+        let name = String::from_utf8_lossy(user);
+        let is_proven = token.is_none_or(|hash| {
+            let known = access.users.get(&*name);
+            known.is_some_and(|known| known.tokens.iter().any(|token| token.hash == hash))
+        });
+
+        let is_secret = |key: &&Bytes| !is_proven || !may(access, user, key, Rights::read);
+        let Some(key) = self.keys.iter().find(is_secret) else {
+            return Ok(());
+        };
+        Err(Violation {
+            invariant: "I21 a user learns only what it may read",
+            what: format!(
+                "user {name} was shown {key:?} after entry {}, with the rights {access:?}",
+                self.applied
+            ),
+        })
+    }
+}
+
+fn read_by(steps: &[StepReply]) -> Vec<&KeyValue> {
+    let kvs = steps.iter().flat_map(|step| match step {
+        StepReply::Got(found) => found.kvs.iter().collect(),
+        StepReply::Transaction { steps, .. } => read_by(steps),
+        StepReply::Put { .. } | StepReply::Deleted { .. } => Vec::new(),
+    });
+    kvs.collect()
 }
 
 fn shown(changes: &[Change]) -> Vec<&KeyValue> {

@@ -1,174 +1,151 @@
-//! The server side of the client connections: requests, watches and the addresses of the members.
+//! Runs the store's service on a simulated node.
 //!
-//! Decoding, validation, limits and answers are the production code. So is [`Watchers`], which
-//! selects the changes to send.
+//! Admission, the service and the way of its responses are the production code. This module takes
+//! the part of the tokio tasks: it has the connections, and decides when background jobs run.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::Bytes;
+use fastrand::Rng;
 use raft_kv_api::access::Caller;
 use raft_kv_api::wire::{self, NOT_ASKED, kind};
-use raft_kv_api::{
-    Header, KvReply, MemberAddresses, Reply, RequestError, Response, Watch, WatchReply,
-};
-use raft_kv_service::watchers::{Bounds, Notification, WatchId, Watchers};
-use raft_kv_service::{KvRules, WatchRequest, status};
+use raft_kv_api::{self as api, Header, KvReply, MemberAddresses, NodeStatus, Reply, Response};
+use raft_kv_service::watchers::Bounds;
+use raft_kv_service::{KvRules, KvService};
 use raft_kv_store::Store;
 use raft_net_tcp::Frame;
+use raft_node_machine::Sessions;
 use raft_node_replica::ReadRequest;
-use raft_node_runtime::{Admission, Admitted, Observed, decode};
+use raft_node_runtime::testing::TestConnection;
+use raft_node_runtime::{
+    Admission, Admitted, BackgroundJob, ClientRead, ClientWrite, Context, Held, InFlight,
+    ManualDriver, Observed, PendingRead, PreparedResponse, Scheduler, Service, StreamRequest,
+    Viewer, Write, decode,
+};
 
-use super::client::Client;
-use super::{Kv, Waiter};
-use crate::app::{ClientRequest, Context, OutgoingFrame, Sim};
+use super::Kv;
+use super::rights::Shown;
+use crate::app::{AppReplica, ClientRequest, Effect, OutgoingFrame, Sim};
+use crate::coverage::{Mark, Marks};
 use crate::network::LinkId;
+use crate::node::observed;
 use crate::random::{Purpose, stream};
 
-pub(super) fn header(context: &Context<'_, Kv>) -> Header {
-    status::header(&context.view, context.backend.store())
+pub(super) type SimService = KvService<observed::Observed<Sessions<Store>>>;
+
+/// What all nodes have done, for the checks at the end of a run.
+#[derive(Default)]
+pub(super) struct Seen {
+    pub(super) marks: Marks,
+    pub(super) shown: Vec<Shown>,
 }
 
-/// The client connections of a node, and the members that it announces to them.
-#[derive(Clone, Default)]
-pub(super) struct Clients {
-    pub(super) links: BTreeSet<LinkId>,
+/// The service of one node, with its connections.
+pub(super) struct Server {
+    seed: u64,
+    host: usize,
+    service: SimService,
+    scheduler: Scheduler,
+    driver: ManualDriver,
+    /// Each with the mark for the reads that it answers.
+    jobs: VecDeque<(BackgroundJob, Mark)>,
+    /// What connections know of the last round.
+    published: Option<(KvRules, Observed)>,
     members: Option<MemberAddresses>,
+    connections: BTreeMap<LinkId, Connection>,
 }
 
-/// The watches of all nodes.
-pub(super) struct Watching {
-    bounds: Bounds,
-    nodes: Vec<Watchers<LinkId>>,
-    /// For each watch, its node and the sizes of the messages in flight.
-    in_flight: BTreeMap<WatchId<LinkId>, (usize, VecDeque<u64>)>,
+struct Connection {
+    caller: Caller,
+    channel: TestConnection<api::Kv>,
+    streams: Arc<<SimService as Service>::Streams>,
+    /// The messages of watches that have not reached the client, with their request ids.
+    in_flight: VecDeque<(u64, InFlight)>,
 }
 
-impl Watching {
-    /// In half of the runs, the limits are small enough to be reached.
-    pub(super) fn new(seed: u64, hosts: usize) -> Self {
+impl Server {
+    pub(super) fn new(seed: u64, host: usize) -> Self {
         let mut rng = stream(seed, Purpose::Coordination, 1 << 16);
-        let bounds = if rng.bool() {
-            Bounds {
-                window_bytes: rng.u64(600..6000),
-                in_flight_bytes_max: rng.u64(3000..200_000),
-                chunk_bytes: rng.u64(200..3000),
-                message_bytes_max: rng.u64(200..1200),
-                work_max: rng.usize(20..400),
-                progress_every_ms: rng.u64(500..3000),
-            }
+        let bounds = bounds(&mut rng);
+        // In some runs, the few keys of the clients fill the store.
+        let state_max = if rng.u8(0..8) == 0 {
+            rng.u64(1000..4000)
         } else {
-            Bounds {
-                progress_every_ms: 3000,
-                ..Bounds::default()
-            }
+            0
         };
 
+        let driver = ManualDriver::default();
         Self {
-            bounds,
-            nodes: (0..hosts).map(|_| Watchers::new(bounds)).collect(),
-            in_flight: BTreeMap::new(),
+            seed,
+            host,
+            service: KvService::new(state_max, bounds),
+            scheduler: Scheduler::manual(&driver),
+            driver,
+            jobs: VecDeque::new(),
+            published: None,
+            members: None,
+            connections: BTreeMap::new(),
         }
     }
 
-    /// Starts a watch.
-    pub(super) fn begin(
-        &mut self,
-        host: usize,
-        waiter: Waiter,
-        caller: &Caller,
-        watch: Watch,
-        store: &Store,
-    ) -> Result<(), RequestError> {
-        let id = (waiter.link, waiter.request_id);
-        self.nodes[host].begin(id, caller, watch, store)
+    /// Forgets everything, because the process has ended.
+    pub(super) fn reset(&mut self) {
+        *self = Self::new(self.seed, self.host);
     }
 
-    /// Ends a watch.
-    pub(super) fn end(&mut self, host: usize, waiter: Waiter) {
-        let id = (waiter.link, waiter.request_id);
-        self.nodes[host].end(id);
-        self.sent(host, id, 0);
-    }
-
-    fn sent(&mut self, host: usize, id: WatchId<LinkId>, bytes: u64) {
-        let in_flight = self.in_flight.entry(id).or_insert((host, VecDeque::new()));
-        in_flight.1.push_back(bytes);
-    }
-
-    /// A client has received a message.
-    pub(super) fn taken(&mut self, link: LinkId, request_id: u64) {
-        if let Some((host, messages)) = self.in_flight.get_mut(&(link, request_id))
-            && let Some(bytes) = messages.pop_front()
-        {
-            self.nodes[*host].taken(link, bytes);
+    pub(super) fn accept(&mut self, replica: &AppReplica<Kv>, link: LinkId, caller: Caller) {
+        let connection = Connection {
+            channel: TestConnection::of_user(caller.user.clone()),
+            caller,
+            streams: Arc::default(),
+            in_flight: VecDeque::new(),
+        };
+        if let Some(members) = &self.members {
+            connection.announce(replica, members);
         }
+        self.connections.insert(link, connection);
     }
 
-    pub(super) fn client_closed(&mut self, host: usize, link: LinkId) {
-        self.nodes[host].end_connection(link);
+    pub(super) fn close(&mut self, link: LinkId) {
+        self.connections.remove(&link);
+    }
 
-        let lost = self
-            .in_flight
-            .extract_if((link, 0)..=(link, u64::MAX), |_, _| true);
-        for (_, (_, messages)) in lost {
-            self.nodes[host].taken(link, messages.iter().sum());
+    pub(super) fn announce(&mut self, replica: &AppReplica<Kv>, members: MemberAddresses) {
+        for connection in self.connections.values() {
+            connection.announce(replica, &members);
         }
+        self.members = Some(members);
     }
 
-    pub(super) fn stopped(&mut self, host: usize) {
-        self.nodes[host] = Watchers::new(self.bounds);
-        self.in_flight.retain(|_, (other, _)| *other != host);
-    }
-}
-
-impl Kv {
-    /// Returns who uses a connection.
-    fn caller(&self, link: LinkId) -> Caller {
-        let client = self
-            .owners
-            .get(&link)
-            .and_then(|&owner| self.clients.get(owner));
-        Caller {
-            user: client.map_or_else(Bytes::new, Client::name),
-            ..Caller::default()
-        }
-    }
-
-    /// Decodes and validates a request.
+    /// Decodes a request, and checks it with the rules of the last round.
     pub(super) fn admit(
         &mut self,
-        context: &Context<'_, Kv>,
+        replica: &mut AppReplica<Kv>,
         link: LinkId,
-        frame: Frame,
-    ) -> ClientRequest<Self> {
-        if frame.kind != kind::REQUEST {
+        frame: &Frame,
+    ) -> ClientRequest<Kv> {
+        let (Some(connection), kind::REQUEST) = (self.connections.get(&link), frame.kind) else {
             return ClientRequest::HangUp;
-        }
-
-        let waiter = Waiter {
-            link,
-            request_id: frame.request_id,
         };
+        let caller = connection.caller.clone();
+        let responder = connection.channel.responder(frame.request_id);
 
-        let host = host(context);
-        let caller = self.caller(link);
+        let (rules, observed) = self.published.as_ref().expect("a node starts with a round");
+        let mut observed = *observed;
+        // Nodes without certificates have no users.
+        observed.has_caught_up |= caller.user.is_empty();
         let admission = Admission {
             caller: &caller,
-            rules: &KvRules(context.backend.store().rules().clone()),
-            observed: Observed {
-                header: header(context),
-                cluster_version: context.backend.store().cluster_version(),
-                leads: context.backend.store().leads(),
-                hears_leader: context.view.hears_leader,
-                // Nodes without certificates have no users.
-                has_caught_up: caller.user.is_empty() || context.view.hears_leader,
-            },
+            rules,
+            observed,
         };
 
-        let body = frame.body;
-        let request = decode(&body);
-        match request.and_then(|request| admission.admit(wire::command_in(&body), request)) {
-            Ok(Admitted::Write(payload)) => ClientRequest::Write(payload, waiter),
+        let command = || wire::command_in(&frame.body);
+        match decode(&frame.body).and_then(|request| admission.admit(command(), request)) {
+            Ok(Admitted::Write(command)) => {
+                ClientRequest::Write(command, ClientWrite::Client(responder))
+            }
             Ok(Admitted::Read {
                 request,
                 freshness,
@@ -177,142 +154,236 @@ impl Kv {
             }) => ClientRequest::Read(ReadRequest {
                 freshness,
                 min_applied,
-                waiter: (waiter, caller.user, request),
+                waiter: ClientRead::Client(PendingRead {
+                    request,
+                    caller,
+                    responder,
+                }),
             }),
-            Ok(Admitted::Status) => ClientRequest::Status(waiter),
+            Ok(Admitted::Status) => ClientRequest::Status((caller, responder)),
+            Ok(Admitted::OpenStream(request) | Admitted::Stream(request)) => {
+                let stream = StreamRequest {
+                    request,
+                    caller,
+                    responder,
+                    streams: Arc::downgrade(&connection.streams),
+                };
+                let context = context(replica, &self.scheduler);
+                self.service.change_stream(stream, &context);
+                ClientRequest::Handled
+            }
             // No simulated client sends these.
             Ok(Admitted::Confirm { .. } | Admitted::Admin(_) | Admitted::Backup(_)) => {
                 ClientRequest::HangUp
             }
-            Ok(
-                Admitted::OpenStream(WatchRequest::Begin(watch))
-                | Admitted::Stream(WatchRequest::Begin(watch)),
-            ) => {
-                let store = context.backend.store();
-                match self.watching.begin(host, waiter, &caller, watch, store) {
-                    Ok(()) => ClientRequest::Watch,
-                    Err(error) => answer_at_once(waiter, &refused(context, error)),
+            Err(error) => {
+                responder.send(observed.header, Err(error));
+                ClientRequest::Handled
+            }
+        }
+    }
+
+    pub(super) fn select_writes(
+        &mut self,
+        replica: &mut AppReplica<Kv>,
+        batch: &mut Vec<Write<api::Kv>>,
+    ) {
+        let context = context(replica, &self.scheduler);
+        self.service.select_writes(batch, &context);
+    }
+
+    pub(super) fn read(
+        &mut self,
+        replica: &mut AppReplica<Kv>,
+        waiter: ClientRead<SimService>,
+        seen: &mut Seen,
+        sim: &mut Sim<'_, Kv>,
+    ) {
+        let rules = replica.backend().store().rules();
+        if matches!(&waiter, ClientRead::Client(read) if rules.admit(&read.caller).is_err()) {
+            seen.marks.hit(Mark::RevokedWhileReading);
+        }
+
+        let mut context = context(replica, &self.scheduler);
+        if let Some(read) = waiter.answer(&mut self.service, &mut context) {
+            seen.marks.hit(Mark::RenewalWaited);
+            let host = self.host;
+            sim.emit(Effect::ReadAgain { host, read });
+        }
+        self.start_jobs(Mark::ReadOfEvicted, sim);
+    }
+
+    pub(super) fn add_status(
+        &self,
+        node: &mut NodeStatus,
+        replica: &AppReplica<Kv>,
+        caller: &Caller,
+    ) {
+        let viewer = Viewer {
+            user: &caller.user,
+            has_caught_up: replica.has_caught_up(),
+        };
+        self.service
+            .add_status(node, replica.backend(), Some(viewer));
+    }
+
+    /// Ends a round.
+    pub(super) fn poll(
+        &mut self,
+        replica: &mut AppReplica<Kv>,
+        seen: &mut Seen,
+        sim: &mut Sim<'_, Kv>,
+    ) {
+        self.driver.set_elapsed(sim.now);
+        let polled = self.service.poll(&context(replica, &self.scheduler));
+        if polled.has_work {
+            sim.emit(Effect::WakeNode { host: self.host });
+        }
+
+        let observed = Observed {
+            header: header(replica),
+            cluster_version: replica.version(),
+            leads: polled.leads,
+            hears_leader: replica.view().hears_leader,
+            has_caught_up: replica.has_caught_up(),
+        };
+        self.published = Some((polled.rules, observed));
+
+        self.start_jobs(Mark::ReadFromCopy, sim);
+        self.flush(seen, sim);
+    }
+
+    pub(super) fn stop(
+        &mut self,
+        replica: &mut AppReplica<Kv>,
+        seen: &mut Seen,
+        sim: &mut Sim<'_, Kv>,
+    ) {
+        self.service.stop(&context(replica, &self.scheduler));
+        self.flush(seen, sim);
+    }
+
+    /// Schedules the jobs that the service has just spawned. `path` is how they answer reads.
+    fn start_jobs(&mut self, path: Mark, sim: &mut Sim<'_, Kv>) {
+        for job in self.driver.take_jobs() {
+            self.jobs.push_back((job, path));
+            sim.emit(Effect::StartJob { host: self.host });
+        }
+    }
+
+    pub(super) fn run_job(&mut self, seen: &mut Seen, sim: &mut Sim<'_, Kv>) {
+        let (job, path) = self.jobs.pop_front().expect("each event has its job");
+        job();
+        self.send_responses(path, seen, sim);
+    }
+
+    /// Sends the responses that the node loop has created.
+    pub(super) fn flush(&mut self, seen: &mut Seen, sim: &mut Sim<'_, Kv>) {
+        self.send_responses(Mark::ReadInLoop, seen, sim);
+    }
+
+    /// `path` is how the reads among them were answered.
+    fn send_responses(&mut self, path: Mark, seen: &mut Seen, sim: &mut Sim<'_, Kv>) {
+        for (&link, connection) in &mut self.connections {
+            while let Ok(outgoing) = connection.channel.responses.try_recv() {
+                if let PreparedResponse::Response(response) = &outgoing.response {
+                    seen.note(&connection.caller, response, path);
                 }
-            }
-            Ok(
-                Admitted::OpenStream(WatchRequest::End { request })
-                | Admitted::Stream(WatchRequest::End { request }),
-            ) => {
-                let watch = Waiter {
-                    link,
-                    request_id: request,
+
+                let request_id = outgoing.request_id;
+                if let Held::Stream(message) = outgoing.held {
+                    connection.in_flight.push_back((request_id, message));
+                }
+
+                let frame = OutgoingFrame {
+                    kind: kind::RESPONSE,
+                    request_id,
+                    body: outgoing.response.encode(),
                 };
-                self.watching.end(host, watch);
-                answer_at_once(watch, &Self::ended(context))
+                sim.emit(Effect::SendResponse { link, frame });
             }
-            Ok(
-                Admitted::OpenStream(WatchRequest::Progress { request, revision })
-                | Admitted::Stream(WatchRequest::Progress { request, revision }),
-            ) => {
-                self.watching.nodes[host].request_progress((link, request), revision);
-                ClientRequest::Watch
-            }
-            Err(error) => answer_at_once(waiter, &refused(context, error)),
+        }
+        self.wake_if_asked(sim);
+    }
+
+    /// A client has received a message, possibly from this node.
+    pub(super) fn delivered(&mut self, link: LinkId, request_id: u64, sim: &mut Sim<'_, Kv>) {
+        if let Some(Connection { in_flight, .. }) = self.connections.get_mut(&link)
+            && let Some(position) = in_flight.iter().position(|(id, _)| *id == request_id)
+        {
+            in_flight.remove(position);
+            self.wake_if_asked(sim);
         }
     }
 
-    pub(super) fn accept_client(
-        &mut self,
-        context: &Context<'_, Kv>,
-        link: LinkId,
-        sim: &mut Sim<'_, Self>,
-    ) {
-        let clients = &mut self.connected[host(context)];
-        clients.links.insert(link);
-        if let Some(members) = clients.members.clone() {
-            send_members(context, link, members, sim);
-        }
-    }
-
-    pub(super) fn tell_members(
-        &mut self,
-        context: &Context<'_, Kv>,
-        members: MemberAddresses,
-        sim: &mut Sim<'_, Self>,
-    ) {
-        let clients = &mut self.connected[host(context)];
-        for &link in &clients.links {
-            send_members(context, link, members.clone(), sim);
-        }
-        clients.members = Some(members);
-    }
-
-    /// Sends new changes to the clients of a node. Returns whether there is more than one round can
-    /// handle.
-    pub(super) fn tell(&mut self, context: &Context<'_, Kv>, sim: &mut Sim<'_, Self>) -> bool {
-        let host = host(context);
-        let now_ms = u64::try_from(sim.now.as_millis()).unwrap_or(u64::MAX);
-        let watchers = &mut self.watching.nodes[host];
-        let (notifications, mut more) =
-            watchers.poll(context.backend.store(), context.backend.archive(), now_ms);
-
-        // The result counts in the next round. Until then, the watch may end or lose its rights.
-        if let Some(read) = watchers.take_read() {
-            watchers.finish_read(read.run());
-            more = true;
-        }
-
-        let header = header(context);
-        for (id, Notification { body, bytes }) in notifications {
-            self.watching.sent(host, id, bytes);
-            let body = body.map(KvReply::Watch).map(Reply::App);
-            let waiter = Waiter {
-                link: id.0,
-                request_id: id.1,
-            };
-
-            let response = Response { header, body };
-            let user = self.caller(waiter.link).user;
-            self.note_shown(context, &user, &response);
-            Self::reply(sim, waiter, &response);
-        }
-
-        more
-    }
-
-    /// Returns the answer that a watch has ended.
-    pub(super) fn ended(context: &Context<'_, Kv>) -> Response {
-        Response {
-            header: header(context),
-            body: Ok(Reply::App(KvReply::Watch(WatchReply::Ended))),
+    fn wake_if_asked(&self, sim: &mut Sim<'_, Kv>) {
+        if self.driver.take_wake() {
+            sim.emit(Effect::WakeNode { host: self.host });
         }
     }
 }
 
-fn refused(context: &Context<'_, Kv>, error: RequestError) -> Response {
-    Response {
-        header: header(context),
-        body: Err(error),
+impl Connection {
+    fn announce(&self, replica: &AppReplica<Kv>, members: &MemberAddresses) {
+        let body = Ok(Reply::Addresses(members.clone()));
+        self.channel
+            .responder(NOT_ASKED)
+            .send(header(replica), body);
     }
 }
 
-fn answer_at_once(waiter: Waiter, response: &Response) -> ClientRequest<Kv> {
-    ClientRequest::Answer(OutgoingFrame {
-        kind: kind::RESPONSE,
-        request_id: waiter.request_id,
-        body: wire::encode_response(response),
-    })
+impl Seen {
+    fn note(&mut self, caller: &Caller, response: &Response, path: Mark) {
+        let Ok(Reply::App(reply)) = &response.body else {
+            return;
+        };
+
+        if matches!(reply, KvReply::Query(_)) {
+            self.marks.hit(path);
+        }
+        // Without users, access stays open.
+        if !caller.user.is_empty() {
+            self.shown
+                .push(Shown::new(caller, response.header.applied, reply));
+        }
+    }
 }
 
-fn host(context: &Context<'_, Kv>) -> usize {
-    (context.view.node.0 - 1) as usize
+/// Draws the limits for watchers. In half of the runs, they are small enough to be reached.
+fn bounds(rng: &mut Rng) -> Bounds {
+    if rng.bool() {
+        Bounds {
+            window_bytes: rng.u64(600..6000),
+            in_flight_bytes_max: rng.u64(3000..200_000),
+            chunk_bytes: rng.u64(200..3000),
+            message_bytes_max: rng.u64(200..1200),
+            work_max: rng.usize(20..400),
+            progress_every_ms: rng.u64(500..3000),
+        }
+    } else {
+        Bounds {
+            progress_every_ms: 3000,
+            ..Bounds::default()
+        }
+    }
 }
 
-fn send_members(
-    context: &Context<'_, Kv>,
-    link: LinkId,
-    members: MemberAddresses,
-    sim: &mut Sim<'_, Kv>,
-) {
-    let response = Response {
-        header: header(context),
-        body: Ok(Reply::Addresses(members)),
-    };
-    let request_id = NOT_ASKED;
-    Kv::reply(sim, Waiter { link, request_id }, &response);
+fn context<'a>(
+    replica: &'a mut AppReplica<Kv>,
+    scheduler: &'a Scheduler,
+) -> Context<'a, SimService> {
+    Context {
+        replica,
+        scheduler,
+        // It never passes, because the clock does not move within a round.
+        deadline: scheduler.now() + Duration::from_millis(1),
+    }
+}
+
+pub(super) fn header(replica: &AppReplica<Kv>) -> Header {
+    raft_node_runtime::header::<SimService>(&replica.view(), replica.backend())
+}
+
+pub(super) fn host(replica: &AppReplica<Kv>) -> usize {
+    (replica.identity().member.node.0 - 1) as usize
 }

@@ -108,8 +108,11 @@ impl WatchChecker<'_> {
             WatchMessage::Ended(failure) => {
                 self.ended = true;
 
-                // The user has lost the right to read these keys.
-                if let Cause::Refused(RequestError::App(KvError::Forbidden(_))) = failure.cause {
+                // The user has lost the right to read these keys, or its token.
+                if let Cause::Refused(
+                    RequestError::App(KvError::Forbidden(_)) | RequestError::Unauthenticated,
+                ) = failure.cause
+                {
                     marks.hit(Mark::WatchForbidden);
                     return Ok(());
                 }

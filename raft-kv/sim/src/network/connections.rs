@@ -12,7 +12,7 @@ use raft_node_replica::wire::decode_envelope;
 use raft_node_replica::{PeerEvent, convert};
 use raft_node_runtime::{decode_frame, disconnected_event};
 
-use crate::app::{App, ClientRequest, Context, OutgoingFrame};
+use crate::app::{App, ClientRequest, OutgoingFrame};
 use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
@@ -316,7 +316,7 @@ impl<A: App> World<A> {
                 }
             }
             (Side::Acceptor, Endpoint::Host(host)) => {
-                self.answer(host, |app, context, sim| app.accepted(context, id, sim))?;
+                self.answer(host, |app, replica, sim| app.accepted(replica, id, sim))?;
             }
             (Side::Acceptor, _) => {}
         }
@@ -363,13 +363,11 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let context = Context::<A>::of(&mut process.replica);
-        match self.app.on_request(&context, id, frame) {
+        match self.app.on_request(&mut process.replica, id, frame) {
             ClientRequest::Write(command, waiter) => process.inbox.writes.push((command, waiter)),
             ClientRequest::Read(request) => process.inbox.reads.push(request),
             ClientRequest::Status(waiter) => process.inbox.statuses.push(waiter),
-            ClientRequest::Watch => {}
-            ClientRequest::Answer(frame) => return self.send_on(id, Side::Acceptor, frame),
+            ClientRequest::Handled => {}
             ClientRequest::HangUp => {
                 self.app.client_closed(host, id);
                 self.close_end(id, Side::Acceptor);

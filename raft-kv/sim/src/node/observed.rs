@@ -1,5 +1,6 @@
 //! A wrapper that records what a state machine applies.
 
+use std::borrow::Borrow;
 use std::io;
 
 use bytes::Bytes;
@@ -52,6 +53,12 @@ impl<S> Observed<S> {
             state_hash,
             command,
         });
+    }
+}
+
+impl<S> Borrow<S> for Observed<S> {
+    fn borrow(&self) -> &S {
+        &self.inner
     }
 }
 

@@ -17,7 +17,7 @@ use raft_node_replica::{
 };
 use raft_node_runtime::{Inspection, SharedHandshakePolicy};
 
-use crate::app::{App, AppReplica, Context};
+use crate::app::{App, AppReplica};
 use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
@@ -230,6 +230,7 @@ impl<A: App> World<A> {
         let statuses = if takes_requests {
             self.on_requests(host, leads)?
         } else {
+            self.propose_held_writes(host);
             Vec::new()
         };
 
@@ -337,25 +338,8 @@ impl<A: App> World<A> {
         self.check_database(host)?;
         self.check_leader_applies(host)?;
 
-        self.report_changes(host)?;
+        self.answer(host, A::after_round)?;
         self.schedule_next_round(host);
-        Ok(())
-    }
-
-    /// Sends new changes to the clients that watch this node.
-    fn report_changes(&mut self, host: usize) -> Checked {
-        if !self.app.has_watchers(host) {
-            return Ok(());
-        }
-
-        let mut more = false;
-        self.answer(host, |app, context, sim| {
-            more = app.after_round(context, sim);
-        })?;
-
-        if more {
-            self.schedule_round(host);
-        }
         Ok(())
     }
 
@@ -491,14 +475,14 @@ impl<A: App> World<A> {
             Action::RetireSegments => return self.retire_segments(host),
             Action::Peers(nodes) => self.update_peers(host, nodes),
             Action::Members(members) => {
-                return self.answer(host, |app, context, sim| {
-                    app.members_changed(context, members, sim);
+                return self.answer(host, |app, replica, sim| {
+                    app.members_changed(replica, members, sim);
                 });
             }
             Action::Written { waiter, at, output } => {
                 self.answered(host);
-                return self.answer(host, |app, context, sim| {
-                    app.written(context, waiter, Ok((at, output)), sim);
+                return self.answer(host, |app, replica, sim| {
+                    app.written(replica, waiter, Ok((at, output)), sim);
                 });
             }
             Action::WriteFailed { waiter, why } => {
@@ -506,20 +490,20 @@ impl<A: App> World<A> {
                 if why == WriteFailure::NotApplied(NotDone::Busy) {
                     self.hit(Mark::Busy);
                 }
-                return self.answer(host, |app, context, sim| {
-                    app.written(context, waiter, Err(why), sim);
+                return self.answer(host, |app, replica, sim| {
+                    app.written(replica, waiter, Err(why), sim);
                 });
             }
             Action::ReadReady(waiter) => {
                 self.answered(host);
-                return self.answer(host, |app, context, sim| {
-                    app.read(context, waiter, Ok(()), sim);
+                return self.answer(host, |app, replica, sim| {
+                    app.read(replica, waiter, Ok(()), sim);
                 });
             }
             Action::ReadFailed { waiter, why } => {
                 self.answered(host);
-                return self.answer(host, |app, context, sim| {
-                    app.read(context, waiter, Err(why), sim);
+                return self.answer(host, |app, replica, sim| {
+                    app.read(replica, waiter, Err(why), sim);
                 });
             }
             Action::Changed { outcome, .. } => self.changed(outcome),
@@ -568,13 +552,12 @@ impl<A: App> World<A> {
     pub(crate) fn answer(
         &mut self,
         host: usize,
-        act: impl FnOnce(&mut A, &mut Context<'_, A>, &mut crate::app::Sim<'_, A>),
+        act: impl FnOnce(&mut A, &mut AppReplica<A>, &mut crate::app::Sim<'_, A>),
     ) -> Checked {
-        let Some(mut process) = self.hosts[host].process.take() else {
+        let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
         };
 
-        let mut context = Context::<A>::of(&mut process.replica);
         let mut effects = Vec::new();
         let mut sim = crate::app::Sim {
             now: self.events.now(),
@@ -583,8 +566,7 @@ impl<A: App> World<A> {
             effects: &mut effects,
         };
 
-        act(&mut self.app, &mut context, &mut sim);
-        self.hosts[host].process = Some(process);
+        act(&mut self.app, &mut process.replica, &mut sim);
         self.apply_effects(&mut effects)
     }
 }

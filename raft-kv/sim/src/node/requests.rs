@@ -1,6 +1,8 @@
 //! The requests that a node takes: how many wait for an answer, and what the node does before it
 //! takes more.
 
+use raft_node_replica::ReadRequest;
+
 use crate::app::App;
 use crate::invariants::Violation;
 use crate::world::{Checked, World};
@@ -43,7 +45,8 @@ impl<A: App> World<A> {
             return Ok(Vec::new());
         };
 
-        let writes = std::mem::take(&mut process.inbox.writes);
+        let mut writes = std::mem::take(&mut process.inbox.writes);
+        self.app.select_writes(&mut process.replica, &mut writes);
         let reads = std::mem::take(&mut process.inbox.reads);
         let waiting = process.jobs.iter().flat_map(|job| &job.records);
         let commands = waiting.filter(|record| record.kind == COMMAND);
@@ -67,6 +70,23 @@ impl<A: App> World<A> {
 
         process.replica.read(reads);
         Ok(std::mem::take(&mut process.inbox.statuses))
+    }
+
+    /// Proposes the earlier writes whose turn has come, in a round that takes no new requests.
+    pub(crate) fn propose_held_writes(&mut self, host: usize) {
+        if let Some(process) = &mut self.hosts[host].process {
+            let mut writes = Vec::new();
+            self.app.select_writes(&mut process.replica, &mut writes);
+            process.taken.taken += writes.len() as u64;
+            process.replica.write(writes);
+        }
+    }
+
+    pub(crate) fn read_again(&mut self, host: usize, read: ReadRequest<A::Read>) {
+        if let Some(process) = &mut self.hosts[host].process {
+            process.taken.taken += 1;
+            process.replica.read(vec![read]);
+        }
     }
 
     pub(crate) fn answered(&mut self, host: usize) {

@@ -69,6 +69,7 @@ impl<A: App> World<A> {
         {
             self.carry_out_action(host, action)?;
         }
+        self.answer(host, A::after_last_round)?;
 
         if let Some(process) = &self.hosts[host].process {
             process.taken.check(host, 0)?;
