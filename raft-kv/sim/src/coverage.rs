@@ -195,6 +195,62 @@ marks! {
     RenewalWaited,
     /// A long write of a user got its turn.
     LongWrite,
+    /// The log has a command `Put`.
+    CommandPut,
+    /// The log has a command `Delete`.
+    CommandDelete,
+    /// The log has a command `Transaction`.
+    CommandTransaction,
+    /// The log has a command `Grant`.
+    CommandGrant,
+    /// The log has a command `Revoke`.
+    CommandRevoke,
+    /// The log has a command `Expire`.
+    CommandExpire,
+    /// The log has a command `Compact`.
+    CommandCompact,
+    /// The log has a command `SetClusterVersion`.
+    CommandSetClusterVersion,
+    /// The log has a command `SetAccess`.
+    CommandSetAccess,
+    /// The log has a command `LeaseCheckpoint`.
+    CommandLeaseCheckpoint,
+    /// The log has a command `SetAlarm`.
+    CommandSetAlarm,
+    /// The log has a command `SetFull`.
+    CommandSetFull,
+    /// A condition compares the field `Value`.
+    ComparesValue,
+    /// A condition compares the field `CreateRevision`.
+    ComparesCreateRevision,
+    /// A condition compares the field `ModRevision`.
+    ComparesModRevision,
+    /// A condition compares the field `Version`.
+    ComparesVersion,
+    /// A condition compares the field `Lease`.
+    ComparesLease,
+    /// A condition compares the field `LastChange`.
+    ComparesLastChange,
+    /// A condition has the relation `Equal`.
+    RelationEqual,
+    /// A condition has the relation `NotEqual`.
+    RelationNotEqual,
+    /// A condition has the relation `Less`.
+    RelationLess,
+    /// A condition has the relation `Greater`.
+    RelationGreater,
+    /// A condition is about a range of keys.
+    ComparesRange,
+    /// A put keeps the value of its key.
+    PutKeepsValue,
+    /// A put keeps the lease of its key.
+    PutKeepsLease,
+    /// A client chose the id of a lease.
+    LeaseChosen,
+    /// A transaction that only reads was answered without the log.
+    ReadTransaction,
+    /// An alarm refused a command.
+    AlarmRefused,
     /// A leader left requests in their queue, because its disk had too much to write.
     RequestsHeldBack,
     /// A round had no time for all committed entries.

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raft_kv_api::{self as api, Delete, KeyRange, KvReply, Put, Query, Reply, SessionReply};
+use raft_kv_api::{
+    self as api, CommandReply, Delete, KeyRange, KvReply, Put, Query, Reply, SessionReply,
+};
 use raft_kv_client::raw::machine::{Ask, End, Read};
 
 use super::Operation;
@@ -23,6 +25,10 @@ pub(super) fn describe(ask: &Ask, end: &End) -> String {
             read: Read::Lease(question),
             ..
         } => format!("{question:?}"),
+        Ask::Read {
+            read: Read::Transaction(transaction),
+            ..
+        } => format!("read {transaction:?}"),
         Ask::Status { address } => format!("status of {address}"),
         Ask::Admin { address, admin } => format!("{admin:?} at {address}"),
         Ask::Backup { address, .. } => format!("backup of {address}"),
@@ -56,6 +62,13 @@ pub(super) fn input(ask: &Ask) -> Option<Input> {
             read: Read::Lease(question),
             ..
         } => Some(Input::Ask(question.clone())),
+        // For the model, it is a command that changes nothing.
+        Ask::Read {
+            read: Read::Transaction(transaction),
+            ..
+        } => Some(Input::Write(api::Operation::Transaction(
+            transaction.clone(),
+        ))),
         // The other requests do not concern the data.
         _ => None,
     }
@@ -76,6 +89,10 @@ pub(super) fn output(end: &End) -> Option<Output> {
             reply: reply.clone(),
             revision: Some(header.revision),
         }),
+        Reply::App(KvReply::Transaction(result)) => Some(Output::Write(match result.clone() {
+            Ok(reply) => CommandReply::Transaction(reply),
+            Err(refusal) => CommandReply::Refused(refusal),
+        })),
         Reply::App(KvReply::Lease(answer)) => Some(Output::Answer {
             answer: answer.clone(),
             revision: Some(header.revision),

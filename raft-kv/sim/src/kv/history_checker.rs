@@ -14,7 +14,7 @@ use raft_kv_client::{Cause, Failure};
 
 use super::Operation;
 use super::history::{input, nanos, output};
-use super::oracle::{Executed, Oracle};
+use super::oracle::{Executed, LeaderCommand, Oracle};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
 use crate::invariants::{LINEARIZABILITY, Violation};
@@ -86,18 +86,18 @@ impl HistoryChecker<'_> {
                     )
                 }
                 (Some(end @ End::Replied { .. }), None)
-                    if matches!(output(end), Some(Output::Write(_) | Output::Session(_))) =>
+                    if matches!(operation.ask, Ask::Write(_))
+                        && matches!(output(end), Some(Output::Write(_) | Output::Session(_))) =>
                 {
                     "it was answered, but never applied".to_owned()
                 }
-                // The model does not include compactions, so these replies are compared here.
                 (
                     Some(End::Replied {
-                        reply: api::Reply::Command(reply @ CommandReply::Compacted(_)),
+                        reply: api::Reply::Command(reply),
                         ..
                     }),
                     Some(effect),
-                ) if effect.reply != *reply => {
+                ) if contradicts(oracle, &effect.reply, reply) => {
                     format!("the answer should be {:?}", effect.reply)
                 }
                 _ => continue,
@@ -123,33 +123,21 @@ impl HistoryChecker<'_> {
     ) -> Result<(), Violation> {
         let mut all: Vec<(Position, linearizability::Operation<Input, Output>)> = Vec::new();
         for (number, operation) in self.operations.iter().enumerate() {
-            let Some(input) = input(&operation.ask) else {
+            let Some(mut input) = input(&operation.ask) else {
                 continue;
             };
 
             let answer = operation.ended.as_ref();
             let answer = answer.and_then(|(at, end)| Some((*at, end, output(end)?)));
 
-            // The model of the store does not include access rights, so they are checked here.
-            let effect = executed.get(&number);
-            let expected = effect.is_some_and(|effect| is_forbidden(&effect.reply));
-            let is_wrong = match &answer {
-                Some((_, _, Output::Write(reply))) => is_forbidden(reply) != expected,
-                Some((_, _, Output::Session(_))) => expected,
-                _ => false,
-            };
-            if is_wrong {
-                return Err(Violation {
-                    invariant: "I21 a user does only what it may do",
-                    what: self.describe(number),
-                });
-            }
-            if expected {
-                marks.hit(Mark::Forbidden);
+            let effect = executed.get(&number).copied();
+            let output = answer.as_ref().map(|(_, _, output)| output);
+            if let Some(refusal) = self.refusal(number, effect, output)? {
+                marks.hit(refusal);
                 continue;
             }
 
-            let (place, outcome) = match (answer, executed.get(&number)) {
+            let (place, outcome) = match (answer, effect) {
                 (Some((at, _, output)), Some(effect)) => {
                     let at = nanos(at);
                     let outcome = Outcome::Returned { output, at };
@@ -164,7 +152,16 @@ impl HistoryChecker<'_> {
                 _ => continue,
             };
 
-            let place = (place.0, place.1, operation.invoked);
+            let (index, is_read) = place;
+            if let Input::Write(api::Operation::Transaction(transaction)) = &mut input {
+                if is_read {
+                    marks.hit(Mark::ReadTransaction);
+                }
+                let before = if is_read { index } else { index - 1 };
+                oracle.decide_last_changes(transaction, before);
+            }
+
+            let place = (index, is_read, operation.invoked);
             all.push((
                 place,
                 linearizability::Operation {
@@ -178,25 +175,46 @@ impl HistoryChecker<'_> {
         }
 
         // These end leases, which changes what clients see.
-        for command in &oracle.leader_commands {
-            let when = oracle.when(command.index);
-            all.push((
-                (command.index, false, when),
-                linearizability::Operation {
-                    id: OperationId(NOBODY),
-                    client: NOBODY,
-                    input: Input::Write(command.operation.clone()),
-                    invoked: nanos(when),
-                    outcome: Outcome::Unknown,
-                },
-            ));
-        }
+        all.extend(
+            oracle
+                .leader_commands
+                .iter()
+                .map(|it| of_leader(it, oracle)),
+        );
 
         all.sort_by_key(|(place, _)| *place);
         let order: Vec<_> = all.iter().map(|(_, operation)| operation).collect();
         check_order(&StoreModel, &order).map_err(|violation| Violation {
             invariant: LINEARIZABILITY,
             what: violation.to_string(),
+        })
+    }
+
+    /// Checks the rights for an operation. Returns a mark if they or an alarm have refused it,
+    /// because the model includes neither. `executed` has compared the replies about alarms.
+    fn refusal(
+        &self,
+        number: usize,
+        effect: Option<&Executed>,
+        output: Option<&Output>,
+    ) -> Result<Option<Mark>, Violation> {
+        let expected = effect.is_some_and(|effect| is_forbidden(&effect.reply));
+        let is_wrong = match output {
+            Some(Output::Write(reply)) => is_forbidden(reply) != expected,
+            Some(Output::Session(_)) => expected,
+            _ => false,
+        };
+        if is_wrong {
+            return Err(Violation {
+                invariant: "I21 a user does only what it may do",
+                what: self.describe(number),
+            });
+        }
+
+        Ok(match effect.map(|effect| &effect.reply) {
+            Some(CommandReply::Refused(Refusal::Forbidden(_))) => Some(Mark::Forbidden),
+            Some(CommandReply::Refused(Refusal::Alarm(_))) => Some(Mark::AlarmRefused),
+            _ => None,
         })
     }
 
@@ -264,6 +282,38 @@ impl HistoryChecker<'_> {
                 operation.client
             ),
         }
+    }
+}
+
+fn of_leader(
+    command: &LeaderCommand,
+    oracle: &Oracle,
+) -> (Position, linearizability::Operation<Input, Output>) {
+    let when = oracle.when(command.index);
+    let operation = linearizability::Operation {
+        id: OperationId(NOBODY),
+        client: NOBODY,
+        input: Input::Write(command.operation.clone()),
+        invoked: nanos(when),
+        outcome: Outcome::Unknown,
+    };
+    ((command.index, false, when), operation)
+}
+
+/// Compares the replies that the model does not include. `order` checks the others.
+fn contradicts(oracle: &Oracle, expected: &CommandReply, reply: &CommandReply) -> bool {
+    match expected {
+        // To disarm also counts as a change if the store is full. The oracle knows no sizes.
+        CommandReply::AlarmSet { changed: false } if oracle.was_full => {
+            !matches!(reply, CommandReply::AlarmSet { .. })
+        }
+        CommandReply::AlarmSet { .. }
+        | CommandReply::AccessSet(_)
+        | CommandReply::Compacted(_)
+        | CommandReply::Refused(
+            Refusal::Alarm(_) | Refusal::AccessChanged { .. } | Refusal::FutureRevision,
+        ) => reply != expected,
+        _ => false,
     }
 }
 

@@ -33,7 +33,7 @@ impl Locker {
                 // Most clients want the same lock, so that they have to wait.
                 let which = usize::from(self.rng.u8(0..4) == 0);
                 self.lock = Bytes::from_static(LOCKS[which].as_bytes());
-                Ask::Write(Operation::Grant(Grant::new(self.rng.u64(1000..4000))))
+                Ask::Write(Operation::Grant(self.grant()))
             }
             Stage::Leased => match self.rng.u8(0..6) {
                 0 => self.leased_put(lease),
@@ -81,6 +81,15 @@ impl Locker {
 
         self.asked += 1;
         Some(NewRequest::of(ask))
+    }
+
+    fn grant(&mut self) -> Grant {
+        let mut grant = Grant::new(self.rng.u64(1000..4000));
+        if self.rng.u8(0..4) == 0 {
+            // An id that neither the store nor another request chooses.
+            grant.lease = ((self.number as u64 + 1) << 40) + self.asked;
+        }
+        grant
     }
 
     /// Changes the key of another client, which loses the lock or its place in the queue by that. A
@@ -174,6 +183,7 @@ impl Locker {
                 key,
                 value: format!("{}.{}", self.number, self.asked).into(),
                 lease: if self.rng.u8(0..6) == 0 { 0 } else { lease },
+                keep_lease: self.rng.u8(0..6) == 0,
                 want_previous: self.rng.bool(),
                 ..Put::default()
             },

@@ -1,6 +1,7 @@
 //! Simulates the key-value store with its clients. The store, the wire format, the service
 //! and the client library are the production code.
 
+mod alarms;
 mod client;
 mod held_leases;
 mod history;
@@ -16,6 +17,7 @@ mod server;
 mod stored_history;
 mod trace_events;
 mod transactor;
+mod usage;
 mod user;
 mod watch_checker;
 mod watcher;
@@ -137,7 +139,7 @@ impl Kv {
 
     /// Compares what the clients saw and what the nodes have stored with the expected history.
     fn judge(&self, stores: &[(Store, Archive)], marks: &mut Marks) -> Result<(), Violation> {
-        let oracle = Oracle::of(&self.applied, &self.settings, self.may_lack_history)?;
+        let oracle = Oracle::of(&self.applied, &self.settings, self.may_lack_history, marks)?;
 
         for shown in &self.seen.shown {
             shown.check(oracle.access(shown.applied))?;

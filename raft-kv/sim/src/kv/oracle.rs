@@ -6,16 +6,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_kv_api::{
-    Access, Command, CommandReply, Compact, CompactReply, Denied, DeniedAction, Event, KeyValue,
-    Operation, Refusal, Revision, RevisionError, SessionId, SetAccess, wire,
+    Access, Command, CommandReply, Compact, CompactReply, Condition, Denied, DeniedAction, Event,
+    Field, KeyRange, KeyValue, Operation, Refusal, Relation, Revision, RevisionError, SessionId,
+    SetAccess, Step, Transaction, wire,
 };
 use raft_kv_store::Settings;
 use raft_node_machine::SessionSettings;
 
-use super::rights;
+use super::alarms::Alarms;
+use super::watch_checker::key;
+use super::{rights, usage};
+use crate::coverage::Marks;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
-use crate::linearizability::kv::StoreState;
+use crate::linearizability::kv::{StoreState, relates};
 
 /// The expected reply to a command, and the log index of the command.
 pub(super) struct Executed {
@@ -52,6 +56,9 @@ pub(super) struct Oracle {
     changes: Vec<Vec<Event>>,
     /// Each version of the access document, with the entry that has set it.
     access: Vec<(u64, Access)>,
+    alarms: Alarms,
+    /// Whether a leader has ever found the store full.
+    pub(super) was_full: bool,
 }
 
 impl Oracle {
@@ -59,6 +66,7 @@ impl Oracle {
         applied: &Applied,
         settings: &Settings,
         may_lack: bool,
+        marks: &mut Marks,
     ) -> Result<Self, Violation> {
         let mut oracle = Self {
             states: vec![StoreState::default()],
@@ -71,6 +79,8 @@ impl Oracle {
             made: Vec::new(),
             changes: Vec::new(),
             access: vec![(0, Access::default())],
+            alarms: Alarms::default(),
+            was_full: false,
         };
 
         let mut retries = Retries::default();
@@ -88,6 +98,10 @@ impl Oracle {
             if let Some(payload) = &entry.command {
                 let command = wire::decode_command(payload.clone())
                     .map_err(|error| wrong(format!("entry {}: {error}", entry.at)))?;
+                if let Some(operation) = &command.operation {
+                    usage::note_operation(operation, marks);
+                }
+
                 match (&command.operation, command.session) {
                     (None, 0) => retries.open(index),
                     (None, session) => retries.end(session),
@@ -99,32 +113,19 @@ impl Oracle {
                             leader: entry.leader,
                         });
                     }
+                    (Some(Operation::SetFull(_)), 0) => oracle.was_full = true,
                     // The other commands of leaders change nothing that clients see.
                     (Some(_), 0) => {}
                     (Some(operation), session)
                         if retries
                             .is_fresh(&command, SessionSettings::default().outstanding_max) =>
                     {
-                        let reply = match operation {
-                            Operation::SetAccess(set) => oracle.set_access(index, set)?,
-                            _ if !rights::allows(
-                                oracle.access(index),
-                                &command.principal,
-                                operation,
-                            ) =>
-                            {
-                                forbidden(&command.principal)
-                            }
-                            Operation::Compact(Compact { revision }) => {
-                                compact(*revision, state.revision(), &mut oldest)
-                            }
-                            _ => state.carry_out(operation, Some(index)).ok_or_else(|| {
-                                wrong(format!(
-                                    "entry {} has an unexpected command: {operation:?}",
-                                    entry.at
-                                ))
-                            })?,
-                        };
+                        let reply = oracle.execute(
+                            &command.principal,
+                            operation,
+                            &mut state,
+                            &mut oldest,
+                        )?;
                         let effect = Executed { index, reply };
                         oracle.executed.insert((session, command.sequence), effect);
                     }
@@ -133,18 +134,107 @@ impl Oracle {
                 }
             }
 
-            if state.revision() > oracle.newest() {
-                oracle.made.push(index);
-                let changes = oracle.state(index - 1).changes_to(&state);
-                oracle.changes.push(changes);
-            }
-
-            oracle.oldest.push(oldest);
-            oracle.states.push(state);
-            oracle.whens.push(entry.when);
+            oracle.push(state, oldest, entry.when);
         }
 
         Ok(oracle)
+    }
+
+    /// Records the state after the next entry.
+    fn push(&mut self, state: StoreState, oldest: Revision, when: Time) {
+        let index = self.last() + 1;
+        if state.revision() > self.newest() {
+            self.made.push(index);
+            let changes = self.state(index - 1).changes_to(&state);
+            self.changes.push(changes);
+        }
+
+        self.oldest.push(oldest);
+        self.states.push(state);
+        self.whens.push(when);
+    }
+
+    /// Executes the command of a client as the next entry.
+    fn execute(
+        &mut self,
+        user: &[u8],
+        operation: &Operation,
+        state: &mut StoreState,
+        oldest: &mut Revision,
+    ) -> Result<CommandReply, Violation> {
+        let index = self.last() + 1;
+        if !rights::allows(self.access(index), user, operation) {
+            return Ok(forbidden(user));
+        }
+        if let Some(kind) = self.alarms.against(operation) {
+            return Ok(CommandReply::Refused(Refusal::Alarm(kind)));
+        }
+
+        match operation {
+            Operation::SetAccess(set) => self.set_access(index, set),
+            Operation::SetAlarm(set) => Ok(self.alarms.set(*set)),
+            Operation::Compact(Compact { revision }) => {
+                Ok(compact(*revision, state.revision(), oldest))
+            }
+            Operation::Transaction(transaction) => {
+                let mut transaction = transaction.clone();
+                self.decide_last_changes(&mut transaction, index - 1);
+                Ok(state.transact(&transaction))
+            }
+            _ => state.carry_out(operation, Some(index)).ok_or_else(|| {
+                wrong(format!(
+                    "entry {index} has an unexpected command: {operation:?}"
+                ))
+            }),
+        }
+    }
+
+    /// Decides the conditions on the last change as of an entry, because the model has no history.
+    /// Each is replaced by a condition that always holds, or by one that never does.
+    pub(super) fn decide_last_changes(&self, transaction: &mut Transaction, index: u64) {
+        for condition in &mut transaction.conditions {
+            if let Field::LastChange(wanted) = condition.field {
+                let order = self.last_change(&condition.keys, index).cmp(&wanted);
+                let bound = if relates(order, condition.relation) {
+                    u64::MAX
+                } else {
+                    0
+                };
+                *condition = Condition::new(
+                    condition.keys.clone(),
+                    Relation::Less,
+                    Field::Version(bound),
+                );
+            }
+        }
+
+        for step in transaction
+            .then
+            .iter_mut()
+            .chain(&mut transaction.otherwise)
+        {
+            if let Step::Transaction(nested) = step {
+                self.decide_last_changes(nested, index);
+            }
+        }
+    }
+
+    /// Returns the last revision that may have changed these keys, as of an entry. A revision that
+    /// has left the replicated state counts as a change.
+    fn last_change(&self, keys: &KeyRange, index: u64) -> Revision {
+        let newest = self.state(index).revision();
+        let last_unknown = newest
+            .saturating_sub(self.replicated)
+            .max(self.oldest(index) - 1);
+
+        let changes_keys = |revision: &Revision| {
+            self.changes(*revision)
+                .iter()
+                .any(|event| keys.contains(key(event)))
+        };
+        (last_unknown + 1..=newest)
+            .rfind(changes_keys)
+            .unwrap_or(last_unknown)
     }
 
     /// Replaces the access document. Only an admin sends this.

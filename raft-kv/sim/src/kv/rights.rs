@@ -9,7 +9,7 @@ use fastrand::Rng;
 use raft_kv_api::access::{ADMIN, Caller, TokenHash};
 use raft_kv_api::{
     Access, AccessToken, Change, CommandReply, Condition, Event, KeyGrant, KeyRange, KeyValue,
-    KvReply, Operation, Put, Refusal, Reply, Rights, Role, SetAccess, Step, StepReply, Transaction,
+    KvReply, Operation, Refusal, Reply, Rights, Role, SetAccess, Step, StepReply, Transaction,
     User, WatchReply,
 };
 use raft_kv_client::raw::machine::{Ask, End};
@@ -28,7 +28,7 @@ const KEYS: [&str; 20] = [
 
 /// Returns whether the users of a run have names and rights. Those who hold locks are admins,
 /// because their checks need every answer. The first of them changes the rights.
-fn has_users(setup: &Setup) -> bool {
+pub(super) fn has_users(setup: &Setup) -> bool {
     let mut rng = stream(setup.seed, Purpose::Coordination, 1 << 17);
     setup.coordination.lockers > 0 && rng.bool()
 }
@@ -220,17 +220,19 @@ pub(super) fn allows(access: &Access, user: &[u8], operation: &Operation) -> boo
 }
 
 fn allows_conditions(access: &Access, user: &[u8], conditions: &[Condition]) -> bool {
-    let mut keys = conditions.iter().map(|condition| condition.keys.start());
-    keys.all(|key| may(access, user, key, Rights::read))
+    conditions.iter().all(|condition| match &condition.keys {
+        KeyRange::Key(key) => may(access, user, key, Rights::read),
+        range => may_all(access, user, range, Rights::read),
+    })
 }
 
 fn allows_step(access: &Access, user: &[u8], step: &Step) -> bool {
     match step {
-        Step::Put(Put {
-            key, want_previous, ..
-        }) => {
-            may(access, user, key, Rights::write)
-                && (!want_previous || may(access, user, key, Rights::read))
+        Step::Put(put) => {
+            // To keep something shows whether the key exists.
+            let reads = put.want_previous || put.keep_value || put.keep_lease;
+            may(access, user, &put.key, Rights::write)
+                && (!reads || may(access, user, &put.key, Rights::read))
         }
         Step::Delete(delete) => {
             may_all(access, user, &delete.keys, Rights::write)

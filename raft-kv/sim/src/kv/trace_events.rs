@@ -19,6 +19,10 @@ pub(super) fn asked(client: usize, operation: usize, ask: &Ask) -> TraceEvent {
             read: Read::Lease(question),
             ..
         } => format!("{question:?}"),
+        Ask::Read {
+            read: Read::Transaction(transaction),
+            ..
+        } => format!("read {transaction:?}"),
         Ask::Status { address } => format!("status of {address}"),
         Ask::Admin { address, admin } => format!("{admin:?} at {address}"),
         Ask::Backup { address, .. } => format!("backup of {address}"),

@@ -1,4 +1,4 @@
-//! A client that uses transactions, ranges and older revisions, and compacts the history.
+//! A client that uses transactions, ranges, older revisions and alarms, and compacts the history.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,14 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_kv_api::{
-    Compact, Condition, Delete, Field, KeyRange, KeyValue, KvReply, Operation, Put, Query,
-    Relation, Reply, Revision, SortBy, Step, Transaction,
+    Alarm, AlarmKind, CommandReply, Compact, Condition, Delete, Field, KeyRange, KeyValue, KvReply,
+    Operation, Put, Query, Refusal, Relation, Reply, Revision, SetAlarm, SortBy, Step, Transaction,
 };
 use raft_kv_client::raw::machine::{Ask, End, Read};
 
 use super::plain::query;
+use super::rights::has_users;
 use crate::event_queue::Time;
 use crate::random::until_next;
+use crate::setup::Setup;
 
 /// The keys that it uses. Other clients use the last two as well.
 const KEYS: [&str; 6] = ["many0", "many1", "many2", "many3", "key0", "key1"];
@@ -25,6 +27,10 @@ const NESTED_FROM: usize = 10;
 pub(super) struct Transactor {
     number: usize,
     has_large_values: bool,
+    /// Only without users. Otherwise, it could lose the right to disarm them.
+    sets_alarms: bool,
+    /// The alarm that has refused a command, and that it disarms next.
+    alarm: Option<AlarmKind>,
     rng: Rng,
     open_max: usize,
     pause: Duration,
@@ -39,10 +45,12 @@ pub(super) struct Transactor {
 }
 
 impl Transactor {
-    pub(super) fn new(number: usize, has_large_values: bool, mut rng: Rng) -> Self {
+    pub(super) fn new(setup: &Setup, number: usize, mut rng: Rng) -> Self {
         Self {
             number,
-            has_large_values,
+            has_large_values: setup.tuning.has_large_values,
+            sets_alarms: !has_users(setup),
+            alarm: None,
             open_max: rng.usize(1..=3),
             pause: Duration::from_millis(rng.u64(150..800)),
             depth: [20, 400, 400][rng.usize(0..3)],
@@ -73,6 +81,9 @@ impl Transactor {
         };
 
         self.newest = self.newest.max(header.revision);
+        if let Reply::Command(CommandReply::Refused(Refusal::Alarm(kind))) = reply {
+            self.alarm = Some(*kind);
+        }
         if let Reply::App(KvReply::Query(reply)) = reply {
             for kv in &reply.kvs {
                 self.seen.insert(kv.key.clone(), kv.clone());
@@ -82,8 +93,12 @@ impl Transactor {
 
     fn draw(&mut self) -> Ask {
         self.asked += 1;
+        if let Some(kind) = self.alarm.take() {
+            return set_alarm(kind, false);
+        }
+
         let newest = self.newest;
-        match self.rng.u8(0..20) {
+        match self.rng.u8(0..22) {
             0..=9 => Ask::Write(Operation::Transaction(self.transaction())),
             10..=13 if newest > 0 => {
                 // Not too old, because most of those would be compacted.
@@ -103,16 +118,19 @@ impl Transactor {
                 },
                 self.conditions(),
             )),
-            16 => Ask::Write(Operation::Put(
-                Put {
-                    key: self.key(),
-                    value: self.value(0),
-                    lease: 0,
-                    want_previous: self.rng.bool(),
-                    ..Put::default()
-                },
-                self.conditions(),
-            )),
+            16 => {
+                let key = self.key();
+                Ask::Write(Operation::Put(self.put(key, 0), self.conditions()))
+            }
+            17 | 18 => Ask::Read {
+                read: Read::Transaction(self.read_transaction()),
+                stale: false,
+            },
+            // Rarely, because an alarm stops the writes of all clients.
+            19 if self.sets_alarms && self.rng.u8(0..12) == 0 => {
+                let kind = [AlarmKind::NoSpace, AlarmKind::Corrupt][self.rng.usize(0..2)];
+                set_alarm(kind, true)
+            }
             _ => self.read(0),
         }
     }
@@ -126,6 +144,14 @@ impl Transactor {
         // Only a few, because the size of a command is limited.
         let is_large = self.has_large_values && part < 2 && self.asked.is_multiple_of(2);
         super::plain::padded(format!("{}.{}.{part}", self.number, self.asked), is_large)
+    }
+
+    fn put(&mut self, key: Bytes, part: usize) -> Put {
+        Put {
+            keep_value: self.rng.u8(0..16) == 0,
+            want_previous: self.rng.bool(),
+            ..Put::new(key, self.value(part))
+        }
     }
 
     /// Returns a range with one, several or no keys.
@@ -217,12 +243,40 @@ impl Transactor {
         }
     }
 
+    /// Sometimes adds one of the conditions that only transactions can have.
+    fn add_range_condition(&mut self, conditions: &mut Vec<Condition>) {
+        match self.rng.u8(0..8) {
+            0 => conditions.push(Condition {
+                keys: self.range(),
+                ..self.condition()
+            }),
+            1 | 2 => {
+                // Recent, so that it often holds, or so old that the store may not know.
+                let age_max = if self.rng.bool() { 3 } else { 60 };
+                let revision = self.newest.saturating_sub(self.rng.u64(0..age_max));
+                conditions.push(Condition::unchanged_since(self.range(), revision.max(1)));
+            }
+            _ => {}
+        }
+    }
+
+    fn read_transaction(&mut self) -> Transaction {
+        let mut conditions = self.conditions();
+        self.add_range_condition(&mut conditions);
+        Transaction {
+            conditions,
+            then: vec![Step::Get(self.query(0)), Step::Get(self.query(0))],
+            otherwise: vec![Step::Get(self.query(0))],
+        }
+    }
+
     /// Generates a transaction. Its first step often uses the key of a condition.
     fn transaction(&mut self) -> Transaction {
-        let conditions = self.conditions();
+        let mut conditions = self.conditions();
         let about = conditions
             .first()
             .map(|condition| condition.keys.start().clone());
+        self.add_range_condition(&mut conditions);
 
         let then = (0..self.rng.usize(1..=4)).map(|part| self.step(part, about.as_ref()));
         let then = then.collect();
@@ -237,16 +291,13 @@ impl Transactor {
 
     fn step(&mut self, part: usize, about: Option<&Bytes>) -> Step {
         match self.rng.u8(0..8) {
-            0..=3 => Step::Put(Put {
-                key: match about {
+            0..=3 => {
+                let key = match about {
                     Some(key) if part == 0 || part == NESTED_FROM => key.clone(),
                     _ => self.key(),
-                },
-                value: self.value(part),
-                lease: 0,
-                want_previous: self.rng.bool(),
-                ..Put::default()
-            }),
+                };
+                Step::Put(self.put(key, part))
+            }
             4..=5 => Step::Delete(Delete {
                 keys: self.range(),
                 want_previous: self.rng.bool(),
@@ -263,4 +314,9 @@ impl Transactor {
             _ => Step::Get(self.query(0)),
         }
     }
+}
+
+fn set_alarm(kind: AlarmKind, is_raised: bool) -> Ask {
+    let alarm = Alarm { member: 1, kind };
+    Ask::Write(Operation::SetAlarm(SetAlarm { alarm, is_raised }))
 }

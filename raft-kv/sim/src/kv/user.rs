@@ -53,7 +53,7 @@ impl User {
         } = setup.coordination;
         let other = number - setup.clients;
         if other < transactors {
-            Self::Transactor(Transactor::new(number, setup.tuning.has_large_values, own))
+            Self::Transactor(Transactor::new(setup, number, own))
         } else if other < transactors + lockers {
             Self::Locker(Box::new(Locker::new(number, own)))
         } else {

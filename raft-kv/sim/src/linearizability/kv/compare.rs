@@ -1,5 +1,7 @@
 //! Evaluates the conditions of writes.
 
+use std::cmp::Ordering;
+
 use raft_kv_api::{Field, Relation};
 
 use super::state::Record;
@@ -15,9 +17,13 @@ pub(super) fn compare(record: Option<&Record>, relation: Relation, field: &Field
         Field::ModRevision(wanted) => number(|record| record.mod_revision).cmp(wanted),
         Field::Version(wanted) => number(|record| record.version).cmp(wanted),
         Field::Lease(wanted) => number(|record| record.lease).cmp(wanted),
-        Field::LastChange(_) => unreachable!("no simulated client compares the last change"),
+        Field::LastChange(_) => unreachable!("the oracle decides this from its history"),
     };
 
+    relates(order, relation)
+}
+
+pub(crate) fn relates(order: Ordering, relation: Relation) -> bool {
     match relation {
         Relation::Equal => order.is_eq(),
         Relation::NotEqual => order.is_ne(),

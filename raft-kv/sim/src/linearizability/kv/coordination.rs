@@ -13,7 +13,7 @@ impl StoreState {
     /// Executes a transaction. All conditions are checked before the first step, including those of
     /// nested transactions. All changes have the same revision. If a step is refused, nothing
     /// changes.
-    pub(super) fn transact(&mut self, transaction: &Transaction) -> CommandReply {
+    pub(crate) fn transact(&mut self, transaction: &Transaction) -> CommandReply {
         let before = self.clone();
         match self.branch(transaction, &before) {
             Err(refusal) => {

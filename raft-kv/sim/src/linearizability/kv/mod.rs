@@ -15,6 +15,7 @@ use raft_kv_api::{
 
 use super::Model;
 
+pub(crate) use compare::relates;
 pub use state::StoreState;
 
 /// A request to the store.

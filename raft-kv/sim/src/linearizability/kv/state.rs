@@ -116,8 +116,11 @@ impl StoreState {
                 }
             },
             Operation::Transaction(transaction) => self.transact(transaction),
-            Operation::Grant(Grant { ttl_ms, .. }) => {
-                let lease = granted?;
+            Operation::Grant(Grant { lease, .. }) if self.has(*lease) => {
+                CommandReply::Refused(Refusal::LeaseExists)
+            }
+            Operation::Grant(Grant { ttl_ms, lease }) => {
+                let lease = if *lease == 0 { granted? } else { *lease };
                 Arc::make_mut(&mut self.leases).insert(lease, *ttl_ms);
                 CommandReply::Granted(GrantReply { lease })
             }
@@ -225,8 +228,14 @@ impl StoreState {
 
     pub(super) fn first_failed<'a>(&self, conditions: &'a [Condition]) -> Option<&'a Condition> {
         conditions.iter().find(|condition| {
-            let record = self.keys.get(condition.keys.start());
-            !compare(record, condition.relation, &condition.field)
+            let holds = |record| compare(record, condition.relation, &condition.field);
+            let within = self
+                .keys
+                .iter()
+                .filter(|(key, _)| contains(&condition.keys, key));
+            let mut records = within.map(|(_, record)| record);
+            // An empty range counts as a missing key.
+            !(holds(records.next()) && records.map(Some).all(holds))
         })
     }
 
