@@ -67,7 +67,11 @@ async fn the_directory_of_a_state_machine_can_only_be_verified() {
 
 #[test]
 fn other_kinds_are_refused_without_a_snapshot_and_despite_damage() {
-    for kind in [StateKind::Database, StateKind::Unknown(9)] {
+    for kind in [
+        StateKind::Database,
+        StateKind::Unknown(0),
+        StateKind::Unknown(9),
+    ] {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("node");
         let identity = DirectoryIdentity {

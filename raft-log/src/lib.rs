@@ -75,6 +75,7 @@ mod format;
 mod incarnation;
 mod index;
 mod log;
+mod log_file;
 mod open;
 mod open_files;
 mod options;
@@ -98,6 +99,7 @@ pub use counters::Counters;
 pub use error::{Damage, Failure, InvalidBatch, OpenError, Oversized, ReadError, WriteError};
 pub use files::{FileHandle, Files, OsFiles, OsLock};
 pub use log::Log;
+pub use log_file::LogFile;
 pub use open::{Recovery, peek_identity, peek_identity_with};
 pub use options::{
     FALLBACK_BYTES_MAX, IDENTITY_BYTES_MAX, METADATA_BYTES_MAX, Options, OptionsError,

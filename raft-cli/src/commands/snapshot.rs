@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
+use raft_kv_client::api::RequestError;
 use raft_kv_client::{BackupFailure, BackupStream};
 use raft_kv_command_line::advice;
 use raft_kv_store::backup::{
@@ -237,6 +238,10 @@ impl From<BackupFailure> for Failure {
     fn from(error: BackupFailure) -> Failure {
         match error {
             BackupFailure::NotBegun(error) => Failure::from(error),
+            BackupFailure::Refused {
+                why: RequestError::Conflict(_),
+                ..
+            } => Failure::new(Exit::Unavailable, error.to_string()).hint("see `raft-cli status`"),
             error => Failure::new(Exit::Unavailable, error.to_string())
                 .hint("run the command again; --timeout limits how long the node may be silent"),
         }

@@ -1,6 +1,8 @@
 //! The exit status and the hint for each error of the client.
 
-use raft_kv_client::api::{Denied, DeniedAction, KvError, Refusal, RequestError, RevisionError};
+use raft_kv_client::api::{
+    Denied, DeniedAction, KvError, ProblemKind, Refusal, RequestError, RevisionError,
+};
 use raft_kv_client::{AdminError, ConnectError, ReadError, WatchError, WriteError, WriteRefusal};
 use raft_kv_command_line::advice;
 use serde_json::{Value, json};
@@ -32,6 +34,10 @@ impl Failure {
             RequestError::DiskFull => failure.hint("see `raft-cli status`"),
             RequestError::NotNow(problem) | RequestError::Conflict(problem) => Failure {
                 hint: advice::ANY_PROGRAM.advice(&problem.kind).map(Into::into),
+                ..failure
+            },
+            RequestError::NotFormed(problem) => Failure {
+                hint: advice::STORE.advice(&problem.kind).map(Into::into),
                 ..failure
             },
             _ => failure,
@@ -148,8 +154,14 @@ pub(crate) fn refused_write(refusal: &WriteRefusal) -> Failure {
         WriteRefusal::Store(Refusal::Forbidden(denied)) => {
             Failure::refused(&RequestError::App(KvError::Forbidden(denied.clone())))
         }
-WriteRefusal::Store(error @ Refusal::TooManyDeleted) => Failure::new(Exit::Refused, error.to_string()).hint("use `raft-cli delete --prefix`"),
- refusal => Failure::new(Exit::Refused, refusal.to_string()),
+        WriteRefusal::Store(error @ Refusal::TooManyDeleted) => {
+            Failure::new(Exit::Refused, error.to_string()).hint("use `raft-cli delete --prefix`")
+        }
+        WriteRefusal::Store(Refusal::Alarm(_)) => Failure {
+            hint: advice::STORE.advice(&ProblemKind::AlarmRaised).map(Into::into),
+            ..Failure::new(Exit::Refused, refusal.to_string())
+        },
+        refusal => Failure::new(Exit::Refused, refusal.to_string()),
     }
 }
 

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use raft_kv_client::api::RequestError;
 use raft_kv_client::{Cause, EndpointState, Failure as ClientFailure};
+use raft_kv_command_line::advice;
 
 use super::client_errors::PROOF_HINT;
 use super::{Exit, Failure};
@@ -15,6 +16,9 @@ pub(crate) const FORMING_HINT: &str = "start all nodes in the --cluster list, wi
 const OTHER_CLUSTER_HINT: &str =
     "if the cluster was restored from a backup, start raft-cli again to use the new one";
 
+/// What to do if only one side uses TLS, or refuses the certificate of the other.
+const TLS_HINT: &str = "if the cluster uses TLS, give --tls-dir or RAFT_TLS_DIR with the certificate of one of its users; if not, leave them out";
+
 impl Failure {
     /// The cluster did not answer in time, and nothing was changed. The hint depends on what the
     /// endpoints answered.
@@ -24,6 +28,7 @@ impl Failure {
             states.any(is)
         };
 
+        let advice = advice_for_refusals(failure, any(knows_leader));
         let hint = if failure.cause == Cause::OtherCluster {
             Some(OTHER_CLUSTER_HINT)
         } else if !matches!(failure.cause, Cause::Deadline | Cause::Refusing) {
@@ -34,13 +39,14 @@ impl Failure {
             Some(
                 "free space on the disks that `raft-cli status` names, but delete nothing in a data directory; the cluster then continues by itself",
             )
+        } else if advice.is_some() {
+            advice.as_deref()
         } else if any(is_forming) && !any(knows_leader) {
             // If another node knew a leader, the cluster would exist, and only this node would be
             // missing.
             Some(FORMING_HINT)
         } else if any(knows_leader) && any(is_about_tls) {
-            // The message already explains the TLS problem.
-            None
+            Some(TLS_HINT)
         } else if any(knows_leader) {
             Some(
                 "there is a leader, but it did not answer in time; use a longer --timeout, or check with `raft-cli status` that a majority is running, and that no data file is damaged",
@@ -58,10 +64,22 @@ impl Failure {
         };
 
         Failure {
-            hint: hint.map(Cow::Borrowed),
+            hint: hint.map(|hint| Cow::Owned(hint.to_owned())),
             ..Failure::new(Exit::Unavailable, failure.to_string())
         }
     }
+}
+
+/// The first advice for a problem with which a node has refused the request.
+fn advice_for_refusals(failure: &ClientFailure, has_leader: bool) -> Option<String> {
+    failure.endpoints.iter().find_map(|report| {
+        let problem = match &report.state {
+            EndpointState::Error(RequestError::NotNow(problem)) => problem,
+            EndpointState::Error(RequestError::NotFormed(problem)) if !has_leader => problem,
+            _ => return None,
+        };
+        advice::STORE.advice(&problem.kind)
+    })
 }
 
 /// Whether this endpoint knows a leader.
@@ -128,7 +146,7 @@ pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>
     } else if is_unknown {
         PROOF_HINT
     } else if has_tls_problem {
-        "if the cluster uses TLS, give --tls-dir or RAFT_TLS_DIR with the certificate of one of its users; if not, leave them out"
+        TLS_HINT
     } else if is_silent {
         "the process there may be paused, overloaded or another program; see its log; if it is far away, use a longer --timeout"
     } else if is_connecting {
@@ -140,6 +158,7 @@ pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_client::api::ProblemKind;
     use raft_kv_client::{EndpointReport, WriteError};
 
     use super::*;
@@ -153,7 +172,7 @@ mod tests {
                 "free space on the disks",
             ),
             (
-                EndpointState::Error(RequestError::NotFormed(String::new())),
+                EndpointState::Error(RequestError::NotFormed("".into())),
                 "start all nodes in the --cluster list",
             ),
             (EndpointState::Follows(None), "start enough members"),
@@ -206,5 +225,32 @@ mod tests {
             endpoints: endpoints.into(),
         });
         assert!(failure.hint.unwrap().contains("name another member"));
+    }
+
+    #[test]
+    fn a_refusal_has_its_own_hint() {
+        let hint = |states: [EndpointState; 2]| {
+            let endpoints = states.map(|state| EndpointReport {
+                address: "a:1".to_owned(),
+                state,
+            });
+            let failure = ClientFailure {
+                cause: Cause::Deadline,
+                endpoints: endpoints.into(),
+            };
+            Failure::unavailable(&failure).hint.unwrap()
+        };
+        let problem = |kind: ProblemKind| Box::new(kind.with_text(""));
+
+        let tls = EndpointState::TlsMismatch(String::new());
+        assert_eq!(hint([EndpointState::Leads, tls]), TLS_HINT);
+
+        let lost = RequestError::NotNow(problem(ProblemKind::EntryNeedsLostValue));
+        let states = [EndpointState::Leads, EndpointState::Error(lost)];
+        assert!(hint(states).contains("`raft-kv recover`"));
+
+        let differs = RequestError::NotFormed(problem(ProblemKind::InitialMembersDiffer));
+        let states = [EndpointState::Silent, EndpointState::Error(differs)];
+        assert_eq!(hint(states), "check --cluster");
     }
 }

@@ -31,6 +31,13 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
             "for more space, raise --state-max of every node".into()
         }
         ProblemKind::ShareNearLimit => "see `raft-cli user list`".into(),
+        ProblemKind::ShareUsed => "see `raft-cli user limit`".into(),
+        ProblemKind::HistoryNearLimit => "use `raft-cli compact` or --history-max".into(),
+        ProblemKind::AlarmRaised => "`etcdctl alarm disarm` ends it".into(),
+        ProblemKind::BackupNeedsMajority => "use `raft-kv recover`".into(),
+        ProblemKind::NeedsTlsEverywhere => {
+            "start all nodes with --tls-dir and without --tls-migrate".into()
+        }
         ProblemKind::NeedsTls => "for TLS, start this node with --tls-dir".into(),
         ProblemKind::TlsMigration => {
             "when all clients use TLS, restart this node without --tls-migrate".into()

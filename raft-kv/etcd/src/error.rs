@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use hyper::StatusCode;
-use raft_kv_api::{AlarmKind, KvError, Refusal, RequestError, RevisionError};
+use raft_kv_api::{Advisor, AlarmKind, KvError, ProblemKind, Refusal, RequestError, RevisionError};
 use raft_kv_client::{
     AdminError, BackupFailure, Cause, EndpointState, Failure, LeaseError, ReadError, WatchError,
     WriteError, WriteRefusal,
@@ -48,12 +48,31 @@ impl Code {
 pub(crate) struct Status {
     pub(crate) code: Code,
     pub(crate) text: Cow<'static, str>,
+    /// The problem, if a program may have advice for it.
+    pub(crate) kind: Option<&'static ProblemKind>,
 }
 
 impl Status {
     pub(crate) const fn new(code: Code, text: &'static str) -> Self {
         let text = Cow::Borrowed(text);
-        Self { code, text }
+        Self {
+            code,
+            text,
+            kind: None,
+        }
+    }
+
+    const fn with_kind(mut self, kind: &'static ProblemKind) -> Self {
+        self.kind = Some(kind);
+        self
+    }
+
+    /// Adds the advice of the program to the text.
+    pub(crate) fn advised(mut self, advisor: Advisor) -> Self {
+        if let Some(advice) = self.kind.and_then(|kind| advisor.advice(kind)) {
+            self.text = format!("{}; {advice}", self.text).into();
+        }
+        self
     }
 
     /// An invalid request, for which etcd has no text of its own.
@@ -61,6 +80,7 @@ impl Status {
         Self {
             code: Code::InvalidArgument,
             text: why.to_string().into(),
+            kind: None,
         }
     }
 
@@ -72,8 +92,8 @@ impl Status {
 }
 
 macro_rules! statuses {
-    ($($name:ident = $code:ident $text:literal;)*) => {
-        $(pub(crate) const $name: Status = Status::new(Code::$code, $text);)*
+    ($($name:ident = $code:ident $text:literal $(, $kind:ident)?;)*) => {
+        $(pub(crate) const $name: Status = Status::new(Code::$code, $text)$(.with_kind(&ProblemKind::$kind))?;)*
     };
 }
 
@@ -90,7 +110,7 @@ statuses! {
     NO_SPACE = ResourceExhausted "etcdserver: mvcc: database space exceeded";
     TOO_MANY_REQUESTS = ResourceExhausted "etcdserver: too many requests";
     STREAM_OVERLOADED = Unavailable "etcdserver: too many streams, or too many requests in this one";
-    NO_MAJORITY_FOR_BACKUP = FailedPrecondition "etcdserver: no majority confirms who may save a snapshot, or that this node has caught up; if the majority is lost for good, stop this node and recover a backup from its data directory";
+    NO_MAJORITY_FOR_BACKUP = FailedPrecondition "etcdserver: no majority confirms who may save a snapshot, or that this node has caught up; if the majority is lost for good, stop this node and recover a backup from its data directory", BackupNeedsMajority;
     TOO_MANY_WATCHES = ResourceExhausted "etcdserver: too many watches of ranges that are not short prefixes";
     TOO_MANY_LEASES = ResourceExhausted "etcdserver: too many leases";
     RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would have more than 1 MiB of previous values; read the keys first, and leave out prev_kv";
@@ -140,8 +160,8 @@ statuses! {
     NO_ROOT_ROLE = FailedPrecondition "etcdserver: root user does not have root role";
     ADMIN_IS_RESERVED = InvalidArgument "etcdserver: the user admin is built in, may do everything, and cannot have a password; choose another name, and grant it the role root if it needs all rights";
     INVALID_MANAGEMENT = InvalidArgument "etcdserver: invalid auth management";
-    NEEDS_TLS = FailedPrecondition "etcdserver: users and roles need TLS; start the nodes with `tls_dir`, and use the certificate of admin";
-    NODE_WITHOUT_TLS = FailedPrecondition "etcdserver: a node does not answer, or accepts connections without TLS; start all nodes with `tls_dir` and without `tls_migrate`";
+    NEEDS_TLS = FailedPrecondition "etcdserver: users and roles need TLS, and the certificate of admin", NeedsTlsEverywhere;
+    NODE_WITHOUT_TLS = FailedPrecondition "etcdserver: a node does not answer, or accepts connections without TLS", NeedsTlsEverywhere;
     PERMISSION_DENIED = PermissionDenied "etcdserver: permission denied";
     INVALID_TOKEN = Unauthenticated "etcdserver: invalid auth token";
     TRANSFER_TIMED_OUT = Unknown "etcdserver: request timed out, leader transfer took too long";
@@ -178,6 +198,7 @@ impl From<RequestError> for Status {
             RequestError::App(KvError::ShareUsed { .. }) => Self {
                 code: Code::ResourceExhausted,
                 text: format!("etcdserver: {error}").into(),
+                kind: Some(&ProblemKind::ShareUsed),
             },
             RequestError::Busy => TOO_MANY_REQUESTS,
             RequestError::App(KvError::TooManyWatches) => TOO_MANY_WATCHES,
@@ -284,6 +305,7 @@ impl From<BackupFailure> for Status {
             interrupted => Self {
                 code: Code::Unavailable,
                 text: interrupted.to_string().into(),
+                kind: None,
             },
         }
     }

@@ -136,14 +136,14 @@ pub(crate) fn result(method: Option<&MethodDescriptor>, message: Bytes) -> Bytes
 
 /// The answer to a request that failed.
 pub(crate) fn error(error: &Status) -> Bytes {
-    let Status { code, text } = error;
+    let Status { code, text, .. } = error;
     let document = json!({ "error": text, "code": *code as u16, "message": text });
     document.to_string().into()
 }
 
 /// The last message of a stream that failed.
 pub(crate) fn stream_error(error: &Status) -> Bytes {
-    let Status { code, text } = error;
+    let Status { code, text, .. } = error;
     let http = code.http();
     let error = json!({
         "grpc_code": *code as u16,

@@ -56,7 +56,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
-use raft_kv_api::{Header, KeyRange, Query, Readability, Revision};
+use raft_kv_api::{Advisor, Header, KeyRange, Query, Readability, Revision};
 use raft_kv_client::raw::{NO_KEYS, lasting, read};
 use raft_kv_client::{Client, ReadError};
 use raft_net_tcp::Security;
@@ -155,6 +155,7 @@ pub struct FrontEnd {
     /// How often a watch without events reports its progress, if its client wants that.
     progress_interval: Duration,
     started: Instant,
+    advisor: Advisor,
     readability: tokio::sync::watch::Receiver<Readability>,
     knows_leader: tokio::sync::watch::Receiver<bool>,
 }
@@ -291,9 +292,16 @@ impl FrontEnd {
             groups,
             progress_interval,
             started: Instant::now(),
+            advisor: Advisor::default(),
             readability,
             knows_leader,
         })
+    }
+
+    /// Lets a program add its advice to the errors for which etcd has no text.
+    #[must_use]
+    pub fn with_advisor(self, advisor: Advisor) -> Self {
+        Self { advisor, ..self }
     }
 
     /// Whether a request is for the etcd API.
@@ -309,6 +317,7 @@ impl FrontEnd {
         request: Request<Incoming>,
         connection: &Arc<ClientConnection>,
     ) -> impl Future<Output = Response<Body>> + Send + use<> {
+        let advisor = self.advisor;
         let (head, body) = request.into_parts();
         let Admitted {
             method,
@@ -329,7 +338,12 @@ impl FrontEnd {
         }
 
         let answer = methods::dispatch(call, method, requests);
-        Either::Right(async move { format.response(answer.await.map(|answer| (answer, memory))) })
+        Either::Right(async move {
+            format.response(match answer.await {
+                Ok(answer) => Ok((answer, memory)),
+                Err(error) => Err(error.advised(advisor)),
+            })
+        })
     }
 
     /// Checks the head of a request. The error is the answer to a request whose messages do not

@@ -167,6 +167,7 @@ async fn change(call: &Call, change: Admin) -> Result<Vec<MemberStatus>, Status>
         )) => Err(Status {
             code: Code::FailedPrecondition,
             text: error.to_string().into(),
+            kind: None,
         }),
         Err(error) => Err(error.into()),
     }

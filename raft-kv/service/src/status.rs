@@ -1,6 +1,6 @@
 //! The store's part of the status of a node, and of the header of a response.
 
-use raft_kv_api::{AccessMode, Header, KvStatus, NodeStatus, Problem};
+use raft_kv_api::{AccessMode, Header, KvStatus, NodeStatus, Problem, ProblemKind};
 use raft_kv_store::Store;
 use raft_kv_store::access::Rules;
 use raft_node_protocol::access::may_monitor;
@@ -34,7 +34,7 @@ pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64, watches: 
 
     node.alarms = store.alarms().collect();
     let alarm = store.alarms().map(|alarm| alarm.kind).max();
-    let alarm = alarm.map(|kind| Problem::other(kind.to_string()));
+    let alarm = alarm.map(|kind| ProblemKind::AlarmRaised.with_text(kind.to_string()));
     node.problems.extend(node.state_warning());
     node.problems.extend(alarm);
 }
@@ -49,7 +49,33 @@ pub(crate) fn hide_secrets(node: &mut NodeStatus, rules: &Rules, user: &[u8], ha
 
     // With a hash of the whole state, a user could check a guess of a secret value.
     node.hashes.clear();
+    node.problems.iter_mut().for_each(Problem::hide_keys);
     if !may_monitor(user) {
         node.hide_sizes();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn problems_name_no_keys_while_access_may_be_closed() {
+        let rules = Rules::default();
+        for kind in [
+            ProblemKind::EntryNeedsLostValue,
+            ProblemKind::ValueLost,
+            ProblemKind::OldValueLost,
+        ] {
+            let mut node = NodeStatus::default();
+            node.problems.push(kind.clone().with_text("/secret"));
+
+            hide_secrets(&mut node, &rules, b"web", true);
+            assert!(node.problems_text().contains("/secret"));
+
+            hide_secrets(&mut node, &rules, b"web", false);
+            assert!(!node.problems_text().contains("/secret"));
+            assert_eq!(node.problems[0].kind, kind);
+        }
     }
 }

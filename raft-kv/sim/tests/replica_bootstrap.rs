@@ -85,7 +85,7 @@ fn requests_before_the_bootstrap_are_refused_with_the_missing_nodes() {
     else {
         panic!("{:?}", world.answer_of(write));
     };
-    assert_eq!(why, "waiting for nodes 2, 3 to form the cluster");
+    assert_eq!(why.text, "waiting for nodes 2, 3 to form the cluster");
 }
 
 #[test]

@@ -21,7 +21,7 @@ use raft_log_sim::SimDisk;
 use raft_node_disk::{BackendFiles, Directory, Worker, open_with};
 use raft_node_machine::wire::{SnapshotHead, cluster_id};
 use raft_node_replica::{
-    Action, Backend, DiskEvent, FoundDamage, Garbage, Origin, Replica, ReplicaConfig,
+    Action, Backend, DiskEvent, FoundDamage, Garbage, Origin, Remedy, Replica, ReplicaConfig,
     SnapshotRequest, Start, WorkerJob, WorkerResult,
 };
 
@@ -223,14 +223,14 @@ fn files_that_are_far_larger_than_the_state_cause_a_checkpoint() {
 #[test]
 fn only_new_damage_costs_a_segment_and_it_does_so_at_once() {
     let mut node = LoneReplica::start(1000, HISTORY, DATA);
-    let reports = [("2.seg", 1), ("2.seg", 1), ("1.seg", 1), ("3.seg", 2)];
+    let reports = [(2, 1), (2, 1), (1, 1), (3, 2)];
 
-    for (second, (name, retirements)) in (1..).zip(reports) {
+    for (second, (number, retirements)) in (1..).zip(reports) {
         let found = FoundDamage {
             kind: FileKind::Segment,
-            name: name.into(),
+            name: format!("{number}.seg"),
             what: String::new(),
-            snapshot: None,
+            remedy: Some(Remedy::RetireSegment(number)),
         };
         DiskEvent::Damage(found)
             .pass_to(&mut node.scripted.replica)

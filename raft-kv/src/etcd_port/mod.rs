@@ -17,7 +17,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use raft_core::Index;
-use raft_kv_api::Readability;
+use raft_kv_api::{Advisor, Readability};
 use raft_kv_client::{Client, Options, raw};
 use raft_kv_etcd::{
     Arrivals, Batches, Body, ClientConnection, EtcdBudgets, FairIo, FrontEnd, GroupSlot, Groups,
@@ -75,6 +75,7 @@ pub(crate) struct Etcd {
     front_end: OnceLock<Option<Arc<FrontEnd>>>,
     connections: Arc<Groups>,
     progress_interval: Duration,
+    advisor: Advisor,
 }
 
 impl Etcd {
@@ -106,6 +107,7 @@ impl Etcd {
             front_end: OnceLock::new(),
             connections: Arc::new(Groups::new(port.client_connections_max)),
             progress_interval,
+            advisor: config.advisor,
         }
     }
 
@@ -128,7 +130,7 @@ impl Etcd {
                 readability,
                 knows_leader(self.view.clone()),
             )
-            .map(Arc::new)
+            .map(|front_end| Arc::new(front_end.with_advisor(self.advisor)))
         };
         self.front_end.get_or_init(make).clone()
     }

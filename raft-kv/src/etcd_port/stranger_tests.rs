@@ -87,6 +87,7 @@ impl Server {
             }
         };
         let etcd = Etcd {
+            advisor: Advisor::default(),
             node: config.id,
             endpoints: vec![address.clone()],
             handshake: handshake.clone(),

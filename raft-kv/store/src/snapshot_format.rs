@@ -4,7 +4,7 @@
 //! sessions, and `snapshot/` for the rest.
 //!
 //! The payload has three parts, without a gap: the sessions, which any state machine has, the kind
-//! of state, and the store. The kind is the byte 1. It is 0 if a program's own state machine
+//! of state, and the store. The kind is the byte 1. It is 3 if a program's own state machine
 //! follows instead, and 2 for a database. *Packed* is explained in the wire format,
 //! `raft-kv/node/protocol/src/wire_format.rs`. All other numbers are little-endian and unsigned.
 //! Sizes in the tables are in bytes. There is no padding.

@@ -390,7 +390,7 @@ async fn with_closed_access_a_new_watch_waits_for_a_majority() {
 
     // These take as long as the watch would have waited.
     let backup = block_in_place(|| admin.post("maintenance/snapshot", &json!({})));
-    assert!(backup.to_string().contains("recover"), "{backup}");
+    assert!(backup.to_string().contains("`raft-kv recover`"), "{backup}");
     let nobody = curl.with_token(&nodes.ca.user("admin").join("ca.crt"), None);
     assert_eq!(
         send(&nobody, "auth/authenticate", with_password("root", "r")),

@@ -167,8 +167,11 @@ async fn an_alarm_refuses_writes_until_it_is_disarmed() {
     // Our own clients learn why.
     let client = nodes.client();
     let why = client.put("a", "1").await.unwrap_err().to_string();
-    assert!(why.contains("alarm disarm"), "{why}");
+    assert!(why.contains("raised the alarm NOSPACE"), "{why}");
     let status = client.status(&etcd.address).await.unwrap();
+    assert!(status.problems_text().contains("alarm disarm"));
+    // A program can pass a status on as JSON, with its problems.
+    assert_eq!(status, serde_json::from_value(json!(status)).unwrap());
     assert!(
         status.problems_text().contains("alarm NOSPACE"),
         "{status:?}"

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use raft_core::{Index, LogId, Raft};
+use raft_core::{Index, LogId};
 use raft_kv_store::Store;
 
 use super::Context;
@@ -55,7 +55,7 @@ impl Checkpoints {
         }
         self.collect_at = context.ticks() + COLLECT_TICKS;
 
-        let Some(newest) = context.raft().map(|raft| raft.status().snapshot) else {
+        let Some(newest) = context.recorded_snapshot() else {
             return;
         };
         let applied = context.applied();
@@ -74,8 +74,7 @@ impl Checkpoints {
             return;
         };
 
-        let is_needed =
-            context.receiving().is_some() || context.raft().and_then(Raft::claim).is_some();
+        let is_needed = context.receiving().is_some() || context.has_claim();
         if !is_needed && store.revision() >= staged {
             StoreJob::RemoveStaged.start(context);
         }

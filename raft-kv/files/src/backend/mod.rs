@@ -65,6 +65,8 @@ pub struct StoreBackend<M = Sessions<Store>> {
     prepared: Index,
     /// When to look at the data files again, in ticks since the start.
     tidy_at: u64,
+    /// How many snapshots had found no space when the history last looked.
+    failed_receives: u64,
 }
 
 /// A snapshot that is written when the history before a revision is in files.
@@ -93,6 +95,7 @@ impl<M: HoldsStore> StoreBackend<M> {
             waiting: None,
             prepared: Index::ZERO,
             tidy_at: 0,
+            failed_receives: 0,
         }
     }
 
@@ -189,7 +192,9 @@ impl<M: HoldsStore> StoreBackend<M> {
     ) {
         if let Err(error) = &stored {
             self.history.note_full(is_full(error));
-            if let Some(snapshot) = context.receiving() {
+            if let Some(snapshot) = context.receiving()
+                && snapshot.transfer == number
+            {
                 let last = snapshot.file.last;
                 let why = error.to_string();
                 context.notify(Notice::SnapshotNotStored { last, why });
@@ -237,7 +242,7 @@ impl<M: HoldsStore> StoreBackend<M> {
         }
 
         // After a crash, the node starts from the snapshot that the log refers to.
-        let Some(recorded) = context.raft().map(|raft| raft.status().snapshot) else {
+        let Some(recorded) = context.recorded_snapshot() else {
             return;
         };
         if retired_at.is_some_and(|at| at <= recorded.index) {
@@ -247,8 +252,11 @@ impl<M: HoldsStore> StoreBackend<M> {
     }
 
     fn poll_history(&mut self, context: &mut Context<'_, M>) {
-        self.history.set_log_full(context.is_log_full());
-        self.history.note_full(context.take_lack_of_space());
+        let space = context.disk_space();
+        self.history.set_log_full(space.is_log_full);
+        self.history
+            .note_full(space.failed_receives > self.failed_receives);
+        self.failed_receives = space.failed_receives;
 
         // Without a leader, this node may be partitioned. It must not conclude from unanswered
         // requests that no member has a revision.
@@ -257,6 +265,9 @@ impl<M: HoldsStore> StoreBackend<M> {
         let store = self.machine.store_mut();
         for task in self.history.poll(store, context.cluster(), sources, now_ms) {
             StoreJob::History(task).start(context);
+        }
+        if let Some(warning) = self.history.take_warning() {
+            context.notify(Notice::Warning(warning));
         }
     }
 
@@ -309,6 +320,9 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             is_applying: false,
             is_behind: self.history.is_behind(),
             is_blocked: self.values.is_blocked(),
+            // A value that blocks this node is lost on the others too.
+            is_unusable: false,
+            reuses_state: true,
         }
     }
 
@@ -384,7 +398,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_, M>) {
         let image = self.machine.store_image();
         // A restored cluster has no history files before its first snapshot.
-        if context.raft().is_none() {
+        if context.recorded_snapshot().is_none() {
             return context.write_snapshot(request, image);
         }
 

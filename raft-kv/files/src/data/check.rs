@@ -24,8 +24,8 @@ impl Catalog {
     /// needs.
     pub(crate) fn unrepaired_files(&self) -> Vec<(PathBuf, String)> {
         let lists = self.lists();
-        let retired = lists.retired.iter().map(|(_, file)| file);
-        let files = lists.in_use.iter().chain(retired);
+        let retired = lists.retired.iter().filter(|it| it.was_damaged);
+        let files = lists.in_use.iter().chain(retired.map(|it| &it.file));
         files
             .filter_map(|file| file.blocks.known_damage())
             .collect()

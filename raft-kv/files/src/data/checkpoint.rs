@@ -15,7 +15,7 @@ use raft_node_disk::is_full;
 use raft_node_replica::Garbage;
 
 use super::file::{DataFile, item_bytes};
-use super::{Catalog, DataConfig, DataFiles, find_all, take};
+use super::{Catalog, DataConfig, DataFiles, RetiredFile, find_all, take};
 use crate::blocks::is_damage;
 
 /// The files may take this many times the size of the current items. With less, a checkpoint would
@@ -195,7 +195,11 @@ impl<F: Files> DataFiles<F> {
                 |file: &mut _| plan.retired.iter().any(|it| Arc::ptr_eq(&it.file, file));
             // They are removed only when the log no longer refers to an earlier checkpoint.
             let retired = lists.in_use.extract_if(.., is_retired);
-            lists.retired.extend(retired.map(|file| (at, file)));
+            lists.retired.extend(retired.map(|file| RetiredFile {
+                at,
+                was_damaged: file.is_damaged(),
+                file,
+            }));
         }
         finished
     }

@@ -85,7 +85,7 @@ struct Lists {
     /// Durable files, the newest last.
     in_use: Vec<Arc<DataFile>>,
     /// Files that only checkpoints before this entry need.
-    retired: Vec<(Index, Arc<DataFile>)>,
+    retired: Vec<RetiredFile>,
     /// See [`staging`].
     staged: Vec<Arc<DataFile>>,
     /// The files that were marked as damaged before the start.
@@ -96,6 +96,16 @@ struct Lists {
     has_evicted: bool,
     /// The last entry and the form of the newest snapshot that was taken or restored.
     newest_snapshot: Option<(Index, SnapshotForm)>,
+}
+
+/// A file that only a start after a crash needs.
+#[derive(Clone)]
+struct RetiredFile {
+    /// The checkpoint that has retired it.
+    at: Index,
+    file: Arc<DataFile>,
+    /// Whether it was damaged by then. Later, a check may take its removal for damage.
+    was_damaged: bool,
 }
 
 impl Lists {
@@ -126,7 +136,7 @@ impl Catalog {
     /// All files, in the order in which to look for an item: the newest first, damaged ones last.
     fn for_reading(&self) -> Vec<Arc<DataFile>> {
         let lists = self.lists();
-        let retired = lists.retired.iter().map(|(_, file)| file);
+        let retired = lists.retired.iter().map(|it| &it.file);
         let all = lists.in_use.iter().rev().chain(retired).cloned();
         let (mut sound, damaged): (Vec<_>, _) = all.partition(|file| !file.is_damaged());
         sound.extend(damaged);
@@ -155,7 +165,7 @@ impl Catalog {
 
     /// The oldest checkpoint that has retired files which are still there.
     pub fn oldest_retirement(&self) -> Option<Index> {
-        self.lists().retired.iter().map(|(at, _)| *at).min()
+        self.lists().retired.iter().map(|it| it.at).min()
     }
 }
 
@@ -336,8 +346,8 @@ impl<F: Files> DataFiles<F> {
     /// Removes the files that were retired by a checkpoint up to this one, which the log refers to.
     pub fn remove_retired(&self, recorded: Index) {
         let mut garbage = self.catalog.lists().retired.clone();
-        garbage.retain(|(at, _)| *at <= recorded);
-        for (_, file) in &garbage {
+        garbage.retain(|it| it.at <= recorded);
+        for RetiredFile { file, .. } in &garbage {
             self.remove(&file.blocks.path);
             if file.is_damaged() {
                 self.remove(&marker_of(file));
@@ -346,10 +356,7 @@ impl<F: Files> DataFiles<F> {
 
         // Only now, because a defragmentation ends with this. The files are closed afterwards,
         // without the lock.
-        self.catalog
-            .lists()
-            .retired
-            .retain(|(at, _)| *at > recorded);
+        self.catalog.lists().retired.retain(|it| it.at > recorded);
     }
 
     fn remove(&self, path: &Path) {

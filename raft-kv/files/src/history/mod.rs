@@ -27,6 +27,7 @@ use raft_kv_api::Revision;
 use raft_kv_store::Store;
 use raft_kv_store::history::History;
 use raft_node_disk::is_full;
+use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::fetch::Download;
 use tracing::warn;
 
@@ -109,6 +110,7 @@ pub struct Keeper {
     lowered: Option<(u64, u64)>,
     /// The share of the limit that the last warning was about, in percent.
     warned_percent: u64,
+    warning: Option<Box<Problem>>,
     /// Since when many changes have been waiting for the disk.
     behind_since_ms: Option<u64>,
     /// A change before this revision has an evicted value that cannot be read.
@@ -136,6 +138,7 @@ impl Keeper {
             file_was_full: false,
             lowered: None,
             warned_percent: 0,
+            warning: None,
             behind_since_ms: None,
             unreadable_before: 0,
             fetch: Fetch::default(),
@@ -258,6 +261,11 @@ impl Keeper {
         std::mem::take(&mut self.tasks)
     }
 
+    /// What [`poll`](Self::poll) has left for the node to log, with the advice of its program.
+    pub(crate) fn take_warning(&mut self) -> Option<Box<Problem>> {
+        self.warning.take()
+    }
+
     fn poll_fetch(&mut self, memory: &History, sources: impl FnOnce() -> Option<Vec<MemberId>>) {
         // A compaction and a fetch may write a file with the same name.
         if matches!(self.pending, Some(Pending::Compact)) {
@@ -311,6 +319,8 @@ impl Keeper {
             && !self.fetch.is_writing()
             && self.now_ms >= self.compact_at_ms
             && let Some(file) = self.file_to_compact(memory)
+            // It is about to be set aside. During a compaction, it would count as repaired.
+            && file.damage.get().is_none()
         {
             let task = HistoryTask::Compact {
                 file: file.clone(),
@@ -440,12 +450,10 @@ impl Keeper {
             self.discard_before(last + 1);
         } else if bytes > bytes_max / 5 * 4 && self.warned_percent < 80 {
             self.warned_percent = 80;
-            warn!(
-                bytes,
-                bytes_max,
-                "the history takes over 80 % of `history_max`; at the limit, its oldest part is \
-                 discarded; compact it, or raise the limit"
-            );
+            self.warning = Some(Box::new(ProblemKind::HistoryNearLimit.with_text(format!(
+                "the history takes over 80 % of its limit ({bytes} of {bytes_max} bytes); at the \
+                 limit, its oldest part is discarded; compact it, or raise the limit"
+            ))));
         } else if memory.compacted() >= wanted && bytes < bytes_max / 2 {
             // Warn again only after a compaction has freed much of the space, and not whenever the
             // size falls a little.

@@ -104,7 +104,7 @@ impl<E: AppError> From<&NodeStatus> for EndpointState<E> {
         if status.is_leader() {
             Self::Leads
         } else if status.is_forming() {
-            Self::Error(RequestError::NotFormed(status.problems_text()))
+            Self::Error(RequestError::NotFormed(status.problems_text().into()))
         } else {
             Self::Follows(status.leader.clone())
         }

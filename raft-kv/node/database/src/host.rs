@@ -186,9 +186,12 @@ impl Host {
         work: impl FnOnce(&mut Open) -> Result<T, Failure>,
     ) -> Option<Result<T, Failure>> {
         let mut open = lock(&self.open);
-        let open = open.as_mut().filter(|_| self.damage().is_none())?;
-        let has_entry = open.store.ledger.position().applied.index >= needed;
-        has_entry.then(|| self.watch(work(open)))
+        let open = open.as_mut()?;
+        if self.damage().is_some() || open.store.ledger.position().applied.index < needed {
+            return None;
+        }
+
+        Some(self.watch(work(open)))
     }
 
     /// Applies those of the entries that the database does not have yet, in one transaction.
@@ -202,29 +205,29 @@ impl Host {
             let before = open.store.ledger.position().applied.index;
             let entries = entries.iter().flatten();
             let entries = entries.skip_while(|entry| entry.id.index <= before);
-            let applied = open.store.apply(cluster, entries, may_compare);
 
-            // The ledger is ahead of the database, unless the commit has happened after all.
-            if applied.as_ref().is_err_and(|it| it.fault == Fault::Full) {
-                open.store.load_ledger(self.release.version_max)?;
-            }
-            let position = open.store.ledger.position();
-            let index = position.applied.index.0;
-            if applied
-                .as_ref()
-                .err()
-                .is_none_or(|it| it.fault == Fault::Full)
-            {
-                open.shared.applied.store(index, Ordering::Release);
-            }
+            let outcome = match open.store.apply(cluster, entries, may_compare) {
+                Ok(outcome) => outcome,
+                Err(failure) if failure.fault == Fault::Full => {
+                    // The ledger is ahead of the database, unless the commit has happened after all.
+                    open.store.load_ledger(self.release.version_max)?;
+                    open.publish_position();
+                    return Err(failure);
+                }
+                Err(failure) => return Err(failure),
+            };
+            let position = open.publish_position();
 
-            let outcome = applied?;
-            // If that fails, the operator's client asks again.
-            let scan = outcome.compares.then(|| self.watch(open.begin_scan()).ok());
+            let scan = if outcome.compares {
+                // If that fails, the operator's client asks again.
+                self.watch(open.begin_scan()).ok()
+            } else {
+                None
+            };
             Ok(Applied {
                 outcome,
                 position,
-                scan: scan.flatten(),
+                scan,
             })
         })
     }
@@ -288,6 +291,14 @@ impl fmt::Debug for Host {
 }
 
 impl Open {
+    /// Tells readers how far the database is, and returns that.
+    fn publish_position(&self) -> Position {
+        let position = self.store.ledger.position();
+        let index = position.applied.index.0;
+        self.shared.applied.store(index, Ordering::Release);
+        position
+    }
+
     fn begin_scan(&mut self) -> Result<PendingScan, Failure> {
         let Store { engine, ledger } = &mut self.store;
         Ok(PendingScan {

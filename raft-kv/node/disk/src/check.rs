@@ -4,8 +4,7 @@
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
-use raft_log::{Files, OpenError, Reader, SUPERBLOCK, SnapshotId, SnapshotReadError, Snapshots};
-use raft_node_protocol::FileKind;
+use raft_log::{Files, OpenError, Reader, SnapshotId, SnapshotReadError, Snapshots};
 use raft_node_replica::{Backend, FoundDamage, convert};
 
 use crate::repair::describe;
@@ -104,14 +103,7 @@ pub(crate) fn damage_of_log(error: &OpenError) -> Option<FoundDamage> {
         _ => return None,
     };
 
-    let kind = if file.ends_with(SUPERBLOCK) {
-        FileKind::Superblock
-    } else if file.extension().is_some_and(|it| it == "snap") {
-        FileKind::Snapshot
-    } else {
-        FileKind::Segment
-    };
-    Some(FoundDamage::new(kind, file, describe(error)))
+    Some(FoundDamage::in_log(file, describe(error)))
 }
 
 /// Reads the file `members`. Returns none if that shows neither damage nor an intact file.
@@ -124,7 +116,10 @@ pub(crate) fn check_members<F: Files>(
         Ok(None) => return Some(Ok(())),
         Ok(Some(why)) => why.to_owned(),
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            must_exist.then(|| "it was deleted or moved".to_owned())?
+            if !must_exist {
+                return None;
+            }
+            "it was deleted or moved".to_owned()
         }
         Err(error) if lacks_resources(&error) => return None,
         Err(error) => error.to_string(),
@@ -132,7 +127,7 @@ pub(crate) fn check_members<F: Files>(
 
     let file = dir.join(members_file::NAME);
     let what = format!("{}: {why}", file.display());
-    Some(Err(FoundDamage::new(FileKind::Members, &file, what)))
+    Some(Err(FoundDamage::in_members(&file, what)))
 }
 
 /// The report for a result of [`check_members`].

@@ -112,15 +112,19 @@ pub fn load<D: BackendFiles<F>, F: Files>(
             Ok((directory, loaded))
         });
 
-        // The repair of the log does not look at the backend, which may need a second one.
-        let damage = loaded.as_ref().err().and_then(Found::in_error);
-        let Some(damage) = damage.filter(|it| repairs < 1 + usize::from(it.is_in_backend)) else {
+        let Err(error) = &loaded else {
             return loaded;
         };
-
-        if let Err(error) = &loaded {
-            damaged_files.extend(verify::damage_at_start(files, dir, error));
+        let Some(damage) = Found::in_error(error) else {
+            return loaded;
+        };
+        // The repair of the log does not look at the backend, which may need a second one.
+        let repairs_max = if damage.is_in_backend { 2 } else { 1 };
+        if repairs >= repairs_max {
+            return loaded;
         }
+
+        damaged_files.extend(verify::damage_at_start(files, dir, error));
         repair::repair(
             files.clone(),
             dir,

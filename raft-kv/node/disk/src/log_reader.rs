@@ -2,7 +2,6 @@
 
 use raft_core::{FetchJob, Index};
 use raft_log::{Files, ReadError, Reader};
-use raft_node_protocol::FileKind;
 use raft_node_replica::{Backend, DiskEvent, FoundDamage, convert};
 
 /// Reads log entries. Returns none if they were truncated or compacted since the request.
@@ -24,7 +23,7 @@ pub fn fetch<F: Files, B: Backend>(
                 file.display()
             );
             let index = Index(index);
-            let found = FoundDamage::new(FileKind::Segment, &file, what);
+            let found = FoundDamage::in_log(&file, what);
             return Ok(DiskEvent::DamagedEntry { id, index, found });
         }
         Err(error) => return Err(error.to_string()),

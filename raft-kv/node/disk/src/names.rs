@@ -8,7 +8,6 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use raft_log::{Files, Reader, SUPERBLOCK, SnapshotReadError, Snapshots};
-use raft_node_protocol::FileKind;
 use raft_node_replica::{Backend, DiskEvent, FoundDamage, convert};
 
 use crate::check::{check_members, members_finding};
@@ -100,7 +99,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         });
         lost.map(|path| {
             let what = format!("{}: it was deleted or moved", path.display());
-            FoundDamage::new(FileKind::Segment, &path, what)
+            FoundDamage::in_log(&path, what)
         })
     }
 

@@ -77,8 +77,11 @@ impl<F: Files> ObjectReader<F> {
             ObjectToRead::Inventory { log_end } => {
                 // Each repair starts with an inventory. Its later requests read from the same scan,
                 // because a scan reads the whole log.
-                self.remains
-                    .take_if(|(scanned_at, _)| *scanned_at != log_end);
+                if let Some((scanned_at, _)) = &self.remains
+                    && *scanned_at != log_end
+                {
+                    self.remains = None;
+                }
                 let inventory = self.remains(log_end).map(inventory).unwrap_or_default();
                 pack(request, |_, out| {
                     out.extend(wire::encode_inventory(&inventory));
@@ -109,7 +112,9 @@ impl<F: Files> ObjectReader<F> {
     ) -> Bytes {
         let id = snapshot_id(file);
         // A repair has asked for the inventory before. Other requests are not worth a scan.
-        if let Some(log_end) = log_end.filter(|_| self.remains.is_some()) {
+        if let Some(log_end) = log_end
+            && self.remains.is_some()
+        {
             return self.read_damaged_snapshot(request, id, log_end);
         }
 
@@ -126,13 +131,21 @@ impl<F: Files> ObjectReader<F> {
         };
 
         pack(request, |block, out| {
-            let Some(reader) = reader.filter(|_| block.minor <= PART_BYTES_MAX) else {
+            let Some(reader) = reader else {
                 return false;
             };
+            if block.minor > PART_BYTES_MAX {
+                return false;
+            }
+
             out.resize(block.minor as usize, 0);
-            let read = reader.read_at(out, block.major);
-            let read = read.map_err(|why| *error = Some(why.to_string()));
-            read == Ok(out.len())
+            match reader.read_at(out, block.major) {
+                Ok(read) => read == out.len(),
+                Err(why) => {
+                    *error = Some(why.to_string());
+                    false
+                }
+            }
         })
     }
 
@@ -161,7 +174,11 @@ impl<F: Files> ObjectReader<F> {
             let part = copies
                 .as_ref()
                 .and_then(|it| it.read_part(block.major, length));
-            part.map(|part| out.extend(part)).is_some()
+            let Some(part) = part else {
+                return false;
+            };
+            out.extend(part);
+            true
         })
     }
 

@@ -262,7 +262,10 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
 
     let state = &mut metadata.hard_state;
     let kept = kept(salvage);
-    state.claim.take_if(|claim| *claim <= kept);
+    // What is left is as up to date as the claim, so the log itself refuses the same candidates.
+    if state.claim.is_some_and(|claim| claim <= kept) {
+        state.claim = None;
+    }
 
     // A snapshot arrives before the term of its leader is stored.
     if kept.term > state.term {

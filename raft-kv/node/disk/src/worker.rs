@@ -142,6 +142,10 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
         match snapshot::restore(&self.snapshots, &self.data, file, &mut state, is_cancelled) {
             Ok(()) => WorkerResult::Restored { last, state },
             Err(LoadError::MissingParts(missing)) => WorkerResult::PartsLost(missing.why),
+            // The next start tries the repair again, so this must not keep the node down.
+            Err(LoadError::Write(failure)) => {
+                WorkerResult::PartsLost(format!("parts of the snapshot are missing, and {failure}"))
+            }
             Err(error) => WorkerResult::NotRestored(error.to_string()),
         }
     }

@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::wire::packed;
 
 /// An alarm that an admin has raised. It affects the whole cluster until an admin disarms it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -34,7 +36,7 @@ impl AlarmKind {
 }
 
 impl fmt::Display for AlarmKind {
-    /// Says that an alarm of this kind is raised, and how to end it.
+    /// Says that an alarm of this kind is raised.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name();
         let refused = match self {
@@ -43,7 +45,53 @@ impl fmt::Display for AlarmKind {
         };
         write!(
             f,
-            "an admin has raised the alarm {name}, so {refused} are refused; `etcdctl alarm disarm` ends it"
+            "an admin has raised the alarm {name}, so {refused} are refused until it is disarmed"
         )
+    }
+}
+
+/// Decodes the alarms of a status, without those that only a newer release knows. The problems of
+/// the status still describe them. In a command, an unknown kind is an error.
+pub(crate) fn known_alarms<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Alarm>, D::Error> {
+    #[derive(Deserialize)]
+    struct AnyAlarm {
+        member: u64,
+        kind: AnyKind,
+    }
+
+    #[derive(Deserialize)]
+    enum AnyKind {
+        NoSpace,
+        Corrupt,
+        #[serde(other)]
+        Unknown,
+    }
+
+    let known = |AnyAlarm { member, kind }| {
+        let kind = match kind {
+            AnyKind::NoSpace => AlarmKind::NoSpace,
+            AnyKind::Corrupt => AlarmKind::Corrupt,
+            AnyKind::Unknown => return None,
+        };
+        Some(Alarm { member, kind })
+    };
+    Ok(packed::list(from)?.into_iter().filter_map(known).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_status_may_have_an_alarm_of_a_newer_release() {
+        #[derive(Deserialize)]
+        struct Status(#[serde(deserialize_with = "known_alarms")] Vec<Alarm>);
+
+        let bytes = vec![3, 7, 0, 7, 100, 7, 1].into();
+        let Status(alarms) = packed::unpack("status", &bytes, 3).unwrap();
+
+        let known = [AlarmKind::NoSpace, AlarmKind::Corrupt];
+        assert_eq!(alarms, known.map(|kind| Alarm { member: 7, kind }));
+        assert!(packed::unpack::<Vec<Alarm>>("command", &bytes, 3).is_err());
     }
 }

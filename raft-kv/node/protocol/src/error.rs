@@ -28,7 +28,7 @@ pub enum RequestError<E = Never> {
     StateFull,
     /// The node has not joined a cluster yet. Says what it waits for. Not applied.
     #[error("this node has not joined a cluster yet: {0}")]
-    NotFormed(String),
+    NotFormed(Box<Problem>),
     /// The node lost its leadership or is stopping. The command may have been applied, or may still
     /// be.
     #[error("the leader changed during the request; it may have been applied, or may still be")]
@@ -52,7 +52,7 @@ pub enum RequestError<E = Never> {
         /// The limit in bytes.
         max: u64,
     },
-    /// The client has not proven who it is, or its token has ended. Not applied.
+    /// The client has not proven who it is, or its token has expired. Not applied.
     #[error("log in with a certificate or a token")]
     Unauthenticated,
     /// The node has no access document, and does not serve this user. Not applied.

@@ -21,10 +21,13 @@ pub enum FileKind {
     Members,
     /// The files of a database.
     Database,
+    /// A kind of a newer release.
+    #[serde(other)]
+    Unknown,
 }
 
 impl FileKind {
-    /// All kinds.
+    /// All known kinds.
     pub const ALL: [Self; 7] = [
         Self::Segment,
         Self::Superblock,
@@ -46,6 +49,7 @@ impl FileKind {
             Self::History => "history",
             Self::Members => "members",
             Self::Database => "database",
+            Self::Unknown => "unknown",
         }
     }
 }

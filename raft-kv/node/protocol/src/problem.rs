@@ -132,6 +132,16 @@ pub enum ProblemKind {
     MemberBehind,
     /// Two members have different data after the same entry.
     DifferentData,
+    /// An admin has raised an alarm.
+    AlarmRaised,
+    /// The history takes at least 80 % of its limit.
+    HistoryNearLimit,
+    /// A user has used all of its share of the data.
+    ShareUsed,
+    /// A backup needs a majority, and none answers.
+    BackupNeedsMajority,
+    /// A request is possible only if all nodes take nothing but TLS.
+    NeedsTlsEverywhere,
 }
 
 impl ProblemKind {
@@ -160,6 +170,19 @@ impl Problem {
     /// A problem that no program needs to recognize.
     pub fn other(text: impl Into<String>) -> Self {
         ProblemKind::Other.with_text(text)
+    }
+
+    /// Replaces a text that quotes a key, for a client that may not read all keys.
+    pub fn hide_keys(&mut self) {
+        let what = match self.kind {
+            ProblemKind::EntryNeedsLostValue => {
+                "an entry cannot be applied, because it reads a damaged value"
+            }
+            ProblemKind::ValueLost => "a value is damaged",
+            ProblemKind::OldValueLost => "the history has a damaged value",
+            _ => return,
+        };
+        self.text = format!("{what}, and no node that answers has a copy. Start all nodes");
     }
 
     /// Puts several problems on one line.

@@ -15,16 +15,16 @@ pub enum StateKind {
     Store,
     /// A state machine on disk.
     Database,
-    /// A kind of a newer release.
+    /// A kind of a newer release, or 0 in a file from before kinds were recorded.
     Unknown(u8),
 }
 
 impl From<u8> for StateKind {
     fn from(byte: u8) -> Self {
         match byte {
-            0 => Self::Machine,
             1 => Self::Store,
             2 => Self::Database,
+            3 => Self::Machine,
             _ => Self::Unknown(byte),
         }
     }
@@ -33,9 +33,9 @@ impl From<u8> for StateKind {
 impl From<StateKind> for u8 {
     fn from(kind: StateKind) -> Self {
         match kind {
-            StateKind::Machine => 0,
             StateKind::Store => 1,
             StateKind::Database => 2,
+            StateKind::Machine => 3,
             StateKind::Unknown(byte) => byte,
         }
     }
@@ -47,6 +47,7 @@ impl fmt::Display for StateKind {
             Self::Machine => f.write_str("a program's own state machine"),
             Self::Store => f.write_str("the key-value store"),
             Self::Database => f.write_str("a database"),
+            Self::Unknown(0) => f.write_str("a state in an older format"),
             Self::Unknown(byte) => write!(f, "a state of the unknown kind {byte}"),
         }
     }
@@ -59,8 +60,8 @@ mod tests {
     #[test]
     fn every_byte_is_a_kind_and_keeps_its_value() {
         assert_eq!(
-            [0, 1, 2, 3].map(StateKind::from),
-            [Machine, Store, Database, Unknown(3)]
+            [0, 1, 2, 3, 4].map(StateKind::from),
+            [Unknown(0), Store, Database, Machine, Unknown(4)]
         );
         for byte in 0..=u8::MAX {
             assert_eq!(u8::from(StateKind::from(byte)), byte);

@@ -147,7 +147,7 @@ pub struct NodeStatus {
     #[serde(deserialize_with = "packed::list")]
     pub members: Vec<MemberStatus>,
     /// The alarms that admins have raised.
-    #[serde(deserialize_with = "packed::list")]
+    #[serde(deserialize_with = "crate::alarm::known_alarms")]
     pub alarms: Vec<Alarm>,
     /// None if the node replicates another state machine than the store.
     pub store: Option<StoreCounts>,

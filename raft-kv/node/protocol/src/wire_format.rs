@@ -163,7 +163,7 @@
 //! | 1 | busy | |
 //! | 2 | disk full | |
 //! | 3 | the data has reached its size limit | |
-//! | 4 | not formed | text |
+//! | 4 | not formed | problem |
 //! | 5 | unknown | |
 //! | 6 | read failed | |
 //! | 7 | invalid | text |
@@ -176,6 +176,7 @@
 //!
 //! A problem contains its kind (bytes), a text, and an `Option` of advice (text). The bytes are a
 //! packed `ProblemKind` of `problem.rs`. A kind that the receiver cannot decode counts as `Other`.
+//! The receiver also accepts unknown kinds of files, and skips unknown alarms in a status.
 //! In a status, an unknown variant of the role or of the access mode counts as `Unknown`.
 //!
 //! # Client information

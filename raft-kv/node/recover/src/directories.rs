@@ -53,7 +53,7 @@ impl<F: Files> Directories<F> {
     /// A node is running, or has another kind of state. The directories belong to several clusters,
     /// or none can be used.
     pub fn read(files: &F, dirs: &[PathBuf], kind: StateKind) -> Result<Self, RecoverError> {
-        // All are locked before the first one is read, so that no node starts meanwhile.
+        // All are locked before the first one is read, which may take long.
         let lock = |dir: &PathBuf| Inspection::open_with(files.clone(), dir);
         let locks: Vec<_> = dirs.iter().map(lock).collect();
 
@@ -78,13 +78,11 @@ impl<F: Files> Directories<F> {
         }
         if used.is_empty() {
             let first = failed.into_iter().next();
-            return Err(first.map_or(RecoverError::None, |(_, error)| error));
+            return Err(first.map_or(RecoverError::NoDirectory, |(_, error)| error));
         }
 
         let unused = failed.into_iter().map(|(path, error)| {
-            let why = error.to_string();
-            let prefix = format!("{}: ", path.display());
-            let why = why.strip_prefix(&prefix).unwrap_or(&why).to_owned();
+            let why = error.without_directory();
             Unused { path, why }
         });
         let mut unused: Vec<Unused> = unused.collect();

@@ -8,6 +8,9 @@ use raft_log::inspect::InspectError;
 use raft_node_machine::backup_file::BackupWriteError;
 use raft_node_protocol::StateKind;
 
+const UNKNOWN_CLUSTER: &str = "it is so damaged that no file shows its cluster";
+const NOT_FORMED: &str = "this node never joined a cluster, so it has nothing to recover";
+
 /// Why the recovery failed. The directories are unchanged.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
@@ -16,7 +19,7 @@ pub enum RecoverError {
     #[error(transparent)]
     Inspect(#[from] InspectError),
     /// No file of a directory shows that it belongs to this cluster.
-    #[error("{}: it is so damaged that no file shows its cluster", .0.display())]
+    #[error("{}: {UNKNOWN_CLUSTER}", .0.display())]
     UnknownCluster(PathBuf),
     /// Damage has left nothing to begin with.
     #[error(
@@ -42,7 +45,7 @@ pub enum RecoverError {
         expected: StateKind,
     },
     /// The node never joined a cluster.
-    #[error("{}: this node never joined a cluster, so it has nothing to recover", .0.display())]
+    #[error("{}: {NOT_FORMED}", .0.display())]
     NotFormed(PathBuf),
     /// The directories belong to different clusters.
     #[error("{} belongs to cluster {first_cluster}, but {} to {other_cluster}; use directories of one cluster only", first.display(), other.display())]
@@ -69,7 +72,7 @@ pub enum RecoverError {
     },
     /// No directory was given.
     #[error("no directory was given")]
-    None,
+    NoDirectory,
     /// The file of the backup cannot be written.
     #[error(transparent)]
     Writer(#[from] BackupWriteError),
@@ -80,6 +83,16 @@ impl RecoverError {
     pub fn content(what: String, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         let source = source.into();
         Self::Content { what, source }
+    }
+
+    /// Why a directory cannot be read, for a report that names the directory itself.
+    pub(crate) fn without_directory(&self) -> String {
+        match self {
+            Self::UnknownCluster(_) => UNKNOWN_CLUSTER.to_owned(),
+            Self::NotFormed(_) => NOT_FORMED.to_owned(),
+            Self::Content { source, .. } => source.to_string(),
+            other => other.to_string(),
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Recovers a state machine that needs all of its snapshot.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use raft_core::LogId;
@@ -88,6 +89,12 @@ fn restore_newest(
         let mut bytes = snapshot.payload.as_slice();
         let head = read_snapshot_head(&mut bytes).map_err(failed)?;
         machine.restore(last, &mut bytes).map_err(failed)?;
+        // The rest would be missing in the backup.
+        if !bytes.is_empty() {
+            let why = "the state machine did not read its whole snapshot";
+            return Err(failed(io::Error::new(io::ErrorKind::InvalidData, why)));
+        }
+
         return Ok(Replay::after_snapshot(last, Some(head)));
     }
     Ok(Replay::default())

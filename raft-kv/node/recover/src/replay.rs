@@ -150,16 +150,12 @@ impl Replay {
 /// Applies an entry to a state machine.
 ///
 /// # Errors
-/// [`RecoverError::Content`] if it does not know the command.
+/// [`RecoverError::Content`] if it does not know the command, or panics. It names the entry.
 pub fn apply_entry(machine: &mut impl StateMachine, entry: &Entry) -> Result<(), RecoverError> {
-    if let Payload::Command(command) = &entry.payload {
-        let applied = machine.apply(entry.id, command);
-        applied.map_err(|error| RecoverError::content("the log".into(), error))?;
-    } else {
-        // The sessions count every entry, and accept no gap.
-        machine.skip(entry.id);
+    match raft_node_replica::apply_entry(machine, entry) {
+        Ok(_) => Ok(()),
+        Err(fatal) => Err(RecoverError::content("the log".into(), fatal)),
     }
-    Ok(())
 }
 
 /// The head of a cluster that has begun with this membership.

@@ -262,7 +262,7 @@ impl Lane {
 pub enum NotDone {
     /// This node has not joined a cluster yet. Says what it waits for.
     #[error("this node has not joined a cluster yet: {0}")]
-    NotFormed(String),
+    NotFormed(Box<Problem>),
     /// This node is not the leader.
     #[error("{}", match .leader {
         Some((node, address)) => {
@@ -354,6 +354,8 @@ pub enum Notice {
         /// The reason.
         why: String,
     },
+    /// The backend warns of something that needs no place in the status.
+    Warning(Box<Problem>),
     /// The backend has saved one of its files.
     StateSaved,
     /// The backend could not save one of its files, and tries again later.

@@ -24,7 +24,7 @@
 //! Promises need not be durable: a node that forgets one has not joined yet, and the proof uses
 //! nothing else. The proof also holds if messages are lost or reordered.
 //!
-//! It does not cover members that were added later. If a node is wiped whose `--cluster` does not
+//! It does not cover members that were added later. If a node is wiped whose list does not
 //! list them, it could bootstrap a second cluster. So it [waits](Bootstrap::hold) first. Meanwhile,
 //! members of the existing cluster connect and report that this node is one of them. A node that
 //! only its own machine can reach does not wait.
@@ -82,7 +82,7 @@ pub enum BootstrapError {
         here: Incarnation,
     },
     /// The data directory was restored for a new cluster, but a cluster already runs at one of the
-    /// addresses in `--cluster`.
+    /// addresses in the list of initial members.
     #[error(
         "this data directory was restored for a new cluster, but cluster {cluster} already runs at the address of an initial member. If that is \
          the old cluster, stop all its nodes first, or use other addresses. If it is the new cluster, start node {node} in an empty \
@@ -359,6 +359,9 @@ impl Bootstrap {
 
     /// Returns whether the cluster can start now. It can when every initial member has promised
     /// exactly what this node knows.
+    ///
+    /// # Panics
+    /// Never: whether a membership is valid does not depend on incarnations.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         let known = self.known();
@@ -372,10 +375,8 @@ impl Bootstrap {
             return Verdict::Wait;
         }
 
-        match membership(&self.initial_members, |node| known.get(&node).copied()) {
-            Ok(membership) => Verdict::Bootstrap(membership),
-            Err(_) => Verdict::Wait, // `new` has made one of the same nodes and addresses
-        }
+        let membership = membership(&self.initial_members, |node| known.get(&node).copied());
+        Verdict::Bootstrap(membership.expect("`new` has checked these nodes and addresses"))
     }
 
     /// What this node waits for.
@@ -439,9 +440,10 @@ impl Bootstrap {
         let theirs = &hello.initial_members;
         if *theirs == self.initial_members {
             // The lists are equal, so only the restored states can differ.
-            return compare_restored_states(self.restored, hello.restored).map(|what| { ProblemKind::RestoredDifferently.with_text(
-                format!("{what}; restore every node from the same file, with the same options, into an empty directory")
-            )});
+            let what = compare_restored_states(self.restored, hello.restored)?;
+            return Some(ProblemKind::RestoredDifferently.with_text(format!(
+                "{what}; restore every node from the same file, with the same options, into an empty directory"
+            )));
         }
 
         let all: BTreeMap<NodeId, ()> = self

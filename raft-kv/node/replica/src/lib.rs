@@ -28,8 +28,9 @@ pub use action::{
     Action, Exit, Fatal, Garbage, Lane, NotDone, Notice, View, WorkerJob, WriteFailure,
 };
 pub use backend::{
-    Backend, BackendReport, BackendStatus, Context, IncomingSnapshot, MemoryBackend, NotReceived,
-    Priority, SnapshotRequest, StateOfSnapshot, WithSessions, apply_entry, panic_message,
+    Backend, BackendReport, BackendStatus, Context, DiskSpace, IncomingSnapshot, MemoryBackend,
+    NotReceived, Priority, SnapshotRequest, StateOfSnapshot, WithSessions, apply_entry,
+    panic_message,
 };
 pub use parts::addresses::addresses;
 pub use parts::defragment::Defragmentation;
@@ -38,7 +39,7 @@ pub use parts::reads::ReadRequest;
 pub use parts::standby::{pause_replacements, standbys};
 pub use raft_node_protocol::Freshness;
 pub use replica::Replica;
-pub use replica::events::{DiskEvent, FoundDamage, PeerEvent, WorkerResult, Written};
+pub use replica::events::{DiskEvent, FoundDamage, PeerEvent, Remedy, WorkerResult, Written};
 pub use replica::persist::encode_fallback;
 pub use replica::start::{FormedDisk, Origin, REPLACE_AFTER, ReplicaConfig, ReplicaError, Start};
 pub use wire::PeerMessage;

@@ -27,7 +27,7 @@
 //! | 5 | append request | prev: index 8, term 8; commit 8; count 4 (at most 131,072); *count* rows; payloads |
 //! | 6 | append response | 0, match index 8; or 1, prev 8, hint: index 8, term 8; or 2 for a full disk, match index 8; or 3, like 1, from a node with a claim |
 //! | 7 | heartbeat request | commit 8 |
-//! | 8 | heartbeat response | match index 8; disk full 1: 0 or 1; clients cannot connect 1: 0 or 1; recent stall of the disk, in 10 ms, 4; sync was measured 1: 0 or 1; microseconds of a sync 4, or 0; percent of the time without a processor 1; slowdown in percent 2 |
+//! | 8 | heartbeat response | match index 8; disk full 1: 0 or 1; clients cannot connect 1: 0 or 1; recent stalls of the log and of other disk operations, in 10 ms, 4 each; sync was measured 1: 0 or 1; microseconds of a sync 4, or 0; percent of the time without a processor 1; slowdown in percent 2 |
 //! | 9 | snapshot request | last: index 8, term 8; the membership's entry: index 8, term 8; length 4; membership |
 //! | 10 | timeout now | the leader is slow 1: 0 or 1; only if it is: entries per election timeout 4, transfers in a row 1 |
 //! | 11 | read request | |
@@ -117,7 +117,7 @@
 //! handshake itself, because an older release may read it. A node that sends nothing, or nothing
 //! readable, supports version 1, as every release does.
 //!
-//! The address is the one of `--advertise`, or else the one on which the node listens. If its host
+//! The address is the advertised one, or else the one on which the node listens. If its host
 //! is `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. Other nodes try
 //! this address when the node does not answer at its address in the membership.
 //!
@@ -143,6 +143,6 @@
 //!
 //! The identity of a data directory has 20 bytes: version 1, restored 1, kind 1, reserved 1, node
 //! 8, incarnation 8. *Restored* is 1 if a backup was restored into the directory, else 0. Such a
-//! node can only bootstrap a cluster with its restored state. The *kind* of state is 0 for a
+//! node can only bootstrap a cluster with its restored state. The *kind* of state is 3 for a
 //! program's own state machine, 1 for the key-value store, and 2 for a database. Other kinds decode
 //! too, but a node uses only a directory of its own kind.

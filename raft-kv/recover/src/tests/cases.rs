@@ -245,8 +245,20 @@ fn a_state_that_was_completed_from_other_files_can_be_read() {
     assert!(!recovered.lost.is_empty(), "no other file was needed");
 }
 
-/// Takes the snapshot of a store for its own, and reads whatever it gets.
-struct OtherMachine(Vec<u8>);
+/// Takes the snapshot of a store for its own, and reads whatever it gets, up to a limit.
+struct OtherMachine {
+    bytes: Vec<u8>,
+    bytes_max: u64,
+}
+
+impl OtherMachine {
+    fn new(bytes_max: u64) -> Self {
+        Self {
+            bytes: Vec::new(),
+            bytes_max,
+        }
+    }
+}
 
 impl StateMachine for OtherMachine {
     type Output = Encoded;
@@ -256,17 +268,28 @@ impl StateMachine for OtherMachine {
     }
 
     fn snapshot(&self) -> StateSnapshot {
-        let bytes = self.0.clone();
+        let bytes = self.bytes.clone();
         StateSnapshot::new(move |out| out.write_all(&bytes))
     }
 
     fn empty(&self) -> Self {
-        Self(Vec::new())
+        Self::new(self.bytes_max)
     }
 
     fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        from.read_to_end(&mut self.0).map(drop)
+        io::copy(&mut io::Read::take(from, self.bytes_max), &mut self.bytes).map(drop)
     }
+}
+
+#[test]
+fn a_state_machine_must_read_its_whole_snapshot() {
+    let cluster = finish(with_snapshot(3, WHOLE, false), []);
+    let directories = Directories::read(&cluster.disk, &[dir(0)], StateKind::Store).unwrap();
+
+    let error = rebuild(&mut OtherMachine::new(1), &directories)
+        .err()
+        .unwrap();
+    assert!(error.to_string().contains("whole snapshot"), "{error}");
 }
 
 #[test]
@@ -274,9 +297,9 @@ fn another_state_machine_gets_all_blocks_of_a_snapshot_or_none() {
     let cluster = finish(with_snapshot(3, WHOLE, false), []);
     let state_on = |disk: &SimDisk| {
         let directories = Directories::read(disk, &[0, 1, 2].map(dir), StateKind::Store).unwrap();
-        let mut machine = OtherMachine(Vec::new());
+        let mut machine = OtherMachine::new(u64::MAX);
         let rebuilt = rebuild(&mut machine, &directories).unwrap();
-        (rebuilt.report.snapshot, machine.0)
+        (rebuilt.report.snapshot, machine.bytes)
     };
     let intact = state_on(&cluster.disk);
     assert_eq!(intact.0, Some(cluster.last()));

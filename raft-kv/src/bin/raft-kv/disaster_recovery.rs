@@ -137,7 +137,7 @@ pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
             | RecoverError::OtherCluster { .. }
             | RecoverError::Twice(_)
             | RecoverError::Within { .. }
-            | RecoverError::None => EXIT_USAGE,
+            | RecoverError::NoDirectory => EXIT_USAGE,
             _ => EXIT_DATA,
         };
         match error {

@@ -15,7 +15,8 @@ use raft_core::{Entries, Index, LogId};
 use raft_node_machine::EntryReply;
 use raft_node_replica::Fatal;
 
-use super::{Context, Work};
+use super::{Backoff, Context, Work};
+use crate::engine::Failure;
 use crate::files::DATABASE_DIR;
 use crate::host::Applied;
 use crate::records::Position;
@@ -30,7 +31,7 @@ pub(super) struct Applying {
     /// Whether a thread hashes the content. Then further requests for that are ignored.
     is_hashing: bool,
     /// Why the last batch did not fit on the disk, and when to try again.
-    full: Option<(String, u64)>,
+    full: Option<Backoff>,
     /// The entry that this release cannot apply.
     unknown_command: Option<(LogId, Fatal)>,
 }
@@ -45,7 +46,7 @@ impl Applying {
     }
 
     pub(super) fn full(&self) -> Option<&str> {
-        self.full.as_ref().map(|(why, _)| why.as_str())
+        self.full.as_ref().map(|it| it.cause.why.as_str())
     }
 
     /// Lets the replica ask for the next entry again.
@@ -67,8 +68,10 @@ impl Applying {
         at: LogId,
         applied: Option<LogId>,
     ) -> Poll<Result<Option<EntryReply>, Fatal>> {
-        if let Some((_, fatal)) = self.unknown_command.take_if(|(entry, _)| *entry == at) {
-            return Poll::Ready(Err(fatal));
+        if let Some((entry, fatal)) = &self.unknown_command
+            && *entry == at
+        {
+            return Poll::Ready(Err(fatal.clone()));
         }
         let Some(applied) = applied.filter(|applied| at.index <= applied.index) else {
             self.is_awaited = true;
@@ -97,11 +100,14 @@ impl Applying {
 
     /// Starts the next batch. `usable` is the position of the database, if it is usable.
     pub(super) fn poll(&mut self, usable: Option<Position>, context: &mut Context<'_>) {
-        let is_paused = (self.full.as_ref()).is_some_and(|(_, until)| context.ticks() < *until);
-        let may_begin = !self.is_running && !is_paused && self.unknown_command.is_none();
-        let Some(position) = usable.filter(|_| may_begin) else {
+        let Some(position) = usable else {
             return;
         };
+        let now = context.ticks();
+        let is_paused = self.full.as_ref().is_some_and(|it| now < it.retry_at_ticks);
+        if self.is_running || is_paused || self.unknown_command.is_some() {
+            return;
+        }
 
         let is_new = |entries: &&Entries| last_of(entries) > position.applied.index;
         let entries: Vec<Entries> = context.committed().filter(is_new).cloned().collect();
@@ -137,9 +143,12 @@ impl Applying {
         }
     }
 
-    pub(super) fn on_not_applied(&mut self, full: Option<String>, context: &Context<'_>) {
+    pub(super) fn on_not_applied(&mut self, full: Option<Failure>, context: &Context<'_>) {
         self.is_running = false;
-        self.full = full.map(|why| (why, context.ticks() + context.timeouts(1) / 2));
+        self.full = full.map(|cause| Backoff {
+            cause,
+            retry_at_ticks: context.ticks() + context.timeouts(1) / 2,
+        });
         self.wake();
     }
 
@@ -149,5 +158,5 @@ impl Applying {
 }
 
 fn last_of(entries: &Entries) -> Index {
-    entries.last().map_or(Index::ZERO, |entry| entry.id.index)
+    entries.last().expect("a task has entries").id.index
 }

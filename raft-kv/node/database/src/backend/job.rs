@@ -59,7 +59,7 @@ pub(crate) enum Done {
     /// The database is damaged, or its disk is full, with this message.
     NotApplied {
         position: Option<Position>,
-        full: Option<String>,
+        full: Option<Failure>,
     },
     Synced(Result<Index, Failure>),
     Opened(Result<Position, Failure>),

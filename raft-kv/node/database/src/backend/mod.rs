@@ -1,5 +1,19 @@
 //! The decisions about the database. Like the replica, this code does no I/O: it starts jobs, and
 //! gets their results.
+//!
+//! | state | how to tell | next |
+//! | --- | --- | --- |
+//! | closed | no `position`, no damage | opening |
+//! | opening | no `position`, `is_busy` | usable, unfit; closed if it fails |
+//! | usable | `is_usable` | unfit; syncing or asking, for a snapshot |
+//! | syncing | a `position`, `is_busy` | usable, unfit |
+//! | unfit | damaged, or open and not `is_usable` | asking |
+//! | asking | a replacement that has not closed the database | replacing, or the state before |
+//! | replacing | a replacement that has closed it | usable; closed or unfit if it fails |
+//!
+//! A usable database goes on applying entries while it is syncing or asking. After a failure,
+//! `backoff` delays the next attempt. Threads note damage at any time, so `is_usable` is computed
+//! once for each round and result, and all decisions in between agree.
 
 mod applying;
 mod job;
@@ -60,16 +74,8 @@ pub struct DatabaseBackend {
     is_busy: bool,
     applying: Applying,
     offers: Offers,
-    replacement: Option<Replacement>,
-    /// The number of replacements that have begun.
-    attempts: usize,
-    /// Whether the last one has asked the members that have a snapshot.
-    was_for_snapshot: bool,
-    /// Rises while a replacement makes progress. The leader keeps its log for this node meanwhile.
-    steps: u64,
+    replacements: Replacements,
     backoff: Option<Backoff>,
-    /// When to remove the files that an attempt has left, unless another one begins.
-    tidy_at: Option<u64>,
     /// Whether the disk has recorded that the node belongs to a cluster.
     has_cluster: bool,
     /// The time of the last round since then, in ticks.
@@ -78,7 +84,21 @@ pub struct DatabaseBackend {
     hashes: VecDeque<(Index, u64)>,
 }
 
-/// The pause after the database was not synced, opened or replaced.
+/// The attempts to replace the database by that of another member.
+#[derive(Default)]
+struct Replacements {
+    current: Option<Replacement>,
+    /// The number of those that have begun since the last success.
+    attempts: usize,
+    /// Whether the last one has asked the members that have a snapshot.
+    was_for_snapshot: bool,
+    /// Rises while one makes progress. The leader keeps its log for this node meanwhile.
+    steps: u64,
+    /// When to remove the files that an attempt has left, unless another one begins.
+    tidy_at: Option<u64>,
+}
+
+/// The pause after the database was not written, synced, opened or replaced.
 struct Backoff {
     cause: Failure,
     retry_at_ticks: u64,
@@ -100,12 +120,8 @@ impl DatabaseBackend {
             is_busy: false,
             applying: Applying::default(),
             offers: Offers::default(),
-            replacement: None,
-            attempts: 0,
-            was_for_snapshot: false,
-            steps: 0,
+            replacements: Replacements::default(),
             backoff: None,
-            tidy_at: None,
             has_cluster: false,
             now: 0,
             hashes: VecDeque::new(),
@@ -157,7 +173,7 @@ impl DatabaseBackend {
 
     /// The position of a usable database.
     fn usable(&self) -> Option<Position> {
-        self.position.filter(|_| self.is_usable)
+        if self.is_usable { self.position } else { None }
     }
 
     fn update_usable(&mut self, context: &Context<'_>) {
@@ -196,7 +212,7 @@ impl DatabaseBackend {
 
         let state = match (self.damage(), &self.backoff) {
             (Some(_), _) => "is damaged",
-            (None, None) if self.replacement.is_some() => "is behind",
+            (None, None) if self.replacements.current.is_some() => "is behind",
             (None, _) => "is not usable",
         };
         Some(Problem::other(match &self.backoff {
@@ -232,11 +248,15 @@ impl DatabaseBackend {
         let has_state = self.usable().is_some_and(|it| it.applied.index >= needed);
 
         // The log may have brought the state meanwhile. An older image would lose entries then.
-        let can_cancel = self.replacement.as_ref().is_some_and(|it| !it.has_closed());
+        let can_cancel = self
+            .replacements
+            .current
+            .as_ref()
+            .is_some_and(|it| !it.has_closed());
         if has_state && can_cancel {
-            self.replacement = None;
+            self.replacements.current = None;
         }
-        if let Some(replacement) = &mut self.replacement {
+        if let Some(replacement) = &mut self.replacements.current {
             return replacement.require(needed);
         }
         if self.is_busy {
@@ -270,7 +290,7 @@ impl DatabaseBackend {
     fn begin_replacement(&mut self, needed: Index, context: &Context<'_>) {
         // A snapshot comes with its own sources, so the last failure says nothing about them.
         let is_for_snapshot = context.receiving().is_some();
-        let has_new_sources = is_for_snapshot && !self.was_for_snapshot;
+        let has_new_sources = is_for_snapshot && !self.replacements.was_for_snapshot;
         if has_new_sources {
             self.backoff = None;
         }
@@ -279,9 +299,9 @@ impl DatabaseBackend {
         }
 
         let sources = self.sources(context);
-        self.attempts += 1;
-        self.was_for_snapshot = is_for_snapshot;
-        self.replacement = Some(Replacement::new(needed, sources));
+        self.replacements.attempts += 1;
+        self.replacements.was_for_snapshot = is_for_snapshot;
+        self.replacements.current = Some(Replacement::new(needed, sources));
     }
 
     /// The members to ask for an image. Each attempt begins with another one, because the image of
@@ -293,18 +313,22 @@ impl DatabaseBackend {
         };
         sources.retain(|member| *member != context.me());
 
-        let first = self.attempts.checked_rem(sources.len()).unwrap_or(0);
+        let first = self
+            .replacements
+            .attempts
+            .checked_rem(sources.len())
+            .unwrap_or(0);
         sources.rotate_left(first);
         sources
     }
 
     fn poll_replacement(&mut self, context: &mut Context<'_>) {
-        let Some(replacement) = &mut self.replacement else {
+        let Some(replacement) = &mut self.replacements.current else {
             return;
         };
 
         let may_close = !self.applying.is_running();
-        match replacement.poll(may_close, &mut self.steps, context) {
+        match replacement.poll(may_close, &mut self.replacements.steps, context) {
             Ok(()) if replacement.has_closed() && self.position.is_some() => {
                 self.set_position(None);
                 self.update_usable(context);
@@ -315,16 +339,15 @@ impl DatabaseBackend {
     }
 
     fn on_step(&mut self, done: Result<StepDone, Failure>, context: &mut Context<'_>) {
-        self.steps += 1;
-        let Some(replacement) = &mut self.replacement else {
-            return;
-        };
+        self.replacements.steps += 1;
+        let replacement = self.replacements.current.as_mut();
+        let replacement = replacement.expect("a replacement does not end while a step runs");
 
         match done.and_then(|done| replacement.on_step(done)) {
             Ok(None) => {}
             Ok(Some(position)) => {
-                self.replacement = None;
-                self.attempts = 0;
+                self.replacements.current = None;
+                self.replacements.attempts = 0;
                 self.backoff = None;
                 self.set_position(Some(position));
                 self.synced = position.applied.index;
@@ -334,20 +357,34 @@ impl DatabaseBackend {
     }
 
     fn give_up_replacement(&mut self, failure: Failure, context: &mut Context<'_>) {
-        self.replacement = None;
+        self.replacements.current = None;
         Work::EndReplacement.start(context);
         self.keep_staged(context);
         self.back_off(failure.during("cannot replace the database"), context);
     }
 
+    fn check_invariants(&self) {
+        let is_open = self.position.is_some();
+        assert!(is_open || !self.is_usable, "a usable database is open");
+
+        let Some(replacement) = &self.replacements.current else {
+            return;
+        };
+        assert!(!self.is_busy, "no sync or opening overlaps a replacement");
+        if replacement.has_closed() {
+            assert!(!is_open, "only its replacement opens the database again");
+            assert!(!self.applying.is_running(), "a batch needs the database");
+        }
+    }
+
     fn keep_staged(&mut self, context: &Context<'_>) {
-        self.tidy_at = Some(context.ticks() + context.timeouts(STAGED_TIMEOUTS));
+        self.replacements.tidy_at = Some(context.ticks() + context.timeouts(STAGED_TIMEOUTS));
     }
 
     fn remove_staged(&mut self, context: &mut Context<'_>) {
-        let is_needed = self.replacement.is_some() || !self.is_usable;
-        if !is_needed && self.tidy_at.is_some_and(|at| at <= self.now) {
-            self.tidy_at = None;
+        let is_needed = self.replacements.current.is_some() || !self.is_usable;
+        if !is_needed && self.replacements.tidy_at.is_some_and(|at| at <= self.now) {
+            self.replacements.tidy_at = None;
             Work::RemoveStaged.start(context);
         }
     }
@@ -370,13 +407,16 @@ impl Backend for DatabaseBackend {
     }
 
     fn status(&self) -> BackendStatus {
+        let is_blocked = self.is_blocked();
         BackendStatus {
             version: self.version,
             is_waiting: self.applying.is_awaited(),
             is_applying: self.applying.is_running(),
             // The core limits the entries that wait for the database.
             is_behind: false,
-            is_blocked: self.is_blocked(),
+            is_blocked,
+            is_unusable: self.has_cluster && is_blocked,
+            reuses_state: true,
         }
     }
 
@@ -445,7 +485,7 @@ impl Backend for DatabaseBackend {
                 let is_full = *fault == Fault::Full;
                 StateOfSnapshot::Unavailable(NotReceived::not_stored(why.clone(), is_full))
             }
-            None => StateOfSnapshot::Coming(self.steps),
+            None => StateOfSnapshot::Coming(self.replacements.steps),
         }
     }
 
@@ -467,7 +507,11 @@ impl Backend for DatabaseBackend {
     fn downloads(&mut self, priority: Priority) -> impl Iterator<Item = &mut Download> {
         let download = match priority {
             Priority::High => None,
-            Priority::Low => self.replacement.as_mut().and_then(Replacement::download),
+            Priority::Low => self
+                .replacements
+                .current
+                .as_mut()
+                .and_then(Replacement::download),
         };
         download.into_iter()
     }
@@ -535,7 +579,7 @@ impl Backend for DatabaseBackend {
         self.remove_staged(context);
 
         self.update_version();
-        context.set_unusable(self.is_blocked());
+        self.check_invariants();
     }
 }
 

@@ -160,7 +160,8 @@ impl Replacement {
         context: &mut Context<'_>,
     ) -> Result<(), Failure> {
         let now = context.ticks();
-        let gives_up_at = self.asked_at.unwrap_or(now) + context.timeouts(READING_TIMEOUTS);
+        let asked_at = self.asked_at.expect("the member was asked");
+        let gives_up_at = asked_at + context.timeouts(READING_TIMEOUTS);
 
         self.stage = match answer {
             Some(Answer::Ready(offer)) if self.has_closed => {
@@ -195,7 +196,7 @@ impl Replacement {
                 };
             }
             (Stage::Blocks { download, writing }, StepDone::Written) => {
-                download.accept(writing.take().unwrap_or(0));
+                download.accept(writing.take().expect("blocks were being written"));
             }
             (Stage::Installing(_), StepDone::Installed(position)) => return Ok(Some(position)),
             _ => unreachable!("a replacement neither goes on nor ends while a step runs"),

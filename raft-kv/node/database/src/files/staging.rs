@@ -157,11 +157,9 @@ impl<F: Files> Staging<F> {
         let mut to_copy = Vec::new();
         let mut to_fetch = Vec::new();
         for number in 0..manifest.block_count() {
-            let Some((place, hash)) = manifest.block(number) else {
-                break;
-            };
+            let (place, hash) = manifest.block(number).expect("the manifest has counted it");
             let entry = manifest.files.get(place.file);
-            let hashes = entry.and_then(|entry| survey.staged_hashes(entry));
+            let hashes = survey.staged_hashes(entry.expect("each block is in a file"));
             let position = (place.offset / survey.block_bytes) as usize;
             let is_staged = survey.block_bytes == manifest.block_bytes
                 && hashes.and_then(|hashes| hashes.get(position)) == Some(&Some(hash));
@@ -257,7 +255,9 @@ impl<F: Files> Staging<F> {
             self.buffer.0 = place.offset;
         }
 
-        if !is_same_file && let Some(entry) = self.manifest.files.get(place.file) {
+        if !is_same_file {
+            let entry = self.manifest.files.get(place.file);
+            let entry = entry.expect("each block is in a file");
             let handle = self
                 .folder
                 .files

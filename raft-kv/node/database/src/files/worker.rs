@@ -78,11 +78,16 @@ impl<F: Files> DatabaseWorker<F> {
         may_compare: bool,
     ) -> Result<Done, Fatal> {
         let host = &self.data.host;
-        let applied = host.apply(cluster, entries, may_compare);
-        let full = match applied.map(unless_fatal).transpose()? {
+        let full = match host.apply(cluster, entries, may_compare) {
             Some(Ok(applied)) => return Ok(Done::Applied(Box::new(applied))),
-            Some(Err(failure)) if failure.fault == Fault::Full => Some(failure.why),
-            Some(Err(_)) | None => None,
+            Some(Err(failure)) => match failure.fault {
+                Fault::Full => Some(failure),
+                // The host has noted it.
+                Fault::Damaged => None,
+                Fault::Other => return Err(Fatal::Database(failure.why)),
+            },
+            // The database is closed, or was damaged before.
+            None => None,
         };
 
         let position = host.position();

@@ -66,7 +66,8 @@ pub fn pack_whole<T: Serialize>(value: &T) -> Bytes {
 }
 
 /// For an enum with fields to which a newer release may add variants. It is packed into a byte
-/// string, so that an older release can skip it, and use the default instead.
+/// string, so that an older release can skip it, and use the default instead. Formats such as JSON
+/// get the plain enum.
 pub(crate) mod extensible {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -74,12 +75,18 @@ pub(crate) mod extensible {
         value: &T,
         to: S,
     ) -> Result<S::Ok, S::Error> {
+        if to.is_human_readable() {
+            return value.serialize(to);
+        }
         to.serialize_bytes(&super::append(Vec::new(), value))
     }
 
     pub(crate) fn deserialize<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
         from: D,
     ) -> Result<T, D::Error> {
+        if from.is_human_readable() {
+            return T::deserialize(from);
+        }
         let bytes = <&[u8]>::deserialize(from)?;
         Ok(postcard::from_bytes(bytes).unwrap_or_default())
     }

@@ -12,7 +12,7 @@ proptest! {
     fn errors(text in ".{0,60}", node in any::<u64>(), kind in 0..6) {
         let error = match kind {
             0 => RequestError::Invalid(text),
-            1 => RequestError::NotFormed(text),
+            1 => RequestError::NotFormed(text.into()),
             2 => RequestError::TooLarge { what: text, bytes: node, max: 7 },
             3 => RequestError::NotLeader { leader: Some(LeaderHint { node, address: text }) },
             4 => RequestError::DiskFull,
@@ -64,4 +64,10 @@ fn the_kinds_of_a_newer_release_decode() {
         decoded,
         Ok((NodeRole::Unknown, AccessMode::Unknown, unknown, known))
     );
+}
+
+#[test]
+fn a_kind_of_file_of_a_newer_release_decodes() {
+    let decoded = wire::packed::unpack("check", &vec![100].into(), 0);
+    assert_eq!(decoded, Ok(raft_node_protocol::FileKind::Unknown));
 }

@@ -17,6 +17,15 @@ pub struct Context<'a, B: Backend> {
     pub(crate) unapplied: &'a Unapplied,
 }
 
+/// Signs of a full disk, for a backend that can free space.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskSpace {
+    /// Whether the log has no space now.
+    pub is_log_full: bool,
+    /// How often the file of a received snapshot has found no space since the start.
+    pub failed_receives: u64,
+}
+
 /// The queue of actions, without the types of the waiters.
 pub(crate) trait Outputs<B: Backend> {
     fn start_job(&mut self, job: WorkerJob<B>);
@@ -59,9 +68,15 @@ impl<B: Backend> Context<'_, B> {
         self.local.patience_ticks()
     }
 
-    /// The core; none until the cluster is formed.
-    pub fn raft(&self) -> Option<&Raft> {
-        self.local.raft()
+    /// The last entry of the snapshot that the log refers to; zero without one. None until the
+    /// cluster is formed.
+    pub fn recorded_snapshot(&self) -> Option<LogId> {
+        self.local.raft().map(|raft| raft.status().snapshot)
+    }
+
+    /// Whether the log has lost entries to damage, and has not got them back yet.
+    pub fn has_claim(&self) -> bool {
+        self.local.raft().and_then(Raft::claim).is_some()
     }
 
     /// Whether the disk has recorded the cluster.
@@ -90,14 +105,12 @@ impl<B: Backend> Context<'_, B> {
         self.local.is_taking_snapshot
     }
 
-    /// Whether the disk has no space for the log.
-    pub fn is_log_full(&self) -> bool {
-        self.local.is_log_full
-    }
-
-    /// Whether the file of a received snapshot has found no space since the last call.
-    pub fn take_lack_of_space(&mut self) -> bool {
-        std::mem::take(&mut self.local.snapshot_lacked_space)
+    /// Which of the replica's own files have found no space.
+    pub fn disk_space(&self) -> DiskSpace {
+        DiskSpace {
+            is_log_full: self.local.is_log_full,
+            failed_receives: self.local.receives_without_space,
+        }
     }
 
     /// This node.
@@ -142,27 +155,21 @@ impl<B: Backend> Context<'_, B> {
         self.outputs.notify(notice);
     }
 
-    /// Whether the backend cannot serve clients. Then a leader transfers leadership.
-    pub fn set_unusable(&mut self, is_unusable: bool) {
-        self.local.is_backend_unusable = is_unusable;
-        self.local.report_unusable();
-    }
-
-    /// See [`Raft::request_snapshot`].
+    /// Asks for a snapshot before it is due. Call it if one would free space in the files.
     pub fn request_snapshot(&mut self) {
         if let Some(core) = self.local.raft_mut() {
             core.request_snapshot();
         }
     }
 
-    /// See [`Raft::snapshot_damaged`].
+    /// Asks for a snapshot that replaces the one at `last`. Call it if that needs a damaged file.
     pub fn snapshot_damaged(&mut self, last: LogId) {
         if let Some(core) = self.local.raft_mut() {
             core.snapshot_damaged(last);
         }
     }
 
-    /// See [`Raft::retry_snapshot`].
+    /// Ends the pause after a failed snapshot. Call it if the cause of the failure is gone.
     pub fn retry_snapshot(&mut self) {
         if let Some(core) = self.local.raft_mut() {
             core.retry_snapshot();

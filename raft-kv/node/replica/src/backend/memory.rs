@@ -44,6 +44,8 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
             is_applying: false,
             is_behind: false,
             is_blocked: false,
+            is_unusable: false,
+            reuses_state: false,
         }
     }
 

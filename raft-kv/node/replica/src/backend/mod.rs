@@ -4,6 +4,27 @@
 //! database. The replica asks it for results: the output of an entry, a snapshot, or the state of a
 //! snapshot that has arrived. The backend decides on the steps. It lets threads do those that need
 //! the disk, through its [`Context`].
+//!
+//! # Looking ahead
+//!
+//! A backend may begin work before the replica asks for its result. In [`Backend::poll`], it sees
+//! the entries to come in [`Context::committed`], and the snapshot in [`Context::receiving`]. The
+//! database does so for both. The replica still asks for each entry in order, unless it installs a
+//! snapshot that covers the entry.
+//!
+//! # Receiving a snapshot
+//!
+//! 1. The replica fetches the file. [`IncomingSnapshot::parts`] is not known before it is complete.
+//! 2. If [`BackendStatus::reuses_state`] is set, the replica applies its committed entries.
+//! 3. It calls [`Backend::fetch_state`] in each round, until the state is durable or unavailable.
+//! 4. It makes the file durable. If the core accepts it, [`Backend::install`] follows.
+//!
+//! A backend that begins before step 3 must itself notice if the log brings the state first. Its
+//! work must also be harmless if it refuses the snapshot later.
+//!
+//! The replica may give a transfer up at any step, and makes no call for that. A transfer has ended
+//! when [`Context::receiving`] no longer has its [number](IncomingSnapshot::transfer). Results of
+//! its jobs may still arrive.
 
 mod context;
 mod incoming;
@@ -21,7 +42,7 @@ use raft_node_protocol::release::Release;
 
 use crate::fetch::Download;
 use crate::{Fatal, FoundDamage, Garbage, Lane, ObjectToRead};
-pub use context::Context;
+pub use context::{Context, DiskSpace};
 pub use incoming::{IncomingSnapshot, NotReceived, StateOfSnapshot};
 pub use memory::{MemoryBackend, apply_entry, panic_message};
 
@@ -145,6 +166,10 @@ pub struct BackendStatus {
     pub is_behind: bool,
     /// No entry can be applied until a fault is gone. Writes are refused.
     pub is_blocked: bool,
+    /// Another member would serve clients better. A leader transfers leadership.
+    pub is_unusable: bool,
+    /// The more entries the state has, the less of a snapshot's state has to be fetched.
+    pub reuses_state: bool,
 }
 
 /// The condition of a backend's files.

@@ -8,11 +8,10 @@
 
 use raft_core::{FetchId, Index, Membership};
 use raft_node_machine::wire::SnapshotFile;
-use raft_node_protocol::FileKind;
 
 use super::announcer::announce_members;
 use super::{LocalNode, Outbox};
-use crate::{Action, Exit, FoundDamage, WorkerJob};
+use crate::{Action, Exit, FoundDamage, Remedy, WorkerJob};
 
 /// The pause before the node tries again to begin a new segment, in election timeouts.
 const RETIRE_AGAIN_TIMEOUTS: u64 = 5;
@@ -20,8 +19,8 @@ const RETIRE_AGAIN_TIMEOUTS: u64 = 5;
 /// What the node has done about damage.
 #[derive(Debug, Default)]
 pub(crate) struct Damage {
-    /// The name of the newest damaged segment. Names ascend, so it is retired with all lower ones.
-    newest_segment: String,
+    /// The number of the newest damaged segment. It is retired with all lower ones.
+    newest_segment: Option<u64>,
     /// While the node waits for a new segment: when to ask again, in ticks since the start.
     retire_again_at: Option<u64>,
     record_again: Option<UnrecordedMembers>,
@@ -46,17 +45,20 @@ impl Damage {
             return;
         }
 
-        match (found.kind, found.snapshot) {
-            (_, Some(file)) => replace_snapshot(file, local),
-            (FileKind::Segment, _) if found.name > self.newest_segment => {
-                self.newest_segment = found.name;
-                self.retire_segments(local, out);
-            }
+        match found.remedy {
+            Some(Remedy::ReplaceSnapshot(file)) => replace_snapshot(file, local),
+            Some(Remedy::RetireSegment(number)) => self.on_damaged_segment(number, local, out),
             // This also writes both copies of the superblock.
-            (FileKind::Superblock, _) => self.retire_segments(local, out),
-            (FileKind::Members, _) => record_members_again(local, out),
-            // The backend knows the damage of its files.
-            _ => {}
+            Some(Remedy::RewriteSuperblock) => self.retire_segments(local, out),
+            Some(Remedy::RewriteMembers) => record_members_again(local, out),
+            None => {}
+        }
+    }
+
+    fn on_damaged_segment(&mut self, number: u64, local: &LocalNode, out: &mut impl Outbox) {
+        if self.newest_segment.is_none_or(|newest| number > newest) {
+            self.newest_segment = Some(number);
+            self.retire_segments(local, out);
         }
     }
 
@@ -154,25 +156,22 @@ mod tests {
     use super::*;
     use crate::parts::testing::{Actions, node, summary, voters};
 
-    fn segment(name: &str) -> FoundDamage {
-        FoundDamage::new(FileKind::Segment, Path::new(name), "damaged".into())
+    fn segment(number: u64) -> FoundDamage {
+        FoundDamage::in_log(Path::new(&format!("{number:020}.seg")), "damaged".into())
     }
 
     #[test]
     fn the_same_damage_costs_one_segment() {
         let mut local = node(1);
         let mut damage = Damage::default();
-        let mut retires = |name| {
+        let mut retires = |number| {
             let mut out = Actions::new();
-            damage.on_damage(segment(name), &mut local, &mut out);
+            damage.on_damage(segment(number), &mut local, &mut out);
             damage.on_segments_retired(Index(1), &mut local);
             !out.is_empty()
         };
 
-        assert_eq!(
-            ["2", "2", "1", "3"].map(&mut retires),
-            [true, false, false, true]
-        );
+        assert_eq!([2, 2, 1, 3].map(&mut retires), [true, false, false, true]);
     }
 
     #[test]
@@ -180,7 +179,7 @@ mod tests {
         let mut local = node(1);
         let mut damage = Damage::default();
         let mut out = Actions::new();
-        damage.on_damage(segment("1"), &mut local, &mut Actions::new());
+        damage.on_damage(segment(1), &mut local, &mut Actions::new());
         damage.on_members_not_recorded(Index(1), voters(&[1]), &local);
 
         damage.poll_retirement(&local, &mut out);
@@ -201,7 +200,7 @@ mod tests {
             Damage::default().on_damaged_entry(
                 FetchId(1),
                 Index(index),
-                segment("1"),
+                segment(1),
                 &mut local,
                 &mut Actions::new(),
             )

@@ -68,8 +68,8 @@ pub(crate) struct LocalNode {
     pub(crate) is_taking_snapshot: bool,
     /// Whether the disk has no space for the log.
     pub(crate) is_log_full: bool,
-    /// Whether a received snapshot has found no space, and the backend has not learned that yet.
-    pub(crate) snapshot_lacked_space: bool,
+    /// How often the file of a received snapshot has found no space.
+    pub(crate) receives_without_space: u64,
 }
 
 impl LocalNode {
@@ -94,7 +94,7 @@ impl LocalNode {
             is_backend_unusable: false,
             is_taking_snapshot: false,
             is_log_full: false,
-            snapshot_lacked_space: false,
+            receives_without_space: 0,
         }
     }
 

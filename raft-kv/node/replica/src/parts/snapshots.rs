@@ -95,6 +95,10 @@ impl Snapshots {
             return false;
         };
 
+        // The core commits a snapshot that it accepts. Those that it has rejected must not add up,
+        // or they would displace the files in use.
+        self.files
+            .retain(|index, _| commit.is_some_and(|commit| *index <= commit));
         self.adopt(*file, head.initial_membership.clone(), local);
         true
     }
@@ -169,6 +173,29 @@ mod tests {
         snapshots.received = Some((file(9), head));
         assert!(!snapshots.accepts(&snapshot(&[1, 3]), &mut local));
         assert!(snapshots.accepts(&snapshot(&[1, 2]), &mut local));
+        assert_eq!(snapshots.file(file(9).last), Some(file(9)));
+    }
+
+    #[test]
+    fn snapshots_that_the_core_rejects_do_not_displace_the_next_one() {
+        let mut local = node(1);
+        let mut snapshots = Snapshots::default();
+
+        for index in [101, 102, 103, 9] {
+            let snapshot = Snapshot {
+                last: file(index).last,
+                membership: voters(&[1, 2]),
+                membership_at: LogId::new(1, 1),
+            };
+            let head = SnapshotHead {
+                cluster: local.identity.cluster,
+                initial_membership: voters(&[1, 2]),
+                snapshot: snapshot.clone(),
+            };
+            snapshots.received = Some((file(index), head));
+            assert!(snapshots.accepts(&snapshot, &mut local));
+        }
+
         assert_eq!(snapshots.file(file(9).last), Some(file(9)));
     }
 }

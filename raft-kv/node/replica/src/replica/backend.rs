@@ -76,6 +76,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if !self.local.stopped && self.local.raft().is_some() {
             let (backend, mut context) = self.backend_in_context();
             backend.poll(&mut context);
+
+            let is_unusable = self.backend.status().is_unusable;
+            if is_unusable != self.local.is_backend_unusable {
+                self.local.is_backend_unusable = is_unusable;
+                self.local.report_unusable();
+            }
         }
     }
 }

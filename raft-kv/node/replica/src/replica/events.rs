@@ -6,8 +6,8 @@ use bytes::Bytes;
 use raft_core::{
     Boot, Entry, Envelope, FetchId, Index, JobId, LogId, MemberId, Membership, Message,
 };
-use raft_log::FinishedSnapshot;
 use raft_log::writer::SnapshotMark;
+use raft_log::{FinishedSnapshot, LogFile};
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
 use raft_node_protocol::FileKind;
 use raft_node_protocol::release::Release;
@@ -78,27 +78,65 @@ pub struct FoundDamage {
     pub name: String,
     /// The path and the damage, in words.
     pub what: String,
-    /// The snapshot, if the file is one.
-    pub snapshot: Option<SnapshotFile>,
+    /// What a running replica does about it. None if the backend repairs the file, or only a start
+    /// reads it.
+    pub remedy: Option<Remedy>,
+}
+
+/// How a replica replaces a damaged file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// It stops using the segment with this number, and all before it.
+    RetireSegment(u64),
+    RewriteSuperblock,
+    ReplaceSnapshot(SnapshotFile),
+    RewriteMembers,
 }
 
 impl FoundDamage {
+    /// Damage that the replica does nothing about.
     pub fn new(kind: FileKind, file: &Path, what: String) -> Self {
         let name = file.file_name().unwrap_or_default();
         Self {
             kind,
             name: name.to_string_lossy().into_owned(),
             what,
-            snapshot: None,
+            remedy: None,
         }
     }
 
+    /// Damage at a path that the log has named.
+    pub fn in_log(path: &Path, what: String) -> Self {
+        let (kind, remedy) = match LogFile::at(path) {
+            Some(LogFile::Segment(number)) => {
+                (FileKind::Segment, Some(Remedy::RetireSegment(number)))
+            }
+            Some(LogFile::Superblock) => (FileKind::Superblock, Some(Remedy::RewriteSuperblock)),
+            // The log names a snapshot or its directory only while it is being opened.
+            Some(LogFile::Snapshot) => (FileKind::Snapshot, None),
+            None => (FileKind::Segment, None),
+        };
+        Self {
+            remedy,
+            ..Self::new(kind, path, what)
+        }
+    }
+
+    /// Damage in the file `members`.
+    pub fn in_members(path: &Path, what: String) -> Self {
+        Self {
+            remedy: Some(Remedy::RewriteMembers),
+            ..Self::new(FileKind::Members, path, what)
+        }
+    }
+
+    /// Damage in the snapshot of a running node.
     pub fn in_snapshot(file: SnapshotFile, what: String) -> Self {
         Self {
             kind: FileKind::Snapshot,
             name: convert::snapshot_id(file).file_name(),
             what,
-            snapshot: Some(file),
+            remedy: Some(Remedy::ReplaceSnapshot(file)),
         }
     }
 }

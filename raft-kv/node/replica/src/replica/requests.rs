@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raft_core::{Raft, RoleName};
-use raft_node_protocol::{ProblemKind, Readability};
+use raft_node_protocol::{Problem, ProblemKind, Readability};
 
 use super::Replica;
 use crate::parts::reads::{fail_reads, pass_on};
@@ -43,8 +43,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return refuse_writes(batch, &why, &mut self.actions);
         }
         if self.backend.status().is_blocked {
-            let problem = self.backend.report().problems.into_iter().next();
-            let why = NotDone::NotNow(Box::new(problem.unwrap_or_default()));
+            let why = NotDone::NotNow(Box::new(self.why_blocked()));
             return refuse_writes(batch, &why, &mut self.actions);
         }
         if self.backlog.is_stalled() {
@@ -59,6 +58,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         self.writes
             .admit(batch, &self.addresses, &mut self.local, &mut self.actions);
+    }
+
+    /// Why the backend applies no entries, for any client.
+    fn why_blocked(&self) -> Problem {
+        // The backend shares its state with threads, which may have ended the fault just now.
+        let Some(mut problem) = self.backend.report().problems.into_iter().next() else {
+            return Problem::other("this node could not apply entries; try again");
+        };
+        problem.hide_keys();
+        problem
     }
 
     /// Refuses the commands that no node could apply, and returns the others.
@@ -128,7 +137,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             Readability::CatchingUp => "this node has not caught up yet; try again soon",
             Readability::Removed => "this node was removed from the cluster; ask a member",
         };
-        let not_formed = self.waits_for().map(|what| NotDone::NotFormed(what.text));
+        let not_formed = self
+            .waits_for()
+            .map(|what| NotDone::NotFormed(Box::new(what)));
         Some(not_formed.unwrap_or_else(|| NotDone::NotNow(why.into())))
     }
 
@@ -137,6 +148,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if self.local.stopped || self.is_shutting_down() {
             return Some(NotDone::Stopping);
         }
-        self.waits_for().map(|what| NotDone::NotFormed(what.text))
+        self.waits_for()
+            .map(|what| NotDone::NotFormed(Box::new(what)))
     }
 }

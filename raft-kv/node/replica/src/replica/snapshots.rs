@@ -105,7 +105,6 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 let state = self.backend.empty_state();
                 self.actions.start_job(WorkerJob::Restore { file, state });
             }
-            // A peer can cause this: later files displace it, even if the core rejects them.
             None => self.fail(Fatal::NoFile(snapshot.last)),
         }
 
@@ -190,6 +189,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if let Some(ended) = self.receiver.poll(&self.local, &mut self.actions) {
             self.on_repair_snapshot(ended);
         }
+        if self.receiver.waits_for_replay() && !self.backend.status().reuses_state {
+            self.receiver.skip_replay();
+        }
         if !self.receiver.waits_for_state() {
             return;
         }
@@ -211,8 +213,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Passes the result of a [`WorkerJob::Write`] or a [`WorkerJob::Finish`].
     pub(super) fn snapshot_written(&mut self, transfer: u64, written: Written) {
-        if let Written::Failed { is_full, .. } = written {
-            self.local.snapshot_lacked_space |= is_full;
+        if let Written::Failed { is_full: true, .. } = written {
+            self.local.receives_without_space += 1;
         }
         if self.local.stopped || !self.receiver.is_current(transfer) {
             return;

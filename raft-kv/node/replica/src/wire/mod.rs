@@ -89,7 +89,7 @@ pub enum BootstrapMessage {
 pub struct Hello {
     /// The sender.
     pub from: MemberId,
-    /// The initial members, as the sender's `--cluster` lists them.
+    /// The initial members, as the sender's configuration lists them.
     pub initial_members: BTreeMap<NodeId, String>,
     /// The restored state that the cluster starts with. None for an empty state.
     pub restored: Option<RestoredState>,

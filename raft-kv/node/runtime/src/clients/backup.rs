@@ -16,7 +16,7 @@ use raft_log::SnapshotEncoder;
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, RequestError};
+use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, ProblemKind, RequestError};
 use raft_node_replica::{Freshness, NotDone};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -135,10 +135,9 @@ impl Backups {
         let (answer, chunk) = oneshot::channel();
         let request = ChunkRequest { offset, answer };
         requests.send(request).await.map_err(|_| gone())?;
-        chunk
-            .await
-            .map_err(|_| gone())?
-            .map_err(RequestError::Invalid)
+        chunk.await.map_err(|_| gone())?.map_err(|why| {
+            RequestError::Conflict(Box::new(ProblemKind::DetailsInStatus.with_text(why)))
+        })
     }
 
     async fn begin<S: Service>(
@@ -249,8 +248,7 @@ async fn serve(
             let EncodedChunk { bytes, end } = match encoded {
                 Ok(chunk) => chunk,
                 Err(why) => {
-                    let why =
-                        format!("cannot create the backup: {why}; see the status of the node");
+                    let why = format!("cannot create the backup: {why}");
                     let _ = answer.send(Err(why));
                     return;
                 }

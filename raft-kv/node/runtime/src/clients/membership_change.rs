@@ -221,7 +221,7 @@ fn add(
         return not_now(
             ProblemKind::NeedsForce,
             &format!(
-                "member {} still answers at {}, and this is another node; give the new node another id",
+                "member {} still answers at {}, and this is another node, which would replace it; give the new node another id",
                 member.node,
                 address_of(there)
             ),

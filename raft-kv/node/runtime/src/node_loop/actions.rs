@@ -85,7 +85,7 @@ impl<S: Service> NodeLoop<S> {
             .handshake
             .update(self.parts.replica.identity(), None);
 
-        log::notice(notice);
+        log::notice(notice, self.parts.advisor);
         self.counts.notice(notice);
         self.note_contradiction(notice);
         self.failures

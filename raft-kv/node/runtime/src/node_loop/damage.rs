@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use raft_core::Raft;
 use raft_node_protocol::{DamagedFile, FileCheck, FileKind, Problem, ProblemKind, counted};
-use raft_node_replica::{Backend, DiskEvent, FoundDamage, WorkerResult, convert};
+use raft_node_replica::{Backend, DiskEvent, FoundDamage, Remedy, WorkerResult, convert};
 use tracing::{info, warn};
 
 use super::{NodeLoop, Parts};
@@ -174,8 +174,9 @@ impl<S: Service> NodeLoop<S> {
                 finished: Ok(finished),
                 ..
             }) => {
-                let taken = Some(convert::snapshot_file(finished.id()));
-                self.damage.remove_repaired(|it| it.found.snapshot == taken);
+                let taken = Remedy::ReplaceSnapshot(convert::snapshot_file(finished.id()));
+                self.damage
+                    .remove_repaired(|it| it.found.remedy == Some(taken));
             }
             // This may replace a file whose damage is less than a tick old.
             DiskEvent::Worker(WorkerResult::Backend(_)) => self.poll_damage(),
@@ -218,8 +219,11 @@ fn is_replaced<S: Service>(parts: &Parts<S>, found: &FoundDamage) -> bool {
             let in_use = parts.reader.segment_files();
             !in_use.iter().any(|path| path.ends_with(&found.name))
         }
-        FileKind::Snapshot => parts.reader.snapshot().map(convert::snapshot_file) != found.snapshot,
-        FileKind::Data | FileKind::History | FileKind::Database => {
+        FileKind::Snapshot => {
+            let in_use = parts.reader.snapshot().map(convert::snapshot_file);
+            in_use.map(Remedy::ReplaceSnapshot) != found.remedy
+        }
+        FileKind::Data | FileKind::History | FileKind::Database | FileKind::Unknown => {
             let damaged = parts.replica.backend().report().damaged_files;
             !damaged.iter().any(|it| it.name == found.name)
         }

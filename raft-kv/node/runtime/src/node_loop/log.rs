@@ -1,6 +1,7 @@
 //! Log messages about the decisions of the replica.
 
 use raft_core::{Event, MemberId, NodeId, RoleName};
+use raft_node_protocol::Advisor;
 use raft_node_protocol::access::AUDIT;
 use raft_node_replica::Notice;
 use raft_node_replica::ticks::tick_times;
@@ -10,7 +11,7 @@ use tracing::{debug, info, warn};
 use super::problems::slow_member;
 
 /// Logs a notice.
-pub(super) fn notice(notice: &Notice) {
+pub(super) fn notice(notice: &Notice, advisor: Advisor) {
     match notice {
         Notice::Core(event) => core_event(event),
         Notice::Rejected { from, why } => debug!(%from, %why, "an envelope was not used"),
@@ -21,6 +22,7 @@ pub(super) fn notice(notice: &Notice) {
         Notice::SnapshotNotStored { last, why } => {
             warn!(%last, error = %why, "cannot receive a snapshot");
         }
+        Notice::Warning(problem) => warn!("{}", advisor.advise(*problem.clone())),
         // The thread that has done the job logs it.
         Notice::StateSaved | Notice::StateNotSaved { .. } => {}
         Notice::VersionRaised { version } => info!(version, "cluster version changed"),

@@ -48,9 +48,9 @@ impl<S: Service> NodeLoop<S> {
                 }
             }
             Some(_) => ChangeOutcome::NotMade(replica.not_leader()),
-            None => ChangeOutcome::NotMade(NotDone::NotFormed(
-                replica.waits_for().unwrap_or_default().text,
-            )),
+            None => ChangeOutcome::NotMade(NotDone::NotFormed(Box::new(
+                replica.waits_for().unwrap_or_default(),
+            ))),
         };
 
         let _ = answer.send(done);

@@ -34,6 +34,7 @@ pub(super) struct Problems {
     waiting: Option<Waiting>,
     unheard: bool,
     unusable: bool,
+    tls_mismatch: bool,
     /// What this node has lost to damage and not received again, in words.
     lost_entries: Option<Problem>,
     /// Since when it has waited for these entries without a leader, and whether that was logged.
@@ -121,6 +122,15 @@ impl Problems {
             (Some(_), None) => info!("the disk is no longer slow"),
             _ => {}
         }
+    }
+
+    /// Records whether TLS prevents a connection to a peer. The network logs the details, but has no
+    /// advice.
+    pub(super) fn tls_mismatch(&mut self, exists: bool) {
+        if exists && !self.tls_mismatch {
+            self.warn(ProblemKind::TlsMismatch.with_text("cannot agree on TLS with a peer"));
+        }
+        self.tls_mismatch = exists;
     }
 
     /// Records why clients cannot connect to this node, if they cannot.

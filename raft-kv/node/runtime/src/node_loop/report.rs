@@ -107,6 +107,8 @@ impl<S: Service> NodeLoop<S> {
             let unusable = self.parts.port.security.unusable();
             self.parts.replica.set_unusable(unusable.is_some());
             self.problems.unusable(unusable);
+            self.problems
+                .tls_mismatch(self.parts.peers.has_tls_mismatch());
         }
     }
 

@@ -412,6 +412,12 @@ impl Peers {
         self.peers.get(&member.node).and_then(connected_identity) == Some(member)
     }
 
+    /// Whether TLS keeps this node from connecting to some peer.
+    pub(crate) fn has_tls_mismatch(&self) -> bool {
+        let mut errors = self.peers.values().filter_map(connection_error);
+        errors.any(|error| error.kind == ProblemKind::TlsMismatch)
+    }
+
     /// Describes a member that returned with a new data directory.
     pub(crate) fn describe_wiped(&self, node: NodeId, is_standby: bool) -> Problem {
         let address = self.addresses.get(&node).map_or("HOST:PORT", |at| at);

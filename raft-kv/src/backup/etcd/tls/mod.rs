@@ -61,8 +61,7 @@ fn config(options: &EtcdOptions) -> Result<ClientConfig, Failed> {
     let trusted = match &options.ca {
         _ if options.skip_verify => None,
         Some(file) => Some(certificates(file)?),
-        // One unreadable file must not prevent the use of the other CAs of the system.
-        None => Some(rustls_native_certs::load_native_certs().certs),
+        None => Some(system_certificates()?),
     };
     let verifier = Verifier {
         trusted,
@@ -84,6 +83,18 @@ fn config(options: &EtcdOptions) -> Result<ClientConfig, Failed> {
     // gRPC needs HTTP/2, which a TLS client has to request in the handshake.
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
+}
+
+/// The CAs of the system. If `SSL_CERT_FILE` or `SSL_CERT_DIR` is set, only those that they name.
+fn system_certificates() -> Result<Vec<CertificateDer<'static>>, Failed> {
+    let found = rustls_native_certs::load_native_certs();
+    // One unreadable file must not prevent the use of the others.
+    if found.certs.is_empty()
+        && let Some(error) = found.errors.first()
+    {
+        return Err(format!("cannot load the CAs of the system: {error}").into());
+    }
+    Ok(found.certs)
 }
 
 /// Loads the certificate of this client. Only etcd judges it: rustls would refuse version 1.

@@ -118,7 +118,7 @@ pub(super) fn other_replies() -> Vec<Sample> {
         (
             "not formed",
             respond(Err(RequestError::NotFormed("why".into()))),
-            "0101 636c75737465722d6964656e7469747901020304 0104 03776879",
+            "0101 636c75737465722d6964656e7469747901020304 0104 0100 03776879 00",
         ),
         (
             "unknown",

@@ -282,6 +282,16 @@ impl Receiver {
         }
     }
 
+    /// Whether the file is complete, and the node applies its own log before it goes on.
+    pub(crate) fn waits_for_replay(&self) -> bool {
+        let receiving = self.receiving.as_ref();
+        receiving.is_some_and(|it| it.stage == Stage::Replaying)
+    }
+
+    pub(crate) fn skip_replay(&mut self) {
+        self.receiving.as_mut().expect(IN_PROGRESS).stage = Stage::FetchingState;
+    }
+
     /// Whether the next step is that of the backend.
     pub(crate) fn waits_for_state(&self) -> bool {
         let receiving = self.receiving.as_ref();
