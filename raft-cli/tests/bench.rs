@@ -5,7 +5,7 @@ use std::process::Stdio;
 use serde_json::json;
 use xtask_process::{Process, Signal};
 
-use crate::common::{PATIENCE, World, command, wait_until, words};
+use crate::common::{WAIT_TIMEOUT, World, command, wait_until, words};
 
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
@@ -68,7 +68,7 @@ fn bench_detects_wrong_answers() {
     });
     bench.signal(Signal::INT).unwrap();
 
-    let output = bench.finish(PATIENCE).unwrap();
+    let output = bench.finish(WAIT_TIMEOUT).unwrap();
     let message = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{message}");
     let why = "a value that was never written for it";
@@ -92,7 +92,7 @@ fn an_interrupted_bench_reports_results_and_deletes_its_keys() {
         });
 
         bench.signal(Signal::INT).unwrap();
-        let output = bench.finish(PATIENCE).unwrap();
+        let output = bench.finish(WAIT_TIMEOUT).unwrap();
         let message = String::from_utf8(output.stderr).unwrap();
         assert_eq!((output.status.code(), message.as_str()), (Some(0), ""));
         let figures: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();

@@ -6,7 +6,7 @@ use std::process::{ChildStdout, Stdio};
 use serde_json::{Value, json};
 use xtask_process::Process;
 
-use crate::common::{PATIENCE, SHORT_TIMEOUT, World, command, in_parallel, wait_until};
+use crate::common::{SHORT_TIMEOUT, WAIT_TIMEOUT, World, command, in_parallel, wait_until};
 
 /// A running `raft-cli`, and its output.
 struct Lines {
@@ -213,7 +213,7 @@ fn keep_alive_runs_until_the_lease_ends() {
     assert_eq!(keeper.next(), "6s\n");
     assert_eq!(keeper.next(), "6s\n");
     world.cli(&["lease", "revoke", id]).ok("0\n");
-    assert_eq!(keeper.process.wait(PATIENCE).unwrap().code(), Some(3));
+    assert_eq!(keeper.process.wait(WAIT_TIMEOUT).unwrap().code(), Some(3));
     // On a slow machine, further renewals come before the revocation.
     for line in keeper.stdout.lines() {
         assert_eq!(line.unwrap(), "6s");
@@ -438,7 +438,7 @@ fn everything_that_waits_ends_when_the_cluster_is_replaced() {
         );
     }
     for mut ended in [held, renewing, status] {
-        assert_eq!(ended.process.wait(PATIENCE).unwrap().code(), Some(6));
+        assert_eq!(ended.process.wait(WAIT_TIMEOUT).unwrap().code(), Some(6));
     }
 }
 

@@ -13,7 +13,7 @@ use xtask_fixtures::free_ports::port;
 use xtask_process::{Process, Signal};
 
 use crate::common::{
-    PATIENCE, SHORT_TIMEOUT, World, alone, command, in_parallel, run, wait_until, words,
+    SHORT_TIMEOUT, WAIT_TIMEOUT, World, alone, command, in_parallel, run, wait_until, words,
 };
 
 /// A running `raft-cli` in its own directory.
@@ -68,7 +68,7 @@ impl Holder {
 
     /// Waits for its end. Returns the exit status and the text on standard error.
     fn wait(&mut self) -> (i32, String) {
-        let status = self.process.wait(PATIENCE).unwrap();
+        let status = self.process.wait(WAIT_TIMEOUT).unwrap();
         let mut text = String::new();
         let mut stderr = self.process.stderr.take().unwrap();
         stderr.read_to_string(&mut text).unwrap();

@@ -11,7 +11,7 @@ use xtask_fixtures::free_ports::port;
 use xtask_fixtures::full_pipe::full_pipe;
 use xtask_process::{Process, Signal};
 
-use crate::common::{PATIENCE, World, command, run, wait_until};
+use crate::common::{WAIT_TIMEOUT, World, command, run, wait_until};
 
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
@@ -46,7 +46,7 @@ fn a_signal_ends_a_process_whose_error_nobody_reads() {
         });
         lock.signal(Signal::TERM).unwrap();
         assert_eq!(
-            lock.wait(PATIENCE).unwrap().code(),
+            lock.wait(WAIT_TIMEOUT).unwrap().code(),
             Some(143),
             "{arguments:?}"
         );
@@ -96,7 +96,7 @@ fn signals_end_process_1() {
             // `lock` succeeds: the signal asks it to release the lock.
             let status = if arguments[0] == "lock" { 0 } else { status };
             assert_eq!(
-                process.wait(PATIENCE).unwrap().code(),
+                process.wait(WAIT_TIMEOUT).unwrap().code(),
                 Some(status),
                 "{arguments:?} {signal:?}"
             );

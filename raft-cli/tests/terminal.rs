@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 use xtask_process::Process;
 
-use crate::common::{PATIENCE, World, wait_until};
+use crate::common::{WAIT_TIMEOUT, World, wait_until};
 use crate::keys::world;
 
 /// A `raft-cli` at a terminal.
@@ -58,7 +58,7 @@ impl Terminal {
     }
 
     fn status(&mut self) -> i32 {
-        self.process.wait(PATIENCE).unwrap().code().unwrap()
+        self.process.wait(WAIT_TIMEOUT).unwrap().code().unwrap()
     }
 }
 

@@ -9,7 +9,7 @@ use xtask_fixtures::free_ports::addresses;
 use crate::common::{SHORT_TIMEOUT, World, alone, command, in_parallel, run, words};
 
 /// Much longer than the time limit on the command line, and much shorter than RAFT_TIMEOUT.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
@@ -252,7 +252,10 @@ fn without_a_server_the_error_names_every_endpoint() {
             "",
         );
         ran.fails(6);
-        assert!(begun.elapsed() < PATIENCE, "it has a timeout of its own");
+        assert!(
+            begun.elapsed() < WAIT_TIMEOUT,
+            "it has a timeout of its own"
+        );
         for endpoint in &endpoints {
             ran.says(endpoint.as_str());
         }
@@ -279,7 +282,10 @@ fn the_client_gives_up_on_a_silent_server() {
     let put = format!("--endpoints {endpoint} --timeout 500ms put a 1");
     let ran = run(command().env("RAFT_TIMEOUT", "600s").args(words(&put)), "");
     ran.exits(6);
-    assert!(begun.elapsed() < PATIENCE, "it has a timeout of its own");
+    assert!(
+        begun.elapsed() < WAIT_TIMEOUT,
+        "it has a timeout of its own"
+    );
     ran.says(&endpoint);
 
     let ran = alone(&[

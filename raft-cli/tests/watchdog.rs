@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use xtask_process::{Process, Signal};
 
-use crate::common::{PATIENCE, command, wait_until};
+use crate::common::{WAIT_TIMEOUT, command, wait_until};
 
 /// Longer than any test, in milliseconds.
 const LATER: u64 = 600_000;
@@ -62,7 +62,7 @@ impl Watchdog {
         input: impl AsFd,
     ) -> Watchdog {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        ours.set_read_timeout(Some(PATIENCE)).unwrap();
+        ours.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let process = Process::start(
             command()
@@ -162,7 +162,7 @@ fn the_exit_status_is_reported_and_background_processes_are_ended() {
     assert_eq!(watchdog.report(), ended("Exited", 3, "Exit"));
     assert!(is_gone(group));
     assert_eq!(watchdog.report(), Value::Null);
-    assert!(watchdog.process.wait(PATIENCE).unwrap().success());
+    assert!(watchdog.process.wait(WAIT_TIMEOUT).unwrap().success());
 }
 
 /// The command exits, but another process of its group ignores SIGTERM.
@@ -243,7 +243,7 @@ fn the_command_ends_with_the_holder() {
             .shutdown(std::net::Shutdown::Both)
             .unwrap();
         wait_until("the group is gone", || is_gone(group));
-        watchdog.process.wait(PATIENCE).unwrap();
+        watchdog.process.wait(WAIT_TIMEOUT).unwrap();
         assert_eq!(watchdog.path("asked").exists(), script.contains("asked"));
     }
 }
@@ -345,7 +345,7 @@ fn the_command_has_the_standard_input_of_the_holder() {
 fn after_the_deadline_no_command_is_started() {
     let mut watchdog = Watchdog::start("echo > started", 0, 0);
     assert_eq!(watchdog.report(), Value::Null);
-    assert!(watchdog.process.wait(PATIENCE).unwrap().success());
+    assert!(watchdog.process.wait(WAIT_TIMEOUT).unwrap().success());
     assert!(!watchdog.path("started").exists());
 }
 

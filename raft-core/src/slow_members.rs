@@ -20,7 +20,7 @@ use crate::role::Role;
 use crate::types::{Index, NodeId};
 
 /// For how many election timeouts a member must be slow.
-const PATIENCE_TIMEOUTS: u64 = 3;
+const CONFIRM_TIMEOUTS: u64 = 3;
 
 /// Without writes, the time of a sync is not measured again, and a rate says nothing. So both count
 /// only after this many committed entries.
@@ -154,7 +154,7 @@ impl Raft {
         let is_slow_now = |node| slow_now.iter().any(|(slow, _)| *slow == node);
         self.judge_succession(is_slow_now(self.me().node));
 
-        let patience = PATIENCE_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
+        let confirm_ticks = CONFIRM_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
         let Role::Leader(leadership) = &mut self.role else {
             return;
         };
@@ -178,7 +178,7 @@ impl Raft {
 
             let is_current = matches!(why, Slowness::Processor { .. })
                 || self.commit >= slow.first_commit.plus(ENTRIES_MIN);
-            if !slow.confirmed && slow.ticks >= patience && is_current {
+            if !slow.confirmed && slow.ticks >= confirm_ticks && is_current {
                 slow.confirmed = true;
                 let event = Event::MemberSlow { node, why };
                 self.outbox.push(Effect::Event(event));

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports;
 
-use crate::nodes::{PATIENCE, SHORT_TIMEOUT, found, patient, patient_network, soon, until};
+use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, found, patient, patient_network, soon, until};
 use crate::tls::{self, Nodes};
 use crate::{binary, http};
 
@@ -269,8 +269,8 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
         assert!(!matches!(told, Ok(Ok(_))), "{told:?}");
     }
     // The owner of the data can see it as soon as there is a leader.
-    let admin = at_node("admin").timeout(PATIENCE);
-    let web = at_node("web").timeout(PATIENCE);
+    let admin = at_node("admin").timeout(WAIT_TIMEOUT);
+    let web = at_node("web").timeout(WAIT_TIMEOUT);
     for id in others {
         nodes.again(id, early(nodes.config(id))).await;
     }

@@ -11,12 +11,12 @@ use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports::port;
 
 use crate::access::{change, user};
-use crate::binary::{Node, PATIENCE, alone, refused_with};
+use crate::binary::{Node, WAIT_TIMEOUT, alone, refused_with};
 use crate::nodes::{patient, until};
 
 /// The records in a file, without their times. Waits until the last one contains `end`.
 fn records(file: &Path, end: &str) -> Vec<Value> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let text = fs::read_to_string(file).unwrap_or_default();
         if text.ends_with('\n') && text.lines().last().is_some_and(|line| line.contains(end)) {

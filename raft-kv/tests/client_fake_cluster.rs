@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 use xtask_fixtures::clock::ignore_stalls;
 
-use crate::nodes::{PATIENCE, patient, soon};
+use crate::nodes::{WAIT_TIMEOUT, patient, soon};
 
 /// A timeout that a test waits for. Such a test ignores stalls, or runs alone.
 const HASTY: Duration = Duration::from_millis(300);
@@ -237,7 +237,7 @@ async fn the_overview_has_all_members_even_if_one_is_down() {
     cluster.stop(2);
     cluster.silence(3, true);
     let client = Client::connect([endpoints[0].clone()], options().timeout(HASTY)).unwrap();
-    let overview = tokio::time::timeout(PATIENCE, client.overview());
+    let overview = tokio::time::timeout(WAIT_TIMEOUT, client.overview());
     let overview = overview
         .await
         .expect("it waits for a node that says nothing");
@@ -287,7 +287,7 @@ async fn dropping_the_last_client_closes_its_connections() {
     clone.put("a", "2").await.unwrap();
     assert_eq!((cluster.connections(), cluster.connections_open()), (1, 1));
     drop(clone);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while cluster.connections_open() > 0 {
         assert!(Instant::now() < deadline, "the connection is still open");
         tokio::time::sleep(Duration::from_millis(2)).await;

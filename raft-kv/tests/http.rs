@@ -10,7 +10,7 @@ use raft_node_client::member_row;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::binary::PATIENCE;
+use crate::binary::WAIT_TIMEOUT;
 use crate::nodes::{Nodes, found};
 
 /// How long a node waits for the head of a request, and for its own loop. It is not a setting.
@@ -26,7 +26,7 @@ pub(crate) struct Answer {
 /// Sends a request, and returns the answer up to the end of the connection.
 pub(crate) fn ask_raw(address: &str, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     // The node may refuse the request before it has all of it.
     let _ = stream.write_all(request);
     let mut answer = Vec::new();

@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::task::block_in_place;
 
 use crate::http::get;
-use crate::nodes::{Nodes, PATIENCE, patient_network, soon, until};
+use crate::nodes::{Nodes, WAIT_TIMEOUT, patient_network, soon, until};
 use crate::serve_clients::{connect, response, send};
 
 const MIB: usize = 1 << 20;
@@ -109,7 +109,7 @@ async fn start() -> (Nodes, Connection, Connection) {
     let mut nodes = Nodes::new(1);
     let mut config = nodes.config(1);
     // A read waits for two election timeouts.
-    config.node.election_timeout = PATIENCE;
+    config.node.election_timeout = WAIT_TIMEOUT;
     nodes.run(config).await;
     nodes.client().put("started", "").await.unwrap();
 

@@ -13,7 +13,7 @@ use raft_node::{
 };
 
 use crate::http::get;
-use crate::nodes::{PATIENCE, client_of, configs, found, soon, stop_node};
+use crate::nodes::{WAIT_TIMEOUT, client_of, configs, found, soon, stop_node};
 
 /// Adds up the lengths of the commands.
 #[derive(Default)]
@@ -62,7 +62,7 @@ pub(crate) async fn start<M: StateMachine<Output = Encoded>>(
     let mut nodes = Vec::new();
     for config in configs {
         let node = Node::start(config.clone(), machine()).await.unwrap();
-        nodes.push(node.timeout(PATIENCE));
+        nodes.push(node.timeout(WAIT_TIMEOUT));
     }
     for node in &nodes {
         node.ready().await.unwrap();

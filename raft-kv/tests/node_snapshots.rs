@@ -16,7 +16,7 @@ use raft_node::{
 };
 use tokio::task::JoinSet;
 
-use crate::nodes::{self, PATIENCE, found, stop_node};
+use crate::nodes::{self, WAIT_TIMEOUT, found, stop_node};
 
 /// Remembers the last commands, and counts all of them.
 #[derive(Default)]
@@ -113,7 +113,7 @@ async fn until(node: &NodeHandle<Lines>, is_wanted: impl Fn(&NodeStatus) -> bool
 
 async fn start(config: &NodeConfig) -> NodeHandle<Lines> {
     let node = Node::start(config.clone(), Lines::default()).await;
-    node.unwrap().timeout(PATIENCE)
+    node.unwrap().timeout(WAIT_TIMEOUT)
 }
 
 fn files(dir: &Path) -> Vec<String> {

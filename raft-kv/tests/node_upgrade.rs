@@ -10,7 +10,7 @@ use raft_node::{
 };
 
 use crate::node_embedded::count;
-use crate::nodes::{PATIENCE, configs, stop_node};
+use crate::nodes::{WAIT_TIMEOUT, configs, stop_node};
 
 const ADD: Bytes = Bytes::from_static(b"+");
 const DOUBLE: Bytes = Bytes::from_static(b"*");
@@ -86,7 +86,7 @@ impl StateMachine for Counter {
 async fn start(config: &NodeConfig, version_max: u16) -> NodeHandle<Counter> {
     let machine = Counter::supporting(version_max);
     let node = Node::start(config.clone(), machine).await.unwrap();
-    node.timeout(PATIENCE)
+    node.timeout(WAIT_TIMEOUT)
 }
 
 /// Known fault F-O1.

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 use xtask_fixtures::free_ports;
 
-pub(crate) use xtask_fixtures::timeouts::{PATIENCE, patient_network};
+pub(crate) use xtask_fixtures::timeouts::{WAIT_TIMEOUT, patient_network};
 
 /// The timeout of a request that must fail. After a stall of two seconds, the client still has time
 /// to learn the reason.
@@ -25,7 +25,7 @@ pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 #[track_caller]
 pub(crate) fn soon<T>(what: impl IntoFuture<Output = T>) -> impl Future<Output = T> {
     let place = Location::caller();
-    let limited = timeout(PATIENCE, what);
+    let limited = timeout(WAIT_TIMEOUT, what);
     async move { (limited.await).unwrap_or_else(|_| panic!("waited in vain at {place}")) }
 }
 
@@ -51,8 +51,8 @@ pub(crate) fn until(mut holds: impl AsyncFnMut() -> bool) -> impl Future<Output 
 /// The options of a client that does not give up on a busy machine.
 pub(crate) fn patient() -> Options {
     let mut options = Options::default();
-    options.timeout = PATIENCE;
-    options.connect_timeout = PATIENCE;
+    options.timeout = WAIT_TIMEOUT;
+    options.connect_timeout = WAIT_TIMEOUT;
     options
 }
 

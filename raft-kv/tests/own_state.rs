@@ -9,7 +9,7 @@ use raft_node::{Machine, NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
 use xtask_fixtures::free_ports::port;
 
-use crate::nodes::{PATIENCE, configs, restore_node, soon, stop_node};
+use crate::nodes::{WAIT_TIMEOUT, configs, restore_node, soon, stop_node};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Sum(u64);
@@ -26,7 +26,7 @@ impl State for Sum {
 
 async fn start(config: &NodeConfig) -> Replicated<Sum> {
     let node = soon(Replicated::start(config.clone())).await;
-    node.unwrap().timeout(PATIENCE)
+    node.unwrap().timeout(WAIT_TIMEOUT)
 }
 
 /// Starts a new cluster of one node from a backup.

@@ -15,7 +15,7 @@ use xtask_fixtures::free_ports::port;
 use xtask_process::{Process, Signal};
 
 use crate::binary::{
-    Node, PATIENCE, alone, command, error_of, finish, refused, refused_with, run, start,
+    Node, WAIT_TIMEOUT, alone, command, error_of, finish, refused, refused_with, run, start,
 };
 use crate::nodes::client_of;
 
@@ -637,7 +637,7 @@ fn the_supervisor_is_notified_of_each_state() {
         (UnixDatagram::bind_addr(&abstract_name), format!("@{name}")),
     ] {
         let socket = socket.unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let errors = home.path().join("stderr");
         let hears = || {
             let mut message = [0; 256];
@@ -679,7 +679,7 @@ fn the_supervisor_is_notified_of_each_state() {
             .set_read_timeout(Some(Duration::from_secs(1)))
             .unwrap();
         while hears().is_some() {}
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let continued = Instant::now();
         node.signal(Signal::CONT);
         until("WATCHDOG=1");

@@ -16,7 +16,7 @@ use raft_net_tcp::{Dial, Link, Local, Role};
 use raft_node_replica::Backend;
 use raft_node_runtime::Handle;
 
-use crate::nodes::{Nodes, PATIENCE, client_of, configs, patient_network, soon, until};
+use crate::nodes::{Nodes, WAIT_TIMEOUT, client_of, configs, patient_network, soon, until};
 
 /// Connects as a client with a limit on the size of received frames.
 pub(crate) async fn connect(address: &str, frame_bytes_max: u32) -> Link {
@@ -182,7 +182,7 @@ async fn a_renewal_waits_until_the_state_contains_it() {
     let home = tempfile::tempdir().unwrap();
     let mut config = configs(home.path(), 1).remove(0);
     // A renewal fails after two election timeouts.
-    config.election_timeout = PATIENCE;
+    config.election_timeout = WAIT_TIMEOUT;
     let settings = Settings {
         long_ttl_ms: 10,
         ..Settings::default()

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use crate::common::{
-    PATIENCE, address, dial, dial_node, ignore_stalls, listen, listen_on, local, pair,
+    WAIT_TIMEOUT, address, dial, dial_node, ignore_stalls, listen, listen_on, local, pair,
     patient_network, read_to_end, refused, soon, until,
 };
 use raft_net_tcp::{
@@ -402,7 +402,7 @@ struct Blocks {
 impl Transport for Blocks {
     async fn accept(&self, socket: Socket) -> io::Result<Secured> {
         self.begun.send(()).unwrap();
-        let may = self.go_on.lock().unwrap().recv_timeout(PATIENCE);
+        let may = self.go_on.lock().unwrap().recv_timeout(WAIT_TIMEOUT);
         may.map_err(|_| io::ErrorKind::TimedOut)?;
         Plain.accept(socket).await
     }

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 
 /// How long something may take that must happen, on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A timeout that a test waits for. After a stall of two seconds, the client still has time to send
 /// its request, and to learn why it fails.
@@ -22,7 +22,10 @@ pub(crate) const SHORT_TIMEOUT: &str = "3s";
 pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let started = Instant::now();
     while !holds() {
-        assert!(started.elapsed() < PATIENCE, "waited in vain until {what}");
+        assert!(
+            started.elapsed() < WAIT_TIMEOUT,
+            "waited in vain until {what}"
+        );
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -58,7 +61,7 @@ impl World {
     pub(crate) fn client(&self) -> Client {
         let _guard = self.runtime.enter();
         let mut options = Options::default();
-        options.timeout = PATIENCE;
+        options.timeout = WAIT_TIMEOUT;
         Client::connect(self.cluster.endpoints(), options).unwrap()
     }
 
@@ -157,7 +160,7 @@ pub(crate) fn command() -> Command {
         .env_remove("RAFT_TLS_DIR")
         .env_remove("RAFT_TOKEN_FILE")
         .env_remove("RAFT_TUNNEL")
-        .env("RAFT_TIMEOUT", format!("{}s", PATIENCE.as_secs()));
+        .env("RAFT_TIMEOUT", format!("{}s", WAIT_TIMEOUT.as_secs()));
     command
 }
 

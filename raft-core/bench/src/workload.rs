@@ -24,7 +24,7 @@ pub const ELECTION_TICKS: u32 = 100;
 /// The number of batches between two ticks.
 const BATCHES_A_TICK: u32 = 64;
 /// The most ticks until a cluster has a leader, and all followers are up to date.
-const PATIENCE_TICKS: u32 = 10_000;
+const TIMEOUT_TICKS: u32 = 10_000;
 
 /// Commands that are created in advance. Each starts with its number, and is used again after
 /// [`Commands::NUMBERS`] others. Proposing one neither copies nor allocates, so only the protocol
@@ -115,7 +115,7 @@ impl<N: Node> Cluster<N> {
             leader: 0,
             batches: 0,
         };
-        for _ in 0..PATIENCE_TICKS {
+        for _ in 0..TIMEOUT_TICKS {
             cluster.tick()?;
             if let Some(leader) = cluster.nodes.iter().position(N::leads) {
                 cluster.leader = leader;
@@ -123,7 +123,7 @@ impl<N: Node> Cluster<N> {
                 return Ok(cluster);
             }
         }
-        anyhow::bail!("no node was elected in {PATIENCE_TICKS} ticks");
+        anyhow::bail!("no node was elected in {TIMEOUT_TICKS} ticks");
     }
 
     /// Proposes one batch, and waits until the leader has applied it.
@@ -156,7 +156,7 @@ impl<N: Node> Cluster<N> {
 
     /// Waits until every node has applied everything, and checks that the leader is still the same.
     pub fn calm(&mut self) -> Result<Applied> {
-        for _ in 0..PATIENCE_TICKS {
+        for _ in 0..TIMEOUT_TICKS {
             let leader = self.nodes[self.leader].applied();
             let level = |node: &N| {
                 let own = node.applied();
@@ -168,7 +168,7 @@ impl<N: Node> Cluster<N> {
             }
             self.tick()?;
         }
-        anyhow::bail!("the followers did not catch up in {PATIENCE_TICKS} ticks")
+        anyhow::bail!("the followers did not catch up in {TIMEOUT_TICKS} ticks")
     }
 
     fn carry_out(&mut self, at: usize) -> Result<()> {

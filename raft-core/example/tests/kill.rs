@@ -28,7 +28,7 @@ const CLIENTS: usize = 8;
 const WRITES_FOR_A_SNAPSHOT: usize = 350;
 
 /// Ends a test that hangs.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Each test process has its own loopback address, so no other program takes the ports.
@@ -232,12 +232,12 @@ async fn acknowledged_writes_survive_kills() {
 
     for seed in xtask_testing::seeds(0..1) {
         let mut random = fastrand::Rng::with_seed(seed);
-        let ended = timeout(PATIENCE, round(&mut cluster, &clients, &mut random)).await;
+        let ended = timeout(WAIT_TIMEOUT, round(&mut cluster, &clients, &mut random)).await;
         ended.expect("the cluster makes no progress");
     }
 
     tasks.shutdown().await;
-    let ended = timeout(PATIENCE, clients.check_nodes_agree()).await;
+    let ended = timeout(WAIT_TIMEOUT, clients.check_nodes_agree()).await;
     ended.expect("the cluster answers no reads");
     clients.history(|history| println!("{} acknowledged writes", history.totals.len()));
 }
@@ -251,7 +251,7 @@ fn a_node_that_has_lost_its_directory_does_not_bootstrap_again() {
     command.stdout(Stdio::null()).stderr(Stdio::piped());
     let output = Process::start(&mut command)
         .unwrap()
-        .finish(PATIENCE)
+        .finish(WAIT_TIMEOUT)
         .unwrap();
 
     let error = String::from_utf8_lossy(&output.stderr);

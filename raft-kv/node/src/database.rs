@@ -208,7 +208,8 @@ impl<D: Database> DatabaseHandle<D> {
         loop {
             let access = access(&self.handle, consistency, deadline).await?;
             let turn = timeout_at(deadline, self.reads.clone().acquire_owned()).await;
-            let turn = turn.map_err(|_| NodeError::NotDone("too many reads are running".into()))?;
+            let turn =
+                turn.map_err(|_| NodeError::NotApplied("too many reads are running".into()))?;
 
             let ran = spawn_blocking(move || {
                 let read = |reader: &D::Reader| unused.take().expect("it has not run")(reader);
@@ -252,7 +253,7 @@ async fn pause(deadline: Instant) -> Result<(), NodeError> {
     if Instant::now() + PAUSE >= deadline {
         let why =
             "the database of this node is being replaced; ask another node, or try again later";
-        return Err(NodeError::NotDone(why.into()));
+        return Err(NodeError::NotApplied(why.into()));
     }
     sleep(PAUSE).await;
     Ok(())

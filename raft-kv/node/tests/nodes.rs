@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use xtask_fixtures::free_ports;
 
 /// Only a test that hangs takes this long, also on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout of a request that must fail. After a stall of two seconds, the caller still has time
 /// to learn the reason.
@@ -19,7 +19,7 @@ pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 #[track_caller]
 pub(crate) fn soon<T>(what: impl IntoFuture<Output = T>) -> impl Future<Output = T> {
     let place = Location::caller();
-    let limited = timeout(PATIENCE, what);
+    let limited = timeout(WAIT_TIMEOUT, what);
     async move { (limited.await).unwrap_or_else(|_| panic!("waited in vain at {place}")) }
 }
 

@@ -19,7 +19,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use xtask_fixtures::free_ports::addresses;
 
-use crate::nodes::{PATIENCE, found, soon};
+use crate::nodes::{WAIT_TIMEOUT, found, soon};
 
 const SECRET: &str = "secret";
 
@@ -51,7 +51,7 @@ async fn program(port: String, configs: Vec<NodeConfig>) -> Vec<Replicated<Count
 
     let mut nodes = Vec::new();
     for start in starts {
-        nodes.push(soon(start).await.unwrap().unwrap().timeout(PATIENCE));
+        nodes.push(soon(start).await.unwrap().unwrap().timeout(WAIT_TIMEOUT));
     }
     nodes
 }
@@ -161,7 +161,7 @@ async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
         (user("guest"), false),
         (Remote::Node(9), false),
     ] {
-        let mut options = Options::default().timeout(PATIENCE);
+        let mut options = Options::default().timeout(WAIT_TIMEOUT);
         options.tunnels = Some(tunnels(&transport, caller.clone(), Remote::Node(1)));
         let client = Client::<Opaque>::connect(["one"], options).unwrap();
         let is_confirmed = tokio::select! {
@@ -182,7 +182,7 @@ async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
             ..ProcessIdentity::default()
         };
         let network = NetworkConfig {
-            connect_timeout: PATIENCE,
+            connect_timeout: WAIT_TIMEOUT,
             ..NetworkConfig::default()
         };
         let dial = Dial::new(network, Role::Peer, move || {

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use xtask_cluster::local::Forwarder;
 use xtask_fixtures::free_ports::{addresses, port};
 
-use crate::nodes::{PATIENCE, SHORT_TIMEOUT, configs, found, soon};
+use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, configs, found, soon};
 
 /// The first version of a program, and the second one, which can also transfer.
 mod v1 {
@@ -129,7 +129,7 @@ mod v2 {
 async fn start<T: State>(config: NodeConfig) -> Replicated<T> {
     loop {
         match Replicated::start(config.clone()).await {
-            Ok(node) => return node.timeout(PATIENCE),
+            Ok(node) => return node.timeout(WAIT_TIMEOUT),
             // A node that failed may use its directory for a moment longer.
             Err(StartError::Directory(_)) => sleep(Duration::from_millis(10)).await,
             Err(error) => panic!("{error}"),
@@ -307,7 +307,7 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
         if !old.is_empty() {
             let hasty = new[0].timeout(SHORT_TIMEOUT);
             let refused = hasty.apply(v2::transfer(1)).await.unwrap_err();
-            assert!(matches!(refused, NodeError::NotDone(_)), "{refused}");
+            assert!(matches!(refused, NodeError::NotApplied(_)), "{refused}");
             let refused = refused.to_string();
             assert!(refused.contains("needs version 2"), "{refused}");
             assert!(!refused.ends_with(": "), "{refused}");

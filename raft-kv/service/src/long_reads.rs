@@ -8,8 +8,8 @@ use bytes::Bytes;
 use raft_kv_api::Header;
 use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
-use raft_node_replica::{NotDone, View};
-use raft_node_runtime::{PendingRead, Scheduler, not_done};
+use raft_node_replica::{NotApplied, View};
+use raft_node_runtime::{PendingRead, Scheduler, not_applied};
 use tokio::time::Instant;
 
 use crate::KvRules;
@@ -85,7 +85,7 @@ impl LongReads {
             let next = self.waiting().reads.pop();
             let Some((_, (_, read))) = next else { return };
             read.responder
-                .send(header, Err(not_done(NotDone::Stopping)));
+                .send(header, Err(not_applied(NotApplied::Stopping)));
         }
     }
 }

@@ -14,11 +14,11 @@ use raft_node_disk::WatchedFiles;
 use raft_node_machine::{EntryReply, Sessions};
 use raft_node_protocol::access::Caller;
 use raft_node_replica::ticks::TICK;
-use raft_node_replica::{NotDone, View, WriteFailure};
+use raft_node_replica::{NotApplied, View, WriteFailure};
 use raft_node_runtime::monitoring::StateSize;
 use raft_node_runtime::{
     Access, Application, Context, PendingRead, Polled, Right, Scheduler, ServeHttp, Service,
-    ServiceMetrics, StreamRequest, Viewer, Write, not_done,
+    ServiceMetrics, StreamRequest, Viewer, Write, not_applied,
 };
 use tokio::time::Instant;
 
@@ -211,7 +211,7 @@ where
         // A watch "from now" would begin in the past. Before the cluster is formed, the state may
         // be that of a backup, and the client still that of the old cluster.
         if let Some(why) = context.replica.reason_not_to_show() {
-            return responder.send(header, Err(not_done(why)));
+            return responder.send(header, Err(not_applied(why)));
         }
         if context.replica.is_shutting_down() {
             return responder.send(header, Ok(ENDED));
@@ -256,7 +256,7 @@ where
         let header = context.header();
         self.long_reads.stop(header);
         for (_, waiter) in self.long_writes.end() {
-            waiter.done(header, Err(WriteFailure::NotApplied(NotDone::Stopping)));
+            waiter.done(header, Err(WriteFailure::NotApplied(NotApplied::Stopping)));
         }
     }
 

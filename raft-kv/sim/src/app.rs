@@ -10,7 +10,7 @@ use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
-use raft_node_replica::{Backend, NotDone, ReadRequest, Replica, WriteFailure};
+use raft_node_replica::{Backend, NotApplied, ReadRequest, Replica, WriteFailure};
 use raft_node_runtime::Inspection;
 
 use crate::clock::Clock;
@@ -158,7 +158,7 @@ pub(crate) trait App: Sized {
         &mut self,
         replica: &mut AppReplica<Self>,
         waiter: Self::Read,
-        result: Result<(), NotDone>,
+        result: Result<(), NotApplied>,
         sim: &mut Sim<'_, Self>,
     );
 

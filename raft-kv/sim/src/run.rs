@@ -227,13 +227,13 @@ impl<A: App> World<A> {
         // While a member is missing, an upgrade cannot complete. Commands that need it fail at
         // their time limit, and delay the others of their clients.
         let upgrade_waits = self.setup.faults.has(Fault::Upgrade) && self.is_member_missing(&core);
-        let patience = if upgrade_waits {
+        let wait_timeout = if upgrade_waits {
             timeout * 20 + ENDS_WITHIN
         } else {
             timeout * 20
         };
-        let patience = patience + self.time_for_backlog(&core);
-        self.wait_for(patience, "L2 requests succeed", |world| {
+        let wait_timeout = wait_timeout + self.time_for_backlog(&core);
+        self.wait_for(wait_timeout, "L2 requests succeed", |world| {
             world.app.acknowledged() >= acknowledged + 10
         })?;
 
@@ -244,8 +244,8 @@ impl<A: App> World<A> {
 
         self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
-        let patience = timeout * 20 + self.time_for_backlog(&core);
-        self.wait_for(patience, "L3 all nodes catch up", |world| {
+        let wait_timeout = timeout * 20 + self.time_for_backlog(&core);
+        self.wait_for(wait_timeout, "L3 all nodes catch up", |world| {
             world.have_caught_up(&core)
         })?;
 
@@ -382,19 +382,19 @@ impl<A: App> World<A> {
         Ok((good, core))
     }
 
-    /// Runs until the condition holds, or reports a violation after `patience`.
+    /// Runs until the condition holds, or reports a violation after `wait_timeout`.
     pub(crate) fn wait_for(
         &mut self,
-        patience: Duration,
+        wait_timeout: Duration,
         invariant: &'static str,
         is_so: impl Fn(&Self) -> bool,
     ) -> Checked {
-        let end = self.now() + patience;
+        let end = self.now() + wait_timeout;
         while !is_so(self) {
             if self.now() >= end {
                 return Err(Violation {
                     invariant,
-                    what: format!("not within {patience:?}: {}", self.describe_nodes()),
+                    what: format!("not within {wait_timeout:?}: {}", self.describe_nodes()),
                 });
             }
 

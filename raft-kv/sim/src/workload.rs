@@ -12,7 +12,7 @@ use raft_kv_store::Store;
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{AnyMachine, StateMachine};
-use raft_node_replica::{Freshness, MemoryBackend, NotDone, ReadRequest, WriteFailure};
+use raft_node_replica::{Freshness, MemoryBackend, NotApplied, ReadRequest, WriteFailure};
 use raft_node_runtime::Inspection;
 
 use crate::app::{
@@ -28,7 +28,7 @@ use crate::run::{Report, run};
 use crate::setup::{Coordination, Setup};
 
 /// The timeout of a request. Afterwards its outcome is unknown.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of steps of the search for an order.
 pub(crate) const BUDGET: u64 = 2_000_000;
 
@@ -142,7 +142,7 @@ impl<W: Workload> Custom<W> {
             }),
         };
 
-        let deadline = sim.now + PATIENCE;
+        let deadline = sim.now + REQUEST_TIMEOUT;
         self.open.insert(
             waiter,
             Open {
@@ -174,18 +174,18 @@ impl<W: Workload> Custom<W> {
         }
     }
 
-    fn refused(&mut self, waiter: u64, why: &NotDone) {
+    fn refused(&mut self, waiter: u64, why: &NotApplied) {
         let Some(open) = self.open.remove(&waiter) else {
             return;
         };
 
         self.history.never_applied(open.id);
         let elsewhere = match why {
-            NotDone::NotLeader {
+            NotApplied::NotLeader {
                 leader: Some((node, _)),
             } => (node.0 - 1) as usize,
             // The same node has room again later.
-            NotDone::Busy => return,
+            NotApplied::Busy => return,
             _ => {
                 self.turns[open.client] += 1;
                 self.turns[open.client]
@@ -251,7 +251,7 @@ impl<W: Workload> App for Custom<W> {
     fn call_failed(&mut self, call: LocalRequest<Self>) {
         let (LocalRequest::Write(_, waiter) | LocalRequest::Read(ReadRequest { waiter, .. })) =
             call;
-        self.refused(waiter, &NotDone::Stopping);
+        self.refused(waiter, &NotApplied::Stopping);
     }
 
     fn written(
@@ -274,7 +274,7 @@ impl<W: Workload> App for Custom<W> {
         &mut self,
         replica: &mut AppReplica<Self>,
         waiter: u64,
-        result: Result<(), NotDone>,
+        result: Result<(), NotApplied>,
         sim: &mut Sim<'_, Self>,
     ) {
         match result {

@@ -5,7 +5,7 @@ use raft_core::{Incarnation, MemberId, NodeId};
 use raft_node_replica::bootstrap::{
     BootstrapError, BootstrapMessage, Hello, check_initial_members,
 };
-use raft_node_replica::{Fatal, NotDone, Notice, WriteFailure};
+use raft_node_replica::{Fatal, NotApplied, Notice, WriteFailure};
 
 use crate::replica_harness::{Answer, ELECTION_TICKS, World, initial_members};
 
@@ -80,7 +80,7 @@ fn requests_before_the_bootstrap_are_refused_with_the_missing_nodes() {
     world.start(1);
     let write = world.write(1, 1)[0];
     world.settle();
-    let Some(Answer::WriteFailed(WriteFailure::NotApplied(NotDone::NotFormed(why)))) =
+    let Some(Answer::WriteFailed(WriteFailure::NotApplied(NotApplied::NotFormed(why)))) =
         world.answer_of(write)
     else {
         panic!("{:?}", world.answer_of(write));

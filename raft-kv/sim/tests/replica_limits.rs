@@ -1,10 +1,10 @@
 //! A leader at the limits that all its clients share, and what it still does for others.
 
-use raft_node_replica::{Freshness, NotDone, ReplicaConfig, WriteFailure};
+use raft_node_replica::{Freshness, NotApplied, ReplicaConfig, WriteFailure};
 
 use crate::replica_harness::{Answer, WRITES_MAX, World};
 
-const BUSY: Answer = Answer::WriteFailed(WriteFailure::NotApplied(NotDone::Busy));
+const BUSY: Answer = Answer::WriteFailed(WriteFailure::NotApplied(NotApplied::Busy));
 
 /// Returns a cluster of three nodes, and its leader.
 fn formed(change: impl FnOnce(&mut ReplicaConfig)) -> (World, u64) {

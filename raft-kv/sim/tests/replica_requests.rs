@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_core::LogId;
-use raft_node_replica::{Fatal, Freshness, NotDone, WriteFailure};
+use raft_node_replica::{Fatal, Freshness, NotApplied, WriteFailure};
 
 use crate::replica_harness::{Answer, ELECTION_TICKS, WRITES_MAX, World};
 
@@ -60,7 +60,7 @@ fn a_follower_refuses_writes_and_names_the_leader() {
     let write = world.write(follower, 1)[0];
     let read = world.read(follower, Freshness::Linearizable, 0);
     world.settle();
-    let Some(Answer::WriteFailed(WriteFailure::NotApplied(NotDone::NotLeader {
+    let Some(Answer::WriteFailed(WriteFailure::NotApplied(NotApplied::NotLeader {
         leader: Some((node, address)),
     }))) = world.answer_of(write)
     else {
@@ -83,7 +83,7 @@ fn a_busy_leader_refuses_only_the_writes_for_which_it_has_no_room() {
     let mut tickets = world.write(leader, WRITES_MAX + 3);
     world.run(10);
     for refused in tickets.split_off(WRITES_MAX) {
-        let busy = WriteFailure::NotApplied(NotDone::Busy);
+        let busy = WriteFailure::NotApplied(NotApplied::Busy);
         assert_eq!(world.answer_of(refused), Some(&Answer::WriteFailed(busy)));
     }
     let is_written = |ticket| matches!(world.answer_of(ticket), Some(Answer::Written(_)));
@@ -330,7 +330,7 @@ fn stopping_a_node_answers_all_requests() {
     assert_eq!(
         world.answer_of(late),
         Some(&Answer::WriteFailed(WriteFailure::NotApplied(
-            NotDone::Stopping
+            NotApplied::Stopping
         )))
     );
     world.check();

@@ -1,7 +1,7 @@
 //! The cluster version in clusters with two releases.
 
 use raft_core::{ChangeStep, MemberRole, MembershipChange};
-use raft_node_replica::{Fatal, NotDone};
+use raft_node_replica::{Fatal, NotApplied};
 
 use crate::replica_harness::{ELECTION_TICKS, World};
 
@@ -131,7 +131,7 @@ fn a_node_that_does_not_support_the_version_is_not_added() {
         MemberRole::Promotable,
     ));
     let refused = replica.change_membership(add.clone(), seen);
-    let Err(NotDone::Refused(why)) = refused else {
+    let Err(NotApplied::Refused(why)) = refused else {
         panic!("{refused:?}");
     };
     assert!(why.contains("2 is in force; start 2.0"), "{why}");

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn stranger() -> Security {
     Security {
@@ -162,7 +162,7 @@ async fn assert_is_served(stream: &mut TcpStream) {
 
     let mut response = Vec::new();
     while !response.ends_with(b"}") {
-        let arrival = timeout(PATIENCE, stream.read_buf(&mut response)).await;
+        let arrival = timeout(WAIT_TIMEOUT, stream.read_buf(&mut response)).await;
         assert_ne!(arrival.unwrap().unwrap(), 0, "the connection has ended");
     }
     assert!(response.starts_with(b"HTTP/1.1 200"));
@@ -253,7 +253,7 @@ async fn only_the_newest_connections_of_strangers_stay_open() {
         open.spawn(async move { while stream.read_u8().await.is_ok() {} });
     }
     for _ in 0..20 {
-        let ended = timeout(PATIENCE, open.join_next()).await;
+        let ended = timeout(WAIT_TIMEOUT, open.join_next()).await;
         ended.expect("an end in time").unwrap().unwrap();
     }
 
@@ -285,7 +285,7 @@ async fn the_messages_of_a_refused_request_are_not_read() {
         );
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut answer = [0; 12];
-        let arrival = timeout(PATIENCE, stream.read_exact(&mut answer)).await;
+        let arrival = timeout(WAIT_TIMEOUT, stream.read_exact(&mut answer)).await;
         arrival.expect("an answer in time").unwrap();
         assert_eq!(
             str::from_utf8(&answer),

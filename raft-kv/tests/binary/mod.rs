@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use xtask_process::{Process, Signal};
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raft-kv"));
@@ -31,7 +31,7 @@ pub(crate) fn run(arguments: &[&str]) -> Output {
 }
 
 pub(crate) fn finish(child: Child) -> Output {
-    Process::from(child).finish(PATIENCE).unwrap()
+    Process::from(child).finish(WAIT_TIMEOUT).unwrap()
 }
 
 /// The last line on standard error, without hints. It must be the only one that starts with
@@ -87,7 +87,7 @@ impl Node {
 
     /// Waits for a log line that contains `what`, and returns it.
     pub(crate) fn says(&self, what: &str) -> String {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut seen = String::new();
         while let Ok(line) = self
             .lines
@@ -113,7 +113,7 @@ impl Node {
 
     /// Waits for its end. Returns its exit status, or None if a signal has ended it.
     pub(crate) fn status(self) -> Option<i32> {
-        self.process.finish(PATIENCE).unwrap().status.code()
+        self.process.finish(WAIT_TIMEOUT).unwrap().status.code()
     }
 }
 

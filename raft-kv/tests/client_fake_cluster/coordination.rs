@@ -213,7 +213,11 @@ async fn a_client_loses_its_lease_before_a_silent_cluster_ends_it() {
     cluster.silence(1, false);
     tokio::time::sleep(SECOND / 2).await;
     assert!(lock.is_lost(), "and for good");
-    let late = client.timeout(PATIENCE).put("a", "1").if_lock(&lock).await;
+    let late = client
+        .timeout(WAIT_TIMEOUT)
+        .put("a", "1")
+        .if_lock(&lock)
+        .await;
     assert!(
         matches!(late, Err(WriteError::ConditionFailed { .. })),
         "{late:?}"
@@ -322,7 +326,7 @@ async fn a_client_that_stops_waiting_leaves_the_queue() {
     let wait = Duration::from_millis(300);
     let waited = client.lock("l").wait(wait).await;
     assert!(matches!(waited, Err(LockError::TimedOut)), "{waited:?}");
-    assert!(begun.elapsed() >= wait && begun.elapsed() < PATIENCE);
+    assert!(begun.elapsed() >= wait && begun.elapsed() < WAIT_TIMEOUT);
     assert_eq!(contenders(&cluster, "l"), 1, "it is gone when that is said");
 
     {

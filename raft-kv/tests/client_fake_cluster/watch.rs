@@ -23,7 +23,7 @@ fn values(update: &Update) -> Vec<&[u8]> {
 }
 
 async fn next(watch: &mut Watch) -> Result<Update, WatchError> {
-    let next = tokio::time::timeout(PATIENCE, watch.next());
+    let next = tokio::time::timeout(WAIT_TIMEOUT, watch.next());
     next.await.expect("nothing is told")
 }
 
@@ -167,7 +167,7 @@ async fn dropping_a_watch_ends_it_at_the_node() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, ended)
+    tokio::time::timeout(WAIT_TIMEOUT, ended)
         .await
         .expect("they go on for nobody");
     client.put("a", "2").await.unwrap();

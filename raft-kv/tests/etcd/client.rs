@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
-use crate::binary::PATIENCE;
+use crate::binary::WAIT_TIMEOUT;
 
 pub(crate) struct Etcd {
     pub(crate) address: String,
@@ -17,7 +17,7 @@ impl Etcd {
     /// Sends a request, and returns the status and the answer.
     pub(crate) fn raw(&self, head: &str, body: &[u8]) -> (u16, String) {
         let mut stream = TcpStream::connect(&self.address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let length = body.len();
         let head = format!("{head}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
         stream.write_all(head.as_bytes()).unwrap();
@@ -92,7 +92,7 @@ impl Stream {
 
     /// Waits until the node ends the connection.
     pub(crate) fn wait_for_end(&mut self) {
-        socket_timeout(&self.0, PATIENCE);
+        socket_timeout(&self.0, WAIT_TIMEOUT);
         let end = self.0.read_to_end(&mut Vec::new());
         assert!(!end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
     }
@@ -109,7 +109,7 @@ impl Stream {
 
     /// The next message. It must be the only one in its HTTP chunk.
     pub(crate) fn next(&mut self) -> Value {
-        self.within(PATIENCE).expect("a message in time")
+        self.within(WAIT_TIMEOUT).expect("a message in time")
     }
 
     /// The next message; none if there is none within this time, or if the answer has ended.
@@ -121,7 +121,7 @@ impl Stream {
                 return None;
             }
         }
-        socket_timeout(&self.0, PATIENCE);
+        socket_timeout(&self.0, WAIT_TIMEOUT);
         let mut size = String::new();
         self.0.read_line(&mut size).unwrap();
         let size = usize::from_str_radix(size.trim_end(), 16).expect(&size);

@@ -21,7 +21,7 @@ use serde_json::{Map, Value, json};
 use tokio::task::spawn_blocking;
 
 use super::client::{Etcd, Stream, b64, number};
-use crate::nodes::{Nodes, PATIENCE};
+use crate::nodes::{Nodes, WAIT_TIMEOUT};
 
 const CASES: &str = include_str!("conformance.txt");
 /// The result of `next` for a stream without a message.
@@ -131,7 +131,7 @@ impl<'a> Case<'a> {
                 let stream = &mut self.streams[body.parse::<usize>().unwrap()];
                 let message = stream.within(match expected {
                     Some(NOTHING) => std::time::Duration::from_secs(1),
-                    _ => PATIENCE,
+                    _ => WAIT_TIMEOUT,
                 });
                 message.map_or(NOTHING.into(), |message| {
                     self.short(None, &message).to_string()

@@ -26,7 +26,7 @@ use super::proto::etcdserverpb::{
     StatusResponse, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use super::traps::alone;
-use crate::binary::PATIENCE;
+use crate::binary::WAIT_TIMEOUT;
 
 #[derive(Clone)]
 pub(super) struct Grpc(SendRequest<Channel<Bytes>>);
@@ -140,7 +140,7 @@ impl Call {
                     return Some(A::decode(self.received.split_to(length)).unwrap());
                 }
             }
-            let frame = timeout(PATIENCE, self.answer.frame())
+            let frame = timeout(WAIT_TIMEOUT, self.answer.frame())
                 .await
                 .expect("a frame in time");
             match frame?.unwrap().into_data() {
@@ -613,7 +613,7 @@ async fn a_watch_ends_with_its_connection() {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        let reached = timeout(PATIENCE, reached).await;
+        let reached = timeout(WAIT_TIMEOUT, reached).await;
         reached.unwrap_or_else(|_| panic!("there are not {count} watches"));
     };
     // A client may end its request, or keep it open for further messages.

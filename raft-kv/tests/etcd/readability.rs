@@ -6,7 +6,7 @@ use serde_json::json;
 use tokio::task::block_in_place;
 
 use super::client::{Etcd, b64, number};
-use crate::nodes::{Nodes, PATIENCE, client_of, soon, until};
+use crate::nodes::{Nodes, WAIT_TIMEOUT, client_of, soon, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_answer_after_a_restart_has_the_replayed_state() {
@@ -73,7 +73,7 @@ async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
     assert_eq!(block_in_place(|| theirs.next())["result"]["created"], true);
 
     // A client that waits for a lock.
-    let _held = client.lock("job").ttl(PATIENCE).await.unwrap();
+    let _held = client.lock("job").ttl(WAIT_TIMEOUT).await.unwrap();
     let address = etcd.address.clone();
     let request = json!({ "name": b64("job") }).to_string();
     let waiter = tokio::task::spawn_blocking(move || Etcd { address }.post("lock/lock", &request));

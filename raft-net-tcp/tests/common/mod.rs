@@ -10,10 +10,10 @@ use tokio::io::AsyncRead;
 use tokio::time::timeout;
 
 pub(crate) use xtask_fixtures::clock::ignore_stalls;
-pub(crate) use xtask_fixtures::timeouts::{PATIENCE, patient_network};
+pub(crate) use xtask_fixtures::timeouts::{WAIT_TIMEOUT, patient_network};
 
 pub(crate) async fn soon<T>(what: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, what).await.expect("it took too long")
+    timeout(WAIT_TIMEOUT, what).await.expect("it took too long")
 }
 
 /// Waits for something that other tasks of this thread do.

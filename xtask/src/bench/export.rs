@@ -19,7 +19,7 @@ use crate::local::{Client, Echo, LocalCluster, Settings, free_ports};
 
 const NODES: u8 = 3;
 /// How long a cluster may take to start, and to answer a request.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to look at the memory of a command, and whether it has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -109,12 +109,12 @@ fn start(binaries: &Binaries, data_dir: PathBuf) -> Result<LocalCluster> {
     })?;
 
     cluster.start_all()?;
-    cluster.wait_ready(PATIENCE)?;
+    cluster.wait_ready(WAIT_TIMEOUT)?;
     Ok(cluster)
 }
 
 fn client(cluster: &LocalCluster) -> Client {
-    cluster.client().with_timeout(PATIENCE)
+    cluster.client().with_timeout(WAIT_TIMEOUT)
 }
 
 fn import(cluster: &LocalCluster, file: &Path) -> Result<Command> {

@@ -13,7 +13,7 @@ use signal_hook::iterator::Signals;
 use crate::local::wait_for;
 
 /// How long anything may take that must happen, on a busy machine.
-pub(super) const PATIENCE: Duration = Duration::from_secs(180);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 const INTERRUPTED: &str = "interrupted";
 
@@ -55,7 +55,7 @@ pub(super) fn sleep(time: Duration) -> Result<()> {
 
 /// Repeats `ask` until it succeeds, unless the run is aborted.
 pub(super) fn retry<T>(what: &str, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
-    wait_for(what, PATIENCE, || match check() {
+    wait_for(what, WAIT_TIMEOUT, || match check() {
         Ok(()) => ask().map(Ok),
         Err(reason) => Ok(Err(reason)),
     })?

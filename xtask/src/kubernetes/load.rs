@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::abort::{self, PATIENCE};
+use super::abort::{self, WAIT_TIMEOUT};
 use super::api::Api;
 use super::informer::Informer;
 use super::object::{EVENT, Kind, LEASE, NAMESPACE, NODE, Object, Objects, POD};
@@ -260,7 +260,10 @@ pub(super) fn time_until_a_write_succeeds(api: &Api) -> Result<Duration> {
             if let Some(pause) = pause.get() {
                 return Ok(*pause);
             }
-            ensure!(begun.elapsed() < PATIENCE, "no write succeeds after a kill");
+            ensure!(
+                begun.elapsed() < WAIT_TIMEOUT,
+                "no write succeeds after a kill"
+            );
         }
     })
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde_json::Value;
 use xtask::local::{CliOutput, wait_for};
 
-use crate::harness::{PATIENCE, TestCluster, binaries, started};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, started};
 
 /// The default of `--revision-jump`.
 const JUMP: u64 = 1 << 40;
@@ -30,7 +30,7 @@ fn offline(arguments: &[&str]) -> CliOutput {
 }
 
 fn save(cluster: &TestCluster, file: &Path) -> Value {
-    let client = cluster.client().with_timeout(PATIENCE);
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let saved = client.json(&["snapshot", "save", file.to_str().unwrap()]);
     let saved = saved.unwrap();
     assert!(saved["cluster"].is_string(), "{saved}");
@@ -41,7 +41,7 @@ fn save(cluster: &TestCluster, file: &Path) -> Value {
 fn set_aside(cluster: &mut TestCluster, name: &str) -> PathBuf {
     let aside = cluster.path(name);
     fs::create_dir(&aside).unwrap();
-    cluster.stop_all(PATIENCE, || false).unwrap();
+    cluster.stop_all(WAIT_TIMEOUT, || false).unwrap();
     for id in cluster.ids() {
         let dir = cluster.data_dir(id);
         fs::rename(&dir, aside.join(format!("n{id}"))).unwrap();
@@ -83,7 +83,7 @@ fn a_backup_has_all_acknowledged_writes() {
     let file = cluster.path("backup.snap");
     let acknowledged = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
-    let writer = cluster.client().with_timeout(PATIENCE);
+    let writer = cluster.client().with_timeout(WAIT_TIMEOUT);
     let (before, saved) = std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut shell = writer.shell().unwrap();
@@ -94,7 +94,7 @@ fn a_backup_has_all_acknowledged_writes() {
                 acknowledged.store(next, Ordering::Relaxed);
             }
         });
-        let enough = wait_for("writes", PATIENCE, || {
+        let enough = wait_for("writes", WAIT_TIMEOUT, || {
             anyhow::ensure!(acknowledged.load(Ordering::Relaxed) > 50);
             Ok(())
         });
@@ -135,14 +135,14 @@ fn a_backup_has_all_acknowledged_writes() {
     assert_eq!(twice.status, Some(2), "{twice:?}");
     assert!(twice.stderr.contains("not empty"), "{twice:?}");
     cluster.start_all().unwrap();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
     let mut shell = cluster.patient_shell();
     for number in 1..=before {
         let answer = shell.ask(&format!("get load/{number}")).unwrap();
         assert_eq!(answer["value"], number.to_string());
     }
     drop(shell);
-    let client = cluster.client().with_timeout(PATIENCE);
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let put = client.json(&["put", "new", "1"]).unwrap();
     let revision = put["revision"].as_u64().unwrap();
     assert!(
@@ -238,7 +238,10 @@ fn an_old_node_is_refused(cluster: &mut TestCluster, aside: &Path) {
         cluster.wait_for_log(id, "belongs to cluster");
     }
     let two = vec![cluster.endpoint(1), cluster.endpoint(2)];
-    let client = cluster.client().with_endpoints(two).with_timeout(PATIENCE);
+    let client = cluster
+        .client()
+        .with_endpoints(two)
+        .with_timeout(WAIT_TIMEOUT);
     client.run(&["put", "two", "1"]).unwrap().success().unwrap();
     let old = cluster.client_of(3).with_timeout(Duration::from_secs(2));
     assert_eq!(old.run(&["get", "two"]).unwrap().status, Some(6));
@@ -246,7 +249,7 @@ fn an_old_node_is_refused(cluster: &mut TestCluster, aside: &Path) {
     fs::remove_dir_all(&own).unwrap();
     fs::rename(&new, &own).unwrap();
     cluster.start(3).unwrap();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
 }
 
 /// Known fault F-O3.
@@ -292,6 +295,6 @@ fn a_node_from_another_backup_is_reported() {
     fs::remove_dir_all(cluster.data_dir(3)).unwrap();
     restore(&cluster, 3, &first).success().unwrap();
     cluster.start(3).unwrap();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
     assert_eq!(cluster.get("which"), "first");
 }

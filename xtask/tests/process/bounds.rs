@@ -7,7 +7,7 @@ use serde_json::Value;
 use xtask::local::{Shell, wait_for};
 
 use crate::browser::http;
-use crate::harness::{PATIENCE, T, TestCluster, binaries, started, started_with};
+use crate::harness::{T, TestCluster, WAIT_TIMEOUT, binaries, started, started_with};
 use crate::observe::put;
 
 const KIB: u64 = 1 << 10;
@@ -168,7 +168,7 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
     restart_with_slow_disk(&mut cluster, slow, 120);
     let mut shell = cluster.patient_shell();
     let named = format!("node {slow} is much slower than most members: a sync takes");
-    wait_for("another leader to name the slow node", PATIENCE, || {
+    wait_for("another leader to name the slow node", WAIT_TIMEOUT, || {
         // Again if an ordinary election has ended its leadership before it has noticed anything.
         let log = cluster.node(slow)?.journal.lines();
         let has_noticed = log.iter().any(|line| line.contains(&named));

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use xtask::local::wait_for;
 use xtask_process::Process;
 
-use crate::harness::PATIENCE;
+use crate::harness::WAIT_TIMEOUT;
 
 /// Sends a request to 127.0.0.1. Returns the status and the body of the answer.
 pub(crate) fn http(
@@ -19,7 +19,7 @@ pub(crate) fn http(
     body: &str,
 ) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let mut head = format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n", body.len());
     for (name, value) in headers {
         head += &format!("{name}: {value}\r\n");
@@ -142,7 +142,7 @@ impl Browser {
 
     /// Waits until an expression is true.
     pub(crate) fn wait_until(&self, expression: &str) {
-        let outcome = wait_for(expression, PATIENCE, || {
+        let outcome = wait_for(expression, WAIT_TIMEOUT, || {
             anyhow::ensure!(
                 self.value(expression) == true,
                 "{}",

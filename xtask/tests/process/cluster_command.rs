@@ -15,7 +15,7 @@ use xtask::cargo::Binaries;
 use xtask::local::free_ports;
 use xtask_process::{Process, Signal};
 
-use crate::harness::{PATIENCE, binaries, eventually, write_script};
+use crate::harness::{WAIT_TIMEOUT, binaries, eventually, write_script};
 
 /// A running `cargo xtask cluster`. Dropping it kills it.
 pub(crate) struct ClusterCommand {
@@ -97,7 +97,7 @@ impl ClusterCommand {
     /// Waits for the next line of standard output.
     pub(crate) fn line(&mut self) -> String {
         // The command may build the programs first.
-        match self.output.recv_timeout(PATIENCE * 5) {
+        match self.output.recv_timeout(WAIT_TIMEOUT * 5) {
             Ok(line) => line,
             Err(_) => panic!("no more output; standard error:\n{}", self.errors()),
         }
@@ -123,7 +123,7 @@ impl ClusterCommand {
         loop {
             let line = self
                 .errors
-                .recv_timeout(PATIENCE)
+                .recv_timeout(WAIT_TIMEOUT)
                 .unwrap_or_else(|_| panic!("there is no line with {text}"));
             if line.contains(text) {
                 return line;
@@ -159,7 +159,7 @@ impl ClusterCommand {
 
     pub(crate) fn wait(&mut self) -> ExitStatus {
         self.process
-            .wait(PATIENCE)
+            .wait(WAIT_TIMEOUT)
             .unwrap_or_else(|error| panic!("{error}; standard error:\n{}", self.errors()))
     }
 }

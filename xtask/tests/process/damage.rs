@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::ensure;
 
-use crate::harness::{PATIENCE, T, TestCluster, binaries, eventually, started_with};
+use crate::harness::{T, TestCluster, WAIT_TIMEOUT, binaries, eventually, started_with};
 use crate::observe::put;
 
 const FLAGS: [(&str, &str); 2] = [("--snapshot-bytes", "1MiB"), ("--segment-bytes", "1MiB")];
@@ -163,7 +163,7 @@ fn a_cluster_that_cannot_heal_says_so_and_keeps_its_files() {
             .run(&["get", "--stale", "key/0"]);
         assert_eq!(stale.unwrap().status, Some(6));
     }
-    cluster.stop_all(PATIENCE, || false).unwrap();
+    cluster.stop_all(WAIT_TIMEOUT, || false).unwrap();
     assert!(old.iter().all(|file| file.exists()));
 
     let mut recover = Command::new(binaries().server);

@@ -10,7 +10,7 @@ use xtask::local::Client;
 
 use crate::browser::{Browser, http};
 use crate::cluster_command::{ClusterCommand, base_port};
-use crate::harness::{PATIENCE, binaries, eventually};
+use crate::harness::{WAIT_TIMEOUT, binaries, eventually};
 
 /// An expression for the lines under "What happened".
 const STORY: &str = "[...document.querySelectorAll('#story span')].map(line => line.textContent)";
@@ -136,7 +136,7 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
 fn client_of(browser: &Browser) -> Client {
     let endpoints = browser.value("all().map(node => node.address)");
     let endpoints = serde_json::from_value(endpoints).unwrap();
-    Client::new(&binaries().client, endpoints).with_timeout(PATIENCE)
+    Client::new(&binaries().client, endpoints).with_timeout(WAIT_TIMEOUT)
 }
 
 /// Waits until the page lists a committed entry with this text. Returns its index.

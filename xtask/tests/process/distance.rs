@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
-use crate::harness::{PATIENCE, TestCluster, binaries, eventually, prepared_with_arguments};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, eventually, prepared_with_arguments};
 use crate::observe::put;
 use crate::tls::create;
 
@@ -25,7 +25,7 @@ fn prepared_at(round_trip: Duration) -> TestCluster {
 fn distant_nodes_elect_a_leader_and_add_a_member() {
     let mut cluster = prepared_at(ROUND_TRIP_MAX);
     cluster.start_all().unwrap();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
 
     let id = cluster.add().unwrap();
     cluster.cli(&["member", "add", "4", &cluster.endpoint(id), "--voter"]);
@@ -53,7 +53,7 @@ fn distant_nodes_with_tls_elect_a_leader_and_add_a_member() {
         cluster.node(id).unwrap().start_command(&mut serve).unwrap();
     };
     let cli = |cluster: &TestCluster, arguments: &[&str]| -> Result<String> {
-        let mut command = cluster.client().with_timeout(PATIENCE).command();
+        let mut command = cluster.client().with_timeout(WAIT_TIMEOUT).command();
         command.env("RAFT_TLS_DIR", certificates.join("admin"));
         let output = command.args(arguments).output()?;
         ensure!(output.status.success(), "{arguments:?}: {output:?}");
@@ -89,7 +89,7 @@ fn a_full_link_causes_no_election() {
 
     let mut cluster = prepared_at(Duration::from_millis(30));
     cluster.start_all().unwrap();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
     cluster.assert_equal();
     let term = cluster.term();
     let follower = cluster.follower();

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::harness::{PATIENCE, TestCluster, binaries, eventually, prepared};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, eventually, prepared};
 use crate::strace::{Call, parse};
 
 /// Starts a node under strace. With `-D`, the node and not strace is the child of this process.
@@ -102,12 +102,12 @@ fn a_majority_of_three_syncs_before_the_leader_acknowledges() {
         .into_iter()
         .map(|id| start_traced(&mut cluster, id))
         .collect();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
     let values: Vec<String> = (0..10)
         .map(|n| format!("needle-number-{n}-in-the-trace"))
         .collect();
     let leader = cluster.leader();
-    let client = cluster.client_of(leader).with_timeout(PATIENCE);
+    let client = cluster.client_of(leader).with_timeout(WAIT_TIMEOUT);
     for value in &values {
         client
             .run(&["put", "key", value])
@@ -122,7 +122,7 @@ fn a_majority_of_three_syncs_before_the_leader_acknowledges() {
             row["applied"].as_u64() >= Some(commit)
         });
     }
-    cluster.stop_all(PATIENCE, || false).unwrap();
+    cluster.stop_all(WAIT_TIMEOUT, || false).unwrap();
     let traces: Vec<Vec<Call>> = traces.iter().map(|trace| calls(trace)).collect();
     let endpoint = cluster.endpoint(leader);
     for value in &values {

@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 use xtask_process::Process;
 
-use crate::harness::{PATIENCE, T, TestCluster, eventually, started, started_with};
+use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, started, started_with};
 use crate::hostile_network::peak_memory_bytes;
 
 /// Runs under the lock. Reports if another program is running, too.
@@ -66,7 +66,7 @@ fn locks_exclude_programs_of_all_kinds() {
     let cluster = started(3);
     fs::write(cluster.path("section"), SECTION).unwrap();
     let log = || fs::read_to_string(cluster.path("log")).unwrap_or_default();
-    let client = cluster.client().with_timeout(PATIENCE);
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let wait_for_queue = |length: usize| {
         eventually("the queue", || {
             let listed = client.json(&["range", "--prefix", "job/", "--keys-only"])?;
@@ -95,7 +95,7 @@ fn locks_exclude_programs_of_all_kinds() {
             Ok(())
         });
         fs::write(cluster.path(&format!("{kind}.done")), "").unwrap();
-        assert!(process.wait(PATIENCE).unwrap().success());
+        assert!(process.wait(WAIT_TIMEOUT).unwrap().success());
     }
     wait_for_queue(0);
 }
@@ -190,7 +190,7 @@ fn flood(endpoint: &str, number: u32, ends: &AtomicBool) {
 /// Puts a key through the etcd API. The node may take its time.
 fn put(endpoint: &str, body: &str) {
     let mut socket = TcpStream::connect(endpoint).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let length = body.len();
     let head =
         "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\ngrpc-timeout: 60S\r\nConnection: close";
@@ -216,7 +216,11 @@ fn a_flood_of_requests_causes_no_election() {
         &format!(r#"{{"key":"bGFyZ2U=","value":"{large}"}}"#),
     );
     let terms = |cluster: &TestCluster| -> Vec<Value> {
-        let members = cluster.client().with_timeout(PATIENCE).members().unwrap();
+        let members = cluster
+            .client()
+            .with_timeout(WAIT_TIMEOUT)
+            .members()
+            .unwrap();
         members
             .iter()
             .map(|member| member["term"].clone())

@@ -4,7 +4,7 @@
 use fastrand::Rng;
 use xtask::writers::Writers;
 
-use crate::harness::{PATIENCE, TestCluster, started};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, started};
 
 /// Waits until a restarted node has applied all entries that are committed now.
 fn wait_caught_up(cluster: &TestCluster, id: u8) {
@@ -21,11 +21,11 @@ fn writes_survive_killed_leaders() {
     let writers = Writers::start(&cluster.client(), "leader-", 4).unwrap();
     for seed in xtask_testing::seeds(0..3) {
         writers
-            .wait_acknowledged(Rng::with_seed(seed).u64(20..=200), PATIENCE)
+            .wait_acknowledged(Rng::with_seed(seed).u64(20..=200), WAIT_TIMEOUT)
             .unwrap();
         let leader = cluster.leader();
         cluster.kill(leader);
-        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
         cluster.start(leader).unwrap();
         wait_caught_up(&cluster, leader);
         cluster.all_well().unwrap();
@@ -40,11 +40,11 @@ fn writes_survive_a_kill_of_all_nodes() {
     let writers = Writers::start(&cluster.client(), "all-", 4).unwrap();
     for seed in xtask_testing::seeds(0..2) {
         writers
-            .wait_acknowledged(Rng::with_seed(seed).u64(20..=200), PATIENCE)
+            .wait_acknowledged(Rng::with_seed(seed).u64(20..=200), WAIT_TIMEOUT)
             .unwrap();
         (1..=3).for_each(|id| cluster.kill(id));
         cluster.start_all().unwrap();
-        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
         (1..=3).for_each(|id| wait_caught_up(&cluster, id));
         cluster.all_well().unwrap();
     }
@@ -55,7 +55,7 @@ fn writes_survive_a_kill_of_all_nodes() {
 fn a_restarted_node_catches_up() {
     let mut cluster = started(3);
     let writers = Writers::start(&cluster.client(), "lag-", 2).unwrap();
-    writers.wait_acknowledged(20, PATIENCE).unwrap();
+    writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
     let leader = cluster.leader();
     let behind = leader % 3 + 1;
     cluster.kill(behind);
@@ -67,7 +67,7 @@ fn a_restarted_node_catches_up() {
     wait_caught_up(&cluster, behind);
     // Now no write can be acknowledged without the node that was behind.
     cluster.kill(leader);
-    writers.wait_acknowledged(20, PATIENCE).unwrap();
+    writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
     cluster.all_well().unwrap();
     writers.check(&cluster.client()).unwrap();
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde_json::Value;
 use xtask::local::Shell;
 
-use crate::harness::{PATIENCE, T, TestCluster, eventually, prepared_with};
+use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, prepared_with};
 
 /// Room for the log, the snapshots and the history of all writes, which nobody compacts here.
 const DISK_BYTES: u64 = 64 << 20;
@@ -136,7 +136,7 @@ fn the_cluster_handles_full_disks() {
     let (mut cluster, disks) = three();
     let disk = |id: u8| &disks[usize::from(id) - 1];
     cluster.start_all().unwrap();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
     let mut shell = cluster.patient_shell();
     let mut writer = Writer::default();
     writer.write_all(&mut shell, 16);

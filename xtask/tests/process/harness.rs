@@ -15,7 +15,7 @@ use xtask::local::{Echo, LocalCluster, Settings, free_ports, wait_for};
 /// The election timeout of the servers in these tests.
 pub(crate) const T: Duration = Duration::from_millis(500);
 /// How long something may take that must happen, on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A cluster. If the test fails, the last lines of its servers are printed.
 pub(crate) struct TestCluster {
@@ -58,7 +58,7 @@ pub(crate) fn election_arguments(timeout: Duration) -> Vec<String> {
 /// Repeats `ask` until it succeeds, and returns its result.
 #[track_caller]
 pub(crate) fn eventually<T>(what: &str, ask: impl FnMut() -> anyhow::Result<T>) -> T {
-    wait_for(what, PATIENCE, ask).unwrap()
+    wait_for(what, WAIT_TIMEOUT, ask).unwrap()
 }
 
 /// Waits until the text that `read` returns contains `part`.
@@ -121,7 +121,7 @@ pub(crate) fn started_with(
 ) -> TestCluster {
     let mut cluster = prepared_with(nodes, election_timeout, flags);
     cluster.start_all().unwrap();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
     cluster
 }
 
@@ -134,7 +134,7 @@ impl TestCluster {
     /// Runs a command of `raft-cli` that must succeed, and returns its output.
     #[track_caller]
     pub(crate) fn cli(&self, arguments: &[&str]) -> String {
-        let answer = self.client().with_timeout(PATIENCE).run(arguments);
+        let answer = self.client().with_timeout(WAIT_TIMEOUT).run(arguments);
         answer.unwrap().success().unwrap()
     }
 
@@ -154,7 +154,7 @@ impl TestCluster {
     pub(crate) fn stop(&mut self, id: u8) {
         let node = self.node(id).unwrap();
         node.ask_to_stop().unwrap();
-        assert!(node.wait(PATIENCE).unwrap().success());
+        assert!(node.wait(WAIT_TIMEOUT).unwrap().success());
     }
 
     /// Checks that a write and a read succeed.
@@ -166,7 +166,7 @@ impl TestCluster {
     }
 
     pub(crate) fn leader(&self) -> u8 {
-        wait_for("a leader", PATIENCE, || self.client().leader()).unwrap()
+        wait_for("a leader", WAIT_TIMEOUT, || self.client().leader()).unwrap()
     }
 }
 

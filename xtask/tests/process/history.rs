@@ -7,7 +7,7 @@ use anyhow::ensure;
 use xtask::local::wait_for;
 use xtask_process::Process;
 
-use crate::harness::{PATIENCE, T, TestCluster, started_with};
+use crate::harness::{T, TestCluster, WAIT_TIMEOUT, started_with};
 use crate::observe::put;
 
 /// Runs `etcdctl` with only this node. Its output goes to the file `name`.
@@ -23,7 +23,7 @@ fn etcdctl(cluster: &TestCluster, node: u8, name: &str, arguments: &[&str]) -> P
 }
 
 fn wait_for_output(cluster: &TestCluster, name: &str, text: &str) {
-    wait_for(name, PATIENCE, || {
+    wait_for(name, WAIT_TIMEOUT, || {
         let output = fs::read_to_string(cluster.path(name))?;
         ensure!(output.contains(text), "{output:?} lacks {text:?}");
         Ok(())

@@ -10,7 +10,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::harness::{PATIENCE, TestCluster, started};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, started};
 
 /// How much the peak memory of a node may grow: resident and virtual. This is much less than the 4
 /// GiB that the frames claim. Virtual memory can include an arena of the allocator.
@@ -30,7 +30,7 @@ pub(crate) fn peak_memory_bytes(cluster: &mut TestCluster, id: u8) -> [u64; 2] {
 /// Sends bytes to a node, and waits until it closes the connection.
 fn send_and_wait_for_close(endpoint: &str, what: &str, bytes: &[u8]) {
     let mut stream = TcpStream::connect(endpoint).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     // This fails if the node closes the connection early.
     let _ = stream.write_all(bytes);
     assert!(
@@ -168,7 +168,7 @@ fn idle_connections_do_not_block_the_cluster() {
 
     // The idle connections are closed after a time limit.
     for stream in &idle {
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         assert!(closes(stream), "an idle connection was kept");
     }
 }

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process_group};
 use xtask_process::{Process, Signal, signal};
 
-use crate::harness::{PATIENCE, TestCluster, eventually, started};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, eventually, started};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -83,7 +83,7 @@ impl Holder {
 
     /// Waits for its end. Returns the exit status and the text on standard error.
     fn wait(&mut self) -> (Option<i32>, String) {
-        let status = self.process.wait(PATIENCE).unwrap();
+        let status = self.process.wait(WAIT_TIMEOUT).unwrap();
         let mut message = String::new();
         let mut stderr = self.process.stderr.take().unwrap();
         stderr.read_to_string(&mut message).unwrap();
@@ -105,7 +105,7 @@ fn turns(cluster: &TestCluster) -> Vec<String> {
 
 /// Checks that a late write of a former holder is refused.
 fn assert_fenced(cluster: &TestCluster, former: &Holder) {
-    let client = cluster.client().with_timeout(PATIENCE);
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let lock = former.file("token");
     let late = client.run(&["put", "fenced", "late", "--if-lock", &lock]);
     let late = late.unwrap();
@@ -118,7 +118,7 @@ fn assert_fenced(cluster: &TestCluster, former: &Holder) {
 fn a_stopped_holders_command_ends_before_the_next_starts() {
     let cluster = started(3);
     let mut first = Holder::running(&cluster, "first", "next", STUBBORN);
-    let client = cluster.client().with_timeout(PATIENCE);
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let lock = first.file("token");
     let fenced = client.run(&["put", "fenced", "first", "--if-lock", &lock]);
     fenced.unwrap().success().unwrap();

@@ -1,6 +1,6 @@
 //! The logs of nodes: a normal start has no warnings.
 
-use crate::harness::{PATIENCE, prepared};
+use crate::harness::{WAIT_TIMEOUT, prepared};
 
 /// The nodes start one after the other. So the first ones wait, and cannot reach the others yet.
 #[test]
@@ -11,7 +11,7 @@ fn a_normal_start_logs_no_warning() {
         cluster.wait_for_log(id, waits_for);
     }
     cluster.start(3).unwrap();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
     for id in cluster.ids() {
         let lines = cluster.node(id).unwrap().journal.lines();
         assert!(lines.iter().any(|line| line.contains("node started")));

@@ -9,7 +9,7 @@ use fastrand::Rng;
 use xtask::local::NodeState;
 use xtask::writers::Writers;
 
-use crate::harness::{PATIENCE, TestCluster, eventually, started, started_with, wait_for_text};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, eventually, started, started_with, wait_for_text};
 
 /// The voters, according to the leader.
 fn voters(cluster: &TestCluster) -> anyhow::Result<Vec<u8>> {
@@ -67,7 +67,7 @@ fn a_cluster_grows_and_shrinks_without_losing_writes() {
     let rng = &mut Rng::with_seed(xtask_testing::seed());
     let writers = Writers::start(&cluster.client(), "grow-", 4).unwrap();
     for _ in 0..4 {
-        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
         let id = cluster.add().unwrap();
         let add = [
             "member",
@@ -79,13 +79,13 @@ fn a_cluster_grows_and_shrinks_without_losing_writes() {
         change_while_one_is_killed(&mut cluster, &add, id, rng);
     }
     for _ in 0..2 {
-        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
         let leader = cluster.leader();
         let remove = ["member", "remove", &leader.to_string()];
         change_while_one_is_killed(&mut cluster, &remove, leader, rng);
         cluster.remove(leader).unwrap();
     }
-    writers.wait_acknowledged(20, PATIENCE).unwrap();
+    writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
     assert_eq!(voters(&cluster).unwrap(), cluster.ids());
     cluster.all_well().unwrap();
     assert!(writers.check(&cluster.client()).unwrap().acknowledged > 120);
@@ -107,7 +107,7 @@ fn one_command_adds_a_wiped_node_again() {
 
     // With its old options, it refuses to start, and says what to do.
     cluster.start(lost).unwrap();
-    let status = cluster.node(lost).unwrap().wait(PATIENCE).unwrap();
+    let status = cluster.node(lost).unwrap().wait(WAIT_TIMEOUT).unwrap();
     let message = cluster.node(lost).unwrap().journal.last_line().unwrap();
     assert_eq!(status.code(), Some(3), "{message}");
     assert!(
@@ -129,7 +129,7 @@ fn one_command_adds_a_wiped_node_again() {
     cluster.start_to_join(lost).unwrap();
     let address = cluster.endpoint(lost);
     let add = ["member", "add", &lost.to_string(), &address];
-    let client = cluster.client().with_timeout(PATIENCE);
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     client.run(&add).unwrap().success().unwrap();
     // It counts: together with one other node, it acknowledges writes.
     let other = 6 - leader - lost;
@@ -156,7 +156,7 @@ fn adding_a_voter_fails_until_it_votes() {
     let id = cluster.add().unwrap();
     let name = id.to_string();
     let address = cluster.endpoint(id);
-    let mut client = cluster.client().with_timeout(PATIENCE);
+    let mut client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let added = client.run(&["member", "add", &name, &address]).unwrap();
     added.success().unwrap();
     cluster.node(id).unwrap().pause().unwrap();
@@ -167,7 +167,7 @@ fn adding_a_voter_fails_until_it_votes() {
         assert!(answer.stderr.contains("cannot vote yet"), "{answer:?}");
     }
     cluster.node(id).unwrap().resume().unwrap();
-    client = client.with_timeout(PATIENCE);
+    client = client.with_timeout(WAIT_TIMEOUT);
     let promoted = client.run(&["member", "promote", &name]).unwrap();
     let listed = promoted.success().unwrap();
     assert_eq!(listed.matches("voter").count(), 2, "{listed}");
@@ -177,7 +177,7 @@ fn adding_a_voter_fails_until_it_votes() {
 #[test]
 fn a_voter_can_be_added_before_its_node_runs() {
     let cluster = started(1);
-    let client = cluster.client().with_timeout(PATIENCE);
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let added = client.run(&["member", "add", "2", "127.0.0.1:1", "--voter"]);
     let printed = added.unwrap().success().unwrap();
     for part in [
@@ -210,10 +210,10 @@ fn a_rolling_restart_fails_no_request() {
         }
     });
     for id in cluster.ids() {
-        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
         cluster.stop(id);
         cluster.start(id).unwrap();
-        writers.wait_acknowledged(20, PATIENCE).unwrap();
+        writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
     }
     drop(stop);
     reads.join().unwrap();
@@ -241,7 +241,7 @@ fn a_standby_replaces_a_dead_voter_after_a_pause() {
     let mut cluster = started_with(3, timeout, &[("--replace-after", "2s")]);
     let dead = cluster.follower();
     let standby = cluster.add().unwrap();
-    let client = cluster.client().with_timeout(PATIENCE);
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let run = |arguments: &[&str]| client.run(arguments)?.success();
     let add = [
         "member",

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use xtask::local::{Client, Echo, Journal, Node, free_ports};
 use xtask_process::Process;
 
-use crate::harness::{PATIENCE, T, binaries, election_arguments, eventually};
+use crate::harness::{T, WAIT_TIMEOUT, binaries, election_arguments, eventually};
 
 const TTL: Duration = Duration::from_secs(3);
 
@@ -58,13 +58,13 @@ impl Nodes {
 
     /// A client with the current addresses.
     fn client(&self) -> Client {
-        Client::new(&binaries().client, self.addresses.clone()).with_timeout(PATIENCE)
+        Client::new(&binaries().client, self.addresses.clone()).with_timeout(WAIT_TIMEOUT)
     }
 
     /// Changes the address of a node as in `docs/operations.md`, without a pause.
     fn relocate(&mut self, node: usize, address: String) {
         self.nodes[node].ask_to_stop().unwrap();
-        assert!(self.nodes[node].wait(PATIENCE).unwrap().success());
+        assert!(self.nodes[node].wait(WAIT_TIMEOUT).unwrap().success());
         self.addresses[node] = address.clone();
         self.run(node);
         let id = (node + 1).to_string();
@@ -161,11 +161,11 @@ fn clients_follow_members_that_all_move() {
         Some(3),
         "{answer}"
     );
-    assert!(watch.wait(PATIENCE).unwrap().success());
+    assert!(watch.wait(WAIT_TIMEOUT).unwrap().success());
     // If the lease was not renewed, the lock would be lost by now.
     thread::sleep(TTL * 5 / 4);
     std::fs::write(done, "").unwrap();
-    let ended = lock.wait(PATIENCE).unwrap();
+    let ended = lock.wait(WAIT_TIMEOUT).unwrap();
     assert!(ended.success(), "the lock was lost");
-    assert!(next.wait(PATIENCE).unwrap().success());
+    assert!(next.wait(WAIT_TIMEOUT).unwrap().success());
 }

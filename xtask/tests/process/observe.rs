@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use xtask::local::Shell;
 
-use crate::harness::{PATIENCE, TestCluster, eventually, wait_for_text};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, eventually, wait_for_text};
 
 impl TestCluster {
     /// The row of a member in `raft-cli status`.
@@ -66,7 +66,7 @@ impl TestCluster {
         for id in self.ids() {
             self.wait_for_row(id, "it to have all", |row| row["lag"] == 0);
         }
-        let client = self.client().with_timeout(PATIENCE);
+        let client = self.client().with_timeout(WAIT_TIMEOUT);
         let check = client.json(&["check"]).unwrap();
         let compared = check["members"].as_array().map_or(0, Vec::len);
         assert_eq!(check["equal"], true, "{check}");
@@ -118,7 +118,7 @@ impl TestCluster {
 
     /// A shell with a long time limit.
     pub(crate) fn patient_shell(&self) -> Shell {
-        self.client().with_timeout(PATIENCE).shell().unwrap()
+        self.client().with_timeout(WAIT_TIMEOUT).shell().unwrap()
     }
 }
 

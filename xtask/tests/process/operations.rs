@@ -11,7 +11,7 @@ use std::time::Duration;
 use xtask::cargo::workspace_root;
 use xtask::local::wait_for;
 
-use crate::harness::{PATIENCE, binaries, default_ports};
+use crate::harness::{WAIT_TIMEOUT, binaries, default_ports};
 
 /// Joins all blocks.
 fn script(runbook: &str) -> String {
@@ -77,7 +77,7 @@ fn the_commands_in_the_operations_guide_work() {
     // No process is left.
     wait_for(
         "the ports to be free",
-        PATIENCE.min(Duration::from_secs(10)),
+        WAIT_TIMEOUT.min(Duration::from_secs(10)),
         || {
             for port in [7101, 7103, 7104, 7112, 7201, 7204] {
                 std::net::TcpListener::bind(("127.0.0.1", port))?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use xtask::local::{CliOutput, Client, wait_for};
 
-use crate::harness::{PATIENCE, T, TestCluster, started};
+use crate::harness::{T, TestCluster, WAIT_TIMEOUT, started};
 
 /// The value that was read. None if the read failed.
 fn value(answer: &CliOutput) -> Option<String> {
@@ -20,9 +20,9 @@ fn another_leads(cluster: &TestCluster, old: u8, key: &str, value: &str) {
     let client = cluster
         .client()
         .with_endpoints(endpoints)
-        .with_timeout(PATIENCE);
+        .with_timeout(WAIT_TIMEOUT);
     client.run(&["put", key, value]).unwrap().success().unwrap();
-    let leader = wait_for("another leader", PATIENCE, || {
+    let leader = wait_for("another leader", WAIT_TIMEOUT, || {
         let leader = client.leader()?;
         anyhow::ensure!(leader != old, "n{leader} leads");
         Ok(leader)
@@ -53,14 +53,14 @@ fn stop_the_leader(cluster: &mut TestCluster) {
 
     // The old leader finds these requests in its sockets when it continues, and still believes that
     // it leads.
-    let client = cluster.client_of(old).with_timeout(PATIENCE);
+    let client = cluster.client_of(old).with_timeout(WAIT_TIMEOUT);
     let readers: Vec<_> = (0..10).map(|_| read_in_background(&client, "x")).collect();
     cluster.node(old).unwrap().resume().unwrap();
     for reader in readers {
         let answer = reader.join().unwrap();
         assert_ne!(value(&answer).as_deref(), Some("old"), "{answer:?}");
     }
-    let answer = wait_for("the old leader to serve again", PATIENCE, || {
+    let answer = wait_for("the old leader to serve again", WAIT_TIMEOUT, || {
         cluster.client_of(old).run(&["get", "x"])?.success()
     });
     assert_eq!(answer.unwrap().trim_end(), "new");

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Read;
 use std::process::{Output, Stdio};
 
-use crate::harness::{PATIENCE, started};
+use crate::harness::{WAIT_TIMEOUT, started};
 
 /// So many values of 1 MiB are more than the history that a condition can search.
 const UNRELATED_WRITES: usize = 20;
@@ -21,7 +21,7 @@ fn revert_after_a_long_preview(changed: &str) -> Output {
     cluster.cli(&["delete", "app/large"]);
 
     // The preview does not fit into a pipe, so the revert waits until the test reads it.
-    let mut revert = cluster.client().with_timeout(PATIENCE).command();
+    let mut revert = cluster.client().with_timeout(WAIT_TIMEOUT).command();
     revert.args(["revert", "--prefix", "app/", "--to", "2", "--yes"]);
     revert.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut revert = revert.spawn().unwrap();

@@ -1,7 +1,7 @@
 //! The status page of real nodes, in a real browser.
 
 use crate::browser::Browser;
-use crate::harness::{PATIENCE, prepared, started};
+use crate::harness::{WAIT_TIMEOUT, prepared, started};
 
 /// Waits until the first line of the page matches, and the table has a row for each of three
 /// members.
@@ -28,7 +28,7 @@ fn the_status_page_follows_the_cluster() {
 
     cluster.start(1).unwrap();
     cluster.start(2).unwrap();
-    cluster.wait_ready(PATIENCE).unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
     wait_for_verdict(&browser, r"● Works: node \d leads, 3 of 3 voters answer");
     browser.wait_until("document.querySelectorAll('.findings li').length === 0");
 

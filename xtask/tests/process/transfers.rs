@@ -5,7 +5,7 @@ use std::time::Instant;
 use fastrand::Rng;
 use xtask::writers::Writers;
 
-use crate::harness::{PATIENCE, T, TestCluster, eventually, started_with};
+use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, started_with};
 use crate::observe::put;
 
 const VALUE_BYTES: usize = 64 << 10;
@@ -107,7 +107,7 @@ fn a_slow_transfer_delays_no_heartbeat() {
         row["first"].as_u64() > Some(VALUES as u64 / 2)
     });
     println!("the transfer took {:?}", begun.elapsed());
-    writers.wait_acknowledged(10, PATIENCE).unwrap();
+    writers.wait_acknowledged(10, WAIT_TIMEOUT).unwrap();
     writers.check(&cluster.client()).unwrap();
     assert!(count_logged(&mut cluster, away, "snapshot received") > 0);
     assert_eq!(cluster.term(), term, "somebody was elected");

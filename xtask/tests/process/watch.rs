@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::harness::{PATIENCE, started};
+use crate::harness::{WAIT_TIMEOUT, started};
 
 const EVENTS: u64 = 100;
 /// The number of writes between two kills.
@@ -14,7 +14,7 @@ const BETWEEN_KILLS: u64 = 50;
 #[test]
 fn a_watch_misses_no_event_while_leaders_are_killed() {
     let mut cluster = started(3);
-    let client = cluster.client().with_timeout(PATIENCE);
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let count = EVENTS.to_string();
     let arguments = [
         "-o", "json", "watch", "--prefix", "w/", "--rev", "1", "--count", &count,

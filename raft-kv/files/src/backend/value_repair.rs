@@ -36,7 +36,7 @@ impl ValueRepair {
     }
 
     /// Goes on as long as the next value has arrived, or no node has it.
-    pub(super) fn advance(&mut self, patience_ticks: u64) {
+    pub(super) fn advance(&mut self, timeout_ticks: u64) {
         while let Some(item) = self.wanted.front() {
             let arrived = self.download.arrived().next();
             if let Some(block) = arrived {
@@ -46,7 +46,7 @@ impl ValueRepair {
                     continue;
                 }
                 self.repaired += 1;
-            } else if self.download.not_found(patience_ticks).is_some() {
+            } else if self.download.not_found(timeout_ticks).is_some() {
                 self.not_found.push(item.clone());
             } else {
                 return;

@@ -152,7 +152,7 @@ impl Values {
         }
 
         if let Some(repair) = &mut self.repair {
-            repair.advance(context.patience_ticks());
+            repair.advance(context.repair_timeout_ticks());
         }
         let ended = self.repair.take_if(|repair| repair.download.is_complete());
         let Some(repair) = ended else { return };

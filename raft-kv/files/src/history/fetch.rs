@@ -27,7 +27,7 @@ use super::{HistoryConfig, HistoryTask};
 use crate::objects::StoreObject;
 
 /// How long a member may be silent before the node does without it.
-const PATIENCE_TICKS: u64 = ticks_in(Duration::from_secs(12));
+const SILENCE_TIMEOUT_TICKS: u64 = ticks_in(Duration::from_secs(12));
 /// The pause after the node's own disk has failed, in milliseconds.
 const RETRY_MS: u64 = 3000;
 /// The first and the longest pause after no member has supplied a change, in milliseconds.
@@ -272,7 +272,7 @@ impl Search {
 
         file.is_ended = file.others.is_complete();
         if others.is_empty() && !file.is_ended {
-            let not_found = file.others.not_found(PATIENCE_TICKS);
+            let not_found = file.others.not_found(SILENCE_TIMEOUT_TICKS);
             return not_found.map_or(Ok(None), Err);
         }
 
@@ -319,7 +319,7 @@ impl Search {
             self.firsts.accept(1);
         }
 
-        match self.firsts.not_found(PATIENCE_TICKS) {
+        match self.firsts.not_found(SILENCE_TIMEOUT_TICKS) {
             Some(not_found) if self.revisions.is_empty() => Err(not_found),
             Some(_) => Ok(true),
             None => Ok(self.firsts.is_complete()),

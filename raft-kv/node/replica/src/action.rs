@@ -77,7 +77,7 @@ pub enum Action<B: Backend, W, R> {
         /// The waiter of the read.
         waiter: R,
         /// The reason.
-        why: NotDone,
+        why: NotApplied,
     },
     /// Something to log. Nothing else needs to be done.
     Notice(Notice),
@@ -259,7 +259,7 @@ impl Lane {
 
 /// Why a request was certainly not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotDone {
+pub enum NotApplied {
     /// This node has not joined a cluster yet. Says what it waits for.
     #[error("this node has not joined a cluster yet: {0}")]
     NotFormed(Box<Problem>),
@@ -304,7 +304,7 @@ pub enum NotDone {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteFailure {
     /// It was not applied, and never will be.
-    NotApplied(NotDone),
+    NotApplied(NotApplied),
     /// It may have been applied, or may be applied later.
     Unknown,
 }

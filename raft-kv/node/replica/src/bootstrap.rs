@@ -240,14 +240,14 @@ impl Bootstrap {
 
         // Forget the differences of a node that is silent: it may have been restarted with other
         // flags.
-        let patience = self.patience_ticks();
+        let timeout = self.silence_timeout_ticks();
         self.disagreements.retain(|_, disagreement| {
             disagreement.silent_ticks = disagreement.silent_ticks.saturating_add(elapsed_ticks);
-            disagreement.silent_ticks < patience
+            disagreement.silent_ticks < timeout
         });
     }
 
-    fn patience_ticks(&self) -> u32 {
+    fn silence_timeout_ticks(&self) -> u32 {
         self.hello_every_ticks.saturating_mul(HELLOS_MISSED_MAX)
     }
 
@@ -389,10 +389,10 @@ impl Bootstrap {
             ));
         }
 
-        let patience = self.patience_ticks();
+        let timeout = self.silence_timeout_ticks();
         let speaks = |node: &NodeId| {
             let last = self.hellos.get(node);
-            last.is_some_and(|last| last.silent_ticks < patience)
+            last.is_some_and(|last| last.silent_ticks < timeout)
         };
         let missing: Vec<NodeId> = self
             .initial_members

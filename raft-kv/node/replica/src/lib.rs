@@ -25,7 +25,7 @@ pub mod repair {
 }
 
 pub use action::{
-    Action, Exit, Fatal, Garbage, Lane, NotDone, Notice, View, WorkerJob, WriteFailure,
+    Action, Exit, Fatal, Garbage, Lane, NotApplied, Notice, View, WorkerJob, WriteFailure,
 };
 pub use backend::{
     Backend, BackendReport, BackendStatus, Context, DiskSpace, IncomingSnapshot, MemoryBackend,

@@ -65,8 +65,8 @@ pub enum NodeError<E: AppError = Never> {
     #[error("{0}")]
     Refused(RequestError<E>),
     /// The request timed out. Nothing was changed, and nothing will be.
-    #[error("not done: {0}")]
-    NotDone(String),
+    #[error("not applied: {0}")]
+    NotApplied(String),
     /// The request timed out, or the result was lost. A command may have been applied, or may be
     /// applied later, but only once.
     #[error("outcome unknown, it may have been done: {0}")]
@@ -140,7 +140,7 @@ impl<P: Protocol> NodeControl<P> {
     /// See [`NodeError`].
     pub async fn status(&self) -> Result<NodeStatus, NodeError<P::Error>> {
         let status = self.client().status(&self.node.address).await;
-        status.map_err(|why| self.not_done(&why))
+        status.map_err(|why| self.not_applied(&why))
     }
 
     /// The status of all members that answer.
@@ -242,12 +242,12 @@ impl<P: Protocol> NodeControl<P> {
     /// See [`NodeError`].
     pub async fn compare_states(&self) -> Result<Comparison, NodeError<P::Error>> {
         let compared = self.client().compare_states().await;
-        compared.map_err(|error| self.not_done(&error))
+        compared.map_err(|error| self.not_applied(&error))
     }
 
     /// The error for a request that changes nothing.
-    pub(crate) fn not_done(&self, why: &dyn fmt::Display) -> NodeError<P::Error> {
-        let why = NodeError::NotDone(why.to_string());
+    pub(crate) fn not_applied(&self, why: &dyn fmt::Display) -> NodeError<P::Error> {
+        let why = NodeError::NotApplied(why.to_string());
         self.exit().map_or(why, NodeError::Stopped)
     }
 
@@ -272,7 +272,7 @@ impl<E: AppError> From<AdminError<E>> for NodeError<E> {
     fn from(error: AdminError<E>) -> Self {
         match error {
             AdminError::Refused(why) => Self::Refused(why),
-            AdminError::NotApplied(why) => Self::NotDone(why.to_string()),
+            AdminError::NotApplied(why) => Self::NotApplied(why.to_string()),
             AdminError::Unknown(why) => Self::Unknown(why.to_string()),
         }
     }

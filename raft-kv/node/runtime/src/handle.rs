@@ -18,7 +18,7 @@ use raft_node_machine::backup_file::{BackupContent, BackupWriter};
 use raft_node_protocol::access::ADMIN;
 use raft_node_protocol::release::RELEASE;
 use raft_node_protocol::{Custom, Never, Opaque, Protocol, Readability, Reply};
-use raft_node_replica::{Exit, Freshness, NotDone, ReadRequest};
+use raft_node_replica::{Exit, Freshness, NotApplied, ReadRequest};
 use tokio::sync::{broadcast, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -183,13 +183,13 @@ impl<S: Service> Handle<S> {
                     // There is no time for another attempt, and this reason says more than a
                     // timeout would.
                     if Instant::now() + PAUSE >= deadline {
-                        return Err(NodeError::NotDone(why.to_string()));
+                        return Err(NodeError::NotApplied(why.to_string()));
                     }
                     inspect = unused;
                     sleep(PAUSE).await;
                 }
                 Ok(Err(None)) => return Err(NodeError::Stopped(self.ended().await)),
-                Err(_) => return Err(NodeError::NotDone("no answer in time".into())),
+                Err(_) => return Err(NodeError::NotApplied("no answer in time".into())),
             }
         }
     }
@@ -199,7 +199,7 @@ impl<S: Service> Handle<S> {
         &self,
         freshness: Freshness,
         inspect: F,
-    ) -> Result<T, Option<(F, NotDone)>>
+    ) -> Result<T, Option<(F, NotApplied)>>
     where
         T: Send + 'static,
         F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
@@ -223,13 +223,13 @@ impl<S: Service> Handle<S> {
         };
 
         self.requests.send(batch).await.map_err(|_| None)?;
-        let result: Result<Result<T, Box<dyn Any + Send>>, (F, NotDone)> =
+        let result: Result<Result<T, Box<dyn Any + Send>>, (F, NotApplied)> =
             answer.await.map_err(|_| None)?;
 
         match result {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(panic)) => resume_unwind(panic),
-            Err((_, NotDone::Stopping)) => Err(None),
+            Err((_, NotApplied::Stopping)) => Err(None),
             Err(failed) => Err(Some(failed)),
         }
     }
@@ -250,8 +250,12 @@ impl<S: Service> Handle<S> {
             .await?;
 
         let stream = self.client().backup().await;
-        let mut stream = stream.map_err(|error| self.not_done(&error))?;
-        while let Some(bytes) = stream.next().await.map_err(|error| self.not_done(&error))? {
+        let mut stream = stream.map_err(|error| self.not_applied(&error))?;
+        while let Some(bytes) = stream
+            .next()
+            .await
+            .map_err(|error| self.not_applied(&error))?
+        {
             writer = self
                 .on_disk(move || writer.write_all(&bytes).map(|()| writer))
                 .await?;
@@ -272,8 +276,8 @@ impl<S: Service> Handle<S> {
         E: fmt::Display + Send + 'static,
     {
         let done = spawn_blocking(work).await;
-        let done = done.map_err(|error| self.not_done(&error))?;
-        done.map_err(|error| self.not_done(&error))
+        let done = done.map_err(|error| self.not_applied(&error))?;
+        done.map_err(|error| self.not_applied(&error))
     }
 }
 
@@ -331,7 +335,7 @@ impl<S: Service<Rules: Admit<Protocol = Opaque>>> Handle<S> {
         if let Some((_, reason)) = overview.held_back() {
             why += &format!(": {reason}");
         }
-        Err(NodeError::NotDone(why))
+        Err(NodeError::NotApplied(why))
     }
 }
 
@@ -346,7 +350,7 @@ fn output_of(end: End<Opaque>) -> Result<Bytes, NodeError> {
             cause: Cause::Refused(why),
             ..
         }) => Err(NodeError::Refused(why)),
-        End::NotApplied(why) => Err(NodeError::NotDone(why.to_string())),
+        End::NotApplied(why) => Err(NodeError::NotApplied(why.to_string())),
         End::Unknown(why) => Err(NodeError::Unknown(why.to_string())),
     }
 }

@@ -43,7 +43,7 @@ pub use clients::requests::{
 };
 pub use clients::responder::{Held, InFlight, OnSent, Outgoing, Outlet, Responder};
 pub use clients::response::{
-    PreparedResponse, for_applied, for_command, header, header_at, not_done,
+    PreparedResponse, for_applied, for_command, header, header_at, not_applied,
 };
 pub use clients::testing;
 pub use config::{

@@ -27,7 +27,7 @@ const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
 /// 8 MiB. This bounds what a restart has to read, and to write again.
 const CHECKPOINT_FRAMES: u64 = 2048;
 /// How long a checkpoint waits for reads. If it did not, overlapping reads would let the WAL grow.
-const CHECKPOINT_PATIENCE: Duration = Duration::from_millis(50);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Must be dropped after all connections: closing any descriptor of the main file releases the
 /// POSIX locks that SQLite holds on it.
@@ -61,7 +61,7 @@ pub(crate) fn enable(connection: &Connection) -> Result<(), Failure> {
          PRAGMA checkpoint_fullfsync = ON;
          PRAGMA wal_autocheckpoint = 0;",
     )?;
-    Ok(connection.busy_timeout(CHECKPOINT_PATIENCE)?)
+    Ok(connection.busy_timeout(CHECKPOINT_TIMEOUT)?)
 }
 
 impl Files {

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::example::{COUNTS, FILE};
 use super::faulty::{Faults, Faulty};
-use crate::nodes::{PATIENCE, configs, found, soon};
+use crate::nodes::{WAIT_TIMEOUT, configs, found, soon};
 
 pub(super) type Handle<const VERSION: u16 = 1> = DatabaseHandle<Faulty<VERSION>>;
 
@@ -92,7 +92,7 @@ impl Cluster {
         let faults = self.faults[node].clone();
         let open = move |dir: &Path| Faulty::open(dir, &faults);
         let started = Node::start_database(self.configs[node].clone(), open).await;
-        started.map(|handle| handle.timeout(PATIENCE))
+        started.map(|handle| handle.timeout(WAIT_TIMEOUT))
     }
 
     pub(super) async fn start(&mut self, node: usize) {

@@ -12,7 +12,7 @@ use xtask_fixtures::free_ports::port;
 
 use super::cluster::Cluster;
 use super::faulty::{Apply, BULK_BYTES, error_of};
-use crate::nodes::{PATIENCE, found};
+use crate::nodes::{WAIT_TIMEOUT, found};
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
@@ -183,8 +183,8 @@ async fn damage_that_a_check_of_the_files_finds_is_reported_and_repaired() {
         *cluster.faults[node].scan.lock().unwrap() = Some(Fault::Damaged);
 
         let address = cluster.configs[node].listen.clone();
-        let mut options = Options::default().timeout(PATIENCE);
-        options.connect_timeout = PATIENCE;
+        let mut options = Options::default().timeout(WAIT_TIMEOUT);
+        options.connect_timeout = WAIT_TIMEOUT;
         let client = Client::<Opaque>::connect([&*address], options).unwrap();
         client.check_files(&address, true).await.unwrap();
         assert_replaced(&mut cluster, node, copies).await;

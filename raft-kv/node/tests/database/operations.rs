@@ -51,7 +51,7 @@ async fn a_new_version_comes_into_force_after_the_last_upgrade() {
 
     let hasty = first.timeout(SHORT_TIMEOUT);
     let refused = hasty.propose_for(2, "n".into()).await.unwrap_err();
-    assert!(matches!(refused, NodeError::NotDone(_)), "{refused}");
+    assert!(matches!(refused, NodeError::NotApplied(_)), "{refused}");
 
     cluster.stop(1).await;
     let second = cluster.try_start::<2>(1).await.unwrap();

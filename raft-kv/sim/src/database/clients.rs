@@ -13,7 +13,7 @@ use raft_node_database::{DATABASE_DIR, Database, DatabaseBackend, Host};
 use raft_node_machine::EntryReply;
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, Custom, SessionId, SessionReply};
-use raft_node_replica::{Freshness, NotDone, ReadRequest, WriteFailure};
+use raft_node_replica::{Freshness, NotApplied, ReadRequest, WriteFailure};
 use raft_node_runtime::Inspection;
 
 use super::{DatabaseWorkload, Input, Output};
@@ -37,7 +37,7 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// The time after which it repeats one that has failed.
 const BACKOFF: Duration = Duration::from_millis(30);
 /// The age at which a resting client gives up its request. Damage may stop a cluster for good.
-const PATIENCE: Duration = Duration::from_secs(15);
+const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 enum Request<W: DatabaseWorkload> {
     OpenSession,
@@ -184,12 +184,12 @@ impl<W: DatabaseWorkload> Clients<W> {
         client.request.as_ref().filter(|_| is_current)
     }
 
-    fn retry(&mut self, waiter: Waiter, why: Option<&NotDone>, sim: &mut Sim<'_, Self>) {
+    fn retry(&mut self, waiter: Waiter, why: Option<&NotApplied>, sim: &mut Sim<'_, Self>) {
         if self.request(waiter).is_none() {
             return;
         }
 
-        if let Some(NotDone::NotLeader {
+        if let Some(NotApplied::NotLeader {
             leader: Some((node, _)),
         }) = why
             && !waiter.follows_hint
@@ -309,7 +309,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
         if is_idle {
             self.begin_request(client, sim);
-        } else if self.resting && sim.now > self.all[client].began + PATIENCE {
+        } else if self.resting && sim.now > self.all[client].began + GIVE_UP_TIMEOUT {
             self.all[client].session = None;
             return self.finish_request(client, sim);
         }
@@ -348,7 +348,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
         &mut self,
         replica: &mut AppReplica<Self>,
         waiter: Waiter,
-        result: Result<(), NotDone>,
+        result: Result<(), NotApplied>,
         sim: &mut Sim<'_, Self>,
     ) {
         let Some(Request::Read(id, ask)) = self.request(waiter) else {

@@ -180,8 +180,8 @@ impl<A: App> World<A> {
             }
         }
 
-        let patience = timeout * 20 + Duration::from_secs(5);
-        self.wait_for(patience, "L1 a leader is elected", |world| {
+        let wait_timeout = timeout * 20 + Duration::from_secs(5);
+        self.wait_for(wait_timeout, "L1 a leader is elected", |world| {
             world.leader(&others).is_some()
         })?;
 

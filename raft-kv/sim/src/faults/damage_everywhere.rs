@@ -104,8 +104,8 @@ impl<A: App> World<A> {
         let goal = self.app.acknowledged() + operations;
         self.resume_clients();
 
-        let patience = self.setup.tuning.election_timeout * 60;
-        self.wait_for(patience, "L2 requests succeed", |world| {
+        let wait_timeout = self.setup.tuning.election_timeout * 60;
+        self.wait_for(wait_timeout, "L2 requests succeed", |world| {
             world.app.acknowledged() >= goal
         })
     }

@@ -272,13 +272,13 @@ impl Kv {
             let change = governor.and_then(|governor| governor.next_request(now));
             requests.extend(change.map(NewRequest::of));
 
-            for NewRequest { ask, patience } in requests {
+            for NewRequest { ask, timeout } in requests {
                 sim.emit(Effect::Trace(trace_events::asked(
                     number,
                     self.history.len(),
                     &ask,
                 )));
-                let key = client.machine.submit(now, ask.clone(), now + patience);
+                let key = client.machine.submit(now, ask.clone(), now + timeout);
                 client.open.insert(key, self.history.len());
                 self.history.push(Operation {
                     client: number,

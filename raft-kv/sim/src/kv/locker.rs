@@ -146,7 +146,7 @@ impl Locker {
             self.keeping = true;
             wishes.push(NewRequest {
                 ask: lease_request(LeaseRequest::KeepAlive { lease }),
-                patience: held.ttl / 3,
+                timeout: held.ttl / 3,
             });
         }
 

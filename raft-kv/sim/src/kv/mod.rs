@@ -35,7 +35,7 @@ use raft_kv_store::{Settings, Store};
 use raft_log_sim::SimDisk;
 use raft_net_tcp::Frame;
 use raft_node_machine::{EntryReply, SessionSettings, Sessions};
-use raft_node_replica::{NotDone, WriteFailure};
+use raft_node_replica::{NotApplied, WriteFailure};
 use raft_node_runtime::{ClientRead, ClientWrite, Inspection, Responder, status_of_node};
 
 use crate::app::{App, AppReplica, ClientRequest, HistoryResult, Sim};
@@ -312,7 +312,7 @@ impl App for Kv {
         &mut self,
         replica: &mut AppReplica<Self>,
         waiter: Self::Read,
-        result: Result<(), NotDone>,
+        result: Result<(), NotApplied>,
         sim: &mut Sim<'_, Self>,
     ) {
         match result {

@@ -14,19 +14,19 @@ use crate::random::{Purpose, stream};
 use crate::setup::{Coordination, Setup};
 
 /// The timeout of an operation.
-const PATIENCE: Duration = Duration::from_secs(8);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A request with its timeout.
 pub(super) struct NewRequest {
     pub(super) ask: Ask,
     /// The timeout.
-    pub(super) patience: Duration,
+    pub(super) timeout: Duration,
 }
 
 impl NewRequest {
     pub(super) fn of(ask: Ask) -> Self {
-        let patience = PATIENCE;
-        Self { ask, patience }
+        let timeout = OPERATION_TIMEOUT;
+        Self { ask, timeout }
     }
 }
 

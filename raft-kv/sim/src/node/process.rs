@@ -13,7 +13,8 @@ use raft_log::{Log, Reader};
 use raft_log_sim::SimDisk;
 use raft_node_replica::wire::PingMessage;
 use raft_node_replica::{
-    Action, Backend, DiskEvent, NotDone, PeerEvent, PeerMessage, ReadRequest, Replica, WriteFailure,
+    Action, Backend, DiskEvent, NotApplied, PeerEvent, PeerMessage, ReadRequest, Replica,
+    WriteFailure,
 };
 use raft_node_runtime::{Inspection, SharedHandshakePolicy};
 
@@ -487,7 +488,7 @@ impl<A: App> World<A> {
             }
             Action::WriteFailed { waiter, why } => {
                 self.answered(host);
-                if why == WriteFailure::NotApplied(NotDone::Busy) {
+                if why == WriteFailure::NotApplied(NotApplied::Busy) {
                     self.hit(Mark::Busy);
                 }
                 return self.answer(host, |app, replica, sim| {

@@ -58,8 +58,8 @@ impl Supervisor {
         };
 
         let feed = async {
-            let Some(patience) = watchdog() else { return };
-            let mut third = interval(patience / 3);
+            let Some(timeout) = watchdog() else { return };
+            let mut third = interval(timeout / 3);
             // After a pause, many messages at once could fill the supervisor's queue. Then the next
             // one, such as `STOPPING=1`, would be lost.
             third.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -81,6 +81,6 @@ fn watchdog() -> Option<Duration> {
     let number = |name| env::var(name).ok()?.parse::<u64>().ok();
     // A parent process may have its own watchdog, and pass its variables on.
     let meant = number("WATCHDOG_PID").is_none_or(|id| id == u64::from(std::process::id()));
-    let patience = Duration::from_micros(number("WATCHDOG_USEC")?);
-    (meant && !patience.is_zero()).then_some(patience)
+    let timeout = Duration::from_micros(number("WATCHDOG_USEC")?);
+    (meant && !timeout.is_zero()).then_some(timeout)
 }

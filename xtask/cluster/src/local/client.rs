@@ -197,11 +197,11 @@ fn roles(members: &[Value]) -> String {
 pub struct Shell {
     process: Process,
     answers: Receiver<String>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Shell {
-    fn start(command: &mut Command, patience: Duration) -> Result<Shell> {
+    fn start(command: &mut Command, timeout: Duration) -> Result<Shell> {
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -224,7 +224,7 @@ impl Shell {
         Ok(Shell {
             process,
             answers,
-            patience,
+            timeout,
         })
     }
 
@@ -242,11 +242,11 @@ impl Shell {
             .and_then(|()| input.flush())
             .context("the shell has ended")?;
 
-        match self.answers.recv_timeout(self.patience) {
+        match self.answers.recv_timeout(self.timeout) {
             Ok(answer) => serde_json::from_str(&answer)
                 .with_context(|| format!("`{line}` was answered with {answer:?}")),
             Err(RecvTimeoutError::Timeout) => {
-                bail!("`{line}` got no answer within {:?}", self.patience)
+                bail!("`{line}` got no answer within {:?}", self.timeout)
             }
             Err(RecvTimeoutError::Disconnected) => bail!("the shell ended at `{line}`"),
         }
@@ -258,7 +258,7 @@ impl Shell {
     /// If it does not end.
     pub fn finish(mut self) -> Result<ExitStatus> {
         self.process.stdin = None;
-        let ended = self.process.wait(self.patience);
+        let ended = self.process.wait(self.timeout);
         ended.context("the shell does not end")
     }
 }

@@ -24,7 +24,7 @@ use self::machine::Machine;
 use super::{Release, debian, image};
 
 /// How long something may take that must happen, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Set in the process that has its own mounts.
 const SEPARATE: &str = "XTASK_PACKAGE_TEST";

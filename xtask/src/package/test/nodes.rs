@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::PATIENCE;
+use super::WAIT_TIMEOUT;
 use crate::local::{CliOutput, Client, Echo, Journal, Node, free_ports};
 use crate::writers::Writers;
 
@@ -31,7 +31,7 @@ impl Nodes {
             nodes: (1..=3)
                 .map(|id| Node::new(Journal::new(id, Echo::Off)))
                 .collect(),
-            client: Client::new(client, endpoints.clone()).with_timeout(PATIENCE),
+            client: Client::new(client, endpoints.clone()).with_timeout(WAIT_TIMEOUT),
             endpoints,
         })
     }
@@ -61,20 +61,20 @@ impl Nodes {
         between: impl FnOnce(&Nodes) -> Result<()>,
     ) -> Result<()> {
         let writers = Writers::start(&self.client, "restart-", 4)?;
-        writers.wait_acknowledged(WRITES, PATIENCE)?;
+        writers.wait_acknowledged(WRITES, WAIT_TIMEOUT)?;
         between(self)?;
 
         for id in 1..=self.nodes.len() {
             let node = self.nodes.get_mut(id - 1).context("no such node")?;
             node.ask_to_stop()?;
-            let status = node.wait(PATIENCE)?;
+            let status = node.wait(WAIT_TIMEOUT)?;
             ensure!(status.success(), "node {id} ended with {status}");
 
             node.start_command(&mut command(id)?)?;
             let wait = ["health", "--all", "--wait", "50s"];
             let health = self.client.run(&wait).and_then(CliOutput::success);
             health.with_context(|| self.logs())?;
-            writers.wait_acknowledged(WRITES, PATIENCE)?;
+            writers.wait_acknowledged(WRITES, WAIT_TIMEOUT)?;
         }
 
         let verdict = writers.check(&self.client)?;
@@ -93,7 +93,7 @@ impl Nodes {
             node.ask_to_stop()?;
         }
         for node in &mut self.nodes {
-            node.wait(PATIENCE)?;
+            node.wait(WAIT_TIMEOUT)?;
         }
         Ok(())
     }

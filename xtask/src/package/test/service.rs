@@ -11,7 +11,7 @@ use xtask_process::{Process, Signal};
 
 use super::super::output;
 use super::nodes::Nodes;
-use super::{Machine, PATIENCE};
+use super::{Machine, WAIT_TIMEOUT};
 use crate::local::free_ports;
 
 pub(super) const SETTINGS: &str = "/etc/raft-kv/config.toml";
@@ -83,7 +83,7 @@ pub(super) fn reports(machine: &Machine) -> Result<()> {
     let socket = UnixDatagram::bind(&path)?;
     // The node runs as another user.
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
 
     let ports = free_ports(1)?;
     let port = ports.first().context("no port")?;
@@ -94,7 +94,7 @@ pub(super) fn reports(machine: &Machine) -> Result<()> {
 
     let mut node = Process::start(node.stdin(Stdio::null()).stderr(Stdio::null()))?;
     reports_in_order(&socket, &node)?;
-    let status = node.wait(PATIENCE)?;
+    let status = node.wait(WAIT_TIMEOUT)?;
     ensure!(status.success(), "the node ended with {status}");
 
     fs::remove_dir_all(machine.path("/var/lib/raft-kv/node-9"))?;

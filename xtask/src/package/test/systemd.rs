@@ -8,7 +8,7 @@ use xtask_process::Process;
 
 use super::super::output;
 use super::service::{SETTINGS, configure};
-use super::{Machine, PATIENCE};
+use super::{Machine, WAIT_TIMEOUT};
 use crate::local::wait_for;
 
 /// The client, with the certificate that the backup uses.
@@ -57,7 +57,7 @@ impl Systemd {
         };
 
         let outer = systemd.container.id();
-        wait_for("systemd to start", PATIENCE, || {
+        wait_for("systemd to start", WAIT_TIMEOUT, || {
             let children = fs::read_to_string(format!("/proc/{outer}/task/{outer}/children"))?;
             let init = children.split_whitespace().next();
             systemd.init = init.context("there is no container")?.to_owned();
@@ -128,7 +128,7 @@ pub(super) fn runs_services(machine: &Machine) -> Result<()> {
     systemd.run("systemctl reload raft-kv")?;
     systemd.run("systemctl kill --signal=KILL raft-kv")?;
     // systemd starts it again.
-    wait_for("the node to be back", PATIENCE, || {
+    wait_for("the node to be back", WAIT_TIMEOUT, || {
         let colour = systemd.run(&format!("{CLIENT} get colour"))?;
         let restarts = systemd.run("systemctl show --property=NRestarts --value raft-kv")?;
         ensure!(

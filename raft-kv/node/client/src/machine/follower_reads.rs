@@ -83,11 +83,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         // A short time limit says nothing about the follower. Nor does a long read, if others are
         // answered meanwhile.
-        let patience = self.config.pass_on_after;
+        let timeout = self.config.pass_on_after;
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint)
-            && endpoint.silent_since.is_some_and(|at| now >= at + patience)
+            && endpoint.silent_since.is_some_and(|at| now >= at + timeout)
         {
-            endpoint.reads_paused_until = now + patience * PAUSE_FACTOR;
+            endpoint.reads_paused_until = now + timeout * PAUSE_FACTOR;
         }
 
         self.drop_attempt(id);

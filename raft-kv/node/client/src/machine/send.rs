@@ -192,10 +192,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 to_leader: false,
             };
 
-            let patience = open.stale_retry_after;
+            let timeout = open.stale_retry_after;
             self.start(now, attempt, request);
             // If this node is slow, another one gets the request.
-            self.set_timer(key, now + patience);
+            self.set_timer(key, now + timeout);
         }
     }
 

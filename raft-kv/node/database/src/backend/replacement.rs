@@ -97,7 +97,8 @@ impl Replacement {
             Stage::Pausing(until) if context.ticks() >= *until => self.ask(context),
             Stage::Asking(download) => {
                 let answer = download.arrived().next();
-                if answer.is_none() && download.not_found(context.patience_ticks()).is_none() {
+                if answer.is_none() && download.not_found(context.repair_timeout_ticks()).is_none()
+                {
                     return Ok(());
                 }
                 *steps += 1;
@@ -226,7 +227,7 @@ impl Replacement {
 
 /// Fails if the source is silent, or no longer has the image.
 fn check_source(download: &Download, context: &Context<'_>) -> Result<(), Failure> {
-    match download.not_found(context.patience_ticks()) {
+    match download.not_found(context.repair_timeout_ticks()) {
         Some(_) => Err(Failure::other("the member has stopped sending its image")),
         None => Ok(()),
     }

@@ -41,7 +41,7 @@ pub use machine::{Machine, OldState, StateError};
 ///
 /// Then restart one node after the other with the new program. New commands wait until all members
 /// run it, also learners and members that are down. If one takes longer than its timeout, it fails
-/// with `NodeError::NotDone`. Until then, nodes with the new program write no snapshots and no
+/// with `NodeError::NotApplied`. Until then, nodes with the new program write no snapshots and no
 /// backups, because old programs could not read them.
 ///
 /// This version of the program in the README adds transfers between accounts, and counts them:

@@ -64,8 +64,8 @@ impl<B: Backend> Context<'_, B> {
     }
 
     /// How long a repair waits for a member, in ticks.
-    pub fn patience_ticks(&self) -> u64 {
-        self.local.patience_ticks()
+    pub fn repair_timeout_ticks(&self) -> u64 {
+        self.local.repair_timeout_ticks()
     }
 
     /// The last entry of the snapshot that the log refers to; zero without one. None until the

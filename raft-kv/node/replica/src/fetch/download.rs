@@ -161,7 +161,7 @@ impl Download {
     /// Says whether each source lacks the next block, or has been silent for this number of ticks.
     /// The download goes on asking the silent ones.
     #[must_use]
-    pub fn not_found(&self, patience_ticks: u64) -> Option<NotFound> {
+    pub fn not_found(&self, timeout_ticks: u64) -> Option<NotFound> {
         let slot = self.slots.front()?;
         if matches!(slot.state, State::Arrived { .. }) {
             return None;
@@ -172,7 +172,7 @@ impl Download {
             if slot.lacking & source.bit != 0 {
                 continue;
             }
-            if !source.is_silent_for(patience_ticks, self.now) {
+            if !source.is_silent_for(timeout_ticks, self.now) {
                 return None;
             }
             silent.push(source.member.node);

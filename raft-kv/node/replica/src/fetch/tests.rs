@@ -17,7 +17,7 @@ const CONFIG: FetchConfig = FetchConfig {
     bytes_per_tick: u64::MAX,
     timeout_ticks: 20,
 };
-const PATIENCE_TICKS: u64 = 300;
+const TIMEOUT_TICKS: u64 = 300;
 
 fn id(major: u64) -> BlockId {
     BlockId { major, minor: 0 }
@@ -132,12 +132,12 @@ impl World {
     }
 
     /// Runs until the download is complete, or a block is not found.
-    fn run(&mut self, patience_ticks: u64) -> Option<NotFound> {
+    fn run(&mut self, timeout_ticks: u64) -> Option<NotFound> {
         while !self.download.is_complete() {
             assert!(self.now < 200_000, "the download makes no progress");
             self.exchange();
             self.accept_right_blocks();
-            if let Some(not_found) = self.download.not_found(patience_ticks) {
+            if let Some(not_found) = self.download.not_found(timeout_ticks) {
                 return Some(not_found);
             }
         }
@@ -194,7 +194,7 @@ fn later_sources_send_only_what_the_first_one_lacks() {
     servers[0].lacks = [7, 500].into();
 
     let mut world = World::new([100; 1000], servers);
-    assert_eq!(world.run(PATIENCE_TICKS), None);
+    assert_eq!(world.run(TIMEOUT_TICKS), None);
     assert_eq!(world.sent_blocks(), [998, 2, 0]);
 }
 
@@ -204,7 +204,7 @@ fn a_source_that_is_down_costs_one_timeout() {
         let mut servers = healthy(2);
         servers[0].is_down = is_down;
         let mut world = World::new([100; 1000], servers);
-        assert_eq!(world.run(PATIENCE_TICKS), None);
+        assert_eq!(world.run(TIMEOUT_TICKS), None);
         world.now
     };
     assert!(time(true) <= time(false) + CONFIG.timeout_ticks + 1);
@@ -231,7 +231,7 @@ fn a_slow_source_gives_way_to_a_faster_one() {
         servers.insert(0, empty);
 
         let mut world = World::new([1000; 1000], servers);
-        assert_eq!(world.run(PATIENCE_TICKS), None);
+        assert_eq!(world.run(TIMEOUT_TICKS), None);
         let sent = world.sent_blocks();
         assert!(sent[1 + busiest] > 850, "{response_ticks:?}: {sent:?}");
     }
@@ -241,16 +241,16 @@ fn a_slow_source_gives_way_to_a_faster_one() {
 #[test]
 fn a_late_response_ends_the_wait_for_its_repetitions() {
     let mut world = World::new([3000; 10], healthy(1));
-    world.servers[0].busy_until = 2 * PATIENCE_TICKS;
+    world.servers[0].busy_until = 2 * TIMEOUT_TICKS;
     world.exchange();
     world.servers[0].is_down = true;
     while world.download.arrived().next().is_none() {
         world.exchange();
-        world.servers[0].is_down = world.now < 2 * PATIENCE_TICKS - 1;
+        world.servers[0].is_down = world.now < 2 * TIMEOUT_TICKS - 1;
     }
 
-    assert_eq!(world.run(PATIENCE_TICKS), None);
-    assert!(world.now < 2 * PATIENCE_TICKS + CONFIG.timeout_ticks);
+    assert_eq!(world.run(TIMEOUT_TICKS), None);
+    assert!(world.now < 2 * TIMEOUT_TICKS + CONFIG.timeout_ticks);
 }
 
 #[test]
@@ -275,13 +275,13 @@ fn a_block_without_a_copy_is_not_found_and_the_others_are() {
         block: id(5),
         silent: vec![NodeId(2)],
     };
-    assert_eq!(world.run(PATIENCE_TICKS), Some(not_found));
-    assert!(world.now >= PATIENCE_TICKS);
+    assert_eq!(world.run(TIMEOUT_TICKS), Some(not_found));
+    assert!(world.now >= TIMEOUT_TICKS);
     assert_eq!(world.download.applied_max(), Index(1));
 
     world.download.accept(1);
     world.accepted.push(world.blocks[5].clone());
-    assert_eq!(world.run(PATIENCE_TICKS), None);
+    assert_eq!(world.run(TIMEOUT_TICKS), None);
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn a_silent_source_is_asked_until_it_responds() {
     let mut servers = healthy(1);
     servers[0].is_down = true;
     let mut world = World::new([100; 50], servers);
-    assert!(world.run(PATIENCE_TICKS).is_some());
+    assert!(world.run(TIMEOUT_TICKS).is_some());
 
     world.servers[0].is_down = false;
     assert_eq!(world.run(u64::MAX), None);
@@ -319,7 +319,7 @@ fn the_rate_is_limited() {
     };
     world.requester = Requester::new(config, Boot(1));
 
-    assert_eq!(world.run(PATIENCE_TICKS), None);
+    assert_eq!(world.run(TIMEOUT_TICKS), None);
     assert!((500..600).contains(&world.now), "{}", world.now);
 }
 

@@ -8,7 +8,7 @@ use raft_core::{LogId, MemberId, Membership, NodeId};
 use super::local_node::Phase;
 use super::{LocalNode, Outbox};
 use crate::bootstrap::{Formed, NodeAddresses};
-use crate::{Action, NotDone, convert};
+use crate::{Action, NotApplied, convert};
 
 /// The number of former members that this node still connects to.
 const FORMER_MAX: usize = 8;
@@ -78,9 +78,9 @@ impl Addresses {
     }
 
     /// Names the leader, for a request that only the leader can carry out.
-    pub(crate) fn not_leader(&self, local: &LocalNode) -> NotDone {
+    pub(crate) fn not_leader(&self, local: &LocalNode) -> NotApplied {
         let leader = self.leader(local);
-        NotDone::NotLeader {
+        NotApplied::NotLeader {
             leader: leader.map(|(node, address)| (node, address.to_owned())),
         }
     }

@@ -118,7 +118,7 @@ impl Damage {
         self.record_again = Some(UnrecordedMembers {
             at,
             membership,
-            retry_at_ticks: local.ticks + local.patience_ticks(),
+            retry_at_ticks: local.ticks + local.repair_timeout_ticks(),
         });
     }
 

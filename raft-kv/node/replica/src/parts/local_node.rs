@@ -15,7 +15,7 @@ const SLEEP_TICKS_MAX: u32 = 10;
 
 /// How long a repair waits for a member, in election timeouts. That may have to read its whole log
 /// first.
-const PATIENCE_TIMEOUTS: u64 = 3;
+const REPAIR_TIMEOUTS: u64 = 3;
 
 /// How far the node is on its way into a cluster.
 #[derive(Clone, Debug)]
@@ -183,8 +183,8 @@ impl LocalNode {
     }
 
     /// How long a repair waits for a member, in ticks.
-    pub(crate) fn patience_ticks(&self) -> u64 {
-        self.timeouts(PATIENCE_TIMEOUTS)
+    pub(crate) fn repair_timeout_ticks(&self) -> u64 {
+        self.timeouts(REPAIR_TIMEOUTS)
     }
 
     /// How long the node sleeps at most between two rounds. It is well within a heartbeat, because
@@ -195,8 +195,8 @@ impl LocalNode {
 
     /// Whether this node has known no leader for this number of election timeouts.
     pub(crate) fn is_leaderless_for(&self, timeouts: u32) -> bool {
-        let patience = timeouts.saturating_mul(self.election_timeout_ticks());
-        self.leaderless_ticks >= patience && self.raft().and_then(Raft::leader).is_none()
+        let timeout_ticks = timeouts.saturating_mul(self.election_timeout_ticks());
+        self.leaderless_ticks >= timeout_ticks && self.raft().and_then(Raft::leader).is_none()
     }
 
     /// The newest committed membership, while damage has removed it from the log.

@@ -145,9 +145,9 @@ impl LogRepair {
         receiver: &mut Receiver,
         out: &mut impl Outbox,
     ) {
-        let patience = local.patience_ticks();
+        let timeout = local.repair_timeout_ticks();
         let has_ended = |download: &Download| {
-            download.arrived().next().is_some() || download.not_found(patience).is_some()
+            download.arrived().next().is_some() || download.not_found(timeout).is_some()
         };
 
         match std::mem::take(&mut self.stage) {
@@ -300,7 +300,7 @@ impl LogRepair {
 
         if download.is_complete() {
             self.fetch_entries(attempt, route, local);
-        } else if let Some(not_found) = download.not_found(local.patience_ticks()) {
+        } else if let Some(not_found) = download.not_found(local.repair_timeout_ticks()) {
             self.drop_sources(&mut attempt, &not_found.silent);
             self.end_attempt(attempt, local);
         } else {

@@ -12,7 +12,7 @@ use raft_node_protocol::Freshness;
 
 use super::addresses::Addresses;
 use super::{LocalNode, Outbox};
-use crate::{Action, NotDone};
+use crate::{Action, NotApplied};
 
 /// For how many heartbeat intervals a read waits on a follower, if it can go to the leader instead.
 /// It needs up to three round trips, and an interval is longer than one.
@@ -111,7 +111,7 @@ impl<R> Reads<R> {
         let capacity = local.config.reads_max.checked_sub(self.len());
         let capacity = capacity.expect("the open reads are within their limit");
         let excess = linearizable.split_off(capacity.min(linearizable.len()));
-        fail_reads(excess, &NotDone::Busy, out);
+        fail_reads(excess, &NotApplied::Busy, out);
 
         // An empty batch finds out whether the lag has ended. One at a time is enough.
         let probes = is_timed && self.lags && self.timed.is_empty();
@@ -132,7 +132,7 @@ impl<R> Reads<R> {
             Err(error) => {
                 let why = match error {
                     ReadError::NotLeader { .. } => addresses.not_leader(local),
-                    _ => NotDone::Busy,
+                    _ => NotApplied::Busy,
                 };
                 fail_reads(linearizable, &why, out);
             }
@@ -151,7 +151,7 @@ impl<R> Reads<R> {
                 out.push(Action::ReadReady(request.waiter));
             } else if self.len() >= local.config.reads_max {
                 let waiter = request.waiter;
-                let why = NotDone::Busy;
+                let why = NotApplied::Busy;
                 out.push(Action::ReadFailed { waiter, why });
             } else {
                 self.wait(local.config.read_wait_ticks, request);
@@ -177,7 +177,7 @@ impl<R> Reads<R> {
     /// The core could not confirm a batch.
     pub(crate) fn on_failed(&mut self, id: ReadId, out: &mut impl Outbox<Read = R>) {
         self.timed.remove(&id);
-        fail_reads(self.take_batch(id), &NotDone::Failed, out);
+        fail_reads(self.take_batch(id), &NotApplied::Failed, out);
     }
 
     /// Answers the reads that have waited for the entries that are applied now.
@@ -236,7 +236,7 @@ impl<R> Reads<R> {
             self.deadlines.pop_first();
             let waiting = self.waiting.remove(&(index, number));
             let (_, ReadRequest { waiter, .. }) = waiting.expect("each deadline has its read");
-            let why = NotDone::Failed;
+            let why = NotApplied::Failed;
             out.push(Action::ReadFailed { waiter, why });
         }
     }
@@ -275,7 +275,7 @@ impl<R> Reads<R> {
         let requests = confirming
             .flatten()
             .chain(waiting.map(|(_, request)| request));
-        fail_reads(requests.collect(), &NotDone::Stopping, out);
+        fail_reads(requests.collect(), &NotApplied::Stopping, out);
     }
 }
 
@@ -283,7 +283,7 @@ impl<R> Reads<R> {
 pub(crate) fn pass_on<R>(requests: &mut Vec<ReadRequest<R>>, out: &mut impl Outbox<Read = R>) {
     let passed = take(requests, Freshness::LinearizableUnlessLagging);
     if !passed.is_empty() {
-        let why = NotDone::NotNow("this node lags behind the leader; ask the leader".into());
+        let why = NotApplied::NotNow("this node lags behind the leader; ask the leader".into());
         fail_reads(passed, &why, out);
     }
 }
@@ -295,7 +295,7 @@ fn take<R>(requests: &mut Vec<ReadRequest<R>>, freshness: Freshness) -> Vec<Read
 
 pub(crate) fn fail_reads<R>(
     requests: Vec<ReadRequest<R>>,
-    why: &NotDone,
+    why: &NotApplied,
     out: &mut impl Outbox<Read = R>,
 ) {
     for ReadRequest { waiter, .. } in requests {

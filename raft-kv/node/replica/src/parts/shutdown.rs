@@ -27,13 +27,13 @@ impl Shutdown {
             leads && (local.raft_mut()).is_some_and(|core| core.transfer_leadership(None).is_ok());
 
         // The core gives up a transfer after an election timeout.
-        let patience = if transfers {
+        let timeout = if transfers {
             GRACE.max(tick_times(local.timeouts(1)))
         } else {
             GRACE
         };
         Self {
-            deadline: now + patience,
+            deadline: now + timeout,
             transfers,
         }
     }

@@ -22,7 +22,7 @@ use raft_node_protocol::release::Release;
 use super::local_node::Phase;
 use super::{LocalNode, Outbox};
 use crate::unstarted::{UNSTARTED, started_members};
-use crate::{Backend, NotDone, Notice};
+use crate::{Backend, NotApplied, Notice};
 
 /// The number of nodes whose release is remembered: all possible members, and some others.
 const HEARD_MAX: usize = 2 * Membership::MEMBERS_MAX;
@@ -226,7 +226,7 @@ impl Upgrade {
         change: &MembershipChange,
         in_force: u16,
         local: &LocalNode,
-    ) -> Option<NotDone> {
+    ) -> Option<NotApplied> {
         let mut added = change.steps.iter().filter_map(|step| match step {
             // The release of an unstarted member is checked when it is bound.
             ChangeStep::Add { member, .. } if member.incarnation != UNSTARTED => Some(*member),
@@ -236,7 +236,7 @@ impl Upgrade {
         // Without a new member, no node can lack the version.
         let first = added.next()?;
         if self.is_raising(in_force, local) {
-            return Some(NotDone::NotNow(
+            return Some(NotApplied::NotNow(
                 "a version upgrade is in progress; try again".into(),
             ));
         }
@@ -245,7 +245,7 @@ impl Upgrade {
             let heard = self.heard.get(&member);
             let release = heard.map_or_else(Release::unknown, |(_, release)| release.clone());
             (release.version_max < in_force).then(|| {
-                NotDone::Refused(format!(
+                NotApplied::Refused(format!(
                     "node {} runs {}, which supports up to cluster version {}, and {in_force} is in force; start {} or a later \
                      release there",
                     member.node,
@@ -364,7 +364,7 @@ mod tests {
         });
         assert!(matches!(
             upgrade.reason_not_to_add(&change, 2, local),
-            Some(NotDone::Refused(_))
+            Some(NotApplied::Refused(_))
         ));
 
         upgrade.hear_release(member(4), Boot(1), release(2), local);

@@ -8,7 +8,7 @@ use raft_core::{Index, LogId, Outcome, ProposalId, ProposalIds, ProposeError};
 
 use super::addresses::Addresses;
 use super::{LocalNode, Outbox};
-use crate::{Action, NotDone, WriteFailure};
+use crate::{Action, NotApplied, WriteFailure};
 
 /// A queue of values with rising numbers. Most values are removed in the order of their numbers.
 #[derive(Clone, Debug)]
@@ -69,7 +69,7 @@ impl<W> Writes<W> {
         let capacity = local.config.writes_max.checked_sub(self.len());
         let capacity = capacity.expect("the open writes are within their limit");
         let excess = batch.split_off(capacity.min(batch.len()));
-        refuse_writes(excess, &NotDone::Busy, out);
+        refuse_writes(excess, &NotApplied::Busy, out);
         if !batch.is_empty() {
             self.propose(batch, addresses, local, out);
         }
@@ -94,9 +94,9 @@ impl<W> Writes<W> {
             Err(error) => {
                 let why = match error {
                     ProposeError::NotLeader { .. } => addresses.not_leader(local),
-                    ProposeError::BadBatch => NotDone::TooLarge,
-                    ProposeError::Full => NotDone::Full,
-                    _ => NotDone::Busy,
+                    ProposeError::BadBatch => NotApplied::TooLarge,
+                    ProposeError::Full => NotApplied::Full,
+                    _ => NotApplied::Busy,
                 };
                 refuse_writes(batch, &why, out);
             }
@@ -178,7 +178,7 @@ impl<W> Writes<W> {
 
 pub(crate) fn refuse_writes<W>(
     batch: Vec<(Bytes, W)>,
-    why: &NotDone,
+    why: &NotApplied,
     out: &mut impl Outbox<Write = W>,
 ) {
     for (_, waiter) in batch {

@@ -10,7 +10,7 @@ use super::Replica;
 use crate::parts::Outbox;
 use crate::parts::standby::{Change, Situation, to_ping};
 use crate::unstarted::binding;
-use crate::{Action, Backend, NotDone, Notice};
+use crate::{Action, Backend, NotApplied, Notice};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Changes the membership, if the one in force is still that of the entry `expect`. The outcome
@@ -22,7 +22,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         &mut self,
         change: MembershipChange,
         expect: LogId,
-    ) -> Result<ProposalId, NotDone> {
+    ) -> Result<ProposalId, NotApplied> {
         // Computed first, because the core is borrowed where it is needed.
         let not_leader = self.not_leader();
 
@@ -49,8 +49,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 | ChangeError::Transferring
                 | ChangeError::UnderWay { .. }
                 | ChangeError::Stale { .. }),
-            ) => Err(NotDone::NotNow(error.to_string().into())),
-            Err(error) => Err(NotDone::Refused(error.to_string())),
+            ) => Err(NotApplied::NotNow(error.to_string().into())),
+            Err(error) => Err(NotApplied::Refused(error.to_string())),
         }
     }
 
@@ -59,7 +59,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     ///
     /// # Errors
     /// Those of [`change_membership`](Self::change_membership).
-    pub fn bind_member(&mut self, found: MemberId) -> Result<(), NotDone> {
+    pub fn bind_member(&mut self, found: MemberId) -> Result<(), NotApplied> {
         let Some(status) = self.local.status() else {
             return Ok(());
         };
@@ -78,7 +78,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     ///
     /// # Errors
     /// Why the transfer did not begin.
-    pub fn transfer_leadership(&mut self, to: Option<NodeId>) -> Result<NodeId, NotDone> {
+    pub fn transfer_leadership(&mut self, to: Option<NodeId>) -> Result<NodeId, NotApplied> {
         let not_leader = self.not_leader();
         let Some(core) = self.local.raft_mut() else {
             return Err(not_leader);
@@ -86,9 +86,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         core.transfer_leadership(to).map_err(|error| match error {
             TransferError::NotLeader { .. } => not_leader,
             TransferError::NoTarget | TransferError::UnderWay { .. } => {
-                NotDone::NotNow(error.to_string().into())
+                NotApplied::NotNow(error.to_string().into())
             }
-            error => NotDone::Refused(error.to_string()),
+            error => NotApplied::Refused(error.to_string()),
         })
     }
 

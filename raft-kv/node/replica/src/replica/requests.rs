@@ -7,7 +7,7 @@ use raft_node_protocol::{Problem, ProblemKind, Readability};
 use super::Replica;
 use crate::parts::reads::{fail_reads, pass_on};
 use crate::parts::writes::refuse_writes;
-use crate::{Backend, Freshness, NotDone, ReadRequest};
+use crate::{Backend, Freshness, NotApplied, ReadRequest};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Whether to pass the clients' requests in the next round. If not, leave them in their queue.
@@ -43,11 +43,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return refuse_writes(batch, &why, &mut self.actions);
         }
         if self.backend.status().is_blocked {
-            let why = NotDone::NotNow(Box::new(self.why_blocked()));
+            let why = NotApplied::NotNow(Box::new(self.why_blocked()));
             return refuse_writes(batch, &why, &mut self.actions);
         }
         if self.backlog.is_stalled() {
-            let why = NotDone::NotNow(Box::new(ProblemKind::DiskHangs.with_text("the disk hangs")));
+            let why =
+                NotApplied::NotNow(Box::new(ProblemKind::DiskHangs.with_text("the disk hangs")));
             return refuse_writes(batch, &why, &mut self.actions);
         }
 
@@ -75,7 +76,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let mut others = Vec::new();
         for write in batch {
             match self.backend.check_command(&write.0) {
-                Err(why) => refuse_writes(vec![write], &NotDone::Refused(why), &mut self.actions),
+                Err(why) => {
+                    refuse_writes(vec![write], &NotApplied::Refused(why), &mut self.actions)
+                }
                 Ok(()) => others.push(write),
             }
         }
@@ -131,7 +134,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     /// Why the node does not show its own state to clients now, if so. They ask another node then.
-    pub fn reason_not_to_show(&self) -> Option<NotDone> {
+    pub fn reason_not_to_show(&self) -> Option<NotApplied> {
         let why = match self.readability() {
             Readability::Readable => return None,
             Readability::CatchingUp => "this node has not caught up yet; try again soon",
@@ -139,16 +142,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         };
         let not_formed = self
             .waits_for()
-            .map(|what| NotDone::NotFormed(Box::new(what)));
-        Some(not_formed.unwrap_or_else(|| NotDone::NotNow(why.into())))
+            .map(|what| NotApplied::NotFormed(Box::new(what)));
+        Some(not_formed.unwrap_or_else(|| NotApplied::NotNow(why.into())))
     }
 
     /// Why the node can take no request at all now, if so.
-    pub(super) fn refusal(&self) -> Option<NotDone> {
+    pub(super) fn refusal(&self) -> Option<NotApplied> {
         if self.local.stopped || self.is_shutting_down() {
-            return Some(NotDone::Stopping);
+            return Some(NotApplied::Stopping);
         }
         self.waits_for()
-            .map(|what| NotDone::NotFormed(Box::new(what)))
+            .map(|what| NotApplied::NotFormed(Box::new(what)))
     }
 }

@@ -9,7 +9,7 @@ use crate::bootstrap::NodeAddresses;
 use crate::parts::local_node::Phase;
 use crate::parts::log_repair::NotFound;
 use crate::parts::strangers;
-use crate::{Backend, NotDone, View};
+use crate::{Backend, NotApplied, View};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// The identity of the node. The cluster is unknown until it is formed.
@@ -77,7 +77,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Names the leader, for a request that only the leader can carry out.
     #[must_use]
-    pub fn not_leader(&self) -> NotDone {
+    pub fn not_leader(&self) -> NotApplied {
         self.addresses.not_leader(&self.local)
     }
 

@@ -12,7 +12,7 @@ use raft_core::{ClusterId, Index, NodeId};
 use raft_net_tcp::{CloseReason, ConnectError, Refusal, Role};
 use raft_node_protocol::access::{AUDIT, Caller};
 use raft_node_protocol::{Admin, AdminReply, Command, ProblemKind, Protocol, RequestError, wire};
-use raft_node_replica::{Freshness, NotDone, ReadRequest, WriteFailure};
+use raft_node_replica::{Freshness, NotApplied, ReadRequest, WriteFailure};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -20,7 +20,7 @@ use tracing::info;
 use super::Clients;
 use super::membership_change::{MemberCommand, NewRole};
 use super::requests::{ChangeOutcome, ClientRead, ClientWrite, LoopRequest, RequestQueue};
-use super::response::not_done;
+use super::response::not_applied;
 use crate::config::check_address;
 use crate::monitoring::status::member_statuses;
 use crate::peers::FoundNode;
@@ -117,7 +117,7 @@ async fn carry_out<S: Service>(
                 (true, true) => return Err(RequestError::Invalid("a standby is no voter".into())),
             };
             let command = addition(clients, id, address, role, force).await;
-            command.map_err(not_done)?
+            command.map_err(not_applied)?
         }
         Admin::PromoteMember { id } => MemberCommand::Promote { id },
         Admin::UpdateMember { id, address, force } => {
@@ -161,7 +161,7 @@ pub(super) async fn read<S: Service, T: Send + 'static>(
     };
 
     let result = ask(inbox, batch, result).await?;
-    result.map_err(not_done)
+    result.map_err(not_applied)
 }
 
 /// The command that adds the node at an address, whether it runs or not.
@@ -171,7 +171,7 @@ async fn addition<S: Service>(
     address: String,
     role: NewRole,
     force: bool,
-) -> Result<MemberCommand, NotDone> {
+) -> Result<MemberCommand, NotApplied> {
     // Only the node itself knows the incarnation of its data directory.
     Ok(match find_node(clients, id, &address).await? {
         Search::Found(node) => MemberCommand::Add {
@@ -195,11 +195,11 @@ async fn find_moved_node<S: Service>(
     clients: &Clients<S>,
     id: u64,
     address: &str,
-) -> Result<FoundNode, NotDone> {
+) -> Result<FoundNode, NotApplied> {
     match find_node(clients, id, address).await? {
         Search::Found(node) => Ok(node),
         // The node may have just been started, so the client should try again.
-        Search::Silent(why) => Err(NotDone::NotNow(Box::new(
+        Search::Silent(why) => Err(NotApplied::NotNow(Box::new(
             ProblemKind::NeedsForce.with_text(format!(
                 "node {id} cannot be reached: {why}; start it there first"
             )),
@@ -213,9 +213,9 @@ async fn find_node<S: Service>(
     clients: &Clients<S>,
     id: u64,
     address: &str,
-) -> Result<Search, NotDone> {
+) -> Result<Search, NotApplied> {
     check_address(address, clients.uses_tcp)
-        .map_err(|error| NotDone::Refused(error.to_string()))?;
+        .map_err(|error| NotApplied::Refused(error.to_string()))?;
     let cluster = ClusterId(clients.observed().header.cluster);
 
     let node = match id {
@@ -224,12 +224,12 @@ async fn find_node<S: Service>(
     };
     let foreign = |theirs: [u8; 16]| {
         let theirs = ClusterId(theirs);
-        NotDone::Conflict(Box::new(ProblemKind::MustJoin.with_text(format!(
+        NotApplied::Conflict(Box::new(ProblemKind::MustJoin.with_text(format!(
             "{node} at {address} belongs to cluster {theirs}, but this is cluster {cluster}; to add the node here, let it join with a new data directory"
         ))))
     };
 
-    let mut dialer = clients.dialer.get().ok_or(NotDone::Stopping)?.clone();
+    let mut dialer = clients.dialer.get().ok_or(NotApplied::Stopping)?.clone();
     // There is only one attempt, and the node may be far away.
     dialer.config.connect_timeout = NEW_NODE_MAX;
     // As a client, because nodes refuse peers with their own id, and a leader may have to connect
@@ -255,10 +255,10 @@ async fn find_node<S: Service>(
         // Its certificate is for another node, for example.
         CloseReason::Tls(_)
         | CloseReason::Remote(Refusal::WrongNode { .. } | Refusal::Version { .. }) => {
-            Err(NotDone::Refused(error.to_string()))
+            Err(NotApplied::Refused(error.to_string()))
         }
         // A node runs there, and may be too busy at the moment.
-        CloseReason::Remote(_) => Err(NotDone::NotNow(error.to_string().into())),
+        CloseReason::Remote(_) => Err(NotApplied::NotNow(error.to_string().into())),
         // A proxy accepts connections even if nothing runs behind it.
         _ => Ok(Search::Silent(error.to_string())),
     }
@@ -292,7 +292,7 @@ async fn change_members<S: Service>(
                 );
                 return Err(RequestError::NotNow(problem.into()));
             }
-            ChangeOutcome::NotMade(why) => return Err(not_done(why)),
+            ChangeOutcome::NotMade(why) => return Err(not_applied(why)),
             ChangeOutcome::Unknown => return Err(RequestError::Unknown),
         }
     }
@@ -306,7 +306,7 @@ async fn transfer_leadership<S: Service>(
     let to = (to != 0).then_some(NodeId(to));
     match ask(inbox, LoopRequest::Transfer { to, answer }, begun).await? {
         Ok(NodeId(to)) => Ok(AdminReply::Transferring { to }),
-        Err(why) => Err(not_done(why)),
+        Err(why) => Err(not_applied(why)),
     }
 }
 
@@ -328,7 +328,7 @@ async fn hash_state<S: Service>(
     match ask(inbox, batch, applied).await? {
         Ok((at, _)) => Ok(AdminReply::Hashing { at: at.index.0 }),
         Err(WriteFailure::Unknown) => Err(RequestError::Unknown),
-        Err(WriteFailure::NotApplied(why)) => Err(not_done(why)),
+        Err(WriteFailure::NotApplied(why)) => Err(not_applied(why)),
     }
 }
 
@@ -361,7 +361,7 @@ pub(super) async fn ask<S: Service, T>(
     request: LoopRequest<S>,
     answer: oneshot::Receiver<T>,
 ) -> Result<T, ErrorOf<S>> {
-    let stopping = || not_done(NotDone::Stopping);
+    let stopping = || not_applied(NotApplied::Stopping);
     inbox.send(request).await.map_err(|_| stopping())?;
     // The node loop has ended, and may have carried out the request before.
     answer.await.map_err(|_| RequestError::Unknown)

@@ -17,7 +17,7 @@ use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, ProblemKind, RequestError};
-use raft_node_replica::{Freshness, NotDone};
+use raft_node_replica::{Freshness, NotApplied};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -25,7 +25,7 @@ use tracing::warn;
 use super::admin::{ask, read};
 use super::metrics::Traffic;
 use super::requests::{LoopRequest, RequestQueue};
-use super::response::not_done;
+use super::response::not_applied;
 use crate::random;
 use crate::service::{ErrorOf, Service};
 
@@ -223,7 +223,7 @@ async fn state<S: Service>(
     let (answer, copied) = oneshot::channel();
     // There is no state while a snapshot replaces it.
     let state = ask(inbox, LoopRequest::Backup { caller, answer }, copied).await??;
-    state.ok_or_else(|| not_done(NotDone::Failed))
+    state.ok_or_else(|| not_applied(NotApplied::Failed))
 }
 
 /// Answers the requests for one backup until its client is silent. Calls `on_complete` when the

@@ -6,7 +6,7 @@ use raft_core::{
 use raft_node_protocol::{PAUSE_MS_MAX, ProblemKind};
 use raft_node_replica::unstarted::{UNSTARTED, is_unstarted};
 use raft_node_replica::wire::MemberContext;
-use raft_node_replica::{NotDone, convert, pause_replacements};
+use raft_node_replica::{NotApplied, convert, pause_replacements};
 
 use crate::peers::FoundNode;
 
@@ -39,7 +39,7 @@ pub(crate) enum MemberCommand {
         id: u64,
         address: String,
         /// The node that answers at the address. None if that does not matter.
-        node: Option<Result<FoundNode, NotDone>>,
+        node: Option<Result<FoundNode, NotApplied>>,
     },
     Remove {
         id: u64,
@@ -65,7 +65,7 @@ pub(crate) enum NewRole {
 }
 
 /// The change, or none if the membership is already as requested.
-type Planned = Result<Option<MembershipChange>, NotDone>;
+type Planned = Result<Option<MembershipChange>, NotApplied>;
 
 impl MemberCommand {
     /// Computes the change from the status of the leader. A member that has been silent for
@@ -146,7 +146,7 @@ fn answers(status: &Status, member: NodeId, unreachable_after_ticks: u64) -> boo
 
 /// Checks that the node at the new address of a member is that member, and not one with another
 /// data directory.
-fn check_found(now: &Membership, found: MemberId, address: &str) -> Result<(), NotDone> {
+fn check_found(now: &Membership, found: MemberId, address: &str) -> Result<(), NotApplied> {
     let is_member = now.contains(found) || is_unstarted(now, found.node);
     match (is_member, found.node) {
         (true, _) => Ok(()),
@@ -245,7 +245,7 @@ fn add(
 
 /// The id for a node that does not run: that of the member with its address, or the one after the
 /// highest that the cluster remembers.
-fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotDone> {
+fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotApplied> {
     if let Some(node) = node_at(now, address) {
         return Ok(node);
     }
@@ -325,7 +325,7 @@ fn set_standby(now: &Membership, id: u64, standby: bool) -> Planned {
 }
 
 /// Refuses to make a voter a standby, because the cluster would have fewer voters.
-fn check_not_voter(now: &Membership, member: MemberId) -> Result<(), NotDone> {
+fn check_not_voter(now: &Membership, member: MemberId) -> Result<(), NotApplied> {
     match (now.is_voter(member), member.node) {
         (true, id) => refuse(format!(
             "node {id} is a voter; only a learner can be a standby"
@@ -371,16 +371,16 @@ fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bo
     Ok(Some(MembershipChange::of(ChangeStep::Remove(member))))
 }
 
-fn conflict<T>(kind: ProblemKind, why: &str) -> Result<T, NotDone> {
-    Err(NotDone::Conflict(kind.with_text(why).into()))
+fn conflict<T>(kind: ProblemKind, why: &str) -> Result<T, NotApplied> {
+    Err(NotApplied::Conflict(kind.with_text(why).into()))
 }
 
-fn not_now<T>(kind: ProblemKind, why: &str) -> Result<T, NotDone> {
-    Err(NotDone::NotNow(kind.with_text(why).into()))
+fn not_now<T>(kind: ProblemKind, why: &str) -> Result<T, NotApplied> {
+    Err(NotApplied::NotNow(kind.with_text(why).into()))
 }
 
-fn refuse<T>(why: String) -> Result<T, NotDone> {
-    Err(NotDone::Refused(why))
+fn refuse<T>(why: String) -> Result<T, NotApplied> {
+    Err(NotApplied::Refused(why))
 }
 
 fn member_id(node: NodeId, member: &Member) -> MemberId {
@@ -388,11 +388,11 @@ fn member_id(node: NodeId, member: &Member) -> MemberId {
     MemberId { node, incarnation }
 }
 
-fn find_member(now: &Membership, id: u64) -> Result<(MemberId, &Member), NotDone> {
+fn find_member(now: &Membership, id: u64) -> Result<(MemberId, &Member), NotApplied> {
     let node = NodeId(id);
     let member = now.member(node).ok_or_else(|| {
         let members: Vec<String> = now.members().map(|(id, _)| id.node.to_string()).collect();
-        NotDone::Refused(format!(
+        NotApplied::Refused(format!(
             "node {id} is not a member; the members are {}",
             members.join(", ")
         ))
@@ -411,7 +411,7 @@ fn node_at(now: &Membership, address: &str) -> Option<NodeId> {
 }
 
 /// Refuses an address that another member has.
-fn check_address_unused(now: &Membership, node: NodeId, address: &str) -> Result<(), NotDone> {
+fn check_address_unused(now: &Membership, node: NodeId, address: &str) -> Result<(), NotApplied> {
     match node_at(now, address) {
         Some(other) if other != node => refuse(format!("{address} is the address of node {other}")),
         _ => Ok(()),
@@ -542,8 +542,8 @@ mod tests {
         let now = membership(MemberRole::Voter, 0);
         let refused = |planned: Planned, why: &str| {
             let said = match planned {
-                Err(NotDone::Refused(said)) => said,
-                Err(NotDone::Conflict(problem)) => problem.text,
+                Err(NotApplied::Refused(said)) => said,
+                Err(NotApplied::Conflict(problem)) => problem.text,
                 other => panic!("{other:?}"),
             };
             assert!(said.contains(why), "{said}");
@@ -575,7 +575,7 @@ mod tests {
 
         for address in [HERE, "h:1"] {
             let refused = add_unstarted(&now, NodeId(1), address, Voter, "no answer");
-            assert!(matches!(refused, Err(NotDone::NotNow(_))), "{refused:?}");
+            assert!(matches!(refused, Err(NotApplied::NotNow(_))), "{refused:?}");
         }
     }
 
@@ -585,7 +585,7 @@ mod tests {
         let answers = |node: NodeId| node.0 == 3;
         let refused = add(&now, id(3, 9), "h:1", Voter, answers);
         assert!(
-            matches!(refused, Err(NotDone::NotNow(why)) if why.kind == ProblemKind::NeedsForce)
+            matches!(refused, Err(NotApplied::NotNow(why)) if why.kind == ProblemKind::NeedsForce)
         );
         // Its role may still change, and other nodes can be added.
         assert_eq!(add(&now, id(3, 3), HERE, Voter, answers), Ok(None));
@@ -603,7 +603,7 @@ mod tests {
         let one = |voter: NodeId| voter.0 == 1;
         let refused = remove(&now, 3, false, one);
         assert!(
-            matches!(refused, Err(NotDone::NotNow(why)) if why.kind == ProblemKind::NeedsForce)
+            matches!(refused, Err(NotApplied::NotNow(why)) if why.kind == ProblemKind::NeedsForce)
         );
         assert_eq!(remove(&now, 3, true, one), gone);
         // The removal of a learner leaves all voters.

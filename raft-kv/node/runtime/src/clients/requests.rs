@@ -9,12 +9,12 @@ use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::{FileCheck, Header, Protocol, Reply, RequestError};
-use raft_node_replica::{Freshness, NotDone, ReadRequest, WriteFailure};
+use raft_node_replica::{Freshness, NotApplied, ReadRequest, WriteFailure};
 use tokio::sync::{mpsc, oneshot};
 
 use super::membership_change::MemberCommand;
 use super::responder::Responder;
-use super::response::{for_command, not_done};
+use super::response::{for_command, not_applied};
 use crate::service::{Admit, BackendOf, Context, ErrorOf, ProtocolOf, Right, Service};
 
 /// The queue of the node loop for requests.
@@ -48,7 +48,7 @@ pub(crate) enum LoopRequest<S: Service> {
     /// Transfer leadership, to this node or to the most suitable one.
     Transfer {
         to: Option<NodeId>,
-        answer: oneshot::Sender<Result<NodeId, NotDone>>,
+        answer: oneshot::Sender<Result<NodeId, NotApplied>>,
     },
     /// Report on the check of the files, if the rights allow that to the caller.
     CheckFiles {
@@ -87,7 +87,7 @@ pub(crate) enum ChangeOutcome {
     /// An earlier change is still in progress.
     InProgress,
     /// It was certainly not made.
-    NotMade(NotDone),
+    NotMade(NotApplied),
     /// It may have been made, or may be made later.
     Unknown,
 }
@@ -128,7 +128,7 @@ impl Drop for WorkPermit {
 }
 
 /// A function that gets the state, or the reason why it cannot be read.
-pub type ReadCallback<S> = Box<dyn FnOnce(Result<&BackendOf<S>, NotDone>) + Send>;
+pub type ReadCallback<S> = Box<dyn FnOnce(Result<&BackendOf<S>, NotApplied>) + Send>;
 
 /// Someone who waits for a read.
 pub enum ClientRead<S: Service> {
@@ -194,7 +194,7 @@ impl<P: Protocol> ClientWrite<P> {
 
 impl<S: Service> ClientRead<S> {
     /// A waiter that only reports whether the read succeeds.
-    pub(crate) fn notify(whether: oneshot::Sender<Result<(), NotDone>>) -> Self {
+    pub(crate) fn notify(whether: oneshot::Sender<Result<(), NotApplied>>) -> Self {
         Self::Process(Box::new(move |state| {
             drop(whether.send(state.map(|_| ())));
         }))
@@ -228,10 +228,10 @@ impl<S: Service> ClientRead<S> {
     }
 
     /// Passes an error on.
-    pub fn fail(self, header: Header, why: NotDone) {
+    pub fn fail(self, header: Header, why: NotApplied) {
         match self {
             Self::Client(PendingRead { responder, .. }) | Self::Confirm { responder, .. } => {
-                responder.send(header, Err(not_done(why)));
+                responder.send(header, Err(not_applied(why)));
             }
             Self::Process(inspect) => inspect(Err(why)),
         }

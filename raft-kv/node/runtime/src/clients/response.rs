@@ -7,7 +7,7 @@ use raft_node_protocol::wire::Encoded;
 use raft_node_protocol::{
     Header, LeaderHint, Protocol, Reply, RequestError, Response, SessionReply, wire,
 };
-use raft_node_replica::{NotDone, View, WriteFailure};
+use raft_node_replica::{NotApplied, View, WriteFailure};
 
 use crate::service::{BackendOf, Service};
 
@@ -77,7 +77,7 @@ pub fn for_command<P: Protocol>(
     let body = match result {
         Ok((_, outcome)) => return for_applied(header, outcome),
         Err(WriteFailure::Unknown) => Err(RequestError::Unknown),
-        Err(WriteFailure::NotApplied(why)) => Err(not_done(why)),
+        Err(WriteFailure::NotApplied(why)) => Err(not_applied(why)),
     };
     PreparedResponse::Response(Response { header, body })
 }
@@ -100,24 +100,26 @@ pub fn for_applied<P: Protocol>(header: Header, outcome: EntryReply) -> Prepared
 }
 
 /// The error for a request that the replica has not carried out.
-pub fn not_done<E>(why: NotDone) -> RequestError<E> {
+pub fn not_applied<E>(why: NotApplied) -> RequestError<E> {
     match why {
-        NotDone::NotFormed(why) => RequestError::NotFormed(why),
-        NotDone::NotLeader { leader } => RequestError::NotLeader {
+        NotApplied::NotFormed(why) => RequestError::NotFormed(why),
+        NotApplied::NotLeader { leader } => RequestError::NotLeader {
             leader: leader.map(|(node, address)| LeaderHint {
                 node: node.0,
                 address,
             }),
         },
-        NotDone::Busy => RequestError::Busy,
-        NotDone::Full => RequestError::DiskFull,
-        NotDone::TooLarge => RequestError::Invalid("the command is too large for the log".into()),
-        NotDone::Refused(why) => RequestError::Invalid(why),
-        NotDone::Conflict(why) => RequestError::Conflict(why),
-        NotDone::NotNow(why) => RequestError::NotNow(why),
-        NotDone::Failed => RequestError::ReadFailed,
+        NotApplied::Busy => RequestError::Busy,
+        NotApplied::Full => RequestError::DiskFull,
+        NotApplied::TooLarge => {
+            RequestError::Invalid("the command is too large for the log".into())
+        }
+        NotApplied::Refused(why) => RequestError::Invalid(why),
+        NotApplied::Conflict(why) => RequestError::Conflict(why),
+        NotApplied::NotNow(why) => RequestError::NotNow(why),
+        NotApplied::Failed => RequestError::ReadFailed,
         // The request was not processed, and the node will be gone soon. Without a hint, the client
         // tries another node.
-        NotDone::Stopping => RequestError::NotLeader { leader: None },
+        NotApplied::Stopping => RequestError::NotLeader { leader: None },
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use raft_core::{ClusterId, Index, NodeId, Slowness};
 use raft_log::Counters;
 use raft_node_protocol::{FileKind, NodeStatus, Readability};
-use raft_node_replica::{Freshness, NotDone};
+use raft_node_replica::{Freshness, NotApplied};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -34,7 +34,7 @@ pub enum MonitorRequest {
     /// Get a reader for the end of the log.
     LogTail(oneshot::Sender<LogTail>),
     /// Check whether a read succeeds.
-    Read(Freshness, oneshot::Sender<Result<(), NotDone>>),
+    Read(Freshness, oneshot::Sender<Result<(), NotApplied>>),
     /// Free the space of everything that is compacted at an entry. The answer is whether that has
     /// succeeded.
     Defragment(Index, oneshot::Sender<bool>),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raft_core::{Envelope, Event, Message, NodeId, RequestId, Term};
-use raft_node_replica::{NotDone, Notice, WriteFailure};
+use raft_node_replica::{NotApplied, Notice, WriteFailure};
 use tokio::time::Instant;
 
 use crate::monitoring::{AtomicHistogram, Histogram};
@@ -54,7 +54,7 @@ impl Counts {
     pub(super) fn write_failed(&mut self, why: &WriteFailure) {
         if !matches!(
             why,
-            WriteFailure::NotApplied(NotDone::NotLeader { .. } | NotDone::Stopping)
+            WriteFailure::NotApplied(NotApplied::NotLeader { .. } | NotApplied::Stopping)
         ) {
             self.failed += 1;
         }

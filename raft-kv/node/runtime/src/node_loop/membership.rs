@@ -1,7 +1,7 @@
 //! Changes the membership for operators, and answers them.
 
 use raft_core::{Outcome, ProposalId, RoleName};
-use raft_node_replica::NotDone;
+use raft_node_replica::NotApplied;
 use raft_node_replica::unstarted::unstarted_addresses;
 use tokio::sync::oneshot;
 
@@ -48,7 +48,7 @@ impl<S: Service> NodeLoop<S> {
                 }
             }
             Some(_) => ChangeOutcome::NotMade(replica.not_leader()),
-            None => ChangeOutcome::NotMade(NotDone::NotFormed(Box::new(
+            None => ChangeOutcome::NotMade(NotApplied::NotFormed(Box::new(
                 replica.waits_for().unwrap_or_default(),
             ))),
         };
@@ -63,7 +63,7 @@ impl<S: Service> NodeLoop<S> {
             let replica = &mut self.parts.replica;
             replica.hear_release(found.member, found.boot, found.release);
             // All other obstacles pass, and the next tick tries again.
-            if let Err(NotDone::Refused(why)) = replica.bind_member(found.member) {
+            if let Err(NotApplied::Refused(why)) = replica.bind_member(found.member) {
                 problem = Some(why);
             }
         }

@@ -442,7 +442,7 @@ impl<S: Service> NodeLoop<S> {
         self.parts.replica.begin_shutdown(self.started.elapsed());
         let election_timeout = self.parts.replica.election_timeout_ticks();
         // Time to transfer leadership, and then to close the log.
-        let patience = tick_times(election_timeout.into()) + CLOSE_MAX;
-        self.ends_by = Some(Instant::now() + patience);
+        let timeout = tick_times(election_timeout.into()) + CLOSE_MAX;
+        self.ends_by = Some(Instant::now() + timeout);
     }
 }

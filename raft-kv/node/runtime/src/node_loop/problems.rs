@@ -11,7 +11,7 @@ use tracing::{info, warn};
 
 /// After this time, a node without a cluster logs what it waits for. Most clusters are formed at
 /// once.
-const PATIENCE_TICKS: u64 = 100;
+const INFO_TICKS: u64 = 100;
 /// After this time, it logs a warning. Starting all nodes by hand may take half a minute.
 const WARN_TICKS: u64 = 3_000;
 
@@ -283,7 +283,7 @@ impl Problems {
             Some(waiting) if waiting.what_for == what_for => {
                 let waited = now_ticks - waiting.since_ticks;
                 // After a start, it is normal to wait for some time.
-                if waited < PATIENCE_TICKS || waiting.logged == LogLevel::Warning {
+                if waited < INFO_TICKS || waiting.logged == LogLevel::Warning {
                     return;
                 }
                 if let Some(why) = in_vain {

@@ -409,8 +409,8 @@ impl<S: Service> NodeLoop<S> {
     /// What to do if no member reaches this node, although this node reaches others. It may have
     /// been started at another address than the one in the membership.
     fn unheard(&self) -> Option<Problem> {
-        let patience = UNHEARD_TIMEOUTS * u64::from(self.parts.replica.election_timeout_ticks());
-        if self.silent_ticks < patience {
+        let timeout = UNHEARD_TIMEOUTS * u64::from(self.parts.replica.election_timeout_ticks());
+        if self.silent_ticks < timeout {
             return None;
         }
 

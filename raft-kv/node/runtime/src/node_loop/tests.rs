@@ -10,7 +10,7 @@ use raft_node_machine::{AnyMachine, ApplyError, StateMachine, StateSnapshot};
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::wire::{Encoded, encode_command};
 use raft_node_protocol::{Command, RequestError};
-use raft_node_replica::{Freshness, NotDone, ReadRequest};
+use raft_node_replica::{Freshness, NotApplied, ReadRequest};
 
 use super::*;
 use crate::any_service::AnyService;
@@ -54,7 +54,7 @@ type Copied = Result<BackupState, RequestError>;
 
 /// A read that calls `callback` when it is answered.
 fn read(
-    callback: impl FnOnce(Result<&BackendOf<AnyService>, NotDone>) + Send + 'static,
+    callback: impl FnOnce(Result<&BackendOf<AnyService>, NotApplied>) + Send + 'static,
 ) -> Request {
     batch(vec![Box::new(callback)])
 }

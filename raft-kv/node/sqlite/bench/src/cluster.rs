@@ -20,7 +20,7 @@ pub const IDS: [usize; 3] = [1, 2, 3];
 const CREATE_TABLE: &str = "CREATE TABLE events (id INTEGER NOT NULL, payload BLOB NOT NULL)";
 
 /// After this time, a cluster that does not answer counts as broken.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub struct Cluster {
     /// For the nodes that start from now on.
@@ -127,7 +127,7 @@ impl Cluster {
 
     /// Waits for the answer to the oldest open request.
     pub fn answer(&mut self, id: usize) -> Result<String> {
-        let answer = self.running(id).answers.recv_timeout(PATIENCE);
+        let answer = self.running(id).answers.recv_timeout(WAIT_TIMEOUT);
         answer.with_context(|| format!("node {id} has not answered"))
     }
 
@@ -159,7 +159,7 @@ impl Cluster {
                     return Ok(id);
                 }
             }
-            ensure!(start.elapsed() < PATIENCE, "no node leads");
+            ensure!(start.elapsed() < WAIT_TIMEOUT, "no node leads");
             thread::sleep(Duration::from_millis(20));
         }
     }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use fastrand::Rng;
 
 use crate::clients::PAYLOAD;
-use crate::cluster::{IDS, PATIENCE};
+use crate::cluster::{IDS, WAIT_TIMEOUT};
 use crate::disk;
 use crate::load::Load;
 use crate::node::{SHORT_LOG_ENTRIES, Settings};
@@ -122,7 +122,7 @@ fn fill_until_reported(load: &mut Load, victims: &[usize]) -> Result<()> {
     let mut reported = BTreeSet::new();
 
     while reported.len() <= victims.len() / 2 {
-        ensure!(start.elapsed() < PATIENCE, "the full disk is not reported");
+        ensure!(start.elapsed() < WAIT_TIMEOUT, "the full disk is not reported");
         for &id in victims {
             load.disk(id).fill()?;
             if load.cluster.ask(id, "problems")?.contains("is full") {
@@ -154,7 +154,7 @@ fn await_recovery(load: &mut Load) -> Result<()> {
 
         while load.cluster.ask(id, "problems")?.contains("is full") {
             ensure!(
-                start.elapsed() < PATIENCE,
+                start.elapsed() < WAIT_TIMEOUT,
                 "node {id} still reports a full disk"
             );
             thread::sleep(POLL_INTERVAL);

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
 
-use crate::cluster::{Cluster, IDS, PATIENCE, node_dir};
+use crate::cluster::{Cluster, IDS, WAIT_TIMEOUT, node_dir};
 use crate::disk::Disk;
 use crate::node::Settings;
 
@@ -87,7 +87,7 @@ impl Load {
         self.acknowledged
             .extend(self.cluster.acknowledged.try_iter());
         for _ in 0..count {
-            let id = self.cluster.acknowledged.recv_timeout(PATIENCE);
+            let id = self.cluster.acknowledged.recv_timeout(WAIT_TIMEOUT);
             self.acknowledged
                 .push(id.context("the cluster accepts no inserts")?);
         }

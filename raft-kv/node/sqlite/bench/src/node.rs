@@ -23,7 +23,7 @@ use raft_sqlite::{NodeConfig, Sqlite};
 use tokio::task::JoinSet;
 
 use crate::clients;
-use crate::cluster::{IDS, PATIENCE};
+use crate::cluster::{IDS, WAIT_TIMEOUT};
 
 /// Begins the line for a row of the load. Its id follows.
 pub const ACKNOWLEDGED: &str = "acknowledged ";
@@ -68,7 +68,7 @@ pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
 
     let runtime = tokio::runtime::Runtime::new()?;
     let mut node = Node {
-        database: runtime.block_on(Sqlite::start(config))?.timeout(PATIENCE),
+        database: runtime.block_on(Sqlite::start(config))?.timeout(WAIT_TIMEOUT),
         load: JoinSet::new(),
         is_resting: Arc::default(),
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft_core::{Envelope, MemberId, Message, NodeId, PeerStatus, RoleName};
 use raft_node_machine::wire::SnapshotFile;
 
-use super::PATIENCE_TIMEOUTS;
+use super::SILENCE_TIMEOUTS;
 use crate::parts::snapshots::Snapshots;
 use crate::parts::{LocalNode, Outbox};
 use crate::wire::{PeerMessage, SnapshotMessage, SnapshotProgress};
@@ -115,7 +115,7 @@ impl Announcements {
         if local.role() != RoleName::Leader || announcement.envelope.term < local.term() {
             // The next leader continues the transfer.
             Some(Ended::Replaced)
-        } else if local.ticks >= announcement.heard_at + local.timeouts(PATIENCE_TIMEOUTS) {
+        } else if local.ticks >= announcement.heard_at + local.timeouts(SILENCE_TIMEOUTS) {
             Some(Ended::Silent("the follower does not answer"))
         } else if local.ticks >= announcement.progress_at + local.timeouts(STUCK_TIMEOUTS) {
             Some(Ended::Silent("the follower answers but makes no progress"))
@@ -381,7 +381,7 @@ mod tests {
         let mut out = Actions::new();
         begin(&mut announcements, local);
 
-        local.ticks += local.timeouts(PATIENCE_TIMEOUTS);
+        local.ticks += local.timeouts(SILENCE_TIMEOUTS);
         announcements.tick(local, &mut out);
         assert_eq!(summary(&mut out), ["Release", "SnapshotNotSent"]);
     }

@@ -21,4 +21,4 @@ pub(crate) use announce::Announcements;
 pub(crate) use receive::{Leader, Receiver};
 
 /// After this number of election timeouts without a message, the other side counts as silent.
-const PATIENCE_TIMEOUTS: u64 = 4;
+const SILENCE_TIMEOUTS: u64 = 4;

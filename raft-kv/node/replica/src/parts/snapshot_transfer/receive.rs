@@ -7,7 +7,7 @@
 use raft_core::{Index, MemberId, NodeId, Raft, Term};
 use raft_node_machine::wire::SnapshotFile;
 
-use super::PATIENCE_TIMEOUTS;
+use super::SILENCE_TIMEOUTS;
 use crate::fetch::{Block, Download};
 use crate::objects::{Object, snapshot_blocks};
 use crate::parts::snapshots::Snapshots;
@@ -176,7 +176,7 @@ impl Receiver {
                     sources: Vec::new(),
                     leader: None,
                     parts: None,
-                    timeout_ticks: local.timeouts(PATIENCE_TIMEOUTS),
+                    timeout_ticks: local.timeouts(SILENCE_TIMEOUTS),
                 },
                 term: Term::ZERO,
                 stage: Stage::FetchingFile,
@@ -433,7 +433,7 @@ mod tests {
         announce(&mut announced, 9, 5, &local);
         repairing.receive_for_repair(file(9), &[member(1)], &local, &mut out);
 
-        local.ticks += 2 * local.timeouts(PATIENCE_TIMEOUTS);
+        local.ticks += 2 * local.timeouts(SILENCE_TIMEOUTS);
         announced.poll(&local, &mut out);
         repairing.poll(&local, &mut out);
         assert!(announced.receiving().is_none());
