@@ -66,7 +66,8 @@ pub use service::{
     Access, Admit, AdmitError, Authentication, BackendOf, Context, ErrorOf, Polled, ProtocolOf,
     ReplicaOf, Right, Service, ServiceMetrics, Viewer,
 };
-pub use threads::disk_use::{Cached, DiskUse};
+pub use threads::cached::Cached;
+pub use threads::disk_use::DiskUse;
 pub use threads::runtime::RuntimeThread;
 
 /// A random number. The keys of a `RandomState` come from the operating system.

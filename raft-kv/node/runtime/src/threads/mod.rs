@@ -3,6 +3,7 @@
 //! An idle node has only the thread that writes its log. The others start when they have work, or
 //! all nodes of the process share them.
 
+pub(crate) mod cached;
 pub(crate) mod checks;
 pub(crate) mod disk_use;
 pub(crate) mod handshakes;
