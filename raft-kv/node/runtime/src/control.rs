@@ -103,7 +103,7 @@ impl<P: Protocol> NodeControl<P> {
     /// Looks for new certificates in [`tls_dir`](crate::NodeConfig::tls_dir) now. The node also
     /// does it every ten seconds.
     pub async fn reload_certificates(&self) {
-        self.node.security.clone().reload().await;
+        self.node.security.reload().await;
     }
 
     /// Reports that the program cannot write a file of its own, such as an audit log. For 15 s, the

@@ -1,7 +1,7 @@
 //! Time, background work and wake-ups for a [`Service`](crate::Service).
 //!
-//! A service uses no other clock and starts no threads. So the simulator can run it, and decide
-//! when things happen.
+//! A service starts no threads, and uses another clock only for the expiry of tokens. So the
+//! simulator can run it, and decide when things happen.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -110,7 +110,7 @@ impl<S: Service> LocalClients<S> {
     /// This node, for a client with these options.
     pub fn local_node(&self, options: &Options) -> Arc<dyn LocalNode<ProtocolOf<S>>> {
         let user = options.machine.user.clone();
-        let caller = match (user.is_empty(), self.security.uses_tls()) {
+        let caller = match (user.is_empty(), self.security.authenticates()) {
             (false, _) => Caller {
                 user,
                 token: options.token.as_ref().map(Token::hash),
@@ -147,8 +147,10 @@ struct ForCaller<S: Service> {
 #[async_trait]
 impl<S: Service> LocalNode<ProtocolOf<S>> for ForCaller<S> {
     fn cluster_at(&self, address: &str) -> Option<[u8; 16]> {
-        let clients = self.local.clients.upgrade();
-        let clients = clients.filter(|_| self.local.is_here(address))?;
+        if !self.local.is_here(address) {
+            return None;
+        }
+        let clients = self.local.clients.upgrade()?;
         Some(clients.observed().header.cluster)
     }
 

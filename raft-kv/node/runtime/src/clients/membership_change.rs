@@ -208,8 +208,10 @@ fn add(
         }
         return if standby {
             set_standby(now, member.node.0, true)
+        } else if voter {
+            Ok(promotion(now, member, there))
         } else {
-            Ok(promotion(now, member, there).filter(|_| voter))
+            Ok(None)
         };
     }
 

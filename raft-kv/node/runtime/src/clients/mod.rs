@@ -112,7 +112,7 @@ pub(crate) struct Clients<S: Service> {
 }
 
 impl<S: Service> Clients<S> {
-    /// `machine` is the initial state machine. The version in force is never lower than its
+    /// `backend` has the initial state. The version in force is never lower than its
     /// version, and clients may connect before the first round of the node loop.
     pub(crate) fn new(
         config: &NodeConfig,

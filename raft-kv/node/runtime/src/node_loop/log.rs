@@ -4,7 +4,7 @@ use raft_core::{Event, MemberId, NodeId, RoleName};
 use raft_node_protocol::Advisor;
 use raft_node_protocol::access::AUDIT;
 use raft_node_replica::Notice;
-use raft_node_replica::ticks::tick_times;
+use raft_node_replica::ticks::{millis, tick_times};
 use raft_node_replica::unstarted::UNSTARTED;
 use tracing::{debug, info, warn};
 
@@ -95,7 +95,7 @@ fn core_event(event: &Event) {
             info!(%last, "this node has received what it had lost; removing the damaged files");
         }
         Event::Paused { elapsed_ticks } => {
-            let paused_ms = u64::from(*elapsed_ticks) * 10;
+            let paused_ms = millis(u64::from(*elapsed_ticks));
             debug!(paused_ms, "this process was paused");
         }
         Event::MembershipCommitted { at } => info!(%at, "membership committed"),

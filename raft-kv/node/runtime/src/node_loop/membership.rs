@@ -13,47 +13,49 @@ use crate::service::Service;
 
 impl<S: Service> NodeLoop<S> {
     /// Changes the membership as planned on the one in force.
-    pub(super) fn change(&mut self, change: MemberCommand, answer: oneshot::Sender<ChangeOutcome>) {
+    pub(super) fn change(
+        &mut self,
+        change: &MemberCommand,
+        answer: oneshot::Sender<ChangeOutcome>,
+    ) {
+        match self.propose_change(change) {
+            Ok(id) => drop(self.changes.insert(id, answer)),
+            Err(outcome) => drop(answer.send(outcome)),
+        }
+    }
+
+    /// Returns the proposal to wait for, or the outcome if nothing was proposed.
+    fn propose_change(&mut self, change: &MemberCommand) -> Result<ProposalId, ChangeOutcome> {
         let unreachable_after_ticks = self.parts.clients.unreachable_after_ticks;
         let is_connected = |node| self.parts.peers.found(node).is_some();
         let replica = &mut self.parts.replica;
-        if let MemberCommand::Add { node, .. } = &change {
+        if let MemberCommand::Add { node, .. } = change {
             // The cluster must not raise its version beyond that of the new member.
             replica.hear_release(node.member, node.boot, node.release.clone());
         }
 
-        let done = match replica.status() {
-            Some(status) if status.role == RoleName::Leader => {
-                // Every member must support a version that is being raised, so no member may be
-                // added meanwhile.
-                if status.membership.is_joint()
-                    || !status.membership_committed
-                    || replica.is_raising()
-                {
-                    ChangeOutcome::InProgress
-                } else {
-                    match change.plan(&status, unreachable_after_ticks, is_connected) {
-                        Err(why) => ChangeOutcome::NotMade(why),
-                        Ok(None) => ChangeOutcome::Done {
-                            changed: false,
-                            status: Box::new(status),
-                        },
-                        Ok(Some(change)) => {
-                            match replica.change_membership(change, status.membership_at) {
-                                Ok(id) => return drop(self.changes.insert(id, answer)),
-                                Err(why) => ChangeOutcome::NotMade(why),
-                            }
-                        }
-                    }
-                }
-            }
-            Some(_) => ChangeOutcome::NotMade(replica.not_leader()),
-            None => ChangeOutcome::NotMade(NotApplied::NotFormed(Box::new(
-                replica.waits_for().unwrap_or_default(),
-            ))),
+        let Some(status) = replica.status() else {
+            let why = replica.waits_for().expect("a node without a core waits");
+            return Err(ChangeOutcome::NotMade(NotApplied::NotFormed(Box::new(why))));
         };
+        if status.role != RoleName::Leader {
+            return Err(ChangeOutcome::NotMade(replica.not_leader()));
+        }
+        // Every member must support a version that is being raised, so no member may be added
+        // meanwhile.
+        if status.membership.is_joint() || !status.membership_committed || replica.is_raising() {
+            return Err(ChangeOutcome::InProgress);
+        }
 
-        let _ = answer.send(done);
+        let planned = change.plan(&status, unreachable_after_ticks, is_connected);
+        let Some(change) = planned.map_err(ChangeOutcome::NotMade)? else {
+            return Err(ChangeOutcome::Done {
+                changed: false,
+                status: Box::new(status),
+            });
+        };
+        let proposed = replica.change_membership(change, status.membership_at);
+        proposed.map_err(ChangeOutcome::NotMade)
     }
 
     /// On the leader: binds the unstarted members whose nodes answer.

@@ -172,7 +172,8 @@ impl<S: Service> NodeLoop<S> {
             result = self.on_events().and_then(|()| self.carry_out_all());
         }
 
-        // Everyone who still waits gets an answer.
+        // Each request that a round has taken gets an answer. Those in the queue end with their
+        // connections.
         self.parts.replica.stop();
         while let Some(action) = self.parts.replica.next_action() {
             let _ = self.carry_out(action);
@@ -296,7 +297,7 @@ impl<S: Service> NodeLoop<S> {
                     let backup = || Some((replica.backup_head()?, replica.backend().backup()));
                     let _ = answer.send(allowed.map(|()| backup()));
                 }
-                LoopRequest::Change { change, answer } => self.change(change, answer),
+                LoopRequest::Change { change, answer } => self.change(&change, answer),
                 LoopRequest::Transfer { to, answer } => {
                     let _ = answer.send(self.parts.replica.transfer_leadership(to));
                 }
@@ -328,7 +329,10 @@ impl<S: Service> NodeLoop<S> {
         }
         let takes_more =
             round.takes_requests && count < REQUESTS_MAX && Instant::now() < round.ends;
-        takes_more.then(|| self.parts.arrivals.requests.try_recv().ok())?
+        if !takes_more {
+            return None;
+        }
+        self.parts.arrivals.requests.try_recv().ok()
     }
 
     fn on_disk_event(&mut self, event: DiskEvent<S::Backend>) -> Result<(), Exit> {
@@ -368,12 +372,17 @@ impl<S: Service> NodeLoop<S> {
         message.pass_to(&mut self.parts.replica);
     }
 
-    /// Carries out all actions.
+    /// Carries out all actions, and ends the round.
     fn carry_out_all(&mut self) -> Result<(), Exit> {
         while let Some(action) = self.next_action() {
             self.carry_out(action)?;
         }
+        self.end_round();
+        Ok(())
+    }
 
+    /// Polls the service, and publishes the state of the node.
+    fn end_round(&mut self) {
         if let Some(raft) = self.parts.replica.raft() {
             let applied = self.parts.replica.view().applied;
             let leader = raft.leader().map(|leader| (leader, raft.term()));
@@ -408,7 +417,6 @@ impl<S: Service> NodeLoop<S> {
         if let Some(is_closed) = clients.is_closed() {
             port.security.set_closed(is_closed, files);
         }
-        Ok(())
     }
 
     fn next_action(&mut self) -> Option<ActionOf<S>> {

@@ -241,7 +241,9 @@ impl Problems {
 
     /// Records why the node of an unstarted member is refused, if one is.
     pub(super) fn cannot_join(&mut self, problem: Option<String>) {
-        if let Some(new) = problem.as_ref().filter(|_| problem != self.cannot_join) {
+        if let Some(new) = &problem
+            && problem != self.cannot_join
+        {
             warn!("{new}");
         }
         self.cannot_join = problem;

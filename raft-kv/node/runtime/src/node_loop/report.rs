@@ -301,7 +301,7 @@ impl<S: Service> NodeLoop<S> {
             connections: self.parts.port.connections.count(),
             plain_connections: self.parts.port.connections.plain(),
             certificate_expiry: self.parts.port.security.certificate_expiry(),
-            certificates_failed: self.parts.port.security.has_failed(),
+            certificates_failed: self.parts.port.security.has_unused_certificates(),
             unusable: self.parts.port.security.unusable().is_some(),
             repaired: self.damage.found() > 0,
             repairs: self.damage.repairs(),
@@ -391,8 +391,10 @@ impl<S: Service> NodeLoop<S> {
 
     /// Why the cluster that this node waits for may never be formed, if there is a sign of that.
     fn waits_in_vain(&self) -> Option<Problem> {
-        let forming = self.parts.replica.is_forming();
-        forming.then(|| self.parts.peers.why_bootstrap_waits())?
+        if !self.parts.replica.is_forming() {
+            return None;
+        }
+        self.parts.peers.why_bootstrap_waits()
     }
 
     /// A member that this node is connected to, and that answers its messages.

@@ -9,7 +9,6 @@ use tokio::sync::mpsc;
 
 use super::custom::CustomTransport;
 use super::handshake::SharedHandshakePolicy;
-use super::security::check_exposure;
 use crate::config::{NodeConfig, NodeConfigError};
 use crate::launch::StartError;
 use crate::peers::Dialer;
@@ -81,6 +80,17 @@ async fn bind(config: &NodeConfig) -> Result<io::Result<TcpSocket>, NodeConfigEr
         }
     }
     Ok(result.map(|(_, socket)| socket))
+}
+
+/// Refuses an address that other machines can reach, unless the settings allow it.
+fn check_exposure(config: &NodeConfig, address: SocketAddr) -> Result<(), NodeConfigError> {
+    let allowed = config.tls_dir.is_some() || config.insecure;
+    // `::ffff:127.0.0.1` is a loopback address, too.
+    if allowed || address.ip().to_canonical().is_loopback() {
+        Ok(())
+    } else {
+        Err(NodeConfigError::Exposed(address))
+    }
 }
 
 /// Binds a socket. Returns its address too, which has the real port.

@@ -1,6 +1,7 @@
 //! The one port of a node. Messages of other nodes become events of the node loop, and clients are
 //! passed to [`clients`](crate::clients).
 
+mod certificates;
 pub(crate) mod custom;
 pub(crate) mod handshake;
 pub(crate) mod http;
@@ -64,8 +65,10 @@ impl Port {
 
         // Not on the thread of the node loop, which must not wait for files or certificates.
         let mut reloads = JoinSet::new();
-        if let Some(thread) = &handshakes {
-            reloads.spawn_on(security.clone().watch_files(), &thread.runtime);
+        if let Some(thread) = &handshakes
+            && let Some(certificates) = &security.certificates
+        {
+            reloads.spawn_on(certificates.clone().watch_files(), &thread.runtime);
         }
         tokio::spawn(clients.clone().run(inbox.requests.clone()));
 

@@ -4,28 +4,19 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{MemberId, Membership};
 use raft_net_tcp::{OnlyTls, Plain, Security, Transport};
 use raft_node_disk::WatchedFiles;
-use raft_node_protocol::{Advisor, Problem, ProblemKind, days_until, expires_in};
+use raft_node_protocol::{Advisor, Problem, ProblemKind};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
+use super::certificates::{Certificates, Files};
 use crate::config::{NodeConfig, NodeConfigError};
 use crate::threads::marker_file::MarkerFile;
-
-/// How often a node looks for new certificates.
-const RELOAD_EVERY: Duration = Duration::from_secs(10);
-/// How often it logs that it cannot use the new ones.
-const LOG_EVERY: Duration = Duration::from_secs(3600);
-/// Before its certificate expires, a node warns each day for this number of days.
-const WARNING_DAYS: u64 = 30;
-const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
 
 const NEEDS_TLS: &str = "access is closed, so nobody can connect without TLS; \
     if access was opened while the node was stopped, remove the file access-closed from \
@@ -37,53 +28,11 @@ const CLOSED_FILE: &str = "access-closed";
 
 const MIGRATES_IN_VAIN: &str = "the migration to TLS has no effect while access is closed";
 
-/// The files of a node with TLS.
-trait Files: Send + Sync {
-    /// Loads new certificates, if there are any. Returns whether there were.
-    fn reload(&self) -> Result<bool, String>;
-
-    /// When the certificate expires, as Unix time in seconds.
-    fn certificate_expiry(&self) -> Option<u64>;
-
-    /// Why others refuse the certificate, if they do and the clock is right.
-    fn refusal(&self) -> Option<String>;
-
-    /// How long ago the last connection without TLS was accepted, and from where.
-    fn last_plain(&self) -> Option<(Duration, IpAddr)>;
-
-    /// Whether the certificate is valid for a host name.
-    fn is_named(&self, host: &str) -> bool;
-}
-
-#[cfg(feature = "tls")]
-impl Files for raft_net_tcp::tls::Tls {
-    fn reload(&self) -> Result<bool, String> {
-        self.reload().map_err(|error| error.to_string())
-    }
-
-    fn certificate_expiry(&self) -> Option<u64> {
-        self.certificate_expiry()
-    }
-
-    fn refusal(&self) -> Option<String> {
-        self.refusal(std::time::SystemTime::now())
-    }
-
-    fn last_plain(&self) -> Option<(Duration, IpAddr)> {
-        self.last_plain()
-    }
-
-    fn is_named(&self, host: &str) -> bool {
-        let own = self.own_certificate();
-        own.is_some_and(|certificate| certificate.is_for(host))
-    }
-}
-
 /// The transport of a node.
 pub struct NodeSecurity {
     pub transport: Arc<dyn Transport>,
     /// None without TLS.
-    files: Option<Arc<dyn Files>>,
+    pub(super) certificates: Option<Arc<Certificates>>,
     /// Whether the settings allow connections without TLS.
     allows_plain: bool,
     /// Whether access is closed. Then only health checks work without TLS.
@@ -92,25 +41,7 @@ pub struct NodeSecurity {
     members: watch::Sender<Option<Membership>>,
     /// See [`CLOSED_FILE`].
     closed_file: Arc<MarkerFile>,
-    failure: Mutex<Option<Failure>>,
-    own_certificate: Mutex<CertificateCheck>,
     advisor: Advisor,
-}
-
-/// The result of the last check of the node's own certificate. A check verifies signatures, which
-/// takes too long for each request of a client.
-#[derive(Clone, Debug, Default)]
-struct CertificateCheck {
-    /// As Unix time in seconds.
-    expiry: Option<u64>,
-    /// Why others refuse the certificate, if they do.
-    refusal: Option<String>,
-}
-
-/// Why the new certificates are not used.
-struct Failure {
-    why: String,
-    logged: Instant,
 }
 
 impl NodeSecurity {
@@ -145,20 +76,15 @@ impl NodeSecurity {
         let closed_file = MarkerFile::open(&config.data_dir, CLOSED_FILE);
         let closed = watch::Sender::new(closed_file.is_set());
 
-        let security = Self {
+        Self {
             transport: Arc::new(OnlyTls::new(transport, closed.subscribe())),
-            files,
+            certificates: files.map(|files| Certificates::new(files, config.advisor)),
             allows_plain,
             closed,
             members: watch::Sender::new(None),
             closed_file,
-            failure: Mutex::default(),
-            own_certificate: Mutex::default(),
             advisor: config.advisor,
-        };
-
-        security.check_certificate();
-        security
+        }
     }
 
     #[cfg(feature = "tls")]
@@ -194,9 +120,9 @@ impl NodeSecurity {
         ))
     }
 
-    /// Whether the node has certificates, or tunnels, which count as the same.
-    pub fn uses_tls(&self) -> bool {
-        self.files.is_some() || !self.transport.uses_tcp()
+    /// Whether connections can prove who is at the other side, by certificates or by tunnels.
+    pub fn authenticates(&self) -> bool {
+        self.certificates.is_some() || !self.transport.uses_tcp()
     }
 
     /// Whether access is closed.
@@ -217,7 +143,7 @@ impl NodeSecurity {
         if closed == self.is_closed() {
             return;
         }
-        if closed && !self.uses_tls() {
+        if closed && !self.authenticates() {
             error!("{NEEDS_TLS}");
         }
         self.closed.send_replace(closed);
@@ -281,29 +207,20 @@ impl NodeSecurity {
 
     /// Whether the node has a certificate for a host name.
     pub fn is_named(&self, host: &str) -> bool {
-        let files = self.files.as_ref();
-        files.is_some_and(|files| files.is_named(host))
+        let certificates = self.certificates.as_ref();
+        certificates.is_some_and(|it| it.files.is_named(host))
     }
 
     /// Checks the node's own certificate. Call it once a second, because the clock may change.
     pub fn check_certificate(&self) {
-        let Some(files) = &self.files else { return };
-        let check = CertificateCheck {
-            expiry: files.certificate_expiry(),
-            refusal: files.refusal(),
-        };
-        *self.own_certificate() = check;
-    }
-
-    /// Never poisoned, because no code panics while it holds the lock.
-    fn own_certificate(&self) -> MutexGuard<'_, CertificateCheck> {
-        let check = self.own_certificate.lock();
-        check.unwrap_or_else(PoisonError::into_inner)
+        if let Some(certificates) = &self.certificates {
+            certificates.check();
+        }
     }
 
     /// When the certificate of the node expires, as Unix time in seconds. None without TLS.
     pub fn certificate_expiry(&self) -> Option<u64> {
-        self.own_certificate().expiry
+        self.certificates.as_ref()?.expiry()
     }
 
     /// Why clients cannot connect, if they cannot. They may be able to use other nodes.
@@ -311,9 +228,9 @@ impl NodeSecurity {
     /// If the clock is wrong, the node's own certificate seems invalid, too. Then the node refuses
     /// the certificates of clients.
     pub fn unusable(&self) -> Option<Problem> {
-        let (kind, why) = match &self.files {
-            Some(_) => (ProblemKind::Other, self.own_certificate().refusal.clone()?),
-            None if self.is_closed() && !self.uses_tls() => {
+        let (kind, why) = match &self.certificates {
+            Some(certificates) => (ProblemKind::Other, certificates.refusal()?),
+            None if self.is_closed() && !self.authenticates() => {
                 (ProblemKind::NeedsTls, NEEDS_TLS.to_owned())
             }
             None => return None,
@@ -326,12 +243,12 @@ impl NodeSecurity {
         if !self.transport.uses_tcp() {
             return info!("the program opens, accepts and secures all connections");
         }
-        if self.is_closed() && !self.uses_tls() {
+        if self.is_closed() && !self.authenticates() {
             let problem = ProblemKind::NeedsTls.with_text(NEEDS_TLS);
             return error!("{}", self.advisor.advise(problem));
         }
 
-        match (self.uses_tls(), self.allows_plain) {
+        match (self.authenticates(), self.allows_plain) {
             (true, false) => info!(%listen, "every connection uses TLS"),
             (true, true) => {
                 let problem =
@@ -345,95 +262,43 @@ impl NodeSecurity {
         }
     }
 
-    /// Looks for new certificates from time to time, and warns before the one in use expires.
-    pub async fn watch_files(self: Arc<Self>) {
-        let mut warned: Option<Instant> = None;
-        while self.files.is_some() {
-            if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
-                && let Some(warning) = self.expiry_warning()
-            {
-                warn!("{}", self.advisor.advise(warning));
-                warned = Some(Instant::now());
-            }
-
-            sleep(RELOAD_EVERY).await;
-            self.clone().reload().await;
+    /// Loads new certificates, if there are any.
+    pub async fn reload(&self) {
+        if let Some(certificates) = &self.certificates {
+            certificates.clone().reload().await;
         }
     }
 
-    /// Loads new certificates, if there are any.
-    pub async fn reload(self: Arc<Self>) {
-        let Some(files) = self.files.clone() else {
-            return;
-        };
-
-        // On another thread, because the disk may hang.
-        let _ = spawn_blocking(move || {
-            let result = files.reload();
-            self.check_certificate();
-
-            let mut failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
-            match result {
-                Ok(changed) => {
-                    if changed {
-                        info!("new connections use the new certificates");
-                    }
-                    *failure = None;
-                }
-                Err(why) => {
-                    // The files are tried again and again, so the same error is not logged each
-                    // time.
-                    let logged = failure.as_ref().map(|failure| failure.logged);
-                    let recent = logged.filter(|logged| logged.elapsed() < LOG_EVERY);
-                    if recent.is_none() {
-                        error!("{}", certificates_unused(&why));
-                    }
-                    let logged = recent.unwrap_or_else(Instant::now);
-                    *failure = Some(Failure { why, logged });
-                }
-            }
-        })
-        .await;
-    }
-
-    /// Says that the certificate expires soon, if it does.
-    fn expiry_warning(&self) -> Option<Problem> {
-        let days = days_until(self.certificate_expiry()?);
-        let warning = || {
-            let when = expires_in(days);
-            ProblemKind::CertificateExpires.with_text(format!("the certificate {when}"))
-        };
-        (days <= WARNING_DAYS).then(warning)
-    }
-
     /// Whether new certificates are there that cannot be used.
-    pub fn has_failed(&self) -> bool {
-        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
-        failure.is_some()
+    pub fn has_unused_certificates(&self) -> bool {
+        let certificates = self.certificates.as_ref();
+        certificates.is_some_and(|it| it.reload_problem().is_some())
     }
 
     /// What an operator has to do, for the status. `plain` is the number of connections without
     /// TLS.
     pub fn problems(&self, plain: u64) -> impl Iterator<Item = Problem> {
-        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
-        let failure = failure.as_ref();
-        let unused = failure.map(|failure| certificates_unused(&failure.why));
+        let mut problems = Vec::from_iter(self.unusable());
+        let is_usable = problems.is_empty();
+        let Some(certificates) = &self.certificates else {
+            return problems.into_iter();
+        };
+        problems.extend(certificates.reload_problem());
 
-        let closed = self.is_closed();
-        let migrates = self.files.as_ref().filter(|_| self.allows_plain);
-        let migrates = migrates.map(|files| {
-            if closed {
-                ProblemKind::TlsMigration.with_text(MIGRATES_IN_VAIN)
+        if self.allows_plain {
+            let text = if self.is_closed() {
+                MIGRATES_IN_VAIN.to_owned()
             } else {
-                ProblemKind::TlsMigration.with_text(migration(plain, files.last_plain()))
-            }
-        });
+                migration(plain, certificates.files.last_plain())
+            };
+            problems.push(ProblemKind::TlsMigration.with_text(text));
+        }
 
-        let unusable = self.unusable();
         // If the certificate has expired already, `unusable` says so.
-        let expiring = self.expiry_warning().filter(|_| unusable.is_none());
-        let all = [unusable, unused, migrates, expiring];
-        all.into_iter().flatten()
+        if is_usable {
+            problems.extend(certificates.expiry_warning());
+        }
+        problems.into_iter()
     }
 }
 
@@ -445,14 +310,10 @@ pub(crate) fn was_closed(data_dir: &Path) -> bool {
 impl fmt::Debug for NodeSecurity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NodeSecurity")
-            .field("tls", &self.uses_tls())
+            .field("authenticates", &self.authenticates())
             .field("takes_plain", &self.takes_plain())
             .finish_non_exhaustive()
     }
-}
-
-fn certificates_unused(why: &str) -> Problem {
-    ProblemKind::CertificatesUnused.with_text(format!("the new certificates are not used: {why}"))
 }
 
 /// Says who still uses no TLS. `open` is the number of open connections of nodes and clients. Other
@@ -483,20 +344,6 @@ fn is_other_node(members: &Option<Membership>, security: &Security) -> bool {
     };
     let mut nodes = members.members().map(|(member, _)| member.node.0);
     certificate.is_any_node() && !nodes.any(|node| certificate.is_node(node))
-}
-
-/// Refuses an address that other machines can reach, unless the settings allow it.
-pub(crate) fn check_exposure(
-    config: &NodeConfig,
-    address: SocketAddr,
-) -> Result<(), NodeConfigError> {
-    let allowed = config.tls_dir.is_some() || config.insecure;
-    // `::ffff:127.0.0.1` is a loopback address, too.
-    if allowed || address.ip().to_canonical().is_loopback() {
-        Ok(())
-    } else {
-        Err(NodeConfigError::Exposed(address))
-    }
 }
 
 #[cfg(test)]

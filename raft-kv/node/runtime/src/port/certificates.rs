@@ -1,0 +1,189 @@
+//! Reloads the certificates of a node with TLS, and reports what is wrong with them.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use raft_node_protocol::{Advisor, Problem, ProblemKind, days_until, expires_in};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use tracing::{error, info, warn};
+
+/// How often a node looks for new certificates.
+const RELOAD_EVERY: Duration = Duration::from_secs(10);
+/// How often it logs that it cannot use the new ones.
+const LOG_EVERY: Duration = Duration::from_secs(3600);
+/// Before its certificate expires, a node warns each day for this number of days.
+const WARNING_DAYS: u64 = 30;
+const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
+
+/// The files of a node with TLS.
+pub(super) trait Files: Send + Sync {
+    /// Loads new certificates, if there are any. Returns whether there were.
+    fn reload(&self) -> Result<bool, String>;
+
+    /// When the certificate expires, as Unix time in seconds.
+    fn certificate_expiry(&self) -> Option<u64>;
+
+    /// Why others refuse the certificate, if they do and the clock is right.
+    fn refusal(&self) -> Option<String>;
+
+    /// How long ago the last connection without TLS was accepted, and from where.
+    fn last_plain(&self) -> Option<(Duration, IpAddr)>;
+
+    /// Whether the certificate is valid for a host name.
+    fn is_named(&self, host: &str) -> bool;
+}
+
+#[cfg(feature = "tls")]
+impl Files for raft_net_tcp::tls::Tls {
+    fn reload(&self) -> Result<bool, String> {
+        self.reload().map_err(|error| error.to_string())
+    }
+
+    fn certificate_expiry(&self) -> Option<u64> {
+        self.certificate_expiry()
+    }
+
+    fn refusal(&self) -> Option<String> {
+        self.refusal(std::time::SystemTime::now())
+    }
+
+    fn last_plain(&self) -> Option<(Duration, IpAddr)> {
+        self.last_plain()
+    }
+
+    fn is_named(&self, host: &str) -> bool {
+        let own = self.own_certificate();
+        own.is_some_and(|certificate| certificate.is_for(host))
+    }
+}
+
+/// The certificates in use, and what the node has found out about them.
+pub(super) struct Certificates {
+    pub(super) files: Arc<dyn Files>,
+    last_check: Mutex<CertificateCheck>,
+    failure: Mutex<Option<Failure>>,
+    advisor: Advisor,
+}
+
+/// The result of the last check of the node's own certificate. A check verifies signatures, which
+/// takes too long for each request of a client.
+#[derive(Clone, Debug, Default)]
+struct CertificateCheck {
+    /// As Unix time in seconds.
+    expiry: Option<u64>,
+    /// Why others refuse the certificate, if they do.
+    refusal: Option<String>,
+}
+
+/// Why the new certificates are not used.
+struct Failure {
+    why: String,
+    logged: Instant,
+}
+
+impl Certificates {
+    pub(super) fn new(files: Arc<dyn Files>, advisor: Advisor) -> Arc<Self> {
+        let certificates = Self {
+            files,
+            last_check: Mutex::default(),
+            failure: Mutex::default(),
+            advisor,
+        };
+        certificates.check();
+        Arc::new(certificates)
+    }
+
+    /// Checks the node's own certificate.
+    pub(super) fn check(&self) {
+        let check = CertificateCheck {
+            expiry: self.files.certificate_expiry(),
+            refusal: self.files.refusal(),
+        };
+        *self.last_check() = check;
+    }
+
+    /// When the node's certificate expires, as Unix time in seconds.
+    pub(super) fn expiry(&self) -> Option<u64> {
+        self.last_check().expiry
+    }
+
+    /// Why others refuse the node's certificate, if they do.
+    pub(super) fn refusal(&self) -> Option<String> {
+        self.last_check().refusal.clone()
+    }
+
+    /// Says that the certificate expires soon, if it does.
+    pub(super) fn expiry_warning(&self) -> Option<Problem> {
+        let days = days_until(self.expiry()?);
+        let warning = || {
+            let when = expires_in(days);
+            ProblemKind::CertificateExpires.with_text(format!("the certificate {when}"))
+        };
+        (days <= WARNING_DAYS).then(warning)
+    }
+
+    /// Why the new certificates are not used, if there are any.
+    pub(super) fn reload_problem(&self) -> Option<Problem> {
+        Some(certificates_unused(&self.failure().as_ref()?.why))
+    }
+
+    /// Looks for new certificates from time to time, and warns before the one in use expires.
+    pub(super) async fn watch_files(self: Arc<Self>) {
+        let mut warned: Option<Instant> = None;
+        loop {
+            if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY)
+                && let Some(warning) = self.expiry_warning()
+            {
+                warn!("{}", self.advisor.advise(warning));
+                warned = Some(Instant::now());
+            }
+
+            sleep(RELOAD_EVERY).await;
+            self.clone().reload().await;
+        }
+    }
+
+    /// Loads new certificates, if there are any.
+    pub(super) async fn reload(self: Arc<Self>) {
+        // On another thread, because the disk may hang.
+        let _ = spawn_blocking(move || self.reload_blocking()).await;
+    }
+
+    fn reload_blocking(&self) {
+        let result = self.files.reload();
+        self.check();
+
+        let mut failure = self.failure();
+        match (result, &mut *failure) {
+            (Ok(changed), _) => {
+                if changed {
+                    info!("new connections use the new certificates");
+                }
+                *failure = None;
+            }
+            // The files are tried again and again, so the error is not logged each time.
+            (Err(why), Some(known)) if known.logged.elapsed() < LOG_EVERY => known.why = why,
+            (Err(why), _) => {
+                error!("{}", certificates_unused(&why));
+                let logged = Instant::now();
+                *failure = Some(Failure { why, logged });
+            }
+        }
+    }
+
+    /// Never poisoned, because no code panics while it holds the lock.
+    fn last_check(&self) -> MutexGuard<'_, CertificateCheck> {
+        let check = self.last_check.lock();
+        check.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn failure(&self) -> MutexGuard<'_, Option<Failure>> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn certificates_unused(why: &str) -> Problem {
+    ProblemKind::CertificatesUnused.with_text(format!("the new certificates are not used: {why}"))
+}
