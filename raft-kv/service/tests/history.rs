@@ -12,7 +12,7 @@ use raft_kv_api::{
     Compact, KeyRange, KeyValue, Operation, Put, Query, RequestError, Revision, SortBy, Step,
     Transaction, Watch,
 };
-use raft_kv_files::history::HistoryConfig;
+use raft_kv_files::history::{HistoryConfig, HistoryTask};
 use raft_kv_service::watchers::Watchers;
 use raft_log_sim::SimDisk;
 
@@ -568,4 +568,26 @@ fn a_history_file_has_these_bytes() {
         "a300000000000000eb7c7ab5",
     ];
     assert_eq!(hex(&file.unwrap()), blocks.concat());
+}
+
+#[test]
+fn a_compaction_does_not_hide_the_damage_of_its_file() {
+    let mut cluster = Cluster::with_puts(1, SMALL, 60);
+    let node = &mut cluster.nodes[0];
+    node.disk.rot(&node.disk.files()[0], |bytes| bytes[15] ^= 1);
+    assert_eq!(node.check(), 1);
+    node.hangs = true;
+
+    // The file ends with one of these revisions, and is removed with the next.
+    for revision in 1..60 {
+        cluster.apply(&Operation::Compact(Compact { revision }));
+        cluster.step();
+
+        let node = &cluster.nodes[0];
+        if node.keeper.damaged_files().is_empty() {
+            assert!(matches!(node.tasks.back(), Some(HistoryTask::Remove(..))));
+            return;
+        }
+    }
+    panic!("the file was never removed");
 }

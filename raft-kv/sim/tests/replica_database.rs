@@ -146,7 +146,7 @@ impl Cluster {
         let raft = self.leader().scripted.replica.raft().unwrap();
         let file = SnapshotFile {
             last: raft.last(),
-            bytes: 100,
+            bytes: 1000,
             checksum: 0,
         };
         let announcement = SnapshotMessage::Announce {

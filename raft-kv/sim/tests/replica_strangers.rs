@@ -158,7 +158,7 @@ fn forge(replica: &mut TestReplica, from: MemberId) {
     };
     let file = SnapshotFile {
         last,
-        bytes: 10,
+        bytes: 1000,
         checksum: 0,
     };
     let announce = SnapshotMessage::Announce {

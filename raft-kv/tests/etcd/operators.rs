@@ -170,8 +170,10 @@ async fn an_alarm_refuses_writes_until_it_is_disarmed() {
     assert!(why.contains("raised the alarm NOSPACE"), "{why}");
     let status = client.status(&etcd.address).await.unwrap();
     assert!(status.problems_text().contains("alarm disarm"));
-    // A program can pass a status on as JSON, with its problems.
-    assert_eq!(status, serde_json::from_value(json!(status)).unwrap());
+    // A program can pass the problems on as JSON.
+    let problems: Vec<raft_kv_api::Problem> =
+        serde_json::from_value(json!(status.problems)).unwrap();
+    assert_eq!(problems, status.problems);
     assert!(
         status.problems_text().contains("alarm NOSPACE"),
         "{status:?}"

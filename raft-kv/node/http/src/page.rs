@@ -375,9 +375,8 @@ mod tests {
         endpoints_variable: Some("RAFT_ENDPOINTS"),
     };
 
-    /// Node 2 of three leads and draws the page. Node 3 does not answer.
-    fn report() -> ClusterReport {
-        let members: Vec<MemberStatus> = (1..=3)
+    fn members() -> Vec<MemberStatus> {
+        (1..=3)
             .map(|id| MemberStatus {
                 id,
                 incarnation: id,
@@ -386,7 +385,12 @@ mod tests {
                 silent_ms: Some(if id == 3 { 12_001 } else { 80 }),
                 ..MemberStatus::default()
             })
-            .collect();
+            .collect()
+    }
+
+    /// Node 2 of three leads and draws the page. Node 3 does not answer.
+    fn report() -> ClusterReport {
+        let members = members();
         let status = |id| NodeStatus {
             id,
             incarnation: id,

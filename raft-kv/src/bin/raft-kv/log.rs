@@ -208,7 +208,7 @@ fn damaged(format: LogFormat, findings: &Findings, mut error: Value) -> Result<(
     }
 
     refused(format, false, message, error).map_err(|failure| Failure {
-        hint: Some(crate::hints::for_damage(&findings).into()),
+        hint: Some(crate::hints::for_damage(findings).into()),
         ..failure
     })
 }

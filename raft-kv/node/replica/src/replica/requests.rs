@@ -77,7 +77,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         for write in batch {
             match self.backend.check_command(&write.0) {
                 Err(why) => {
-                    refuse_writes(vec![write], &NotApplied::Refused(why), &mut self.actions)
+                    refuse_writes(vec![write], &NotApplied::Refused(why), &mut self.actions);
                 }
                 Ok(()) => others.push(write),
             }

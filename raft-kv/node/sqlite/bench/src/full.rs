@@ -122,7 +122,10 @@ fn fill_until_reported(load: &mut Load, victims: &[usize]) -> Result<()> {
     let mut reported = BTreeSet::new();
 
     while reported.len() <= victims.len() / 2 {
-        ensure!(start.elapsed() < WAIT_TIMEOUT, "the full disk is not reported");
+        ensure!(
+            start.elapsed() < WAIT_TIMEOUT,
+            "the full disk is not reported"
+        );
         for &id in victims {
             load.disk(id).fill()?;
             if load.cluster.ask(id, "problems")?.contains("is full") {

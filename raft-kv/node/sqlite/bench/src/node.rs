@@ -68,7 +68,9 @@ pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
 
     let runtime = tokio::runtime::Runtime::new()?;
     let mut node = Node {
-        database: runtime.block_on(Sqlite::start(config))?.timeout(WAIT_TIMEOUT),
+        database: runtime
+            .block_on(Sqlite::start(config))?
+            .timeout(WAIT_TIMEOUT),
         load: JoinSet::new(),
         is_resting: Arc::default(),
     };
