@@ -104,7 +104,10 @@ impl<E: AppError> From<&NodeStatus> for EndpointState<E> {
         if status.is_leader() {
             Self::Leads
         } else if status.is_forming() {
-            Self::Error(RequestError::NotFormed(status.problems_text().into()))
+            // The first problem says what the node waits for.
+            let kind = status.problems.first().map(|first| first.kind.clone());
+            let why = kind.unwrap_or_default().with_text(status.problems_text());
+            Self::Error(RequestError::NotFormed(Box::new(why)))
         } else {
             Self::Follows(status.leader.clone())
         }

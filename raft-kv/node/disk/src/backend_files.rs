@@ -112,7 +112,7 @@ pub enum LoadError {
     /// The next start repairs this.
     #[error(transparent)]
     MissingParts(Box<MissingParts>),
-    /// A write has failed, so the next start may succeed.
+    /// Parts are missing, but that could not be recorded. The next start tries again.
     #[error(transparent)]
     Write(Failure),
     #[error(transparent)]

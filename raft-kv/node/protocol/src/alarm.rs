@@ -87,10 +87,17 @@ mod tests {
         #[derive(Deserialize)]
         struct Status(#[serde(deserialize_with = "known_alarms")] Vec<Alarm>);
 
-        let bytes = vec![3, 7, 0, 7, 100, 7, 1].into();
+        // A new kind needs a number here, and a variant in `known_alarms`.
+        let number = |kind| match kind {
+            AlarmKind::NoSpace => 0,
+            AlarmKind::Corrupt => 1,
+        };
+        let known = [AlarmKind::NoSpace, AlarmKind::Corrupt];
+        let [first, second] = known.map(number);
+
+        let bytes = vec![3, 7, first, 7, 100, 7, second].into();
         let Status(alarms) = packed::unpack("status", &bytes, 3).unwrap();
 
-        let known = [AlarmKind::NoSpace, AlarmKind::Corrupt];
         assert_eq!(alarms, known.map(|kind| Alarm { member: 7, kind }));
         assert!(packed::unpack::<Vec<Alarm>>("command", &bytes, 3).is_err());
     }

@@ -4,6 +4,7 @@ use raft_core::{Entry, LogId, Payload, Snapshot};
 use raft_log::{Files, FlippedBit};
 use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotHead};
+use raft_node_replica::Fatal;
 
 use crate::{Directories, Log, RecoverError, Report, Unused};
 
@@ -152,10 +153,16 @@ impl Replay {
 /// # Errors
 /// [`RecoverError::Content`] if it does not know the command, or panics. It names the entry.
 pub fn apply_entry(machine: &mut impl StateMachine, entry: &Entry) -> Result<(), RecoverError> {
-    match raft_node_replica::apply_entry(machine, entry) {
-        Ok(_) => Ok(()),
-        Err(fatal) => Err(RecoverError::content("the log".into(), fatal)),
-    }
+    // The text of a `Fatal` is for the operator of a running node.
+    let why = match raft_node_replica::apply_entry(machine, entry) {
+        Ok(_) => return Ok(()),
+        Err(Fatal::Apply { at, error }) => format!("cannot apply entry {at}: {error}"),
+        Err(Fatal::ApplyPanicked { at, message }) => {
+            format!("the state machine panicked when it applied entry {at}: {message}")
+        }
+        Err(other) => other.to_string(),
+    };
+    Err(RecoverError::content("the log".into(), why))
 }
 
 /// The head of a cluster that has begun with this membership.

@@ -139,7 +139,9 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     let format = flags.output;
 
     // Only its engine can check a database. A state machine in memory has no files of its own.
-    if let Some(kind @ (StateKind::Database | StateKind::Unknown(_))) = state_kind(&flags.dir) {
+    if let Some(kind) = state_kind(&flags.dir)
+        && !matches!(kind, StateKind::Store | StateKind::Machine)
+    {
         let dir = flags.dir.display();
         let message = format!("{dir} holds {kind}, which raft-kv cannot check");
         return refused(format, false, message, json!({ "code": "other_kind" }));

@@ -232,9 +232,15 @@ pub(super) const METRICS: &[Metric] = &[
         |all| {
             let kinds = all.node.traffic.requests.iter();
             let of_kind = kinds.flat_map(|requests| {
-                requests.results.iter().map(|(result, count)| {
+                let results = [
+                    ("ok", requests.ok),
+                    ("refused", requests.refused),
+                    ("unavailable", requests.unavailable),
+                    ("unknown", requests.unknown),
+                ];
+                results.map(|(result, count)| {
                     let kind = requests.name;
-                    Sample::number(format!("kind=\"{kind}\",result=\"{result}\""), *count)
+                    Sample::number(format!("kind=\"{kind}\",result=\"{result}\""), count)
                 })
             });
             of_kind.collect()
@@ -343,7 +349,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_task_failing"],
-        "1 while a background task fails (snapshot, send, transfer, receive, history, check, files); `status` says why",
+        "1 while a background task fails (snapshot, send, transfer, receive, state, check, files); `status` says why",
         |all| tasks(all, |task| u64::from(task.is_failing)),
     ),
     counter(

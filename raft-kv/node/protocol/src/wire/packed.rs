@@ -185,6 +185,10 @@ where
     D: Deserializer<'a>,
     T: Deserialize<'a>,
 {
+    // A program may decode our types from JSON. That is no message, and has no such limits.
+    if from.is_human_readable() {
+        return Vec::deserialize(from);
+    }
     from.deserialize_seq(List(PhantomData))
 }
 

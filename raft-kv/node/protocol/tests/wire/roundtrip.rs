@@ -25,6 +25,17 @@ proptest! {
 }
 
 #[test]
+fn a_program_can_keep_a_status_as_json() {
+    let status = NodeStatus {
+        problems: vec![ProblemKind::DiskFull.with_text("no space")],
+        ..NodeStatus::default()
+    };
+
+    let json = serde_json::to_string(&status).unwrap();
+    assert_eq!(serde_json::from_str::<NodeStatus>(&json).unwrap(), status);
+}
+
+#[test]
 fn the_header_of_a_command_can_be_read_alone() {
     let header = wire::command_header(&[9, 2, 1, 0xff]).unwrap();
     assert_eq!((header.format, header.cluster_version), (9, 0x0102));

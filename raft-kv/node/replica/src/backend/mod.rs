@@ -149,7 +149,8 @@ pub trait WithSessions: Backend<Output = EntryReply> {
     /// Hashes of the state after some of the last entries, ascending.
     fn hashes(&self) -> Vec<(Index, u64)>;
 
-    /// The state for a backup, without the sessions.
+    /// The state for a backup. It begins with an empty table of sessions, see
+    /// [`SessionTable::write_before_state`](raft_node_machine::SessionTable::write_before_state).
     fn backup(&self) -> StateSnapshot;
 }
 

@@ -16,7 +16,7 @@ use raft_log::SnapshotEncoder;
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, ProblemKind, RequestError};
+use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, Problem, ProblemKind, RequestError};
 use raft_node_replica::{Freshness, NotApplied};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -82,7 +82,7 @@ impl OpenBackups {
 #[derive(Debug)]
 struct ChunkRequest {
     offset: u64,
-    answer: oneshot::Sender<Result<BackupChunk, String>>,
+    answer: oneshot::Sender<Result<BackupChunk, Problem>>,
 }
 
 /// An encoded chunk. `end` marks the last one of a backup.
@@ -135,9 +135,10 @@ impl Backups {
         let (answer, chunk) = oneshot::channel();
         let request = ChunkRequest { offset, answer };
         requests.send(request).await.map_err(|_| gone())?;
-        chunk.await.map_err(|_| gone())?.map_err(|why| {
-            RequestError::Conflict(Box::new(ProblemKind::DetailsInStatus.with_text(why)))
-        })
+        chunk
+            .await
+            .map_err(|_| gone())?
+            .map_err(|why| RequestError::Conflict(Box::new(why)))
     }
 
     async fn begin<S: Service>(
@@ -249,7 +250,7 @@ async fn serve(
                 Ok(chunk) => chunk,
                 Err(why) => {
                     let why = format!("cannot create the backup: {why}");
-                    let _ = answer.send(Err(why));
+                    let _ = answer.send(Err(ProblemKind::DetailsInStatus.with_text(why)));
                     return;
                 }
             };
@@ -274,7 +275,10 @@ async fn serve(
         }
 
         let chunk = window.iter().find(|chunk| chunk.offset == offset).cloned();
-        let missing = || format!("the backup does not continue at byte {offset}; start it again");
+        let missing = || {
+            let why = format!("the backup does not continue at byte {offset}; start it again");
+            ProblemKind::Other.with_text(why)
+        };
         let _ = answer.send(chunk.ok_or_else(missing));
     }
 }
@@ -363,7 +367,7 @@ mod tests {
     async fn request(
         requests: &mpsc::Sender<ChunkRequest>,
         offset: u64,
-    ) -> Option<Result<BackupChunk, String>> {
+    ) -> Option<Result<BackupChunk, Problem>> {
         let (answer, chunk) = oneshot::channel();
         requests.send(ChunkRequest { offset, answer }).await.ok()?;
         chunk.await.ok()

@@ -338,9 +338,9 @@ impl<S: Service> Connection<S> {
         })
     }
 
-    /// Admission refuses all requests if there is none.
+    /// The sender of a request that was admitted.
     fn caller(&self) -> Caller {
-        self.caller.clone().unwrap_or_default()
+        self.caller.clone().expect("admission needs a caller")
     }
 
     /// The name of the user; empty without TLS.

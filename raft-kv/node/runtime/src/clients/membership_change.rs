@@ -201,10 +201,10 @@ fn add(
     if there_id == member {
         let at = address_of(there);
         if at != address {
-            return refuse(format!(
-                "node {} is already a member, at {at}; change its address with `member update`",
-                member.node
-            ));
+            let node = member.node.0;
+            let why = format!("node {node} is already a member, at {at}; change its address");
+            let address = address.to_owned();
+            return conflict(ProblemKind::MemberMoved { node, address }, &why);
         }
         return if standby {
             set_standby(now, member.node.0, true)

@@ -50,8 +50,13 @@ pub struct KindMetrics {
     pub kind: Kind,
     /// The value of the label `kind`.
     pub name: &'static str,
-    /// The number of requests by result.
-    pub results: [(&'static str, u64); 4],
+    pub ok: u64,
+    /// The number of requests that were not allowed, or not valid.
+    pub refused: u64,
+    /// The number of requests that another node, or a later attempt, may carry out.
+    pub unavailable: u64,
+    /// The number of requests with an unknown outcome.
+    pub unknown: u64,
     pub times: Histogram,
 }
 
@@ -153,12 +158,10 @@ impl Traffic {
             KindMetrics {
                 kind,
                 name,
-                results: [
-                    ("ok", load(&requests.ok)),
-                    ("refused", load(&requests.refused)),
-                    ("unavailable", load(&requests.unavailable)),
-                    ("unknown", load(&requests.unknown)),
-                ],
+                ok: load(&requests.ok),
+                refused: load(&requests.refused),
+                unavailable: load(&requests.unavailable),
+                unknown: load(&requests.unknown),
                 times: requests.times.histogram(),
             }
         };
@@ -203,7 +206,6 @@ mod tests {
         });
         let kind = Kind::Read;
         traffic.answered::<Opaque>(RequestStart { kind, at }, &response, at);
-        let results = traffic.metrics().requests[0].results;
-        assert!(results.contains(&("unavailable", 1)), "{results:?}");
+        assert_eq!(traffic.metrics().requests[0].unavailable, 1);
     }
 }

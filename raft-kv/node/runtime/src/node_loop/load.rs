@@ -48,11 +48,12 @@ impl Load {
     pub(super) fn sample(&mut self, now: u64, traffic: &TrafficMetrics, log: &Counters) {
         let of = |kind| {
             let mut kinds = traffic.requests.iter();
-            kinds.find(|requests| requests.kind == kind)
+            kinds
+                .find(|requests| requests.kind == kind)
+                .expect("every node counts reads and writes")
         };
-        let (Some(reads), Some(writes)) = (of(Kind::Read), of(Kind::Write)) else {
-            return;
-        };
+        let reads = of(Kind::Read);
+        let writes = of(Kind::Write);
 
         let last = Sample {
             at: now,
@@ -104,9 +105,7 @@ impl Load {
 /// Requests that the cluster has decided. A node that does not lead refuses many more, and the
 /// clients send them to the leader.
 fn carried_out(requests: &KindMetrics) -> u64 {
-    let decided = |(result, _): &&(&str, u64)| ["ok", "refused"].contains(result);
-    let results = requests.results.iter().filter(decided);
-    results.map(|(_, count)| count).sum()
+    requests.ok + requests.refused
 }
 
 /// How many per second, rounded up: what happens at all is not shown as 0.
@@ -124,12 +123,9 @@ mod tests {
         let kinds = &mut traffic.requests;
         let of_writes = kinds.iter_mut().find(|kind| kind.kind == Kind::Write);
         let of_writes = of_writes.unwrap();
-        of_writes.results = [
-            ("ok", writes),
-            ("refused", 0),
-            ("unavailable", 1000),
-            ("unknown", 9),
-        ];
+        of_writes.ok = writes;
+        of_writes.unavailable = 1000;
+        of_writes.unknown = 9;
         of_writes.times.counts[0] = writes - slow;
         of_writes.times.counts[3] = slow;
         traffic

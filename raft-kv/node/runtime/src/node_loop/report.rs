@@ -245,8 +245,14 @@ impl<S: Service> NodeLoop<S> {
         let member = status.filter(|status| status.member_role.is_some() && !is_removed);
         let behind_for = self.health.behind_for(replica.ticks());
 
+        // Those who may monitor a node need not have the right to read any key.
+        let mut node = self.status();
+        if self.parts.clients.is_closed() != Some(false) {
+            node.problems.iter_mut().for_each(Problem::hide_keys);
+        }
+
         NodeState {
-            node: self.status(),
+            node,
             election_in: election_in.map(|ticks| tick_times(ticks.into())),
             recent: replica.raft().map(recent_terms).unwrap_or_default(),
             member_by: member.map(|status| status.membership_at.index.0),
