@@ -283,7 +283,8 @@ fn a_node_from_another_backup_is_reported() {
     let hasty = cluster.client().with_timeout(Duration::from_secs(4));
     let put = hasty.run(&["put", "a", "1"]).unwrap();
     assert_eq!(put.status, Some(6), "{put:?}");
-    assert!(put.stderr.contains("hint: start all nodes"), "{put:?}");
+    let hint = "hint: give `raft-kv restore` the same file";
+    assert!(put.stderr.contains(hint), "{put:?}");
 
     // A node that was not restored at all is reported too.
     cluster.kill(3);
