@@ -47,6 +47,9 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
         ProblemKind::RestoredDifferently => {
             "give `raft-kv restore` the same file, --revision-jump and --open-access".into()
         }
+        ProblemKind::NotAMember => "use `raft-cli member add`; if the cluster is not formed yet, \
+            start this node with --cluster instead of --join"
+            .into(),
         ProblemKind::Isolated => "they belong in --cluster".into(),
         ProblemKind::StandbyWiped => "start it with --join, and wait for --replace-after".into(),
         ProblemKind::MemberWiped { node, address } => {

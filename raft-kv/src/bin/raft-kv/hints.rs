@@ -50,7 +50,7 @@ pub(crate) fn for_exit(exit: &Exit) -> Option<String> {
 
     let join = |node| {
         format!(
-            "to join, use --join instead of --cluster, then run: raft-cli member add {node} HOST:PORT"
+            "to join, use --join --listen HOST:PORT instead of --cluster, then run: raft-cli member add {node} HOST:PORT"
         )
     };
     match error {
@@ -70,9 +70,9 @@ pub(crate) fn for_damage(findings: &Findings) -> &'static str {
     if findings.is_restored_state_damaged {
         "check the disk, remove the directory, and run `raft-kv restore` again"
     } else if findings.lacks_file && findings.has_one_voter {
-        "put this node's own file back. If it is lost, restore a backup, or save what is left with `raft-kv recover`"
+        "put this node's own file back. If it is lost, try to start the node. If that fails, restore a backup, or save what is left with `raft-kv recover`"
     } else if findings.lacks_file {
-        "put this node's own file back. If it is lost, replace the node, using an empty directory"
+        "put this node's own file back. If it is lost, try to start the node. If that fails, replace the node, using an empty directory"
     } else if findings.has_one_voter && findings.needs_others {
         "check the disk. No other voter has a copy, so restore a backup, or save what is left with `raft-kv recover`"
     } else if findings.has_one_voter {
