@@ -385,8 +385,9 @@ impl Locker {
                 },
                 _,
             )) => match command(end) {
-                Some(_) if self.held.is_some() => self.stage = Stage::Leased,
-                // The key may be deleted later, even if it is in the queue again by then.
+                Some(CommandReply::Deleted(_)) if self.held.is_some() => self.stage = Stage::Leased,
+                // After a refusal, as during an alarm, the key keeps its token. Without an answer,
+                // it may be deleted later, even if it is in the queue again by then.
                 _ => self.lose(now, machine),
             },
             _ => {}
