@@ -160,9 +160,10 @@ impl Parts {
             self.rest = Some(keys.after(&last.key, reverse));
         }
 
-        let query = &self.query;
-        kvs.retain(|kv| query.is_within_bounds(kv.create_revision, kv.mod_revision));
         if is_filtered {
+            let query = &self.query;
+            kvs.retain(|kv| query.is_within_bounds(kv.create_revision, kv.mod_revision));
+
             // A single slice would keep the whole reply in memory.
             for kv in &mut kvs {
                 kv.key = Bytes::copy_from_slice(&kv.key);

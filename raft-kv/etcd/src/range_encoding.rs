@@ -44,6 +44,7 @@ fn put_key_value(out: &mut Vec<u8>, kv: &KeyValue) {
     put_number(out, 6, kv.lease);
 }
 
+#[inline]
 fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         put_field(out, field, WireType::LengthDelimited, bytes.len() as u64);
