@@ -111,6 +111,13 @@ groups:
           summary: "{{ $labels.instance }} has not repaired a damaged file"
           description: "`raft-cli status` names the file, and says what the repair needs. Do not restart the node before that."
 
+      - alert: RaftKvMembersDiffer
+        expr: raft_kv_diverged_members{job="etcd-raft-kv"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has other results than another member"
+          description: "`raft-cli status` names the members and the log entries. Keep all data directories, and follow 'When members differ' in the guide to operations."
+
       - alert: RaftKvDiskHangs
         expr: raft_kv_disk_hanging_seconds{job="etcd-raft-kv"} > 0
         for: 1m

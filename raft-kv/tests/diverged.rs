@@ -1,5 +1,5 @@
 //! A node whose log contains a different committed entry than the other logs, with correct
-//! checksums. Raft cannot notice that. `raft-cli check` does, because it compares the hashes of the
+//! checksums. Raft cannot notice that. The members do, because they compare the hashes of their
 //! states.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,9 @@ use raft_kv::ServerConfig;
 use raft_kv::client::Client;
 use raft_kv_api::{NodeStatus, Operation, Put, wire};
 use raft_log::{Batch, Log, Record};
+use tokio::task::block_in_place;
 
+use crate::http::get;
 use crate::nodes::{Nodes, found};
 
 /// Replaces the values in the last put and in all entries after it. The entries keep their indexes
@@ -94,4 +96,17 @@ async fn a_node_with_a_diverged_state_is_found_by_its_hashes() {
     let after = found(async || hashes(&client).await.filter(is_later)).await;
     assert_eq!(after[&1], after[&2], "{after:?}");
     assert_ne!(after[&1], after[&odd], "{after:?}");
+
+    // Without a check, all members report it. Only the majority stays ready.
+    for (id, address) in nodes.cluster.clone() {
+        let (ready, differing) = if id == odd { (503, 2) } else { (200, 1) };
+        let metric = format!("raft_kv_diverged_members {differing}");
+        let is_reported = || {
+            get(&address, "/metrics").body.contains(&metric)
+                && get(&address, "/health").body.contains("the members differ")
+                && get(&address, "/readyz").status == ready
+        };
+        found(async || block_in_place(is_reported).then_some(())).await;
+    }
+    assert_eq!(client.overview().await.different_data().count(), 3);
 }

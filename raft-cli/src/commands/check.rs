@@ -1,7 +1,7 @@
 //! `check`.
 
 use clap::Args;
-use raft_kv_client::{Comparison, ComparisonError};
+use raft_kv_client::{AdminError, Comparison, ComparisonError};
 use serde_json::{Value, json};
 
 use super::check_files::{FileArgs, check_files};
@@ -12,7 +12,7 @@ use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
 /// Check that all members have the same data, or that their files are intact
 ///
 /// All members hash their data after the same log entry. Exit with status 10 if the hashes
-/// differ.
+/// differ or a member reports different outputs, and with 6 if a member could not be compared.
 ///
 /// With --files, each member reads all its files instead, at up to 64 MiB/s, and repairs the
 /// damaged ones. Exit with status 10 if damage is left, and with 6 if a member was not checked.
@@ -49,42 +49,66 @@ impl From<ComparisonError> for Failure {
                 };
             }
             ComparisonError::OnlyOne(_) => "`raft-cli status` shows what is wrong with the others",
-            _ => "wait until all members have caught up; see LAG in `raft-cli status`",
+            ComparisonError::NotStarted(refused @ AdminError::Refused(_)) => {
+                return refused.clone().into();
+            }
+            ComparisonError::NoCommonEntry => {
+                "a large state needs a longer --timeout; for a member that is behind, see LAG in `raft-cli status`"
+            }
+            _ => "`raft-cli status` shows every member",
         };
         Failure::new(Exit::Unavailable, error.to_string()).hint(hint)
     }
 }
 
-/// The failure if the hashes are not all the same.
-fn difference(compared: &Comparison) -> Option<Failure> {
-    if compared.is_equal() {
+/// A majority proves little, because a member may have copied its state from another one.
+const DIFFERENCE_HINT: &str = "stop writing, and keep a copy of all data directories. Members that agree may have copied the same \
+    fault, so find out which data is right before you replace any: see \"When members differ\" in docs/operations.md";
+
+/// The failure, unless all members were compared and are equal.
+fn failure(compared: &Comparison) -> Option<Failure> {
+    if !compared.is_equal() {
+        return Some(Failure::new(Exit::Unhealthy, differences(compared)).hint(DIFFERENCE_HINT));
+    }
+    if compared.not_compared == 0 {
         return None;
     }
 
-    let hashes: Vec<String> = compared
-        .hashes
-        .iter()
-        .map(|(id, hash)| format!("node {id}: {hash:016x}"))
-        .collect();
     let message = format!(
-        "the members' states differ after entry {} ({}): this should never happen",
+        "{} members have the same state after entry {}, but {} did not answer and could not be compared",
+        compared.hashes.len(),
         compared.at,
-        hashes.join(", ")
+        compared.not_compared
     );
-    let failure = Failure::new(Exit::Unhealthy, message);
-    Some(failure.hint(
-        "stop writing, keep all data directories unchanged and report a bug; a member that differs from the majority can be replaced. If you \
-         replicate your own state machine, its `apply` may not be deterministic. If it is a database, that of the \
-         member may be damaged: stop the node, move its directory `database` away, and start it",
-    ))
+    Some(Failure::new(Exit::Unavailable, message).hint("`raft-cli status` shows every member"))
+}
+
+fn differences(compared: &Comparison) -> String {
+    let mut lines = Vec::new();
+    if !compared.has_equal_states() {
+        let hashes = compared.hashes.iter();
+        let hashes: Vec<_> = hashes
+            .map(|(id, hash)| format!("node {id}: {hash:016x}"))
+            .collect();
+        lines.push(format!(
+            "the members' states differ after entry {} ({})",
+            compared.at,
+            hashes.join(", ")
+        ));
+    }
+
+    lines.extend(compared.reported.iter().map(|it| it.text.clone()));
+    lines.join("; ")
 }
 
 fn print(context: &mut Context, compared: &Comparison) -> Outcome {
-    let difference = difference(compared);
+    let failure = failure(compared);
     let Comparison {
         at,
         hashes,
         not_compared,
+        reported,
+        ..
     } = compared;
     let output = &mut context.output;
 
@@ -94,30 +118,27 @@ fn print(context: &mut Context, compared: &Comparison) -> Outcome {
             .map(|(id, hash)| json!({ "id": id, "hash": format!("{hash:016x}") }))
             .collect();
         output.json(&json!({
-            "equal": difference.is_none(),
+            "equal": failure.is_none(),
             "index": at,
             "members": members,
             "not_compared": not_compared,
+            "reported": Vec::from_iter(reported.iter().map(|it| &it.text)),
         }))?;
-        // The object already says that the data differs.
-        return difference.map_or(Ok(()), |failure| Err(failure.answered()));
+        // The object already says what is wrong.
+        return failure.map_or(Ok(()), |failure| Err(failure.answered()));
     }
 
-    if let Some(failure) = difference {
+    if let Some(failure) = failure {
         return Err(failure);
     }
 
-    let rest = match not_compared {
-        0 => String::new(),
-        missing => format!("; {missing} could not be asked"),
-    };
     match hashes.as_slice() {
         // One hash is always equal to itself, which must not sound like a successful check.
         [(id, _)] => output.line(format_args!(
             "node {id} is the only member; there is nothing to compare"
         ))?,
         _ => output.line(format_args!(
-            "{} members have the same state after entry {at}{rest}",
+            "{} members have the same state after entry {at}",
             hashes.len()
         ))?,
     }
@@ -128,16 +149,25 @@ fn print(context: &mut Context, compared: &Comparison) -> Outcome {
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_member_that_was_not_compared_is_status_6() {
+        let mut compared = Comparison::default();
+        compared.hashes = vec![(1, 8), (2, 8)];
+        compared.not_compared = 1;
+        assert_eq!(failure(&compared).unwrap().exit as u8, 6);
+    }
+
     /// Known fault F-O12.
     #[test]
     fn a_difference_is_status_10_and_names_each_hash() {
-        let compared = |hashes: [(u64, u64); 3]| Comparison {
-            at: 512,
-            hashes: hashes.to_vec(),
-            not_compared: 0,
+        let compared = |hashes: [(u64, u64); 3]| {
+            let mut compared = Comparison::default();
+            compared.at = 512;
+            compared.hashes = hashes.to_vec();
+            compared
         };
-        assert!(difference(&compared([(1, 8), (2, 8), (3, 8)])).is_none());
-        let failure = difference(&compared([(1, 8), (2, 8), (3, 5)])).unwrap();
+        assert!(failure(&compared([(1, 8), (2, 8), (3, 8)])).is_none());
+        let failure = failure(&compared([(1, 8), (2, 8), (3, 5)])).unwrap();
         assert_eq!(failure.exit as u8, 10);
         for part in [
             "after entry 512",

@@ -119,7 +119,7 @@ fn for_any_program(kind: &ProblemKind) -> Option<String> {
             format!("start its program with `NodeConfig::joining`{then}")
         }
         ProblemKind::MemberBehind => "`raft-cli status --watch`".into(),
-        ProblemKind::DifferentData => "see `raft-cli check`".into(),
+        ProblemKind::DifferentData => "keep all data directories, and see `raft-cli check`".into(),
         _ => return None,
     })
 }

@@ -85,6 +85,7 @@ pub use raft_node_protocol::{
     FileKind, LeaderHint, MemberStatus, NodeRole, NodeStatus, Problem, ProblemKind, QuotaUse,
     StateKind, StoreCounts,
 };
+pub use raft_node_replica::Divergence;
 
 // Backups.
 pub use raft_node_machine::backup_file::{BackupError, JumpTooFar, Summary};

@@ -40,6 +40,9 @@ pub(crate) trait App: Sized {
     type Read;
     type Status;
 
+    /// Whether commands have sessions. Only then can a leader let the members hash their states.
+    const HAS_SESSIONS: bool;
+
     /// Creates the state for a node with this disk, and with a release that supports cluster
     /// versions up to `version_max`.
     fn new_backend(

@@ -267,6 +267,12 @@ marks! {
     ReplacementDisturbed,
     /// After damage, a node started with a database that was unreadable, or behind its snapshot.
     DatabaseLostState,
+    /// Two members compared their whole states.
+    StatesCompared,
+    /// All voters reported that one output of one member differed.
+    OutputsDiffered,
+    /// All voters reported that the state of one member differed.
+    StatesDiffered,
 }
 
 impl Mark {
@@ -277,10 +283,19 @@ impl Mark {
         Self::DatabaseLostState,
     ];
 
+    /// The marks that both kinds of runs reach.
+    const OF_BOTH: [Self; 3] = [
+        Self::StatesCompared,
+        Self::OutputsDiffered,
+        Self::StatesDiffered,
+    ];
+
     /// Returns the marks that a campaign has to reach: one with a database, or one with the store.
     pub fn required(has_database: bool) -> impl Iterator<Item = Self> {
         let all = Self::ALL.into_iter();
-        all.filter(move |mark| Self::OF_DATABASE.contains(mark) == has_database)
+        all.filter(move |mark| {
+            Self::OF_BOTH.contains(mark) || Self::OF_DATABASE.contains(mark) == has_database
+        })
     }
 }
 

@@ -153,6 +153,7 @@ impl<A: App> World<A> {
 
         // Last, because it may stop the cluster for good. I4 to I6 still show a lost entry.
         if let HistoryResult::Good = result {
+            self.check_divergence()?;
             self.damage_one_database(&good)?;
             self.damage_everywhere(&good)?;
         }

@@ -226,6 +226,8 @@ impl<W: Workload> App for Custom<W> {
     type Read = u64;
     type Status = ();
 
+    const HAS_SESSIONS: bool = false;
+
     // The state machine has its own versions.
     fn new_backend(&self, _: &Setup, _: usize, _: &SimDisk, _: u16) -> Self::Backend {
         let machine = AnyMachine::new(self.workload.machine());

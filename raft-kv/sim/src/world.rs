@@ -9,6 +9,7 @@ use raft_node_replica::Lane;
 use crate::app::{App, Effect, LocalRequest, Sim};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::{EventQueue, Time};
+use crate::faults::divergence::Comparisons;
 use crate::faults::standby::Replacements;
 use crate::faults::upgrade::first_releases;
 use crate::faults::{Fault, Occurrence};
@@ -120,6 +121,7 @@ pub(crate) struct World<A: App> {
     pub(crate) app: A,
     pub(crate) checks: Checks,
     pub(crate) replacements: Replacements,
+    pub(crate) comparisons: Comparisons,
     pub(crate) trace: Trace,
     pub(crate) marks: Marks,
     pub(crate) rngs: Rngs,
@@ -175,6 +177,7 @@ impl<A: App> World<A> {
             app,
             checks: Checks::new(setup.hosts()),
             replacements: Replacements::default(),
+            comparisons: Comparisons::default(),
             trace: Trace::new(whole_trace),
             marks: Marks::default(),
             rngs,

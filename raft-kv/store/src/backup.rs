@@ -53,7 +53,7 @@ pub struct Summary {
     pub bytes: u64,
     /// The CRC-32C of the whole file.
     pub checksum: u32,
-    /// The hash of the state, which `raft-cli check` compares.
+    /// The hash of the state.
     pub state_hash: u64,
 }
 

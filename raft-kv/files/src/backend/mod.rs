@@ -350,6 +350,9 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             garbage_since,
             // A checkpoint is small, but visits all keys.
             snapshot_interval_factor: store.key_count().div_ceil(KEYS_PER_INTERVAL) as u64,
+            state_hash: Some(self.machine.state_hash()),
+            // Only the version in force decides what a command does, so all releases are compared.
+            hash_format: 0,
         }
     }
 
@@ -378,13 +381,14 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         }
 
         store.set_proposer(context.has_proposed(entry.id));
-        let output = apply_entry(&mut self.machine, entry);
+        let output = apply_entry(&mut self.machine, entry)?;
+        context.note_applied(entry, &self.machine);
 
         if let Some(bytes) = &mut self.unsaved_bytes {
             *bytes += entry.len_bytes() as u64;
         }
         self.values.finish_entry();
-        Poll::Ready(output)
+        Poll::Ready(Ok(output))
     }
 
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
@@ -506,10 +510,6 @@ where
 {
     fn session_count(&self) -> usize {
         self.machine.borrow().session_count()
-    }
-
-    fn hashes(&self) -> Vec<(Index, u64)> {
-        self.machine.borrow().hashes()
     }
 
     fn backup(&self) -> StateSnapshot {

@@ -1,5 +1,6 @@
 //! Compares the states of all members.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use raft_node_protocol::{
 use tokio::time::{Instant, sleep};
 
 use super::machine::Extension;
-use super::{Client, Overview};
+use super::status::{is_same, started_members};
+use super::{AdminError, Cause, Client, Overview};
 
 /// How long the members may take to answer one request: five round trips of 300 ms.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -20,14 +22,17 @@ const HASH_TIME: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The hashes of the members' states after the same log entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Comparison {
     /// The index of the entry.
     pub at: u64,
     /// The hash of each member that has answered, by id.
     pub hashes: Vec<(u64, u64)>,
-    /// The number of nodes that have not answered, or are not members.
+    /// The number of members that have not answered.
     pub not_compared: usize,
+    /// The differences that the members have found by themselves, also between outputs.
+    pub reported: Vec<Problem>,
 }
 
 /// Why the states were not compared.
@@ -40,10 +45,20 @@ pub enum ComparisonError<E: AppError = Never> {
     /// Only one of several members has answered.
     #[error("only node {0} answered: a comparison needs at least two")]
     OnlyOne(u64),
-    /// A member is behind, runs another version of the program, or needs more time to hash a large
-    /// state.
+    /// A member is behind, or needs more time to hash a large state.
     #[error("the members' data could not be compared at the same log entry")]
     NoCommonEntry,
+    /// No leader has confirmed the request to hash the states.
+    #[error("the members' data could not be compared: {0}")]
+    NotStarted(AdminError<E>),
+    /// The hashes differ, but so do the programs that have computed them.
+    #[error(
+        "the members run different versions or types of the state, which cannot be compared until the upgrade is complete"
+    )]
+    DifferentVersions,
+    /// Equal states of this program have different hashes.
+    #[error("{0}")]
+    NotComparable(String),
 }
 
 /// An error that leaves `main` is printed with `{:?}`, and people need its message.
@@ -54,9 +69,15 @@ impl<E: AppError> fmt::Debug for ComparisonError<E> {
 }
 
 impl Comparison {
-    /// Whether all hashes are the same.
+    /// Whether the members that have answered have equal states, and report no difference.
     #[must_use]
     pub fn is_equal(&self) -> bool {
+        self.has_equal_states() && self.reported.is_empty()
+    }
+
+    /// Whether all hashes are the same.
+    #[must_use]
+    pub fn has_equal_states(&self) -> bool {
         let mut hashes = self.hashes.iter().map(|(_, hash)| hash);
         let first = hashes.next();
         hashes.all(|hash| Some(hash) == first)
@@ -65,86 +86,125 @@ impl Comparison {
 
 impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// Compares the states of all members that answer. They hash their states after the same log
-    /// entry, which the leader writes for this purpose. Without a leader, the newest earlier hashes
-    /// are compared.
+    /// entry, which the leader writes for this purpose. Earlier hashes never count.
     ///
     /// # Errors
     /// See [`ComparisonError`].
     pub async fn compare_states(&self) -> Result<Comparison, ComparisonError<P::Error>> {
         let deadline = self.deadline();
-        let within = |limit| self.until(deadline.min(Instant::now() + limit));
+        let soon = || self.until(deadline.min(Instant::now() + RESPONSE_TIMEOUT));
 
-        let mut first_asked_at = None;
+        // Without members that answer, waiting for a leader would only hide the reason.
+        check_comparable(&soon().overview().await)?;
+        let asked_at = self.ask_for_hashes(deadline).await?;
+
         let mut hash_time = HASH_TIME;
-
+        let mut ask_again_at = Instant::now() + hash_time;
+        let mut result = Err(ComparisonError::NoCommonEntry);
+        // The members apply the entry at different times.
         loop {
-            let hashing = within(RESPONSE_TIMEOUT).admin(Admin::HashState).await;
-            let at = match hashing {
-                Ok(AdminReply::Hashing { at }) => *first_asked_at.get_or_insert(at),
-                // Without a leader, older hashes must do.
-                _ => 0,
-            };
-
-            let hashed_by = Instant::now() + hash_time;
-            hash_time *= 2;
-            // The members apply the entry at different times, so ask until all of them have its
-            // hash.
-            while Instant::now() < hashed_by {
-                let overview = within(RESPONSE_TIMEOUT).overview().await;
-                let compared = compare(&overview)?;
-                // If the leader has asked for new hashes, older ones do not count.
-                if let Some(compared) = compared.filter(|compared| compared.at >= at) {
-                    return Ok(compared);
-                }
-
-                // The next attempt would come too late.
-                if Instant::now() + PAUSE >= deadline {
-                    return Err(ComparisonError::NoCommonEntry);
-                }
-                sleep(PAUSE).await;
+            let overview = soon().overview().await;
+            // The deadline may have cut off some answers.
+            if Instant::now() >= deadline {
+                return result;
             }
+
+            let is_late = Instant::now() >= ask_again_at;
+            match compare(&overview, asked_at)? {
+                // These hashes may end the reported difference, when the members exchange them.
+                Some(compared)
+                    if compared.has_equal_states() && !compared.is_equal() && !is_late =>
+                {
+                    result = Ok(compared);
+                }
+                Some(compared) => return Ok(compared),
+                None if is_late => {
+                    self.ask_for_hashes(deadline).await?;
+                    hash_time *= 2;
+                    ask_again_at = Instant::now() + hash_time;
+                }
+                None => {}
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Returns the entry after which the members hash their states.
+    async fn ask_for_hashes(&self, deadline: Instant) -> Result<u64, ComparisonError<P::Error>> {
+        loop {
+            let error = match self.until(deadline).admin(Admin::HashState).await {
+                Ok(AdminReply::Hashing { at }) => return Ok(at),
+                Ok(_) => AdminError::Unknown(Cause::Protocol.into()),
+                Err(error) => error,
+            };
+            if matches!(error, AdminError::Refused(_)) || Instant::now() + PAUSE >= deadline {
+                return Err(ComparisonError::NotStarted(error));
+            }
+            sleep(PAUSE).await;
         }
     }
 }
 
 impl<E: AppError> Overview<E> {
-    /// Names the members whose data differ from those of the best informed one. Only an admin gets
-    /// the hashes for this while access is closed.
+    /// The differences that the members have found between each other.
     pub fn different_data(&self) -> impl Iterator<Item = Problem> {
-        let best = self.best_informed();
-        let others = statuses_to_compare(self).into_iter();
-        others.filter_map(move |other| {
-            let (at, hashes) = newest_common(&[best?, other])?;
-            let [(best, expected), (id, hash)] = hashes.as_slice() else {
-                return None;
-            };
-            (hash != expected).then(|| {
-                ProblemKind::DifferentData.with_text(format!(
-                    "node {id} and node {best} have different data after entry {at}"
-                ))
-            })
+        statuses_to_compare(self).into_iter().filter_map(|status| {
+            let mut problem = status.problem(&ProblemKind::DifferentData)?.clone();
+            problem.text = format!("node {}: {}", status.id, problem.text);
+            Some(problem)
         })
     }
 }
 
-/// Compares the members' states after the newest entry for which all of them have a hash. None if
-/// there is no such entry yet.
-fn compare<E: AppError>(overview: &Overview<E>) -> Result<Option<Comparison>, ComparisonError<E>> {
+/// Fails if waiting for hashes would not help.
+fn check_comparable<E: AppError>(overview: &Overview<E>) -> Result<(), ComparisonError<E>> {
     let statuses = statuses_to_compare(overview);
-    match statuses.as_slice() {
-        [] => return Err(ComparisonError::NoAnswer(overview.clone())),
-        // A cluster of one node has nothing to compare, but that is no error.
-        [only] if super::status::started_members(only).count() > 1 => {
-            return Err(ComparisonError::OnlyOne(only.id));
-        }
-        _ => {}
+    let mut all = statuses.iter();
+    if let Some(problem) = all.find_map(|status| status.problem(&ProblemKind::NotComparable)) {
+        return Err(ComparisonError::NotComparable(problem.text.clone()));
     }
 
-    Ok(newest_common(&statuses).map(|(at, hashes)| Comparison {
+    match statuses.as_slice() {
+        [] => Err(ComparisonError::NoAnswer(overview.clone())),
+        // A cluster of one node has nothing to compare, but that is no error.
+        [only] if started_members(only).count() > 1 => Err(ComparisonError::OnlyOne(only.id)),
+        _ => Ok(()),
+    }
+}
+
+/// Compares the members' states after the newest entry for which all of them have a hash. None if
+/// there is no such entry from `asked_at` on.
+fn compare<E: AppError>(
+    overview: &Overview<E>,
+    asked_at: u64,
+) -> Result<Option<Comparison>, ComparisonError<E>> {
+    check_comparable(overview)?;
+    let statuses = statuses_to_compare(overview);
+    let Some((at, hashes)) = newest_common(&statuses).filter(|(at, _)| *at >= asked_at) else {
+        return Ok(None);
+    };
+
+    let members = overview
+        .best_informed()
+        .into_iter()
+        .flat_map(started_members);
+    let missing = members.filter(|member| !statuses.iter().any(|it| is_same(member, it)));
+    let compared = Comparison {
         at,
-        not_compared: overview.members.len() - hashes.len(),
         hashes,
-    }))
+        not_compared: missing.count(),
+        reported: overview.different_data().collect(),
+    };
+
+    // Different hashes prove something only if they have the same format.
+    let mut by_format = BTreeMap::new();
+    let mut all = statuses.iter().zip(&compared.hashes);
+    let differs = all
+        .any(|(status, &(_, hash))| *by_format.entry(status.hash_format).or_insert(hash) != hash);
+    if !differs && !compared.has_equal_states() {
+        return Err(ComparisonError::DifferentVersions);
+    }
+    Ok(Some(compared))
 }
 
 /// The answers of all members. Without a leader, the membership is unknown. Then a node that has
@@ -187,18 +247,46 @@ fn newest_common(statuses: &[&NodeStatus]) -> Option<(u64, Vec<(u64, u64)>)> {
 mod tests {
     use super::*;
     use crate::Member;
-    use raft_node_protocol::{Advisor, MemberStatus, NodeRole};
+    use raft_node_protocol::{MemberStatus, NodeRole};
 
-    type Overview = super::Overview;
+    /// One of three members. Node 1 leads.
+    fn node(id: u64, hashes: &[(u64, u64)]) -> NodeStatus {
+        let mut node = NodeStatus::default();
+        node.id = id;
+        node.role = if id == 1 {
+            NodeRole::Leader
+        } else {
+            NodeRole::Follower
+        };
+        node.applied = 600;
+        node.hashes = hashes.to_vec();
+        for id in 1..=3 {
+            let mut member = MemberStatus::default();
+            member.id = id;
+            member.voter = true;
+            member.silent_ms = Some(0);
+            node.members.push(member);
+        }
+        node
+    }
+
+    fn compared(
+        nodes: &[NodeStatus],
+        asked_at: u64,
+    ) -> Result<Option<Comparison>, ComparisonError> {
+        let member = |node: &NodeStatus| Member {
+            address: format!("n{}:1", node.id),
+            id: Some(node.id),
+            seen: None,
+            status: Ok(node.clone()),
+        };
+        let members = nodes.iter().map(member).collect();
+        compare(&Overview { members }, asked_at)
+    }
 
     /// Known fault F-O12.
     #[test]
     fn hashes_are_compared_at_the_last_common_entry() {
-        let node = |id, hashes: &[(u64, u64)]| NodeStatus {
-            id,
-            hashes: hashes.to_vec(),
-            ..NodeStatus::default()
-        };
         let one = node(1, &[(256, 7), (512, 8), (600, 9)]);
         let two = node(2, &[(512, 8), (590, 1)]);
         let three = node(3, &[(256, 7), (512, 5), (600, 9)]);
@@ -211,59 +299,34 @@ mod tests {
     }
 
     #[test]
-    fn members_with_different_data_are_named() {
-        let node = |id, role, hashes: &[(u64, u64)]| Member {
-            address: format!("n{id}:1"),
-            id: Some(id),
-            seen: None,
-            status: Ok(NodeStatus {
-                id,
-                applied: 600,
-                role,
-                hashes: hashes.to_vec(),
-                members: (1..=3)
-                    .map(|id| MemberStatus {
-                        id,
-                        silent_ms: Some(0),
-                        ..MemberStatus::default()
-                    })
-                    .collect(),
-                ..NodeStatus::default()
-            }),
-        };
-        let differing = |last: &[(u64, u64)]| {
-            let overview = Overview {
-                members: vec![
-                    node(1, NodeRole::Leader, &[(512, 8), (600, 9)]),
-                    node(2, NodeRole::Follower, &[(512, 8), (590, 1)]),
-                    node(3, NodeRole::Follower, last),
-                ],
-            };
-            assert_eq!(
-                overview
-                    .different_data()
-                    .map(|it| it.text)
-                    .collect::<Vec<_>>(),
-                overview.notes(Advisor::default())
-            );
-            overview.notes(Advisor::default())
-        };
-        assert_eq!(differing(&[(512, 8), (600, 9)]), Vec::<String>::new());
-        assert_eq!(
-            differing(&[(512, 5)]),
-            ["node 3 and node 1 have different data after entry 512"]
-        );
+    fn hashes_from_before_the_request_do_not_count() {
+        let nodes = [1, 2].map(|id| node(id, &[(5, 8)]));
+        assert_eq!(compared(&nodes, 6), Ok(None));
+
+        let fresh = compared(&nodes, 5).unwrap().unwrap();
+        assert!(fresh.is_equal());
+        assert_eq!(fresh.not_compared, 1);
     }
 
     #[test]
-    fn one_different_hash_is_a_difference() {
-        let compared = |hashes: &[(u64, u64)]| Comparison {
-            at: 512,
-            hashes: hashes.to_vec(),
-            not_compared: 0,
+    fn a_reported_difference_counts_although_the_states_are_equal() {
+        let mut nodes = [1, 2, 3].map(|id| node(id, &[(5, 8)]));
+        nodes[2].problems = vec![ProblemKind::DifferentData.with_text("outputs differ")];
+
+        let compared = compared(&nodes, 5).unwrap().unwrap();
+        assert!(!compared.is_equal());
+        assert_eq!(compared.reported[0].text, "node 3: outputs differ");
+    }
+
+    #[test]
+    fn only_hashes_of_one_format_show_a_difference() {
+        let is_equal = |hashes: [u64; 3]| {
+            let mut nodes = [1, 2, 3].map(|id| node(id, &[(5, hashes[id as usize - 1])]));
+            nodes[2].hash_format = 2;
+            compared(&nodes, 5).map(|it| it.unwrap().is_equal())
         };
-        assert!(compared(&[(1, 8), (2, 8), (3, 8)]).is_equal());
-        assert!(!compared(&[(1, 8), (2, 8), (3, 5)]).is_equal());
-        assert!(compared(&[(1, 8)]).is_equal());
+        assert_eq!(is_equal([8, 8, 8]), Ok(true));
+        assert_eq!(is_equal([8, 8, 9]), Err(ComparisonError::DifferentVersions));
+        assert_eq!(is_equal([7, 8, 9]), Ok(false));
     }
 }

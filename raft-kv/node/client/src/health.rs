@@ -369,7 +369,7 @@ impl<E: AppError> Overview<E> {
         };
         let access = access.map(str::to_owned);
 
-        let of_cluster = self.replacements().chain(self.different_data());
+        let of_cluster = self.replacements();
         lines
             .chain(of_cluster.map(|problem| advisor.advise(problem).to_string()))
             .chain(held_back)

@@ -82,6 +82,13 @@ pub trait Database: Send + 'static {
         Ok(())
     }
 
+    /// The part of an output that members compare. Leave out what may differ although the content
+    /// is equal, such as the wording of an engine's error. The default is the whole output.
+    #[must_use]
+    fn compared_part(output: &[u8]) -> &[u8] {
+        output
+    }
+
     /// The name of the program, and the newest [version](crate::Command::version) of commands that
     /// it supports. The leader raises the version in force when all members support a later one.
     /// The default is version 1.
@@ -119,7 +126,7 @@ type WriteContent<E> = dyn FnOnce(&mut dyn io::Write) -> Result<(), E> + Send;
 
 /// Reads the whole content that a [`Database`] had at one moment, such as in a read transaction.
 ///
-/// This is how a node finds damage, and how `raft-cli check` compares the members. A node scans its
+/// This is how a node finds damage, and how the members compare their content. A node scans its
 /// database at each check of its files, and each image before it uses it. So a scan should verify
 /// whatever the engine can verify.
 pub struct Scan<E>(Box<WriteContent<E>>);

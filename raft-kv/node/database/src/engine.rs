@@ -4,6 +4,8 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::{fmt, io};
 
+use raft_node_machine::EntryReply;
+use raft_node_machine::hash::hash_chunks;
 use raft_node_replica::panic_message;
 
 use crate::{Batch, Database, Fault, Image, Scan};
@@ -66,6 +68,7 @@ pub(crate) trait Engine: Send {
     fn image(&mut self) -> Result<Image, Failure>;
     fn scan(&mut self) -> Result<Scan<Failure>, Failure>;
     fn reader(&mut self) -> Result<AnyReader, Failure>;
+    fn hash_reply(&self, reply: &EntryReply) -> Result<u64, Failure>;
 }
 
 impl<D: Database> Engine for D {
@@ -92,6 +95,15 @@ impl<D: Database> Engine for D {
 
     fn reader(&mut self) -> Result<AnyReader, Failure> {
         Ok(Box::new(call::<D, _>(|| Database::reader(self))?))
+    }
+
+    fn hash_reply(&self, reply: &EntryReply) -> Result<u64, Failure> {
+        match reply {
+            EntryReply::Machine(output) if output.byte_count() > 0 => {
+                call::<D, _>(|| Ok(hash_chunks([D::compared_part(&output.whole())])))
+            }
+            _ => Ok(0),
+        }
     }
 }
 

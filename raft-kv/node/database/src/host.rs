@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_core::{ClusterId, Entries, Entry, Index, LogId};
-use raft_node_machine::hash::{ItemHash, Kind};
+use raft_node_machine::hash::{ItemHash, Kind, Scanned};
 use raft_node_protocol::release::Release;
 use sha2::{Digest, Sha256};
 
@@ -66,6 +66,8 @@ pub(crate) struct PendingScan {
 /// The result of a batch.
 pub(crate) struct Applied {
     pub(crate) outcome: Outcome,
+    /// One for each of its replies.
+    pub(crate) output_hashes: Vec<u64>,
     pub(crate) position: Position,
     /// Set if the members compare their states after this batch.
     pub(crate) scan: Option<PendingScan>,
@@ -218,14 +220,20 @@ impl Host {
             };
             let position = open.publish_position();
 
+            let hashes = outcome
+                .replies
+                .iter()
+                .map(|(_, reply)| open.store.engine.hash_reply(reply));
+            let output_hashes = hashes.collect::<Result<_, _>>()?;
             let scan = if outcome.compares {
-                // If that fails, the operator's client asks again.
+                // If that fails, the sender of the request asks again.
                 self.watch(open.begin_scan()).ok()
             } else {
                 None
             };
             Ok(Applied {
                 outcome,
+                output_hashes,
                 position,
                 scan,
             })
@@ -259,7 +267,7 @@ impl Host {
         &self,
         pending: PendingScan,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<u64, Failure> {
+    ) -> Result<Scanned, Failure> {
         let is_closing = &pending.shared.is_closing;
         let is_cancelled = || is_cancelled() || is_closing.load(Ordering::Relaxed);
 
@@ -268,10 +276,11 @@ impl Host {
             let scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
             self.watch(hash_content(scan, &is_cancelled))
         });
-        let content = scanned.unwrap_or_else(|| Err(not_usable()))?;
+        let (content, bytes) = scanned.unwrap_or_else(|| Err(not_usable()))?;
 
         let hash = ItemHash::new(Kind::WHOLE).word(pending.ledger_hash);
-        Ok(hash.word(content).finish())
+        let hash = Some(hash.word(content).finish());
+        Ok(Scanned { hash, bytes })
     }
 
     /// Runs `read` with the reader. Returns none if that may lack the entry `needed`.
@@ -385,9 +394,14 @@ fn not_usable() -> Failure {
     Failure::other("the database of this node is being replaced")
 }
 
-fn hash_content(scan: Scan<Failure>, is_cancelled: &dyn Fn() -> bool) -> Result<u64, Failure> {
+/// Returns the hash of the content, and its size.
+fn hash_content(
+    scan: Scan<Failure>,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<(u64, u64), Failure> {
     let hasher = ContentHasher {
         hash: Sha256::new(),
+        bytes: 0,
         is_cancelled,
     };
 
@@ -402,11 +416,12 @@ fn hash_content(scan: Scan<Failure>, is_cancelled: &dyn Fn() -> bool) -> Result<
 
     let hasher = out.into_inner().map_err(io::IntoInnerError::into_error)?;
     let hash = ItemHash::new(Kind::WHOLE).bytes(&hasher.hash.finalize());
-    Ok(hash.finish())
+    Ok((hash.finish(), hasher.bytes))
 }
 
 struct ContentHasher<'a> {
     hash: Sha256,
+    bytes: u64,
     is_cancelled: &'a dyn Fn() -> bool,
 }
 
@@ -416,6 +431,7 @@ impl Write for ContentHasher<'_> {
             return Err(io::Error::other("the scan is no longer needed"));
         }
         self.hash.update(bytes);
+        self.bytes += bytes.len() as u64;
         Ok(bytes.len())
     }
 

@@ -154,7 +154,7 @@ impl Ledger {
 
     /// A hash of the applied index, the sessions and the version.
     pub(crate) fn hash(&self) -> u64 {
-        self.sessions.hash_with(self.version.into())
+        self.sessions.hash_without_replies(self.version.into())
     }
 
     /// Passes an entry that contains no command.

@@ -6,8 +6,9 @@ use std::marker::PhantomData;
 use std::path::Path;
 
 use bytes::Bytes;
-use raft_core::Incarnation;
+use raft_core::{Incarnation, Index};
 use raft_log::{Failure, Files, FinishedSnapshot, Snapshots};
+use raft_node_machine::hash::{Scanned, StateScan};
 use raft_node_machine::wire::{SnapshotFile, encode_snapshot_head};
 use raft_node_machine::{StateMachine, StateSnapshot};
 use raft_node_protocol::StateKind;
@@ -61,10 +62,17 @@ impl<M: StateMachine, F: Files> BackendFiles<F> for MemoryFiles<M> {
 impl<M: StateMachine, F: Files> BackendWorker<MemoryBackend<M>, F> for MemoryFiles<M> {
     fn run(
         &mut self,
-        job: Infallible,
-        _: &dyn Fn() -> bool,
+        scan: StateScan<M>,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Option<WorkerResult<MemoryBackend<M>>> {
-        match job {}
+        let at = scan.index();
+        let scanned = catch_panic(|| scan.run(is_cancelled));
+        if let Err(error) = &scanned
+            && !is_cancelled()
+        {
+            tracing::warn!(%error, "cannot hash the state for a comparison");
+        }
+        Some(WorkerResult::Backend((at, scanned.ok())))
     }
 
     fn write_snapshot(
@@ -73,7 +81,7 @@ impl<M: StateMachine, F: Files> BackendWorker<MemoryBackend<M>, F> for MemoryFil
         SnapshotRequest { head, .. }: &SnapshotRequest,
         image: StateSnapshot,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<FinishedSnapshot, TakeError<Infallible>> {
+    ) -> Result<FinishedSnapshot, TakeError<(Index, Option<Scanned>)>> {
         let draft = write_draft(snapshots, head.snapshot.last, is_cancelled, |out| {
             out.write_all(&encode_snapshot_head(head))?;
             // The state machine may be a user's code. Its panic must not end this thread.

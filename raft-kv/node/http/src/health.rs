@@ -43,7 +43,7 @@ const READYZ: &[(&str, Check)] = &[
     ("loop", Check::Loop),
     ("member", Check::Member),
     ("non_learner", Check::Voter),
-    ("data_corruption", Check::NoAlarm(AlarmKind::Corrupt)),
+    ("data_corruption", Check::NotCorrupt),
     ("serializable_read", Check::SerializableRead),
     ("linearizable_read", Check::LinearizableRead),
 ];
@@ -53,7 +53,7 @@ enum Check {
     Loop,
     Member,
     Voter,
-    NoAlarm(AlarmKind),
+    NotCorrupt,
     SerializableRead,
     LinearizableRead,
 }
@@ -68,7 +68,7 @@ impl Check {
             Self::Loop => is_live(&site.liveness),
             Self::Member => is_member(&*site.node_state().await?),
             Self::Voter => is_voter(&site.node_state().await?.node),
-            Self::NoAlarm(kind) => has_no_alarm(&site.node_state().await?.node, kind),
+            Self::NotCorrupt => is_not_corrupt(&*site.node_state().await?),
             Self::SerializableRead => site.shared_read(Freshness::Stale).await,
             Self::LinearizableRead => {
                 // The state gives a better reason than a read that takes too long.
@@ -143,9 +143,12 @@ fn is_voter(node: &NodeStatus) -> Verdict {
     Ok(())
 }
 
-fn has_no_alarm(node: &NodeStatus, kind: AlarmKind) -> Verdict {
-    if has_alarm(node, kind) {
-        return Err(format!("alarm activated: {}", kind.name()));
+fn is_not_corrupt(state: &NodeState) -> Verdict {
+    if has_alarm(&state.node, AlarmKind::Corrupt) {
+        return Err(format!("alarm activated: {}", AlarmKind::Corrupt.name()));
+    }
+    if state.is_outvoted {
+        return Err("this node differs from a majority".into());
     }
     Ok(())
 }
@@ -266,6 +269,9 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
         // Only its kind, because strangers may ask.
         return Err(refer_to_status(site, fault));
     }
+    if !is_serializable && state.node.problem(&ProblemKind::DifferentData).is_some() {
+        return Err(refer_to_status(site, "the members differ"));
+    }
 
     // Catching up depends on other nodes, and after a restart it would begin again.
     if is_serializable && state.readability == Readability::CatchingUp {
@@ -340,6 +346,7 @@ mod tests {
             behind_for: Some(BEHIND_MAX),
             is_applying: false,
             is_blocked: false,
+            is_outvoted: false,
             readability: Readability::Readable,
             stopping: false,
         }

@@ -454,6 +454,7 @@ mod tests {
                 behind_for: Some(Duration::ZERO),
                 is_applying: false,
                 is_blocked: false,
+                is_outvoted: false,
                 readability: Readability::Readable,
                 stopping: false,
             },

@@ -114,6 +114,18 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
         self.machine.state_hash()
     }
 
+    fn content_hash(&self) -> Option<u64> {
+        self.machine.content_hash()
+    }
+
+    fn output_hash(&self) -> Option<u64> {
+        self.machine.output_hash()
+    }
+
+    fn hash_format(&self) -> u64 {
+        self.machine.hash_format()
+    }
+
     fn snapshot(&self) -> StateSnapshot {
         self.machine.snapshot()
     }

@@ -19,10 +19,10 @@ pub mod wire;
 #[cfg(doc)]
 pub mod wire_format;
 
+pub use hash::hash_of_snapshot;
 pub use hosted::{AnyMachine, Hosted, Validator};
 pub use sessions::{
-    AppliedCommand, EntryReply, SessionSettings, SessionTable, Sessions, hash_of_snapshot,
-    split_entry,
+    AppliedCommand, EntryReply, SessionSettings, SessionTable, Sessions, split_entry,
 };
 pub use state::{Machine, OldState, State, StateError, assert_convertible, assert_deterministic};
 pub use state_machine::{ApplyError, StateMachine, StateSnapshot};

@@ -97,10 +97,29 @@ pub trait StateMachine: Any + Send {
         Vec::new()
     }
 
-    /// A hash of the state that is cheap to compute, to compare replicas. The default is 0, for
-    /// none. Then the replicas hash their [snapshots](Self::snapshot) when somebody compares them.
+    /// A hash of the state that is cheap to compute. Members compare it all the time. The default
+    /// is 0, for none. Then they compare [`content_hash`](Self::content_hash) regularly.
     fn state_hash(&self) -> u64 {
         0
+    }
+
+    /// A hash of the state that may take long. Another thread calls this, on a copy that it has
+    /// restored from a snapshot. With the default, members compare the bytes of their snapshots.
+    fn content_hash(&self) -> Option<u64> {
+        None
+    }
+
+    /// A hash of the output of the last command. With the default, members compare its bytes.
+    /// Implement it if equal outputs can have different bytes. Snapshots contain recent outputs, so
+    /// implement one of the two hashes of the state as well.
+    fn output_hash(&self) -> Option<u64> {
+        None
+    }
+
+    /// Members compare their outputs and states only if this number is equal. The default is the
+    /// newest version that the program supports.
+    fn hash_format(&self) -> u64 {
+        self.release().version_max.into()
     }
 
     /// Returns the current state, for another thread to write while this one applies further

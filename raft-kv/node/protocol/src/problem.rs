@@ -130,7 +130,7 @@ pub enum ProblemKind {
     MemberUnwell { address: String },
     /// A member has not applied all committed entries.
     MemberBehind,
-    /// Two members have different data after the same entry.
+    /// Two members have applied the same entries with different results.
     DifferentData,
     /// An admin has raised an alarm.
     AlarmRaised,
@@ -142,6 +142,8 @@ pub enum ProblemKind {
     BackupNeedsMajority,
     /// A request is possible only if all nodes take nothing but TLS.
     NeedsTlsEverywhere,
+    /// Equal states of this program have different hashes, so members cannot compare them.
+    NotComparable,
 }
 
 impl ProblemKind {

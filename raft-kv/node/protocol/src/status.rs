@@ -113,10 +113,11 @@ pub struct NodeStatus {
     /// The highest percentage of its share of the data that any user has used.
     pub share_percent: u64,
     /// The hashes of its state after some recent entries, with their indexes, in ascending order.
-    /// The last one is that of the current state. Replicas that applied the same entries have the
-    /// same hash.
+    /// Replicas that applied the same entries have the same hash.
     #[serde(deserialize_with = "packed::list")]
     pub hashes: Vec<(u64, u64)>,
+    /// If this differs between two members, equal states may have different hashes.
+    pub hash_format: u64,
     /// The number of syncs of the log since the start.
     pub syncs: u64,
     /// The name of its release.

@@ -79,6 +79,7 @@
 //! | 3 | fetch message | members, one way |
 //! | 4 | snapshot message | members, one way |
 //! | 5 | ping message | members, one way |
+//! | 6 | hash report | members, one way |
 //! | 16 | request | client to node |
 //! | 17 | response | node to client, with the request's id |
 //!

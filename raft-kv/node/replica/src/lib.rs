@@ -33,6 +33,7 @@ pub use backend::{
     panic_message,
 };
 pub use parts::addresses::addresses;
+pub use parts::comparison::Divergence;
 pub use parts::defragment::Defragmentation;
 pub use parts::fetch_server::{LogEnd, ObjectToRead};
 pub use parts::reads::ReadRequest;

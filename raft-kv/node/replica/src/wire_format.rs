@@ -99,6 +99,18 @@
 //! | 0 | ping | the sender's boot number, milliseconds since that boot |
 //! | 1 | answer | both numbers of the ping; list of at most 64 members that the sender pings: node, incarnation, milliseconds since its last answer |
 //!
+//! # Hash report
+//!
+//! Members send each other their hashes in frames of kind 6. A message is the version, 1, and these
+//! fields in packed form. All numbers are `u64`, and `wire/hashes.rs` explains them:
+//!
+//! - stamp; `Option` of the last stamp that was heard; wants a reply `bool`; format; run
+//! - two lists of index and hash, at most 256 in all: the sums of outputs, and the states
+//! - `Option` of a difference: after, first seen, last seen, `Option` of the runs, `Option` of the
+//!   outvoted node
+//!
+//! A release that computes any of these hashes in another way must send another format.
+//!
 //! # Node information
 //!
 //! A node sends this in the handshake of every connection, as the application blob

@@ -63,6 +63,10 @@ pub struct NodeConfig {
     /// next replacement waits four times as long. From 1 s to a day, but it counts as at least six
     /// election timeouts. Default 15 minutes, which is longer than a reboot.
     pub replace_after: Duration,
+    /// The shortest time between two comparisons of the members' whole states, while this node
+    /// leads. A large state waits longer: 8 s for each MiB, up to a day. Default 1 minute. Outputs
+    /// are compared all the time, and so is the key-value store.
+    pub compare_interval: Duration,
     /// Addresses to use instead of those in the membership. Tests use this to put a proxy between
     /// nodes.
     pub dial_override: BTreeMap<u64, String>,
@@ -238,6 +242,7 @@ impl NodeConfig {
             election_timeout: Duration::from_secs(1),
             heartbeat: Duration::from_millis(100),
             replace_after: REPLACE_AFTER,
+            compare_interval: Duration::from_mins(1),
             dial_override: BTreeMap::new(),
             snapshot_every: 500_000,
             snapshot_bytes: 64 << 20,

@@ -347,6 +347,7 @@ fn recall_removal<S: Service>(config: &NodeConfig, replica: &mut ReplicaOf<S>) -
 fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig {
     ReplicaConfig {
         replace_after_ticks: config.replace_after.div_duration_f64(TICK).round() as u64,
+        compare_ticks: Some(config.compare_interval.div_duration_f64(TICK) as u64),
         ..ReplicaConfig::new(core)
     }
 }

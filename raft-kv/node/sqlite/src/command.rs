@@ -134,6 +134,20 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     }
 }
 
+/// An encoded output without the message of its error, which depends on the version of SQLite.
+pub(crate) fn without_message(output: &[u8]) -> &[u8] {
+    use Rejection::{Constraint, Limit, Refused, Sql};
+
+    // This does not decode the rows of a success.
+    match postcard::from_bytes::<Result<(), Rejection>>(output) {
+        Ok(Err(Constraint(_, message) | Sql(message) | Refused(message) | Limit(message))) => {
+            let rest = output.strip_suffix(encode(&message).as_slice());
+            rest.expect("the message is the last field")
+        }
+        _ => output,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::fmt::Debug;
@@ -145,6 +159,20 @@ mod tests {
         assert_eq!(encode(&value), bytes);
         assert_eq!(decode(bytes), Ok(value));
         assert!(decode::<T>(&[bytes, b"\0"].concat()).is_err());
+    }
+
+    #[test]
+    fn members_compare_the_kind_of_an_error_and_not_its_wording() {
+        use raft_node::database::Database;
+
+        let compared =
+            |output: Output| crate::engine::Engine::compared_part(&encode(&output)).to_vec();
+        let violated = |kind, text: &str| compared(Err(Rejection::Constraint(kind, text.into())));
+
+        let unique = violated(Constraint::Unique, "old");
+        assert_eq!(unique, violated(Constraint::Unique, &"new".repeat(100)));
+        assert_ne!(unique, violated(Constraint::Check, "old"));
+        assert_ne!(compared(Ok(vec![Effect::default()])), compared(Ok(vec![])));
     }
 
     #[test]

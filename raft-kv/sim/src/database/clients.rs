@@ -270,6 +270,8 @@ impl<W: DatabaseWorkload> App for Clients<W> {
     type Read = Waiter;
     type Status = ();
 
+    const HAS_SESSIONS: bool = true;
+
     fn new_backend(&self, setup: &Setup, host: usize, disk: &SimDisk, _: u16) -> Self::Backend {
         let disk = disk.clone();
         let random = setup.seed.rotate_left(8) ^ host as u64;

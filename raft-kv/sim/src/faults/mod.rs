@@ -3,6 +3,7 @@
 pub(crate) mod damage;
 mod damage_aimed;
 mod damage_everywhere;
+pub(crate) mod divergence;
 mod forgery;
 mod nemesis;
 mod operator;

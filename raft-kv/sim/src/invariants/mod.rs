@@ -33,12 +33,14 @@
 //! | I27 | A node sends only what its own release can decode |
 //! | I28 | A database is intact, and has at least the entries of the snapshot, unless a fault has damaged the disk |
 //! | I29 | A fetched database is durable once it is installed. It has all entries that the node has applied, unless a fault has damaged the disk |
+//! | I30 | No member reports that it differs from another one, unless the simulator falsifies its hashes |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version rises |
 //! | L7 | Leadership moves once if the leader is slow, and at most twice if each leader is. It stays if a follower is slow, or if all nodes are |
 //! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |
 //! | L9 | If all nodes are damaged, they repair each other. If no copy of something is left, they say so |
 //! | L10 | A standby replaces each dead voter |
 //! | L11 | All members get intact databases with equal content. A running node replaces a damaged one |
+//! | L12 | All voters report a member whose output or state differs, and the entry. That ends with its cause, and idle members compare nothing |
 //!
 //! Some violations have a name instead of a number. Examples are a panic, a node that does not
 //! survive a crash, a reused boot number, a wiped node that rejoins by itself, and a node that does

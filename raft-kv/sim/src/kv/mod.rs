@@ -192,6 +192,8 @@ impl App for Kv {
     type Read = ClientRead<SimService>;
     type Status = (Caller, Responder<api::Kv>);
 
+    const HAS_SESSIONS: bool = true;
+
     fn new_backend(&self, setup: &Setup, _: usize, _: &SimDisk, version_max: u16) -> Self::Backend {
         let store = Store::supporting(self.settings, version_max);
         let sessions = Sessions::new(store, SessionSettings::default());
@@ -329,8 +331,6 @@ impl App for Kv {
     ) {
         let replica = inspection.replica;
         let mut node = status_of_node(inspection);
-        let hashes = replica.backend().machine.inner.hashes().into_iter();
-        node.hashes = hashes.map(|(at, hash)| (at.0, hash)).collect();
         self.servers[host(replica)].add_status(&mut node, replica, &caller);
 
         responder.send(header(replica), Ok(Reply::Status(Box::new(node))));

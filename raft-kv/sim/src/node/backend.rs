@@ -10,7 +10,7 @@ use raft_log_sim::SimDisk;
 use raft_node_database::{DatabaseBackend, DatabaseFiles, Job, JobResult};
 use raft_node_disk::{BackendFiles, MemoryFiles};
 use raft_node_machine::StateMachine;
-use raft_node_replica::{Backend, MemoryBackend, WithSessions};
+use raft_node_replica::{Backend, MemoryBackend};
 
 use super::observed::{AppliedEntry, Observed};
 
@@ -26,11 +26,6 @@ pub(crate) trait SimBackend: Backend {
 
     /// Returns the hash of a state that was read from a snapshot, if the snapshot contains it.
     fn hash_of(state: &Self::State) -> Option<u64>;
-
-    /// Returns the hashes that other threads have computed after some entries.
-    fn compared_hashes(&self) -> Vec<(Index, u64)> {
-        Vec::new()
-    }
 
     /// Whether this job replaces the files of a database.
     fn installs_database(_: &Self::Job) -> bool {
@@ -89,10 +84,6 @@ impl SimBackend for DatabaseBackend {
 
     fn hash_of(_: &Index) -> Option<u64> {
         None
-    }
-
-    fn compared_hashes(&self) -> Vec<(Index, u64)> {
-        self.hashes()
     }
 
     fn installs_database(job: &Job) -> bool {

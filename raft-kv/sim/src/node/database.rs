@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_core::LogId;
+use raft_core::{Index, LogId};
 use raft_log_sim::{Fault as DiskFault, Keep, Operation};
 use raft_node_database::DATABASE_DIR;
 use raft_node_disk::{BackendFiles, CheckDepth, Progress};
@@ -161,8 +161,8 @@ impl<A: App> World<A> {
             format!("node {} reports {damage:?}", host + 1)
         })?;
 
-        for (index, hash) in process.replica.backend().compared_hashes() {
-            self.checks.on_state(host, index, hash)?;
+        for (index, hash) in process.replica.state_hashes() {
+            self.checks.on_state(host, Index(index), hash)?;
         }
         Ok(())
     }

@@ -21,6 +21,7 @@ use crate::clock::Clock;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::faults::damage::Data;
+use crate::faults::divergence::COMPARE_TIMEOUTS;
 use crate::faults::standby::REPLACE_AFTER_TIMEOUTS;
 use crate::invariants::{StoredLog, hold};
 use crate::network::Endpoint;
@@ -331,7 +332,8 @@ impl<A: App> World<A> {
                 ..FetchConfig::new(ticks_in(tuning.heartbeat) as u32)
             },
             replace_after_ticks: ticks_in(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS),
-
+            compare_ticks: A::HAS_SESSIONS
+                .then_some(ticks_in(tuning.election_timeout * COMPARE_TIMEOUTS)),
             ..ReplicaConfig::new(self.core_config(seed))
         }
     }

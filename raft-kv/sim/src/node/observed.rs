@@ -88,6 +88,22 @@ impl<S: StateMachine> StateMachine for Observed<S> {
         self.inner.upgrade_command(version)
     }
 
+    fn state_hash(&self) -> u64 {
+        self.inner.state_hash()
+    }
+
+    fn content_hash(&self) -> Option<u64> {
+        self.inner.content_hash()
+    }
+
+    fn output_hash(&self) -> Option<u64> {
+        self.inner.output_hash()
+    }
+
+    fn hash_format(&self) -> u64 {
+        self.inner.hash_format()
+    }
+
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
         self.inner.tick(leading, elapsed_ms)
     }

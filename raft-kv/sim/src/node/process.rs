@@ -263,14 +263,14 @@ impl<A: App> World<A> {
         }
     }
 
-    fn on_peer_message(&mut self, host: usize, message: PeerEvent) {
+    fn on_peer_message(&mut self, host: usize, mut message: PeerEvent) {
         // The trace needs the state both before and after the message.
         let before = self.traced_state(host);
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
 
-        let received = match &message {
+        let received = match &mut message {
             PeerEvent::Message {
                 message: PeerMessage::Raft(envelope),
                 ..
@@ -287,6 +287,14 @@ impl<A: App> World<A> {
                 // I26 uses these answers to check that a replaced voter was really silent.
                 let answer = (self.events.now(), host, *from);
                 self.replacements.answers.push(answer);
+                None
+            }
+            PeerEvent::Message {
+                from,
+                message: PeerMessage::Hashes(report),
+            } => {
+                let to = process.replica.identity().member;
+                self.comparisons.on_report(*from, to, report);
                 None
             }
             _ => None,
@@ -337,6 +345,7 @@ impl<A: App> World<A> {
         self.check_applied(host)?;
         self.check_history_kept(host)?;
         self.check_database(host)?;
+        self.check_no_divergence(host)?;
         self.check_leader_applies(host)?;
 
         self.answer(host, A::after_round)?;

@@ -98,7 +98,7 @@ const ADVICE: &[(&str, &str)] = &[
          enable-lease-checkpoint enable-lease-checkpoint-persist",
     ),
     (
-        "none is needed: a node checks its files daily, and `raft-cli check` compares the nodes",
+        "none is needed: a node checks its files daily, and the nodes compare their data all the time",
         "initial-corrupt-check corrupt-check-time compact-hash-check-*",
     ),
     (

@@ -15,21 +15,25 @@ use raft_core::{Entries, Index, LogId};
 use raft_node_machine::EntryReply;
 use raft_node_replica::Fatal;
 
-use super::{Backoff, Context, Work};
+use super::{Backoff, Context, Job, Work};
 use crate::engine::Failure;
 use crate::files::DATABASE_DIR;
 use crate::host::Applied;
 use crate::records::Position;
 
+/// A reply, with the hash that members compare.
+pub(super) struct HashedReply {
+    pub(super) reply: EntryReply,
+    pub(super) hash: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Applying {
     /// The replies to the commands that the replica has not passed yet.
-    replies: VecDeque<(Index, EntryReply)>,
+    replies: VecDeque<(Index, HashedReply)>,
     is_running: bool,
     /// Whether the replica has asked for an entry that the database lacks.
     is_awaited: bool,
-    /// Whether a thread hashes the content. Then further requests for that are ignored.
-    is_hashing: bool,
     /// Why the last batch did not fit on the disk, and when to try again.
     full: Option<Backoff>,
     /// The entry that this release cannot apply.
@@ -67,7 +71,7 @@ impl Applying {
         &mut self,
         at: LogId,
         applied: Option<LogId>,
-    ) -> Poll<Result<Option<EntryReply>, Fatal>> {
+    ) -> Poll<Result<Option<HashedReply>, Fatal>> {
         if let Some((entry, fatal)) = &self.unknown_command
             && *entry == at
         {
@@ -121,16 +125,23 @@ impl Applying {
         let batch = Work::Apply {
             cluster: context.cluster(),
             entries,
-            may_compare: !self.is_hashing,
+            may_compare: context.scans_running() == 0,
         };
         batch.start(context);
     }
 
     pub(super) fn on_applied(&mut self, applied: Applied, context: &mut Context<'_>) {
-        let Applied { outcome, scan, .. } = applied;
+        let Applied {
+            outcome,
+            output_hashes,
+            scan,
+            ..
+        } = applied;
         self.is_running = false;
         self.full = None;
-        self.replies.extend(outcome.replies);
+        for ((index, reply), hash) in outcome.replies.into_iter().zip(output_hashes) {
+            self.replies.push_back((index, HashedReply { reply, hash }));
+        }
         self.wake();
 
         let at = outcome.current;
@@ -138,8 +149,7 @@ impl Applying {
             (outcome.unknown_command).map(|error| (at, Fatal::Apply { at, error }));
 
         if let Some(scan) = scan {
-            self.is_hashing = true;
-            Work::Hash(scan).start(context);
+            context.start_scan(Job(Work::Hash(scan)));
         }
     }
 
@@ -150,10 +160,6 @@ impl Applying {
             retry_at_ticks: context.ticks() + context.timeouts(1) / 2,
         });
         self.wake();
-    }
-
-    pub(super) fn on_hashed(&mut self) {
-        self.is_hashing = false;
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Entries, Index};
+use raft_node_machine::hash::Scanned;
 use raft_node_replica::fetch::Block;
 use raft_node_replica::{Lane, Notice};
 
@@ -63,7 +64,7 @@ pub(crate) enum Done {
     },
     Synced(Result<Index, Failure>),
     Opened(Result<Position, Failure>),
-    Hashed(Option<(Index, u64)>),
+    Hashed(Index, Option<Scanned>),
     Offered(Option<Arc<Offered>>),
     Step(Result<StepDone, Failure>),
 }
@@ -120,7 +121,9 @@ impl Done {
             Self::Synced(Ok(_)) | Self::Opened(Ok(_)) | Self::Step(Ok(_)) => {
                 Some(Notice::StateSaved)
             }
-            Self::Applied(_) | Self::NotApplied { .. } | Self::Hashed(_) | Self::Offered(_) => None,
+            Self::Applied(_) | Self::NotApplied { .. } | Self::Hashed(..) | Self::Offered(_) => {
+                None
+            }
         }
     }
 }

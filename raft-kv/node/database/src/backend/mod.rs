@@ -20,14 +20,13 @@ mod job;
 mod offers;
 mod replacement;
 
-use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::{fmt, io, mem};
 
 use bytes::Bytes;
-use raft_core::{ClusterId, Entry, Index, MemberId, Term};
+use raft_core::{ClusterId, Entry, Index, MemberId, Payload, Term};
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::release::Release;
 use raft_node_protocol::{FileKind, Problem, ProblemKind};
@@ -49,9 +48,6 @@ pub use offers::Object;
 use offers::Offers;
 pub(crate) use offers::{Offered, Readable};
 use replacement::Replacement;
-
-/// The number of hashes that a node keeps for comparisons.
-const HASHES_MAX: usize = 4;
 
 /// The staged files of a failed replacement stay for this number of election timeouts.
 const STAGED_TIMEOUTS: u64 = 60;
@@ -80,8 +76,6 @@ pub struct DatabaseBackend {
     has_cluster: bool,
     /// The time of the last round since then, in ticks.
     now: u64,
-    /// The hashes of the last comparisons.
-    hashes: VecDeque<(Index, u64)>,
 }
 
 /// The attempts to replace the database by that of another member.
@@ -124,7 +118,6 @@ impl DatabaseBackend {
             backoff: None,
             has_cluster: false,
             now: 0,
-            hashes: VecDeque::new(),
         }
     }
 
@@ -351,6 +344,7 @@ impl DatabaseBackend {
                 self.backoff = None;
                 self.set_position(Some(position));
                 self.synced = position.applied.index;
+                context.restart_hashes(context.applied());
             }
             Err(failure) => self.give_up_replacement(failure, context),
         }
@@ -432,6 +426,9 @@ impl Backend for DatabaseBackend {
             awaited_lanes: Vec::new(),
             garbage_since: None,
             snapshot_interval_factor: 1,
+            state_hash: None,
+            // Only the version in force decides what a command does, so all releases are compared.
+            hash_format: 0,
         }
     }
 
@@ -444,15 +441,20 @@ impl Backend for DatabaseBackend {
         &mut self,
         entry: &Entry,
         _: &[Entry],
-        _: &mut Context<'_>,
+        context: &mut Context<'_>,
     ) -> Poll<Result<Option<EntryReply>, Fatal>> {
         let applied = self.usable().map(|position| position.applied);
-        let reply = self.applying.reply(entry.id, applied);
-        if let Poll::Ready(Ok(_)) = reply {
-            self.passed = entry.id.index;
-            self.update_version();
+        let reply = ready!(self.applying.reply(entry.id, applied))?;
+        self.passed = entry.id.index;
+        self.update_version();
+
+        match (&reply, &entry.payload) {
+            (Some(reply), _) => context.note_output(self.passed, reply.hash),
+            // The database was ahead, so the output is not known.
+            (None, Payload::Command(_)) => context.restart_hashes(self.passed),
+            (None, _) => context.note_output(self.passed, 0),
         }
-        reply
+        Poll::Ready(Ok(reply.map(|it| it.reply)))
     }
 
     fn tick(&mut self, _: Option<Term>, _: u32) -> Vec<Bytes> {
@@ -532,13 +534,7 @@ impl Backend for DatabaseBackend {
                 self.position = position;
                 self.applying.on_not_applied(full, context);
             }
-            Done::Hashed(hash) => {
-                self.applying.on_hashed();
-                self.hashes.extend(hash);
-                if self.hashes.len() > HASHES_MAX {
-                    self.hashes.pop_front();
-                }
-            }
+            Done::Hashed(at, scanned) => context.end_scan(at, scanned),
             Done::Synced(synced) => {
                 self.is_busy = false;
                 match synced {
@@ -586,10 +582,6 @@ impl Backend for DatabaseBackend {
 impl WithSessions for DatabaseBackend {
     fn session_count(&self) -> usize {
         self.position.map_or(0, |position| position.session_count)
-    }
-
-    fn hashes(&self) -> Vec<(Index, u64)> {
-        self.hashes.iter().copied().collect()
     }
 
     /// The image is made only when the backup is written, so it may have later entries.

@@ -9,6 +9,7 @@ use raft_core::{ClusterId, Entries, Index};
 use raft_log::{Files, FinishedSnapshot, Snapshots};
 use raft_node_disk::snapshot::write_draft;
 use raft_node_disk::{BackendWorker, TakeError};
+use raft_node_machine::hash::Scanned;
 use raft_node_machine::wire::{SnapshotFile, encode_snapshot_head};
 use raft_node_replica::fetch::pack;
 use raft_node_replica::wire::FetchRequest;
@@ -52,7 +53,7 @@ impl<F: Files> DatabaseWorker<F> {
             } => self.apply(cluster, &entries, may_compare)?,
             Work::Sync => Done::Synced(self.sync(Index::ZERO)?),
             Work::Open(cluster) => Done::Opened(self.open(cluster)?),
-            Work::Hash(scan) => Done::Hashed(self.hash_content(scan, is_cancelled)),
+            Work::Hash(scan) => Done::Hashed(scan.at, self.hash_content(scan, is_cancelled)),
             Work::Offer => Done::Offered(self.offer(is_cancelled)),
             Work::Replace(step) => Done::Step(self.replace(step, is_cancelled)),
             Work::Forget(offered) => {
@@ -109,14 +110,9 @@ impl<F: Files> DatabaseWorker<F> {
         Ok(opened)
     }
 
-    fn hash_content(
-        &self,
-        scan: PendingScan,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Option<(Index, u64)> {
-        let at = scan.at;
+    fn hash_content(&self, scan: PendingScan, is_cancelled: &dyn Fn() -> bool) -> Option<Scanned> {
         match self.data.host.finish_scan(scan, is_cancelled) {
-            Ok(hash) => Some((at, hash)),
+            Ok(scanned) => Some(scanned),
             Err(Failure { why: error, .. }) => {
                 warn!(error, "cannot hash the database for a comparison");
                 None

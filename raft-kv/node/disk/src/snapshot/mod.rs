@@ -97,9 +97,9 @@ fn check_head(head: SnapshotHead, file: SnapshotFile) -> io::Result<SnapshotHead
 }
 
 /// Turns a panic of the state machine into an error, so that the thread survives it.
-pub(crate) fn catch_panic<E: From<io::Error>>(
-    run: impl FnOnce() -> Result<(), E>,
-) -> Result<(), E> {
+pub(crate) fn catch_panic<T, E: From<io::Error>>(
+    run: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let message = panic_message(&*panic);
         Err(io::Error::other(format!("the state machine panicked: {message}")).into())

@@ -363,6 +363,16 @@ pub(super) const METRICS: &[Metric] = &[
         |all| one(u64::from(all.node.lacks_entries)),
     ),
     gauge(
+        &["raft_kv_diverged_members"],
+        "Members whose outputs or state differ from those of this node",
+        |all| one(all.node.diverged_members as u64),
+    ),
+    gauge(
+        &["raft_kv_compared_index"],
+        "The newest entry after which the whole state was compared with another member",
+        |all| one(all.node.compared_index),
+    ),
+    gauge(
         &["raft_kv_budget_size_bytes"],
         "Memory that clients may take for one purpose",
         |all| budgets(all, |budget| budget.size_bytes),

@@ -199,6 +199,8 @@ mod tests {
                     failures: 1 << 50,
                 }],
                 lacks_entries: false,
+                diverged_members: 0,
+                compared_index: 1 << 50,
                 slow_members: Vec::new(),
                 processor_wait_percent: 1,
                 sessions: 1 << 50,

@@ -83,7 +83,7 @@ pub struct Summary {
     pub bytes: u64,
     /// The CRC-32C of the whole file.
     pub checksum: u32,
-    /// The hash of the state, which `raft-cli check` compares. For a database, it is one of its
+    /// The hash of the state. For a database, it is one of its
     /// files instead.
     pub state_hash: u64,
 }

@@ -59,6 +59,13 @@ impl SessionTable {
         whole_hash(self.applied, self.hash(), state)
     }
 
+    /// The same for comparing members. Equal replies may have different bytes, and were compared as
+    /// outputs.
+    #[must_use]
+    pub fn hash_without_replies(&self, state: u64) -> u64 {
+        whole_hash(self.applied, self.hash.value(), state)
+    }
+
     /// Passes an entry that changes no session.
     pub fn skip(&mut self, at: Index) {
         self.assert_next(at);

@@ -12,12 +12,10 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, OnceLock};
-use std::thread;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
@@ -27,17 +25,12 @@ use raft_node_protocol::wire::{self, Encoded, Sender};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
-use crate::hash::{ItemHash, Kind};
+use crate::hash::{ItemHash, Kind, hash_chunks};
 use crate::{AnyMachine, ApplyError, Hosted, StateMachine, StateSnapshot};
 
 pub use entries::split_entry;
 pub use table::SessionTable;
 
-/// The interval of the stored state hashes, in entries. Replicas that apply entries all the time
-/// can be compared only at the same entry.
-const RECENT_HASH_INTERVAL: u64 = 256;
-/// How many of these hashes are kept.
-const RECENT_HASHES_MAX: usize = 16;
 /// The most changes that wait for a receiver. One that is slower misses some, and notices it.
 const CHANGES_MAX: usize = 256;
 
@@ -48,11 +41,9 @@ const CHANGES_MAX: usize = 256;
 pub struct Sessions<S> {
     machine: Box<S>,
     table: SessionTable,
-    /// Hashes of earlier states. They are not part of the state.
-    recent_hashes: VecDeque<(Index, u64)>,
-    /// The hash of the whole state after the last command that asked for it. A thread may still
-    /// compute it. Not part of the state.
-    compared: Arc<OnceLock<(Index, u64)>>,
+    /// The hash of the output of the last command; 0 unless it reached the state machine. Not part
+    /// of the state.
+    output_hash: u64,
     /// Set by the first call of [`follow`](Self::follow).
     changes: OnceLock<broadcast::Sender<AppliedCommand>>,
 }
@@ -147,8 +138,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         Self {
             machine: Box::new(machine),
             table: SessionTable::new(settings, Index::ZERO),
-            recent_hashes: VecDeque::new(),
-            compared: Arc::default(),
+            output_hash: 0,
             changes: OnceLock::new(),
         }
     }
@@ -183,59 +173,16 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         self.table.reply_bytes()
     }
 
-    /// A hash of the whole state: the applied index, the sessions, and the state machine. Replicas
-    /// that applied the same entries have the same.
+    /// A hash of the whole state: the applied index, the sessions, and the state machine. Unlike the
+    /// one that members compare, it includes the bytes of the kept replies.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
         self.table.hash_with(self.machine.state_hash())
     }
 
-    /// Hashes of the state after some of the last entries, ascending. If the state machine has a
-    /// cheap hash, the last one is of the state as it is.
-    #[must_use]
-    pub fn hashes(&self) -> Vec<(Index, u64)> {
-        let mut hashes: BTreeMap<Index, u64> = self.compared.get().copied().into_iter().collect();
-        // Without a cheap hash, there are only those of comparisons.
-        if self.machine.state_hash() != 0 {
-            hashes.extend(self.recent_hashes.iter().copied());
-            hashes.insert(self.applied(), self.state_hash());
-        }
-        hashes.into_iter().collect()
-    }
-
-    /// Hashes the state for a comparison. This may take long, so a thread does it.
-    fn hash_for_comparison(&mut self) {
-        if self.machine.state_hash() != 0 {
-            self.compared = Arc::new(OnceLock::from((self.applied(), self.state_hash())));
-            return;
-        }
-
-        // The thread for an earlier comparison still has a copy of the state. The operator's
-        // client asks again.
-        if Arc::strong_count(&self.compared) > 1 {
-            return;
-        }
-
-        self.compared = Arc::default();
-        let compared = self.compared.clone();
-        let at = self.applied();
-        let sessions = self.table.hash();
-        let snapshot = self.machine.snapshot();
-
-        let hash = move || match hash_of_snapshot(snapshot) {
-            Ok(machine) => drop(compared.set((at, whole_hash(at, sessions, machine)))),
-            Err(why) => tracing::warn!("cannot hash the state for a comparison: {why}"),
-        };
-        if let Err(why) = thread::Builder::new().name("state-hash".into()).spawn(hash) {
-            tracing::warn!("cannot start a thread for a comparison: {why}");
-        }
-    }
-
     /// See [`SessionTable::restart_at`].
     pub fn restart_at(&mut self, at: Index) {
         self.table.restart_at(at);
-        self.recent_hashes.clear();
-        self.compared = Arc::default();
     }
 
     /// Restores only the sessions of a snapshot after the entry `at`. The state machine follows.
@@ -244,8 +191,6 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// The bytes cannot be read, or belong to another state machine.
     pub fn restore_sessions(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
         self.table = SessionTable::read_before_state(at.index, S::KIND, from)?;
-        self.recent_hashes.clear();
-        self.compared = Arc::default();
         Ok(())
     }
 
@@ -270,18 +215,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         })
     }
 
-    /// Stores the hash of the state, if one is due after the last entry.
-    fn note_hash(&mut self) {
-        let index = self.applied();
-        if index.0.is_multiple_of(RECENT_HASH_INTERVAL) && self.machine.state_hash() != 0 {
-            if self.recent_hashes.len() == RECENT_HASHES_MAX {
-                self.recent_hashes.pop_front();
-            }
-            self.recent_hashes.push_back((index, self.state_hash()));
-        }
-    }
-
-    /// Opens or ends a session, or lets this replica hash its state.
+    /// Opens or ends a session, or answers a request to hash the state.
     fn manage_session(&mut self, at: Index, sender: Sender<'_>) -> SessionReply {
         let compares = sender.numbers.session == 0 && sender.numbers.sequence > 0;
         // The leader has checked this before, but the rights may have changed since.
@@ -290,11 +224,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
             return SessionReply::Expired;
         }
 
-        let reply = self.table.manage(at, sender);
-        if reply == SessionReply::Hashed {
-            self.hash_for_comparison();
-        }
-        reply
+        self.table.manage(at, sender)
     }
 
     /// Passes a command to the state machine, unless its session knows it.
@@ -307,6 +237,9 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         let needed_users = self.machine.needs_users();
         let reply = self.table.apply_once(at.index, sender, || {
             let output = self.machine.apply_for(at, sender.user, command)?;
+            let own_hash = self.machine.output_hash();
+            self.output_hash = own_hash.unwrap_or_else(|| hash_chunks(output.chunks()));
+
             if let Some(changes) = self.changes.get()
                 && changes.receiver_count() > 0
             {
@@ -336,18 +269,17 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     type Output = EntryReply;
 
     fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<EntryReply, ApplyError> {
+        self.output_hash = 0;
         let reply = match split_entry(at, payload, self.machine.version())? {
             (sender, Some(command)) => self.run(at, sender, &command)?,
             (sender, None) => EntryReply::Session(self.manage_session(at.index, sender)),
         };
-        self.note_hash();
         Ok(reply)
     }
 
     fn skip(&mut self, at: LogId) {
         self.table.skip(at.index);
         self.machine.skip(at);
-        self.note_hash();
     }
 
     fn release(&self) -> Release {
@@ -372,7 +304,23 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     }
 
     fn state_hash(&self) -> u64 {
-        Self::state_hash(self)
+        match self.machine.state_hash() {
+            0 => 0,
+            hash => self.table.hash_without_replies(hash),
+        }
+    }
+
+    fn content_hash(&self) -> Option<u64> {
+        let hash = self.machine.content_hash()?;
+        Some(self.table.hash_without_replies(hash))
+    }
+
+    fn output_hash(&self) -> Option<u64> {
+        Some(self.output_hash)
+    }
+
+    fn hash_format(&self) -> u64 {
+        self.machine.hash_format()
     }
 
     fn snapshot(&self) -> StateSnapshot {
@@ -396,30 +344,4 @@ fn whole_hash(applied: Index, sessions: u64, machine: u64) -> u64 {
         .word(sessions)
         .word(machine)
         .finish()
-}
-
-/// Hashes the bytes of a snapshot.
-///
-/// # Errors
-/// An error of the state machine.
-pub fn hash_of_snapshot(snapshot: StateSnapshot) -> io::Result<u64> {
-    /// The checksum and the length of all bytes so far, however they are split.
-    #[derive(Default)]
-    struct Sum(u32, u32);
-
-    impl io::Write for Sum {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0 = crc32c::crc32c_append(self.0, bytes);
-            self.1 = self.1.wrapping_add(bytes.len() as u32);
-            Ok(bytes.len())
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
-    let mut sum = Sum::default();
-    snapshot.write_to(&mut sum)?;
-    Ok((u64::from(sum.1) << 32) | u64::from(sum.0))
 }

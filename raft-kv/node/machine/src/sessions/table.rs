@@ -268,7 +268,9 @@ pub struct SessionTable {
     map: BTreeMap<SessionId, Arc<Session>>,
     users: Users,
     reply_bytes: u64,
-    hash: HashSum,
+    /// Of the sessions without their replies.
+    pub(super) hash: HashSum,
+    reply_hash: HashSum,
 }
 
 impl fmt::Debug for SessionTable {
@@ -291,6 +293,7 @@ impl SessionTable {
             users: Users::default(),
             reply_bytes: 0,
             hash: HashSum::default(),
+            reply_hash: HashSum::default(),
         }
     }
 
@@ -314,7 +317,7 @@ impl SessionTable {
             .word(self.settings.outstanding_max)
             .word(self.settings.session_reply_bytes_max)
             .word(self.settings.reply_bytes_max)
-            .word(self.hash.value())
+            .word(self.hash.value().wrapping_add(self.reply_hash.value()))
             .finish()
     }
 
@@ -373,7 +376,7 @@ impl SessionTable {
                 session.reply_bytes -= kept.bytes();
                 of_user.reply_bytes -= kept.bytes();
                 self.reply_bytes -= kept.bytes();
-                self.hash.remove(kept.hash);
+                self.reply_hash.remove(kept.hash);
             }
             // Commands below this number are never applied again, so they need not be remembered.
             session.refused = session.refused.filter(|&(_, high)| high >= acknowledged);
@@ -418,7 +421,7 @@ impl SessionTable {
         session.reply_bytes += kept.bytes();
         of_user.reply_bytes += kept.bytes();
         self.reply_bytes += kept.bytes();
-        self.hash.add(kept.hash);
+        self.reply_hash.add(kept.hash);
         session.replies.insert(at, kept);
 
         session.heavy = session.reply_bytes > fair_share;
@@ -465,7 +468,7 @@ impl SessionTable {
         self.reply_bytes -= session.reply_bytes;
         self.hash.remove(session.hash());
         for kept in &session.replies {
-            self.hash.remove(kept.hash);
+            self.reply_hash.remove(kept.hash);
         }
         SessionReply::Ended
     }
@@ -605,7 +608,7 @@ impl SessionTable {
             // The hashes are not in the snapshot.
             for kept in &mut session.replies {
                 *kept = Kept::new(session.id, kept.sequence, kept.reply.take());
-                table.hash.add(kept.hash);
+                table.reply_hash.add(kept.hash);
             }
             table.insert(session);
         }
@@ -658,6 +661,7 @@ impl SessionTable {
     pub(super) fn check(&self) {
         // Comparing replicas would not find a mistake in an update, because all of them make it.
         let mut hash = HashSum::default();
+        let mut reply_hash = HashSum::default();
         let mut reply_bytes = 0;
         let mut of_users = BTreeMap::<&Bytes, (usize, usize, u64)>::new();
 
@@ -665,7 +669,7 @@ impl SessionTable {
             hash.add(session.hash());
             for kept in &session.replies {
                 let again = Kept::new(id, kept.sequence, kept.reply.clone());
-                hash.add(again.hash);
+                reply_hash.add(again.hash);
             }
 
             let bytes: u64 = session.replies.iter().map(Kept::bytes).sum();
@@ -687,7 +691,8 @@ impl SessionTable {
             reply_bytes += bytes;
         }
 
-        assert_eq!(self.hash.value(), hash.value());
+        assert_eq!(self.hash, hash);
+        assert_eq!(self.reply_hash, reply_hash);
         assert_eq!(self.reply_bytes, reply_bytes);
 
         let sizes = |of_user: &OfUser| {

@@ -18,9 +18,9 @@ use raft_net_tcp::Versions;
 pub use crate::release::{PROTOCOL_MAX, PROTOCOL_MIN};
 pub use buffer::{Chunks, Encoded, Reader};
 pub use requests::{
-    CommandHeader, Numbers, Sender, command_header, command_in, decode_command, decode_request,
-    decode_response, encode_applied, encode_command, encode_request, encode_response, is_write,
-    operation_in, own_command, split_command,
+    CommandHeader, Numbers, Sender, asks_for_hash, command_header, command_in, decode_command,
+    decode_request, decode_response, encode_applied, encode_command, encode_request,
+    encode_response, hash_command, is_write, operation_in, own_command, split_command,
 };
 
 /// The first byte of every encoding.
@@ -47,6 +47,8 @@ pub mod kind {
     pub const SNAPSHOT: u8 = 4;
     /// A ping between members.
     pub const PING: u8 = 5;
+    /// The hashes that members compare.
+    pub const HASHES: u8 = 6;
     /// A client's [`Request`](crate::Request).
     pub const REQUEST: u8 = 16;
     /// The [`Response`](crate::Response) to it.

@@ -81,6 +81,20 @@ pub fn encode_command<O: LogOperation>(command: &Command<O>) -> Bytes {
     }
 }
 
+/// The encoding of [`Command::hash_state`].
+#[must_use]
+pub fn hash_command() -> Bytes {
+    encode_command(&Command::<crate::Custom>::hash_state())
+}
+
+/// Whether this is a [`hash_command`], of any user.
+#[inline]
+#[must_use]
+pub fn asks_for_hash(command: &[u8]) -> bool {
+    // The header has three bytes. Only this command has the session 0 and the sequence 1.
+    matches!(command, [VERSION, _, _, 0, 1, .., 0])
+}
+
 /// Reads the header of a command. The rest may be of a newer release.
 ///
 /// # Errors

@@ -2,9 +2,13 @@
 
 use std::collections::VecDeque;
 
-use raft_core::{ClusterId, Entries, Index, LogId, MemberId, Raft, RoleName};
+use raft_core::{ClusterId, Entries, Entry, Index, LogId, MemberId, Payload, Raft, RoleName};
+use raft_node_machine::StateMachine;
+use raft_node_machine::hash::Scanned;
+use raft_node_protocol::wire::asks_for_hash;
 
 use super::{Backend, IncomingSnapshot, NotReceived, SnapshotRequest, StateOfSnapshot};
+use crate::parts::comparison::hashes::STATE_STEP;
 use crate::parts::local_node::{LocalNode, Phase, sources};
 use crate::parts::unapplied::Unapplied;
 use crate::{Action, Lane, Notice, WorkerJob};
@@ -175,4 +179,58 @@ impl<B: Backend> Context<'_, B> {
             core.retry_snapshot();
         }
     }
+}
+
+/// The hashes that members compare.
+impl<B: Backend> Context<'_, B> {
+    /// Passes the hash of the output of the next entry; 0 if it has no command.
+    pub fn note_output(&mut self, at: Index, hash: u64) {
+        self.local.hashes.add_output(at, hash);
+    }
+
+    /// Passes the hashes of a state machine that has just applied this entry.
+    pub fn note_applied(&mut self, entry: &Entry, machine: &impl StateMachine) {
+        let at = entry.id.index;
+        let output = match entry.payload {
+            Payload::Command(_) => machine.output_hash(),
+            Payload::Noop | Payload::Membership(_) => None,
+        };
+        self.note_output(at, output.unwrap_or(0));
+
+        let is_requested = is_hash_request(entry);
+        if is_requested || at.0.is_multiple_of(STATE_STEP) {
+            match machine.state_hash() {
+                0 => {}
+                hash if is_requested => self.local.hashes.add_requested_state(at, hash),
+                hash => self.local.hashes.add_regular_state(at, hash),
+            }
+        }
+    }
+
+    /// Says that the state up to this entry does not come from the outputs that were passed.
+    pub fn restart_hashes(&mut self, at: Index) {
+        self.local.hashes.restart(at);
+    }
+
+    /// Lets a thread hash the whole state. Pass its result to [`end_scan`](Self::end_scan).
+    pub fn start_scan(&mut self, job: B::Job) {
+        self.local.hashes.scans_running += 1;
+        self.start_job(Lane::StateRead, job);
+    }
+
+    /// The number of scans that have not ended.
+    pub fn scans_running(&self) -> usize {
+        self.local.hashes.scans_running
+    }
+
+    /// Passes the result for the state after the entry `at`. None if the scan has failed.
+    pub fn end_scan(&mut self, at: Index, scanned: Option<Scanned>) {
+        self.local.hashes.end_scan(at, scanned);
+    }
+}
+
+/// Whether all members hash their whole states after this entry.
+#[inline]
+pub(super) fn is_hash_request(entry: &Entry) -> bool {
+    matches!(&entry.payload, Payload::Command(command) if asks_for_hash(command))
 }

@@ -8,15 +8,20 @@ use std::{iter, mem};
 
 use bytes::Bytes;
 use raft_core::{Entry, Index, Payload, Term};
+use raft_node_machine::hash::{Scanned, StateScan};
 use raft_node_machine::{AnyMachine, Sessions, StateMachine, StateSnapshot};
 use raft_node_protocol::release::Release;
 
+use super::context::is_hash_request;
 use super::{
     Backend, BackendReport, BackendStatus, Context, IncomingSnapshot, Priority, SnapshotRequest,
     StateOfSnapshot, WithSessions,
 };
 use crate::fetch::Download;
 use crate::{Fatal, ObjectToRead};
+
+/// Each scan holds a copy of the state. Further requests are ignored, and their senders ask again.
+const SCANS_MAX: usize = 2;
 
 /// A state machine that is in memory, and writes all of its state to a snapshot.
 #[derive(Debug, Default)]
@@ -28,8 +33,8 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
     type Output = M::Output;
     type Image = StateSnapshot;
     type State = M;
-    type Job = Infallible;
-    type JobResult = Infallible;
+    type Job = StateScan<M>;
+    type JobResult = (Index, Option<Scanned>);
     type Object = Infallible;
     type FileList = ();
 
@@ -57,6 +62,11 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
             awaited_lanes: Vec::new(),
             garbage_since: None,
             snapshot_interval_factor: 1,
+            state_hash: match self.machine.state_hash() {
+                0 => None,
+                hash => Some(hash),
+            },
+            hash_format: self.machine.hash_format(),
         }
     }
 
@@ -67,10 +77,20 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
     fn apply(
         &mut self,
         entry: &Entry,
-        _: &[Entry],
-        _: &mut Context<'_, Self>,
+        following: &[Entry],
+        context: &mut Context<'_, Self>,
     ) -> Poll<Result<Option<M::Output>, Fatal>> {
-        Poll::Ready(apply_entry(&mut self.machine, entry))
+        let output = apply_entry(&mut self.machine, entry)?;
+        context.note_applied(entry, &self.machine);
+
+        if is_hash_request(entry) && self.machine.state_hash() == 0 {
+            // A node that catches up passes many old requests.
+            let is_outdated = following.iter().any(is_hash_request);
+            if !is_outdated && context.scans_running() < SCANS_MAX {
+                context.start_scan(StateScan::new(&self.machine, entry.id));
+            }
+        }
+        Poll::Ready(Ok(output))
     }
 
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
@@ -114,8 +134,8 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
 
     fn file_list(&self) {}
 
-    fn on_result(&mut self, result: Infallible, _: &mut Context<'_, Self>) {
-        match result {}
+    fn on_result(&mut self, (at, scanned): Self::JobResult, context: &mut Context<'_, Self>) {
+        context.end_scan(at, scanned);
     }
 
     fn poll(&mut self, _: &mut Context<'_, Self>) {}
@@ -124,10 +144,6 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
 impl WithSessions for MemoryBackend<Sessions<AnyMachine>> {
     fn session_count(&self) -> usize {
         self.machine.session_count()
-    }
-
-    fn hashes(&self) -> Vec<(Index, u64)> {
-        self.machine.hashes()
     }
 
     fn backup(&self) -> StateSnapshot {

@@ -82,7 +82,7 @@ pub trait Backend: Send + Sized + 'static {
 
     /// Returns the output of the next committed entry, once the state has its effect. There is
     /// none if the entry has no command, or if its output is not known here. `following` are some
-    /// of the entries after it.
+    /// of the entries after it. The backend passes each entry to [`Context::note_output`].
     ///
     /// After [`Poll::Pending`], [`BackendStatus::is_waiting`] must be set. When it is no longer,
     /// the replica asks for the same entry again.
@@ -146,9 +146,6 @@ pub trait WithSessions: Backend<Output = EntryReply> {
     /// How many sessions are open.
     fn session_count(&self) -> usize;
 
-    /// Hashes of the state after some of the last entries, ascending.
-    fn hashes(&self) -> Vec<(Index, u64)>;
-
     /// The state for a backup. It begins with an empty table of sessions, see
     /// [`SessionTable::write_before_state`](raft_node_machine::SessionTable::write_before_state).
     fn backup(&self) -> StateSnapshot;
@@ -173,7 +170,7 @@ pub struct BackendStatus {
     pub reuses_state: bool,
 }
 
-/// The condition of a backend's files.
+/// The condition of a backend's state and files.
 #[derive(Debug)]
 pub struct BackendReport {
     /// What an operator has to solve. If the backend is blocked, the first one says why.
@@ -188,6 +185,10 @@ pub struct BackendReport {
     pub garbage_since: Option<Index>,
     /// At least how many times less often than configured snapshots should be taken.
     pub snapshot_interval_factor: u64,
+    /// A hash of the present state, if that is cheap.
+    pub state_hash: Option<u64>,
+    /// See [`StateMachine::hash_format`](raft_node_machine::StateMachine::hash_format).
+    pub hash_format: u64,
 }
 
 /// A snapshot that the replica wants.

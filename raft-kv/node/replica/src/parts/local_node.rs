@@ -5,6 +5,7 @@ use raft_core::{
 };
 use raft_node_machine::wire::SnapshotHead;
 
+use super::comparison::hashes::OwnHashes;
 use crate::ReplicaConfig;
 use crate::bootstrap::Bootstrap;
 use crate::unstarted::started_members;
@@ -52,6 +53,8 @@ pub(crate) struct LocalNode {
     pub(crate) applied: Index,
     /// The term of the entry at `applied`.
     pub(crate) applied_term: Term,
+    /// The hashes of outputs and states up to there.
+    pub(crate) hashes: OwnHashes,
     /// The content of the file `members` at the start.
     pub(crate) recorded_members: Option<(Index, Membership)>,
     /// The time since the node started, in ticks.
@@ -64,6 +67,8 @@ pub(crate) struct LocalNode {
     pub(crate) is_port_unusable: bool,
     /// Whether the backend cannot serve them.
     pub(crate) is_backend_unusable: bool,
+    /// Whether a majority has other results than this node.
+    pub(crate) is_outvoted: bool,
     /// Whether the backend has been asked for a snapshot that has no result yet.
     pub(crate) is_taking_snapshot: bool,
     /// Whether the disk has no space for the log.
@@ -86,12 +91,14 @@ impl LocalNode {
             phase,
             applied: applied.index,
             applied_term: applied.term,
+            hashes: OwnHashes::default(),
             recorded_members: None,
             ticks: 0,
             leaderless_ticks: 0,
             stopped: false,
             is_port_unusable: false,
             is_backend_unusable: false,
+            is_outvoted: false,
             is_taking_snapshot: false,
             is_log_full: false,
             receives_without_space: 0,
@@ -142,9 +149,9 @@ impl LocalNode {
         self.raft().map_or(RoleName::Follower, Raft::role)
     }
 
-    /// Tells the core whether clients cannot use this node, for either reason.
+    /// Tells the core whether clients cannot use this node, for any reason.
     pub(crate) fn report_unusable(&mut self) {
-        let is_unusable = self.is_port_unusable || self.is_backend_unusable;
+        let is_unusable = self.is_port_unusable || self.is_backend_unusable || self.is_outvoted;
         if let Some(core) = self.raft_mut() {
             core.set_unusable(is_unusable);
         }

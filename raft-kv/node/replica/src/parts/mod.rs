@@ -7,6 +7,7 @@ pub(crate) mod addresses;
 pub(crate) mod announcer;
 pub(crate) mod backlog;
 pub(crate) mod commit_broadcast;
+pub(crate) mod comparison;
 pub(crate) mod damage;
 pub(crate) mod defragment;
 pub(crate) mod delays;

@@ -43,6 +43,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                             // The restored state was meant for another cluster.
                             self.replace_state(self.backend.empty_state());
                             self.local.applied = Index::ZERO;
+                            self.local.hashes.restart(Index::ZERO);
                         }
                         self.local.phase = Phase::Joining;
                         self.on_membership_announced(from, &formed);

@@ -368,6 +368,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             PeerMessage::Fetch(message) => self.receive_fetch(from, message),
             PeerMessage::Snapshot(message) => self.receive_snapshot_message(from, message),
             PeerMessage::Ping(message) => self.receive_ping(from, message),
+            PeerMessage::Hashes(report) => {
+                self.comparisons
+                    .receive(from, &report, &self.backend, &mut self.local);
+            }
         }
     }
 

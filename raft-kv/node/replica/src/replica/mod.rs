@@ -37,6 +37,7 @@ use crate::parts::addresses::Addresses;
 use crate::parts::announcer::Announcer;
 use crate::parts::backlog::Backlog;
 use crate::parts::commit_broadcast::CommitBroadcast;
+use crate::parts::comparison::Comparisons;
 use crate::parts::damage::Damage;
 use crate::parts::delays::OwnDelays;
 use crate::parts::fetch_server::FetchServer;
@@ -88,6 +89,7 @@ pub struct Replica<B: Backend, W, R> {
     upgrade: Upgrade,
     pings: Pings,
     standbys: Standbys,
+    comparisons: Comparisons,
 
     // Snapshots, transfers and repairs.
     snapshots: Snapshots,

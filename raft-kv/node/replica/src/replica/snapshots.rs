@@ -133,6 +133,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
         self.local.applied = last.index;
         self.local.applied_term = last.term;
+        self.local.hashes.restart(last.index);
 
         // The results of these commands are not known here.
         self.writes.give_up(last.index, &mut self.actions);

@@ -10,9 +10,9 @@ use raft_core::{
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
 use super::{
-    Addresses, Announcements, Announcer, Backlog, CommitBroadcast, Damage, FetchServer, LogRepair,
-    MachineClock, OwnDelays, Pings, Progress, Reads, Receiver, Replica, Snapshots, Standbys,
-    Unapplied, Upgrade, WipedMembers, Writes,
+    Addresses, Announcements, Announcer, Backlog, CommitBroadcast, Comparisons, Damage,
+    FetchServer, LogRepair, MachineClock, OwnDelays, Pings, Progress, Reads, Receiver, Replica,
+    Snapshots, Standbys, Unapplied, Upgrade, WipedMembers, Writes,
 };
 use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
 use crate::fetch::{FetchConfig, Requester};
@@ -41,6 +41,9 @@ pub struct ReplicaConfig {
     /// How long a voter has to be silent before a standby replaces it, in ticks. Less than six
     /// election timeouts count as six.
     pub replace_after_ticks: u64,
+    /// The shortest time between two entries with which a leader lets all members hash their
+    /// states, in ticks. None for a backend without sessions, which could not apply them.
+    pub compare_ticks: Option<u64>,
     /// The limits of fetching data from other members.
     pub fetch: FetchConfig,
 }
@@ -63,6 +66,7 @@ impl ReplicaConfig {
             backlog_bytes_max: 16 << 20,
             read_wait_ticks,
             replace_after_ticks: ticks_in(REPLACE_AFTER),
+            compare_ticks: None,
             fetch: FetchConfig::new(heartbeat_ticks),
         }
     }
@@ -221,6 +225,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         local.recorded_members = recorded;
         // The state machine already holds the restored state.
         local.applied = local.applied.max(restored_up_to);
+        local.hashes.restart(local.applied);
 
         let mut replica = Self::new(local, backend, file);
         replica
@@ -262,6 +267,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             upgrade: Upgrade::new(backend.release()),
             pings: Pings::default(),
             standbys: Standbys::default(),
+            comparisons: Comparisons::default(),
             snapshots: Snapshots::new(snapshot),
             announcements: Announcements::default(),
             receiver: Receiver::default(),

@@ -1,6 +1,6 @@
 //! What a replica tells about itself.
 
-use raft_core::{Identity, MemberId, NodeId, Raft, Status};
+use raft_core::{Identity, Index, MemberId, NodeId, Raft, Status};
 use raft_node_protocol::release::Release;
 use raft_node_protocol::{Problem, Readability};
 
@@ -9,7 +9,7 @@ use crate::bootstrap::NodeAddresses;
 use crate::parts::local_node::Phase;
 use crate::parts::log_repair::NotFound;
 use crate::parts::strangers;
-use crate::{Backend, NotApplied, View};
+use crate::{Backend, Divergence, NotApplied, View};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// The identity of the node. The cluster is unknown until it is formed.
@@ -120,6 +120,32 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     #[must_use]
     pub fn not_found(&self) -> Option<&NotFound> {
         self.log_repair.not_found()
+    }
+
+    /// How this node differs from other members, if it does.
+    #[must_use]
+    pub fn divergence(&self) -> Option<&Divergence> {
+        self.comparisons.divergence()
+    }
+
+    /// Hashes of the state after some recent entries, with their indexes, ascending.
+    #[must_use]
+    pub fn state_hashes(&self) -> Vec<(u64, u64)> {
+        self.local.hashes.states(self.backend.report().state_hash)
+    }
+
+    /// The newest entry after which the whole state was compared with that of another member.
+    #[must_use]
+    pub fn states_compared(&self) -> Index {
+        self.comparisons.states_compared()
+    }
+
+    /// What is wrong with the state: in its files, or compared with other members.
+    #[must_use]
+    pub fn state_problems(&self) -> Vec<Problem> {
+        let mut problems = self.backend.report().problems;
+        problems.extend(self.comparisons.problems(&self.local));
+        problems
     }
 
     /// The release of this node.

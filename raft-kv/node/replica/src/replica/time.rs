@@ -46,6 +46,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.requester.tick(elapsed_ticks);
         self.log_repair.tick(local, &mut self.receiver, actions);
         self.damage.tick(local, actions);
+        self.comparisons.tick(&self.backend, local, actions);
 
         self.machine_clock
             .tick(elapsed_ticks, &mut self.backend, local);

@@ -9,6 +9,7 @@ mod announcement;
 mod bootstrap;
 mod envelope;
 mod fetch;
+mod hashes;
 mod inventory;
 mod metadata;
 mod peer_message;
@@ -28,6 +29,7 @@ pub use envelope::{decode_envelope, encode_envelope};
 pub use fetch::{
     BlockId, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, decode_fetch, encode_fetch,
 };
+pub use hashes::{Difference, HashReport, decode_hash_report, encode_hash_report};
 pub use inventory::{
     EntryRun, INVENTORY_MAX, Inventory, ListedSnapshot, decode_inventory, encode_inventory,
 };

@@ -5,9 +5,10 @@ use raft_core::Envelope;
 use raft_node_protocol::wire::{DecodeError, kind};
 
 use super::{
-    BootstrapMessage, FetchMessage, PingMessage, SnapshotMessage, decode_bootstrap,
-    decode_envelope, decode_fetch, decode_ping, decode_snapshot_message, encode_bootstrap,
-    encode_envelope, encode_fetch, encode_ping, encode_snapshot_message,
+    BootstrapMessage, FetchMessage, HashReport, PingMessage, SnapshotMessage, decode_bootstrap,
+    decode_envelope, decode_fetch, decode_hash_report, decode_ping, decode_snapshot_message,
+    encode_bootstrap, encode_envelope, encode_fetch, encode_hash_report, encode_ping,
+    encode_snapshot_message,
 };
 
 /// A message between nodes. Each may be lost.
@@ -24,6 +25,8 @@ pub enum PeerMessage {
     Snapshot(SnapshotMessage),
     /// A ping, or its answer.
     Ping(PingMessage),
+    /// Hashes to compare.
+    Hashes(Box<HashReport>),
 }
 
 impl PeerMessage {
@@ -36,6 +39,7 @@ impl PeerMessage {
             Self::Fetch(message) => (kind::FETCH, encode_fetch(message)),
             Self::Snapshot(message) => (kind::SNAPSHOT, vec![encode_snapshot_message(message)]),
             Self::Ping(message) => (kind::PING, vec![encode_ping(message)]),
+            Self::Hashes(report) => (kind::HASHES, vec![encode_hash_report(report)]),
         }
     }
 
@@ -50,6 +54,7 @@ impl PeerMessage {
             kind::FETCH => decode_fetch(body).map(Self::Fetch),
             kind::SNAPSHOT => decode_snapshot_message(body).map(Self::Snapshot),
             kind::PING => decode_ping(body).map(Self::Ping),
+            kind::HASHES => decode_hash_report(body).map(Box::new).map(Self::Hashes),
             kind => Err(DecodeError::UnknownKind {
                 what: "frame between nodes",
                 kind,
@@ -63,7 +68,7 @@ impl PeerMessage {
         match self {
             Self::Raft(envelope) => envelope.message.is_bulk(),
             Self::Fetch(message) => matches!(message, FetchMessage::Response(_)),
-            Self::Bootstrap(_) | Self::Snapshot(_) | Self::Ping(_) => false,
+            Self::Bootstrap(_) | Self::Snapshot(_) | Self::Ping(_) | Self::Hashes(_) => false,
         }
     }
 }

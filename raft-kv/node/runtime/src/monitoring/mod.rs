@@ -66,6 +66,8 @@ pub struct NodeState {
     pub is_applying: bool,
     /// Whether it cannot apply entries, such as with a database that is full or being replaced.
     pub is_blocked: bool,
+    /// Whether a majority has other results than this node.
+    pub is_outvoted: bool,
     pub readability: Readability,
     /// Whether the node was told to stop.
     pub stopping: bool,
@@ -121,6 +123,10 @@ pub struct NodeMetrics {
     pub tasks: Vec<TaskMetrics>,
     /// Whether the node still lacks entries that it has lost to damage.
     pub lacks_entries: bool,
+    /// The number of members that differ from this node.
+    pub diverged_members: usize,
+    /// The newest entry after which its state was compared with that of another member.
+    pub compared_index: u64,
     pub sessions: usize,
     pub traffic: TrafficMetrics,
     pub budgets: Vec<BudgetMetrics>,

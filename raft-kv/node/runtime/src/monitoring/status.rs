@@ -65,6 +65,9 @@ pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) ->
         ..NodeStatus::default()
     };
 
+    node.hashes = replica.state_hashes();
+    node.hash_format = replica.backend().report().hash_format;
+
     match replica.status() {
         Some(status) => {
             // The core knows only the memberships in the log.

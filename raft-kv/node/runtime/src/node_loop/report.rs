@@ -48,7 +48,7 @@ impl<S: Service> NodeLoop<S> {
         let replica = &self.parts.replica;
         self.problems
             .lost_entries(replica.raft(), replica.not_found(), ticks);
-        let of_backend = self.parts.replica.backend().report().problems;
+        let of_backend = self.parts.replica.state_problems();
         self.problems.backend(of_backend);
 
         self.watch_disk(elapsed);
@@ -140,7 +140,7 @@ impl<S: Service> NodeLoop<S> {
     /// Clients may ask for this without a pause, so it must take only microseconds.
     fn inspection(&self) -> Inspection<'_, S::Backend, ClientWrite<ProtocolOf<S>>, ClientRead<S>> {
         let problems = self.problems.problems().chain(self.peer_problems());
-        let of_backend = self.parts.replica.backend().report().problems;
+        let of_backend = self.parts.replica.state_problems();
         let damage = self.damage.problems().chain(of_backend);
         let problems = problems.chain(self.parts.port.problems()).chain(damage);
         let problems = problems
@@ -222,11 +222,6 @@ impl<S: Service> NodeLoop<S> {
     fn status_for(&self, viewer: Option<Viewer<'_>>, disk_bytes: u64) -> NodeStatus {
         let mut node = status_of_node(&self.inspection());
         let backend = self.parts.replica.backend();
-        node.hashes = backend
-            .hashes()
-            .into_iter()
-            .map(|(at, hash)| (at.0, hash))
-            .collect();
         node.disk_bytes = disk_bytes;
         self.parts.service.add_status(&mut node, backend, viewer);
 
@@ -263,6 +258,7 @@ impl<S: Service> NodeLoop<S> {
             behind_for: replica.has_caught_up().then_some(behind_for),
             is_applying: replica.backend().status().is_applying,
             is_blocked: replica.backend().status().is_blocked,
+            is_outvoted: replica.divergence().is_some_and(|it| it.is_outvoted),
             readability: replica.readability(),
             stopping: replica.is_shutting_down(),
         }
@@ -314,6 +310,8 @@ impl<S: Service> NodeLoop<S> {
             damaged_files: self.damage.unrepaired(),
             hanging_seconds: self.watchdog.hanging_seconds(),
             tasks: self.failures.metrics(&self.damage),
+            diverged_members: replica.divergence().map_or(0, |it| it.members.len()),
+            compared_index: replica.states_compared().0,
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
             sessions: replica.backend().session_count(),
             traffic: self.parts.clients.traffic.metrics(),

@@ -5,7 +5,7 @@ use std::path::{self, Path, PathBuf};
 use raft_node::Release;
 use raft_node::database::{Batch, Database, Fault, Image, Scan};
 
-use crate::command::{Command, decode};
+use crate::command::{Command, decode, without_message};
 use crate::failure::Failure;
 use crate::reader::Reader;
 use crate::wal::{Files, MAIN_FILE};
@@ -73,6 +73,10 @@ impl Database for Engine {
             Ok(_) => Ok(()),
             Err(why) => Err(format!("the command is {why}")),
         }
+    }
+
+    fn compared_part(output: &[u8]) -> &[u8] {
+        without_message(output)
     }
 
     /// Operators see the version of SQLite in the status of each member.

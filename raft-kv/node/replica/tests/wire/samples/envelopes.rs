@@ -287,3 +287,24 @@ pub(super) fn pings() -> Vec<Sample> {
         ),
     ]
 }
+
+pub(super) fn hash_reports() -> Vec<Sample> {
+    let report = wire::HashReport {
+        stamp: 2,
+        heard: Some(3),
+        wants_reply: true,
+        format: 4,
+        run: 5,
+        outputs: vec![(6, 300)],
+        states: vec![(7, 301)],
+        difference: Some(wire::Difference {
+            after: 8,
+            first_seen: 9,
+            last_seen: 10,
+            outputs_in: Some(11),
+            outvoted: Some(12),
+        }),
+    };
+    let golden = "01 020103010405 0106ac02 0107ad02 0108090a010b010c";
+    vec![("hash report", Value::Hashes(report), golden)]
+}

@@ -30,6 +30,7 @@ pub(crate) enum Value {
     Fetch(FetchMessage),
     Snapshot(SnapshotMessage),
     Ping(wire::PingMessage),
+    Hashes(wire::HashReport),
 }
 
 impl Encoding for Value {
@@ -42,6 +43,7 @@ impl Encoding for Value {
             Self::Fetch(message) => wire::encode_fetch(message),
             Self::Snapshot(message) => vec![wire::encode_snapshot_message(message)],
             Self::Ping(message) => vec![wire::encode_ping(message)],
+            Self::Hashes(report) => vec![wire::encode_hash_report(report)],
         }
     }
 
@@ -54,6 +56,7 @@ impl Encoding for Value {
             Self::Fetch(_) => Self::Fetch(wire::decode_fetch(bytes)?),
             Self::Snapshot(_) => Self::Snapshot(wire::decode_snapshot_message(bytes)?),
             Self::Ping(_) => Self::Ping(wire::decode_ping(bytes)?),
+            Self::Hashes(_) => Self::Hashes(wire::decode_hash_report(bytes)?),
         })
     }
 
@@ -97,6 +100,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         envelopes::heartbeats(),
         envelopes::fullness_and_reads(),
         envelopes::pings(),
+        envelopes::hash_reports(),
         stored::stored(),
         stored::backups(),
         stored::transfers(),

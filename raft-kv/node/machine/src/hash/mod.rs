@@ -1,8 +1,18 @@
-//! The state hash: the sum of one hash for each item. So a change costs as much as hashing the
-//! changed item.
+//! Hashes of states and outputs. A cheap state hash is the sum of one hash for each item, so a
+//! change costs as much as hashing the changed item. Other states need a [`StateScan`].
 //!
-//! The hash shows whether two replicas differ. It is the same on every platform. It does not
+//! A hash shows whether two replicas differ. It is the same on every platform. It does not
 //! protect against somebody who constructs collisions.
+
+mod scan;
+mod shape;
+#[cfg(test)]
+mod tests;
+mod value;
+
+pub use scan::{Scanned, StateScan, hash_of_snapshot};
+pub(crate) use shape::hash_shape;
+pub use value::hash_value;
 
 /// Numbers with well-mixed bits. A change of them would change every state hash, also those in
 /// snapshots.
@@ -89,5 +99,32 @@ impl HashSum {
     /// The sum.
     pub const fn value(self) -> u64 {
         self.0
+    }
+}
+
+/// Hashes bytes, however they are split into chunks.
+pub fn hash_chunks(chunks: impl IntoIterator<Item: AsRef<[u8]>>) -> u64 {
+    let mut checksum = Checksum::default();
+    for chunk in chunks {
+        checksum.add(chunk.as_ref());
+    }
+    checksum.finish()
+}
+
+/// The checksum and the number of all bytes so far.
+#[derive(Clone, Copy, Default)]
+struct Checksum {
+    crc: u32,
+    bytes: u64,
+}
+
+impl Checksum {
+    fn add(&mut self, bytes: &[u8]) {
+        self.crc = crc32c::crc32c_append(self.crc, bytes);
+        self.bytes += bytes.len() as u64;
+    }
+
+    fn finish(self) -> u64 {
+        (self.bytes << 32) | u64::from(self.crc)
     }
 }

@@ -1,0 +1,329 @@
+//! Hashes the shape of a type: the names of its fields and variants, and what kind of value each
+//! has. Programs with different shapes may have different hashes for the same state.
+//!
+//! serde describes a type only while it decodes one. So a [`Tracer`] leads `Deserialize` along a
+//! path to one part of the type, and then fails with a description of that part. It cannot look
+//! into types that serde decodes through a buffer: those with `tag`, `untagged` or `flatten`.
+
+use std::any::type_name;
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::iter;
+use std::panic::catch_unwind;
+
+use serde::de::value::{MapDeserializer, StrDeserializer, U32Deserializer};
+use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
+use serde::forward_to_deserialize_any;
+
+use super::value::{is_unordered, pair, text};
+
+/// The hash of the shape. It depends neither on the names of types, nor on the order of fields and
+/// variants.
+pub(crate) fn hash_shape<T: DeserializeOwned>() -> u64 {
+    let mut shape = BTreeSet::new();
+    let mut visited = BTreeSet::new();
+    let mut paths = vec![Vec::new()];
+
+    while let Some(path) = paths.pop() {
+        let tracer = Tracer {
+            path: &path,
+            field: 0,
+        };
+        // The program's code may not expect a sample.
+        let Ok(Some(Stop::At(part))) = catch_unwind(|| T::deserialize(tracer).err()) else {
+            continue;
+        };
+
+        shape.insert(pair(part.field, part.kind as u64));
+        // A type may contain itself.
+        if visited.insert((part.field, part.visitor)) {
+            paths.extend((0..part.children).map(|child| [&path[..], &[child]].concat()));
+        }
+    }
+    shape.into_iter().fold(0, pair)
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the type is only traced")]
+enum Stop {
+    At(Part),
+    Refused,
+}
+
+impl de::Error for Stop {
+    fn custom<T: Display>(_: T) -> Self {
+        Self::Refused
+    }
+}
+
+#[derive(Debug)]
+struct Part {
+    field: u64,
+    kind: PartKind,
+    children: usize,
+    visitor: Name,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum PartKind {
+    Plain,
+    /// Wider floats round differently.
+    Float32,
+    Optional,
+    Newtype,
+    List,
+    Set,
+    Map,
+    Struct,
+    Enum,
+}
+
+type Name = &'static str;
+type Names = &'static [Name];
+
+#[derive(Clone, Copy)]
+struct Tracer<'a> {
+    /// The child to enter at each level.
+    path: &'a [usize],
+    /// Identifies the innermost field or variant.
+    field: u64,
+}
+
+impl<'a> Tracer<'a> {
+    fn stop<V>(self, kind: PartKind, children: usize) -> Stop {
+        Stop::At(Part {
+            field: self.field,
+            kind,
+            children,
+            visitor: type_name::<V>(),
+        })
+    }
+
+    /// Enters the next child on the path, or stops at this part. `V` is its visitor.
+    fn enter<V>(self, kind: PartKind, children: usize) -> Result<Child<'a>, Stop> {
+        let Some((&position, path)) = self.path.split_first() else {
+            return Err(self.stop::<V>(kind, children));
+        };
+        Ok(Child {
+            position,
+            name: "",
+            tracer: Self { path, ..self },
+        })
+    }
+
+    fn enter_named<V>(self, kind: PartKind, names: Names) -> Result<Child<'a>, Stop> {
+        let mut child = self.enter::<V>(kind, names.len())?;
+        child.name = names.get(child.position).ok_or(Stop::Refused)?;
+
+        let siblings = names.iter().map(text).fold(0, u64::wrapping_add);
+        child.tracer.field = pair(siblings, text(child.name));
+        Ok(child)
+    }
+}
+
+impl<'de> Deserializer<'de> for Tracer<'_> {
+    type Error = Stop;
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f64 char str string bytes byte_buf unit
+        unit_struct identifier ignored_any
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
+        Err(self.stop::<V>(PartKind::Plain, 0))
+    }
+
+    fn deserialize_f32<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
+        Err(self.stop::<V>(PartKind::Float32, 0))
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
+        visitor.visit_some(self.enter::<V>(PartKind::Optional, 1)?.tracer)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: Name,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        visitor.visit_newtype_struct(self.enter::<V>(PartKind::Newtype, 1)?.tracer)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
+        let kind = if is_unordered::<V::Value>() {
+            PartKind::Set
+        } else {
+            PartKind::List
+        };
+        visitor.visit_seq(self.enter::<V>(kind, 1)?)
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(
+        self,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        visitor.visit_seq(self.enter::<V>(PartKind::List, length)?)
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: Name,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
+        visitor.visit_map(self.enter::<V>(PartKind::Map, 2)?)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: Name,
+        fields: Names,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        visitor.visit_map(self.enter_named::<V>(PartKind::Struct, fields)?)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: Name,
+        variants: Names,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        visitor.visit_enum(self.enter_named::<V>(PartKind::Enum, variants)?)
+    }
+}
+
+impl<'de> de::VariantAccess<'de> for Tracer<'_> {
+    type Error = Stop;
+
+    fn unit_variant(self) -> Result<(), Stop> {
+        Err(self.stop::<()>(PartKind::Plain, 0))
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Stop> {
+        seed.deserialize(self)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Stop> {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(self, fields: Names, visitor: V) -> Result<V::Value, Stop> {
+        self.deserialize_struct("", fields, visitor)
+    }
+}
+
+/// The element, field or variant that is on the path. A map has two children: key and value.
+struct Child<'a> {
+    position: usize,
+    name: Name,
+    tracer: Tracer<'a>,
+}
+
+impl<'de> de::SeqAccess<'de> for Child<'_> {
+    type Error = Stop;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Stop> {
+        if self.position > 0 {
+            self.position -= 1;
+            return seed.deserialize(Sample).map(Some);
+        }
+        // An element may ignore errors, and the list would never end.
+        seed.deserialize(self.tracer).and(Err(Stop::Refused))
+    }
+}
+
+impl<'de> de::MapAccess<'de> for Child<'_> {
+    type Error = Stop;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Stop> {
+        seed.deserialize(StrDeserializer::new(self.name)).map(Some)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Stop> {
+        seed.deserialize(self.tracer).and(Err(Stop::Refused))
+    }
+
+    fn next_entry_seed<K: DeserializeSeed<'de>, V: DeserializeSeed<'de>>(
+        &mut self,
+        key: K,
+        value: V,
+    ) -> Result<Option<(K::Value, V::Value)>, Stop> {
+        if self.position == 0 {
+            key.deserialize(self.tracer)?;
+        } else {
+            value.deserialize(self.tracer)?;
+        }
+        Err(Stop::Refused)
+    }
+}
+
+impl<'de, 'a> de::EnumAccess<'de> for Child<'a> {
+    type Error = Stop;
+    type Variant = Tracer<'a>;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> Result<(S::Value, Tracer<'a>), Stop> {
+        let variant = seed.deserialize(StrDeserializer::<Stop>::new(self.name))?;
+        Ok((variant, self.tracer))
+    }
+}
+
+/// A value of most types. A tuple needs one for each element before the traced one.
+#[derive(Clone, Copy)]
+struct Sample;
+
+impl de::IntoDeserializer<'_, Stop> for Sample {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+fn samples<'de>(count: usize) -> impl de::SeqAccess<'de, Error = Stop> {
+    de::value::SeqDeserializer::new(iter::repeat_n(Sample, count))
+}
+
+macro_rules! sample {
+    ($method:ident($($name:tt: $type:ty),*) => $visit:ident($($value:expr)?)) => {
+        fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, Stop> {
+            visitor.$visit($($value)?)
+        }
+    };
+}
+
+impl<'de> Deserializer<'de> for Sample {
+    type Error = Stop;
+
+    forward_to_deserialize_any! {
+        i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char bytes byte_buf unit unit_struct
+        identifier ignored_any
+    }
+
+    sample!(deserialize_any() => visit_u8(1));
+    sample!(deserialize_bool() => visit_bool(true));
+    sample!(deserialize_str() => visit_str("1"));
+    sample!(deserialize_string() => visit_str("1"));
+    sample!(deserialize_option() => visit_none());
+    sample!(deserialize_newtype_struct(_: Name) => visit_newtype_struct(Self));
+    sample!(deserialize_seq() => visit_seq(samples(0)));
+    sample!(deserialize_tuple(length: usize) => visit_seq(samples(length)));
+    sample!(deserialize_tuple_struct(_: Name, length: usize) => visit_seq(samples(length)));
+    sample!(deserialize_struct(_: Name, fields: Names) => visit_seq(samples(fields.len())));
+    sample!(deserialize_map() => visit_map(MapDeserializer::new(iter::empty::<((), ())>())));
+    sample!(deserialize_enum(_: Name, _: Names) => visit_enum(U32Deserializer::new(0)));
+}

@@ -1,0 +1,108 @@
+use std::collections::hash_map::Keys;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::*;
+
+#[derive(Serialize, Deserialize)]
+struct Old {
+    id: u32,
+    name: String,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Reordered {
+    name: String,
+    id: i64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Extended {
+    id: u32,
+    name: String,
+    tries: u8,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Tree<T> {
+    Empty,
+    Fork(Box<Self>, Box<Self>),
+    Leaf {
+        jobs: BTreeMap<IpAddr, Vec<(String, Old, Option<T>)>>,
+    },
+}
+
+#[test]
+fn the_order_of_maps_and_sets_does_not_count() {
+    let random: HashMap<u8, HashSet<u8>> = (0..30).map(|n| (n, (0..n).collect())).collect();
+    let sorted: BTreeMap<u8, BTreeSet<u8>> = (0..30).map(|n| (n, (0..n).collect())).collect();
+    assert_eq!(hash_value(&random), hash_value(&sorted));
+
+    assert!(value::is_unordered::<std::iter::Copied<Keys<'_, u8, u8>>>());
+    assert!(!value::is_unordered::<&Vec<HashSet<u8>>>());
+}
+
+#[test]
+fn different_values_have_different_hashes() {
+    #[track_caller]
+    fn differ<T: Serialize>(one: T, other: T) {
+        assert_ne!(hash_value(&one), hash_value(&other));
+    }
+
+    differ(vec![1, 2], vec![2, 1]);
+    differ(vec![0], vec![0, 0]);
+    differ(vec![vec![1], vec![]], vec![vec![], vec![1]]);
+    differ(None, Some(0));
+    differ(Ok(0), Err(0));
+    differ(HashSet::from([1, 4]), HashSet::from([2, 3]));
+    differ(HashMap::from([(1, 0)]), HashMap::new());
+    differ(
+        HashMap::from([(1, 2), (3, 4)]),
+        HashMap::from([(1, 4), (3, 2)]),
+    );
+}
+
+#[test]
+fn safe_edits_keep_the_hash_of_a_value() {
+    let name = || "job".to_owned();
+    let old = hash_value(&Old {
+        id: 7,
+        name: name(),
+    });
+    let extended = |tries| {
+        hash_value(&Extended {
+            id: 7,
+            name: name(),
+            tries,
+        })
+    };
+
+    assert_eq!(
+        old,
+        hash_value(&Reordered {
+            name: name(),
+            id: 7
+        })
+    );
+    assert_eq!(old, extended(0));
+    assert_ne!(old, extended(1));
+    assert_eq!(hash_value(&f64::NAN), hash_value(&-f32::NAN));
+}
+
+#[test]
+fn edits_that_may_change_hashes_change_the_shape() {
+    assert_eq!(hash_shape::<Tree<Old>>(), hash_shape::<Tree<Reordered>>());
+
+    assert_ne!(hash_shape::<Tree<Old>>(), hash_shape::<Tree<Extended>>());
+    assert_ne!(hash_shape::<Vec<u8>>(), hash_shape::<HashSet<u8>>());
+    assert_ne!(hash_shape::<u8>(), hash_shape::<Option<u8>>());
+    assert_ne!(hash_shape::<f32>(), hash_shape::<f64>());
+}
+
+#[test]
+fn the_chunks_of_an_output_do_not_count() {
+    assert_eq!(hash_chunks(["a", "bc"]), hash_chunks(["ab", "", "c"]));
+    assert_ne!(hash_chunks(["abc"]), hash_chunks(["abd"]));
+}

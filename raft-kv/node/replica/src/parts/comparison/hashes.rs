@@ -1,0 +1,151 @@
+//! The hashes of this node's outputs and states.
+
+use std::collections::VecDeque;
+
+use raft_core::{Identity, Index};
+use raft_node_machine::hash::{HashSum, ItemHash, Kind, Scanned};
+
+/// The node keeps the last sums at multiples of each of these numbers. So two members have a sum
+/// for the same entry even if one is far ahead, and for each entry if they are close.
+const SUM_STEPS: [u64; 5] = [1, 1 << 4, 1 << 8, 1 << 12, 1 << 16];
+const SUMS_MAX: usize = 32;
+
+/// The interval at which a cheap hash of the state is kept, in entries.
+pub(crate) const STATE_STEP: u64 = 256;
+const REGULAR_STATES_MAX: usize = 16;
+const REQUESTED_STATES_MAX: usize = 4;
+
+/// Indexes of entries, each with a hash. The oldest is first.
+type Recent = VecDeque<(u64, u64)>;
+
+/// What the backend has hashed since the start.
+#[derive(Debug, Default)]
+pub(crate) struct OwnHashes {
+    run: Run,
+    /// The number of scans in progress.
+    pub(crate) scans_running: usize,
+    /// The number of scans that have ended.
+    pub(super) scans_ended: u64,
+    /// The size of the state at the last scan.
+    pub(super) state_bytes: u64,
+    /// Whether a scan has found that equal states have different hashes.
+    pub(super) is_unstable: bool,
+}
+
+/// The hashes of the entries that this node has applied to one state, without a gap.
+#[derive(Debug, Default)]
+struct Run {
+    number: u64,
+    /// The entry before the first one.
+    base: Index,
+    last: Index,
+    sum: HashSum,
+    sums: [Recent; SUM_STEPS.len()],
+    regular_states: Recent,
+    requested_states: Recent,
+    /// The entry of the last scan, even if that has failed.
+    scanned: Index,
+}
+
+impl OwnHashes {
+    /// Forgets all hashes, and begins a run after this entry.
+    pub(crate) fn restart(&mut self, base: Index) {
+        self.run = Run {
+            number: self.run.number + 1,
+            base,
+            last: base,
+            ..Run::default()
+        };
+    }
+
+    pub(crate) fn add_output(&mut self, at: Index, hash: u64) {
+        let run = &mut self.run;
+        assert_eq!(at, run.last.next(), "the backend reports each entry");
+        run.last = at;
+        run.sum
+            .add(ItemHash::new(Kind::WHOLE).word(at.0).word(hash).finish());
+
+        for (step, sums) in SUM_STEPS.iter().zip(&mut run.sums) {
+            if !at.0.is_multiple_of(*step) {
+                break;
+            }
+            keep(sums, SUMS_MAX, at, run.sum.value());
+        }
+    }
+
+    pub(crate) fn add_regular_state(&mut self, at: Index, hash: u64) {
+        keep(&mut self.run.regular_states, REGULAR_STATES_MAX, at, hash);
+    }
+
+    pub(crate) fn add_requested_state(&mut self, at: Index, hash: u64) {
+        keep(
+            &mut self.run.requested_states,
+            REQUESTED_STATES_MAX,
+            at,
+            hash,
+        );
+    }
+
+    pub(crate) fn end_scan(&mut self, at: Index, scanned: Option<Scanned>) {
+        self.scans_running -= 1;
+        self.scans_ended += 1;
+        // The state was replaced meanwhile.
+        if at <= self.run.base {
+            return;
+        }
+
+        self.run.scanned = at;
+        let Some(Scanned { hash, bytes }) = scanned else {
+            return;
+        };
+        self.state_bytes = bytes;
+        match hash {
+            // A later scan of an unstable state may succeed by chance.
+            Some(hash) if !self.is_unstable => self.add_requested_state(at, hash),
+            _ => self.is_unstable = true,
+        }
+    }
+
+    /// A number that no other run of any node has.
+    pub(super) fn run_id(&self, identity: Identity) -> u64 {
+        let member = ItemHash::new(Kind::WHOLE).word(identity.member.incarnation.0);
+        member.word(identity.boot.0).word(self.run.number).finish()
+    }
+
+    pub(super) fn scanned(&self) -> Index {
+        self.run.scanned
+    }
+
+    /// The sums of the outputs, ascending.
+    pub(super) fn outputs(&self) -> Vec<(u64, u64)> {
+        let mut outputs: Vec<(u64, u64)> = Vec::with_capacity(SUM_STEPS.len() * SUMS_MAX);
+        for &(index, sum) in self.run.sums.iter().flat_map(|sums| sums.iter().rev()) {
+            if outputs.last().is_none_or(|&(oldest, _)| index < oldest) {
+                outputs.push((index, sum));
+            }
+        }
+
+        outputs.push((self.run.base.0, 0));
+        outputs.reverse();
+        outputs
+    }
+
+    /// The hashes of states, ascending. `current` is that of the present state, if it is cheap.
+    pub(crate) fn states(&self, current: Option<u64>) -> Vec<(u64, u64)> {
+        let run = &self.run;
+        let kept = run.regular_states.iter().chain(&run.requested_states);
+        let current = current.map(|hash| (run.last.0, hash));
+
+        let mut states: Vec<_> = kept.copied().chain(current).collect();
+        states.sort_unstable();
+        states.dedup();
+        states
+    }
+}
+
+fn keep(recent: &mut Recent, count_max: usize, at: Index, hash: u64) {
+    if recent.len() == count_max {
+        recent.pop_front();
+    }
+    recent.push_back((at.0, hash));
+}

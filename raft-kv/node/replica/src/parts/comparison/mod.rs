@@ -1,0 +1,268 @@
+//! Notices members that have applied the same entries with different results.
+//!
+//! The backend hashes each output. Once in an election timeout, each member sends its recent
+//! [hashes] to all others, until they have confirmed them. So an idle cluster sends nothing. Each
+//! member compares itself with each other one, as a [pair]. The leader has no say in this.
+//!
+//! A state without a cheap hash needs a *scan*, after the same entry on all members. The leader
+//! proposes that entry when there is something new to compare, and less often for a large state.
+
+mod divergence;
+pub(crate) mod hashes;
+mod pair;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_core::{Boot, Index, MemberId, NodeId, RoleName};
+use raft_node_machine::hash::{ItemHash, Kind};
+use raft_node_protocol::wire::hash_command;
+use raft_node_protocol::{Problem, ProblemKind};
+
+use super::{LocalNode, Outbox};
+use crate::ticks::ticks_in;
+use crate::wire::{Difference, HashReport, PeerMessage};
+use crate::{Backend, BackendReport};
+pub use divergence::Divergence;
+use pair::Pair;
+
+/// Scans read at most this much on average, unless the next one would take over a day to come.
+const SCAN_BYTES_PER_SECOND: u64 = 128 << 10;
+const SCAN_PAUSE_MAX: Duration = Duration::from_hours(24);
+/// The pause after a restart. If all members have restarted, none remembers a difference.
+const SCAN_PAUSE_AFTER_RESTART: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(crate) struct Comparisons {
+    peers: BTreeMap<MemberId, Peer>,
+    divergence: Option<Divergence>,
+    report_at_ticks: u64,
+    /// The number of scans whose end was noticed here.
+    scans_ended: u64,
+    /// When the last scan has ended, or was proposed.
+    scanned_at_ticks: Option<u64>,
+}
+
+/// Another member.
+#[derive(Debug, Default)]
+struct Peer {
+    pair: Pair,
+    /// The stamp of its last report.
+    heard: Option<u64>,
+    /// The stamp of this node that it has confirmed.
+    confirmed: Option<u64>,
+    wants_reply: bool,
+    /// Its last entry. None unless its hashes have the format of this node.
+    applied: Option<Index>,
+}
+
+impl Comparisons {
+    pub(crate) fn divergence(&self) -> Option<&Divergence> {
+        self.divergence.as_ref()
+    }
+
+    /// The newest entry after which the whole state was compared with that of another member.
+    pub(crate) fn states_compared(&self) -> Index {
+        let all = self.peers.values().map(|peer| peer.pair.states_compared);
+        Index(all.max().unwrap_or(0))
+    }
+
+    pub(crate) fn problems(&self, local: &LocalNode) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        if let Some(divergence) = &self.divergence {
+            problems.push(ProblemKind::DifferentData.with_text(divergence.to_string()));
+        }
+        if local.hashes.is_unstable {
+            problems.push(ProblemKind::NotComparable.with_text(
+                "the state cannot be compared with other members, because its copies are written \
+                 in different orders; sort what the program takes from a HashSet or a HashMap",
+            ));
+        }
+        problems
+    }
+
+    pub(crate) fn tick(
+        &mut self,
+        backend: &impl Backend,
+        local: &mut LocalNode,
+        out: &mut impl Outbox,
+    ) {
+        // An operator may wait for the result of a scan.
+        if self.scans_ended != local.hashes.scans_ended {
+            self.scans_ended = local.hashes.scans_ended;
+            self.scanned_at_ticks = Some(local.ticks);
+            self.report_at_ticks = local.ticks;
+        }
+        if local.ticks < self.report_at_ticks || local.raft().is_none() {
+            return;
+        }
+        self.report_at_ticks = local.ticks + local.timeouts(1);
+
+        let backend = backend.report();
+        self.update_members(local);
+        self.judge(local);
+        self.send_reports(&backend, local, out);
+
+        if backend.state_hash.is_none() && self.is_scan_due(local) && self.needs_scan(local) {
+            // A refused proposal is repeated with the next reports.
+            let proposed = local.core_mut().propose(vec![hash_command()]);
+            if proposed.is_ok() {
+                self.scanned_at_ticks = Some(local.ticks);
+            }
+        }
+    }
+
+    /// Passes a report. `from` is the node that the handshake of the connection named.
+    pub(crate) fn receive(
+        &mut self,
+        from: MemberId,
+        report: &HashReport,
+        backend: &impl Backend,
+        local: &mut LocalNode,
+    ) {
+        // Strangers raise no alarm, and get no hashes.
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return;
+        };
+        peer.heard = Some(report.stamp);
+        peer.confirmed = report.heard;
+        peer.wants_reply |= report.wants_reply;
+
+        let own = own_hashes(&backend.report(), local);
+        peer.applied = match report.outputs.last() {
+            Some(&(index, _)) if report.format == own.format => Some(Index(index)),
+            _ => None,
+        };
+        peer.pair.compare(&own, report);
+        self.judge(local);
+    }
+
+    fn update_members(&mut self, local: &LocalNode) {
+        if !local.core().membership().contains(local.me()) {
+            return self.peers.clear();
+        }
+
+        self.peers
+            .retain(|known, _| local.other_members().any(|member| member == *known));
+        for member in local.other_members() {
+            self.peers.entry(member).or_default();
+        }
+    }
+
+    fn send_reports(&mut self, backend: &BackendReport, local: &LocalNode, out: &mut impl Outbox) {
+        for (member, peer) in &mut self.peers {
+            let stamp = stamp(peer.pair.difference, local);
+            let wants_reply = peer.confirmed != Some(stamp);
+            if !wants_reply && !peer.wants_reply {
+                continue;
+            }
+
+            peer.wants_reply = false;
+            let report = HashReport {
+                stamp,
+                heard: peer.heard,
+                wants_reply,
+                difference: peer.pair.difference,
+                ..own_hashes(backend, local)
+            };
+            out.send(member.node, PeerMessage::Hashes(Box::new(report)));
+        }
+    }
+
+    /// Decides which members are outvoted, and what this node says about itself.
+    fn judge(&mut self, local: &mut LocalNode) {
+        let mut is_outvoted = false;
+        for (member, mut difference) in self.differences().collect::<Vec<_>>() {
+            if self.has_majority(difference, local) {
+                difference.outvoted = Some(member.node.0);
+                let peer = self.peers.get_mut(&member).expect("it was just listed");
+                peer.pair.difference = Some(difference);
+            }
+            is_outvoted |= difference.outvoted == Some(local.me().node.0);
+        }
+
+        let first = self.differences().min_by_key(|(_, it)| it.first_seen);
+        self.divergence = first.map(|(_, first)| Divergence {
+            members: self.differences().map(|(member, _)| member.node).collect(),
+            entries: first.after.saturating_add(1)..=first.first_seen,
+            has_different_outputs: first.outputs_in.is_some(),
+            is_outvoted,
+        });
+
+        if is_outvoted != local.is_outvoted {
+            local.is_outvoted = is_outvoted;
+            local.report_unusable();
+        }
+    }
+
+    fn differences(&self) -> impl Iterator<Item = (MemberId, Difference)> {
+        let peers = self.peers.iter();
+        peers.filter_map(|(member, peer)| Some((*member, peer.pair.difference?)))
+    }
+
+    /// Whether a majority of the voters is on this node's side of a difference.
+    fn has_majority(&self, difference: Difference, local: &LocalNode) -> bool {
+        let mut agreeing: Vec<NodeId> = vec![local.me().node];
+        for (member, peer) in &self.peers {
+            if peer.pair.is_witness(difference) {
+                agreeing.push(member.node);
+            }
+        }
+
+        let voters = local.core().membership().voters();
+        agreeing.retain(|node| voters.contains(node));
+        agreeing.len() > voters.len() / 2
+    }
+
+    fn is_scan_due(&self, local: &LocalNode) -> bool {
+        let Some(interval) = local.config.compare_ticks else {
+            return false;
+        };
+
+        let for_size = Duration::from_secs(local.hashes.state_bytes / SCAN_BYTES_PER_SECOND);
+        let pause = interval.max(ticks_in(for_size.min(SCAN_PAUSE_MAX)));
+        let due_at = match self.scanned_at_ticks {
+            Some(ticks) => ticks.saturating_add(pause),
+            None if local.identity.boot > Boot(1) => pause.min(ticks_in(SCAN_PAUSE_AFTER_RESTART)),
+            None => pause,
+        };
+        local.role() == RoleName::Leader && local.hashes.scans_running == 0 && local.ticks >= due_at
+    }
+
+    /// Whether the state has changed since the last scan, or a member has missed that one.
+    fn needs_scan(&self, local: &LocalNode) -> bool {
+        let is_uncompared = |peer: &Peer| {
+            // A member that is down causes at most one scan.
+            let is_present = peer.applied.is_some_and(|at| at >= local.hashes.scanned());
+            is_present && peer.pair.states_compared < local.applied.0
+        };
+        // A leader with other types than all its followers lets them compare each other.
+        let has_changed = !self.peers.is_empty() && local.applied > local.hashes.scanned();
+        !local.hashes.is_unstable && (has_changed || self.peers.values().any(is_uncompared))
+    }
+}
+
+/// The part of a report that is the same for all members.
+fn own_hashes(backend: &BackendReport, local: &LocalNode) -> HashReport {
+    HashReport {
+        format: backend.hash_format,
+        run: local.hashes.run_id(local.identity),
+        outputs: local.hashes.outputs(),
+        states: local.hashes.states(backend.state_hash),
+        ..HashReport::default()
+    }
+}
+
+/// See [`HashReport::stamp`].
+fn stamp(difference: Option<Difference>, local: &LocalNode) -> u64 {
+    let mut stamp = ItemHash::new(Kind::WHOLE)
+        .word(local.hashes.run_id(local.identity))
+        .word(local.applied.0)
+        .word(local.hashes.scans_ended);
+    if let Some(difference) = difference {
+        stamp = stamp.word(difference.outvoted.is_some().into());
+    }
+    stamp.finish()
+}

@@ -1,0 +1,126 @@
+//! Compares this node with one other member.
+//!
+//! The two began their sums of outputs at different entries. While their outputs are equal, the
+//! *offset* between their sums stays the same. So any two entries for which both have a sum compare
+//! all outputs between them, however many reports were lost.
+
+use crate::wire::{Difference, HashReport};
+
+#[derive(Debug, Default)]
+pub(super) struct Pair {
+    /// The XOR of both runs. The next three fields are only valid for these.
+    runs: u64,
+    outputs: Option<Offset>,
+    /// The newest entry after which the states were compared.
+    pub(super) states_compared: u64,
+    /// The newest entry after which they were equal.
+    pub(super) states_equal: u64,
+    pub(super) difference: Option<Difference>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Offset {
+    index: u64,
+    value: u64,
+}
+
+impl Pair {
+    pub(super) fn compare(&mut self, own: &HashReport, other: &HashReport) {
+        let runs = own.run ^ other.run;
+        if runs != self.runs {
+            *self = Self {
+                runs,
+                difference: self.difference,
+                ..Self::default()
+            };
+        }
+
+        if own.format == other.format {
+            self.compare_outputs(&own.outputs, &other.outputs);
+            self.compare_states(&own.states, &other.states);
+        }
+        if let Some(reported) = other.difference {
+            self.add(reported);
+        }
+
+        if self.difference.is_some_and(|it| self.has_ended(it)) {
+            self.difference = None;
+        }
+    }
+
+    fn compare_outputs(&mut self, own: &[(u64, u64)], other: &[(u64, u64)]) {
+        for (index, value) in offsets(own, other) {
+            match self.outputs {
+                Some(known) if index <= known.index => continue,
+                Some(known) if value != known.value => {
+                    self.found(known.index, index, Some(self.runs));
+                }
+                _ => {}
+            }
+            self.outputs = Some(Offset { index, value });
+        }
+    }
+
+    fn compare_states(&mut self, own: &[(u64, u64)], other: &[(u64, u64)]) {
+        for (index, offset) in offsets(own, other) {
+            if index <= self.states_compared {
+                continue;
+            }
+
+            self.states_compared = index;
+            if offset == 0 {
+                self.states_equal = index;
+            } else {
+                self.found(self.states_equal, index, None);
+            }
+        }
+    }
+
+    fn found(&mut self, after: u64, at: u64, outputs_in: Option<u64>) {
+        self.add(Difference {
+            after,
+            first_seen: at,
+            last_seen: at,
+            outputs_in,
+            outvoted: None,
+        });
+    }
+
+    fn add(&mut self, new: Difference) {
+        let known = self.difference.get_or_insert(new);
+        if new.first_seen < known.first_seen {
+            known.after = new.after;
+            known.first_seen = new.first_seen;
+        }
+        known.last_seen = known.last_seen.max(new.last_seen);
+        known.outvoted = known.outvoted.or(new.outvoted);
+
+        if known.outputs_in != Some(self.runs) {
+            known.outputs_in = new.outputs_in.or(known.outputs_in);
+        }
+    }
+
+    /// Only equal states end a difference. They do not explain different outputs, whose cause is
+    /// still there until one of the two members begins another run.
+    fn has_ended(&self, difference: Difference) -> bool {
+        self.states_equal >= difference.last_seen && difference.outputs_in != Some(self.runs)
+    }
+
+    /// Whether this member agrees with this node, where a third one differs from it.
+    pub(super) fn is_witness(&self, third: Difference) -> bool {
+        let compared = match (third.outputs_in, self.outputs) {
+            (Some(_), Some(outputs)) => outputs.index,
+            _ => self.states_equal,
+        };
+        self.difference.is_none() && compared >= third.first_seen
+    }
+}
+
+/// The entries that are in both lists, each with the offset between its hashes.
+fn offsets(own: &[(u64, u64)], other: &[(u64, u64)]) -> impl Iterator<Item = (u64, u64)> {
+    own.iter().filter_map(|&(index, hash)| {
+        let position = other.binary_search_by_key(&index, |&(at, _)| at).ok()?;
+        let (_, other_hash) = other.get(position)?;
+        Some((index, other_hash.wrapping_sub(hash)))
+    })
+}

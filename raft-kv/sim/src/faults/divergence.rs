@@ -1,0 +1,184 @@
+//! Checks that members report a difference between them, and nothing else (I30, L12).
+//!
+//! A node that really differed would break most other invariants. So the simulator falsifies the
+//! hashes that one node sends and receives, which looks the same to all members.
+
+use std::collections::BTreeSet;
+
+use raft_core::{Index, MemberId};
+use raft_node_replica::Divergence;
+use raft_node_replica::wire::HashReport;
+
+use crate::app::App;
+use crate::coverage::Mark;
+use crate::invariants::hold;
+use crate::world::{Checked, World};
+
+/// The shortest time between two scans of a database, in election timeouts.
+pub(crate) const COMPARE_TIMEOUTS: u32 = 10;
+
+/// What the simulator knows about the comparisons of the members.
+#[derive(Debug, Default)]
+pub(crate) struct Comparisons {
+    falsified: Option<Falsified>,
+    may_differ: bool,
+    /// The newest entry after which two members have compared their states.
+    compared: Index,
+    /// The sender and the receiver of each report since the last check, without duplicates.
+    reports: BTreeSet<(MemberId, MemberId)>,
+}
+
+/// A member that seems to differ.
+#[derive(Clone, Copy, Debug)]
+struct Falsified {
+    member: MemberId,
+    entry: u64,
+    /// Whether only the output of that entry differs. Otherwise, all states from there on do.
+    is_output: bool,
+}
+
+impl Comparisons {
+    /// A report is about to arrive.
+    pub(crate) fn on_report(&mut self, from: MemberId, to: MemberId, report: &mut HashReport) {
+        self.reports.insert((from, to));
+        let (falsified, offset) = match self.falsified {
+            Some(falsified) if falsified.member == from => (falsified, 1),
+            Some(falsified) if falsified.member == to => (falsified, -1),
+            _ => return,
+        };
+
+        let hashes = if falsified.is_output {
+            &mut report.outputs
+        } else {
+            &mut report.states
+        };
+        for (_, hash) in hashes.iter_mut().filter(|(at, _)| *at >= falsified.entry) {
+            *hash = hash.wrapping_add_signed(offset);
+        }
+    }
+}
+
+impl<A: App> World<A> {
+    fn divergence(&self, host: usize) -> Option<&Divergence> {
+        self.hosts[host].process.as_ref()?.replica.divergence()
+    }
+
+    /// Checks I30 at the end of a round.
+    pub(crate) fn check_no_divergence(&mut self, host: usize) -> Checked {
+        if let Some(process) = &self.hosts[host].process
+            && process.replica.states_compared() > self.comparisons.compared
+        {
+            self.comparisons.compared = process.replica.states_compared();
+            self.hit(Mark::StatesCompared);
+        }
+
+        let divergence = self.divergence(host);
+        hold(
+            divergence.is_none() || self.comparisons.may_differ,
+            "I30 no member reports a difference",
+            || format!("node {} reports {divergence:?}", host + 1),
+        )
+    }
+
+    /// Checks L12 in some runs, in an idle cluster that has recovered from all faults.
+    pub(crate) fn check_divergence(&mut self) -> Checked {
+        let is_wanted = A::HAS_SESSIONS && self.rngs.nodes.u8(0..3) == 0;
+        let Some((leader, voters)) = self.running_voters().filter(|_| is_wanted) else {
+            return Ok(());
+        };
+
+        let odd = voters[self.rngs.nodes.usize(..voters.len())];
+        let falsified = Falsified {
+            member: self.hosts[odd].member.expect("a voter is a member"),
+            entry: self.checks.committed() + 1,
+            is_output: self.rngs.nodes.bool(),
+        };
+        self.record_fault(format!("{falsified:?}"));
+        self.comparisons.falsified = Some(falsified);
+        self.comparisons.may_differ = true;
+
+        // The next leader appends that entry.
+        let installed = self.marks.count(Mark::SnapshotInstalled);
+        if let Some(process) = &mut self.hosts[leader].process {
+            let _ = process.replica.transfer_leadership(None);
+            self.schedule_round(leader);
+        }
+        self.run_timeouts(3 * COMPARE_TIMEOUTS)?;
+
+        let have_all_applied = self.checks.committed() >= falsified.entry
+            && self.marks.count(Mark::SnapshotInstalled) == installed;
+        if have_all_applied {
+            self.check_reported(falsified, odd, &voters)?;
+        }
+        self.end_divergence(odd)?;
+        self.check_rest(&voters)
+    }
+
+    fn check_reported(&mut self, falsified: Falsified, odd: usize, voters: &[usize]) -> Checked {
+        for &host in voters {
+            let divergence = self.divergence(host);
+            let is_right = divergence.is_some_and(|it| {
+                it.entries.contains(&falsified.entry)
+                    && it.has_different_outputs == falsified.is_output
+                    && it.is_outvoted == (host == odd)
+                    && (host == odd || it.members == [falsified.member.node])
+            });
+            hold(is_right, "L12 all voters report a difference", || {
+                format!("node {} reports {divergence:?} for {falsified:?}", host + 1)
+            })?;
+        }
+
+        self.hit(if falsified.is_output {
+            Mark::OutputsDiffered
+        } else {
+            Mark::StatesDiffered
+        });
+        Ok(())
+    }
+
+    /// Restarts a node without its difference.
+    fn end_divergence(&mut self, odd: usize) -> Checked {
+        self.kill_process(odd, "killed");
+        // Its last reports are still on their way.
+        self.run_timeouts(1)?;
+        self.comparisons.falsified = None;
+        self.start(odd)?;
+
+        let timeout = self.setup.tuning.election_timeout * 10 * COMPARE_TIMEOUTS;
+        self.wait_for(timeout, "L12 a difference ends with its cause", |world| {
+            (0..world.hosts.len()).all(|host| world.divergence(host).is_none())
+        })?;
+        self.run_timeouts(3 * COMPARE_TIMEOUTS)?;
+        self.comparisons.may_differ = false;
+        Ok(())
+    }
+
+    /// Waits for a time without reports between these nodes. The last leases may still expire.
+    fn check_rest(&mut self, hosts: &[usize]) -> Checked {
+        let members: Vec<_> = hosts
+            .iter()
+            .filter_map(|&it| self.hosts[it].member)
+            .collect();
+        for _ in 0..10 {
+            self.comparisons.reports.clear();
+            self.run_timeouts(2 * COMPARE_TIMEOUTS)?;
+
+            let reports = &mut self.comparisons.reports;
+            reports.retain(|(from, to)| members.contains(from) && members.contains(to));
+            if reports.is_empty() {
+                break;
+            }
+        }
+
+        let reports = &self.comparisons.reports;
+        hold(
+            reports.is_empty(),
+            "L12 idle members compare nothing",
+            || format!("there are still reports between {reports:?}"),
+        )
+    }
+
+    fn run_timeouts(&mut self, count: u32) -> Checked {
+        self.run_until(self.now() + self.setup.tuning.election_timeout * count)
+    }
+}
