@@ -39,6 +39,8 @@ pub(crate) struct PendingWrites {
     /// The newest write that was handed out.
     pub(crate) issued: JobId,
     open_state: bool,
+    /// Whether the commit index is worth a write by itself. No message waits for that.
+    open_commit: bool,
     open_from: Option<Index>,
     open_snapshot: Option<SnapshotRecord>,
     /// When a write was last completed.
@@ -68,6 +70,7 @@ impl PendingWrites {
             pending_states: VecDeque::new(),
             issued: JobId::ZERO,
             open_state: false,
+            open_commit: false,
             open_from: None,
             open_snapshot: None,
             completed_at: 0,
@@ -78,6 +81,11 @@ impl PendingWrites {
     /// The term or the vote has changed.
     pub(crate) fn state_changed(&mut self) {
         self.open_state = true;
+    }
+
+    /// Opens a write for the commit index.
+    pub(crate) fn record_commit(&mut self) {
+        self.open_commit = true;
     }
 
     /// The log was extended or truncated from `index` on.
@@ -99,7 +107,10 @@ impl PendingWrites {
     /// Whether there is anything to write.
     #[inline]
     pub(crate) fn has_open_write(&self) -> bool {
-        self.open_state || self.open_from.is_some() || self.open_snapshot.is_some()
+        self.open_state
+            || self.open_commit
+            || self.open_from.is_some()
+            || self.open_snapshot.is_some()
     }
 
     /// Closes the open write, if it has any content. The log ends at `last` now, and `state` is the
@@ -126,6 +137,7 @@ impl PendingWrites {
 
         let has_state = core::mem::take(&mut self.open_state);
         let from = self.open_from.take();
+        self.open_commit = false;
 
         self.issued = self.issued.next();
         if has_state {

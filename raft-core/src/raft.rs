@@ -440,6 +440,17 @@ impl Raft {
         self.step(|raft| raft.on_snapshot_installed(last))
     }
 
+    /// Asks for an [`Effect::Persist`] with the commit index, if that has risen. Otherwise, it is
+    /// stored only with the next write. Call this before a shutdown, so that the next start applies
+    /// the same entries without a leader.
+    pub fn persist_commit(&mut self) {
+        self.step(|raft| {
+            if raft.commit > raft.stored_commit {
+                raft.pending_writes.record_commit();
+            }
+        });
+    }
+
     // ---- outputs ----
 
     /// Returns the next thing for the driver to do, if there is any.

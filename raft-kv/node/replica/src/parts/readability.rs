@@ -4,7 +4,7 @@
 //!
 //! - it has caught up with a leader, once since its start; or
 //! - it reaches no leader, and has applied all that it knows as committed. Its disk has a commit
-//!   index from the last write to the log, so the state may lack the last changes.
+//!   index from the last write to the log, so after a crash the state may lack the last changes.
 //!
 //! A removed node receives no more changes. It shows nothing until it is added again.
 

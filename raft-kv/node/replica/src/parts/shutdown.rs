@@ -21,6 +21,10 @@ pub(crate) struct Shutdown {
 
 impl Shutdown {
     pub(crate) fn begin(now: Duration, local: &mut LocalNode) -> Self {
+        if let Some(core) = local.raft_mut() {
+            core.persist_commit();
+        }
+
         // Otherwise, the others would first have to notice that their leader is gone.
         let leads = local.role() == RoleName::Leader;
         let transfers =
