@@ -1,6 +1,8 @@
 //! `raft-cli` with nodes that replicate SQLite, on their own ports and through `--tunnel`.
 
 use std::os::fd::AsFd;
+use std::path::Path;
+use std::time::Duration;
 
 use raft_node::{CustomTransport, NodeConfig, Remote, Tunnel};
 use raft_sqlite::Sqlite;
@@ -8,12 +10,53 @@ use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Runtime;
 use xtask_fixtures::free_ports::addresses;
-use xtask_fixtures_sqlite::{configs, numbers, start, start_all, stop};
+use xtask_fixtures::timeouts::WAIT_TIMEOUT;
 
 use crate::common::alone;
 
 const SCHEMA: &str = "CREATE TABLE t (n INTEGER, noise DEFAULT (random()))";
 const SELECT: &str = "SELECT noise FROM t ORDER BY n";
+
+/// The settings of all nodes of a new cluster. They elect quickly, and compact their logs often.
+fn configs(home: &Path, count: u64) -> Vec<NodeConfig> {
+    let cluster = addresses(count);
+    let config = |id: u64| {
+        let mut config = NodeConfig::new(id, home.join(id.to_string()), cluster.clone());
+        config.election_timeout = Duration::from_millis(500);
+        config.heartbeat = Duration::from_millis(50);
+        config.segment_bytes = 1 << 20;
+        config.snapshot_every = 10;
+        config.snapshot_tail = 2;
+        config
+    };
+    (1..=count).map(config).collect()
+}
+
+async fn start(config: NodeConfig) -> Sqlite {
+    let started = tokio::time::timeout(WAIT_TIMEOUT, Sqlite::start(config)).await;
+    started.unwrap().unwrap().timeout(WAIT_TIMEOUT)
+}
+
+/// Starts all nodes at the same time, because each waits for the others.
+async fn start_all(configs: &[NodeConfig]) -> Vec<Sqlite> {
+    let spawn = |config: &NodeConfig| tokio::spawn(start(config.clone()));
+    let starting: Vec<_> = configs.iter().map(spawn).collect();
+
+    let mut nodes = Vec::new();
+    for node in starting {
+        nodes.push(node.await.unwrap());
+    }
+    nodes
+}
+
+async fn stop(db: &Sqlite) {
+    db.stop();
+    db.ended().await;
+}
+
+async fn numbers(db: &Sqlite, query: &str) -> Vec<i64> {
+    db.query(query, (), |row| row.get(0)).await.unwrap()
+}
 
 /// Runs `raft-cli`, which must succeed.
 #[track_caller]

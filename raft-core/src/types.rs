@@ -48,6 +48,13 @@ number!(
     /// [`MemberId`].
     NodeId
 );
+
+impl From<u64> for NodeId {
+    fn from(id: u64) -> Self {
+        Self(id)
+    }
+}
+
 number!(
     /// A random number that is created with a data directory and stored in it. A node that lost its
     /// disk has a new incarnation, so it is a new member.

@@ -32,6 +32,7 @@ mod system;
 mod tabs;
 
 pub use config::{ServerConfig, ServerConfigError};
+pub use raft_core::{NodeId, Term};
 pub use raft_kv_client as client;
 pub use raft_kv_client::api;
 pub use raft_kv_service::StoreConfigError;

@@ -57,42 +57,42 @@ impl Server {
     /// Tells the node to stop. It accepts no further requests, answers open ones, and closes its
     /// log. [`ended`](Self::ended) waits for the end.
     pub fn stop(&self) {
-        self.0.stop();
+        self.0.control().stop();
     }
 
     /// Waits until the node has stopped, and says why. Without a call of [`stop`](Self::stop), a
     /// node stops only after an error, so end the process then.
     pub async fn ended(&self) -> Exit {
-        self.0.ended().await
+        self.0.control().ended().await
     }
 
     /// The address on which the node listens.
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
-        self.0.local_addr()
+        self.0.control().local_addr()
     }
 
     /// Looks for new certificates in [`tls_dir`](crate::NodeConfig::tls_dir) now. The node also
     /// does it every ten seconds.
     pub async fn reload_certificates(&self) {
-        self.0.reload_certificates().await;
+        self.0.control().reload_certificates().await;
     }
 
     /// Reports that the program cannot write a file of its own, such as an audit log. For 15 s, the
     /// status shows `why`, and `/health` fails. The metrics count a failure of the task `files`.
     pub fn report_file_failure(&self, why: String) {
-        self.0.report_file_failure(why);
+        self.0.control().report_file_failure(why);
     }
 
     /// Whether the node loop works, as at `/livez`. If not, only a restart helps.
     #[must_use]
     pub fn is_live(&self) -> bool {
-        self.0.is_live()
+        self.0.control().is_live()
     }
 
     /// The state of the node in a few words, such as `follows node 2`. None if it has stopped.
     pub async fn summary(&self) -> Option<String> {
-        self.0.summary().await
+        self.0.control().summary().await
     }
 
     /// Starts to follow the end of this node's log, as `raft-kv serve --print-entries` does. None
@@ -105,7 +105,7 @@ impl Server {
     /// and `changed` waits for the next one.
     #[must_use]
     pub fn watch_cluster(&self) -> watch::Receiver<ClusterView> {
-        self.0.watch_cluster()
+        self.0.control().watch_cluster()
     }
 
     /// Returns a handle whose requests may take this long, all attempts together. Default 10 s.
@@ -119,7 +119,7 @@ impl Server {
     /// # Errors
     /// See [`NodeError`].
     pub async fn status(&self) -> Result<NodeStatus, NodeError> {
-        self.0.status().await
+        self.0.control().status().await
     }
 
     /// Sends a request of an operator to the leader, such as a change of the membership.
@@ -127,7 +127,7 @@ impl Server {
     /// # Errors
     /// See [`NodeError`].
     pub async fn admin(&self, admin: Admin) -> Result<AdminReply, NodeError> {
-        self.0.admin(admin).await
+        self.0.control().admin(admin).await
     }
 
     /// Saves a backup to a new file. It contains all writes that were acknowledged before this

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv::client::WriteError;
 use raft_node::{
-    Admin, ApplyError, COMMAND_BYTES_MAX, Encoded, Node, NodeConfig, NodeError, NodeHandle,
-    RequestError, StartError, StateMachine, StateSnapshot,
+    Admin, ApplyError, COMMAND_BYTES_MAX, Encoded, NodeConfig, NodeError, NodeHandle, RequestError,
+    StartError, StateMachine, StateSnapshot,
 };
 
 use crate::http::get;
@@ -61,7 +61,9 @@ pub(crate) async fn start<M: StateMachine<Output = Encoded>>(
 ) -> Vec<NodeHandle<M>> {
     let mut nodes = Vec::new();
     for config in configs {
-        let node = Node::start(config.clone(), machine()).await.unwrap();
+        let node = NodeHandle::start_without_waiting(config.clone(), machine())
+            .await
+            .unwrap();
         nodes.push(node.timeout(WAIT_TIMEOUT));
     }
     for node in &nodes {
@@ -132,11 +134,11 @@ async fn a_command_that_cannot_be_applied_ends_the_node() {
     let home = tempfile::tempdir().unwrap();
     let nodes = start(&configs(home.path(), 1), Counter::default).await;
     let ended = nodes[0].propose("unknown").await;
-    let Err(NodeError::Stopped(exit)) = ended else {
+    let Err(NodeError::Unknown(why)) = ended else {
         panic!("{ended:?}");
     };
-    assert!(exit.to_string().contains("an unknown command"), "{exit}");
-    assert_eq!(nodes[0].ended().await, exit);
+    assert!(why.contains("an unknown command"), "{why}");
+    assert!(why.ends_with(&nodes[0].ended().await.to_string()), "{why}");
 }
 
 /// The `cluster` of the wiped node does not list the member that was added later, so it can ask
@@ -149,7 +151,7 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
     configs[1].cluster.clear();
     configs[1].join = true;
     let first = start(&configs[..1], Counter::default).await.remove(0);
-    let second = Node::start(configs[1].clone(), Counter::default()).await;
+    let second = NodeHandle::start_without_waiting(configs[1].clone(), Counter::default()).await;
     let second = second.unwrap();
     let learner = Admin::AddMember {
         id: 2,
@@ -158,7 +160,7 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
         standby: false,
         force: false,
     };
-    first.admin(learner).await.unwrap();
+    first.control().admin(learner).await.unwrap();
     second.ready().await.unwrap();
     stop_node(&first).await;
     drop(first);
@@ -170,7 +172,7 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
     restarted.heartbeat = Duration::from_millis(500);
     // Without this, it would not wait at all, because only this machine can reach it.
     restarted.advertise = Some(configs[0].listen.clone());
-    let wiped = Node::start(restarted, Counter::default()).await;
+    let wiped = NodeHandle::start_without_waiting(restarted, Counter::default()).await;
     let exit = wiped.unwrap().ended().await;
     assert!(
         exit.to_string().contains("original directory was lost"),
@@ -189,7 +191,7 @@ async fn the_changes_of_a_removed_node_end() {
     let (_, mut changes) = node(id).follow(|_| ()).await.unwrap();
 
     let remove = Admin::RemoveMember { id, force: true };
-    node(leader.node).admin(remove).await.unwrap();
+    node(leader.node).control().admin(remove).await.unwrap();
     soon(async { while changes.next().await.is_some() {} }).await;
 }
 
@@ -203,7 +205,7 @@ async fn a_node_stops_with_its_last_handle() {
     assert_eq!(count(clone.propose("+").await), 1);
     drop(clone);
     // The directory and the port are free again.
-    let start = || Node::start(configs[0].clone(), Counter::default());
+    let start = || NodeHandle::start_without_waiting(configs[0].clone(), Counter::default());
     let again = found(async || start().await.ok()).await;
     assert_eq!(again.read(|counter| counter.0).await, Ok(1));
 }
@@ -213,7 +215,7 @@ async fn a_new_directory_needs_a_list_and_is_not_made_without() {
     let home = tempfile::tempdir().unwrap();
     let mut config = configs(home.path(), 1).remove(0);
     config.cluster = BTreeMap::new();
-    let refused = Node::start(config.clone(), Counter::default())
+    let refused = NodeHandle::start_without_waiting(config.clone(), Counter::default())
         .await
         .unwrap_err();
     assert!(matches!(refused, StartError::Config(_)), "{refused}");

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_log::{OsFiles, SnapshotReader};
 use raft_node::{
-    ApplyError, Encoded, Node, NodeConfig, NodeHandle, NodeStatus, StateMachine, StateSnapshot,
+    ApplyError, Encoded, NodeConfig, NodeHandle, NodeStatus, StateMachine, StateSnapshot,
 };
 use tokio::task::JoinSet;
 
@@ -112,7 +112,7 @@ async fn until(node: &NodeHandle<Lines>, is_wanted: impl Fn(&NodeStatus) -> bool
 }
 
 async fn start(config: &NodeConfig) -> NodeHandle<Lines> {
-    let node = Node::start(config.clone(), Lines::default()).await;
+    let node = NodeHandle::start_without_waiting(config.clone(), Lines::default()).await;
     node.unwrap().timeout(WAIT_TIMEOUT)
 }
 
@@ -245,7 +245,7 @@ async fn a_missing_snapshot_can_be_put_back() {
             }
         };
         move_snapshots(&config.data_dir, home.path());
-        let error = Node::start(config.clone(), Lines::default()).await;
+        let error = NodeHandle::start_without_waiting(config.clone(), Lines::default()).await;
         let error = error.unwrap_err().to_string();
         assert!(error.contains("put the file back"), "{error}");
         move_snapshots(home.path(), &config.data_dir);

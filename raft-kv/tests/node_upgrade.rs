@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use bytes::Bytes;
 use raft_core::LogId;
 use raft_node::{
-    ApplyError, Encoded, Node, NodeConfig, NodeHandle, Release, StateMachine, StateSnapshot,
+    ApplyError, Encoded, NodeConfig, NodeHandle, Release, StateMachine, StateSnapshot,
 };
 
 use crate::node_embedded::count;
@@ -85,7 +85,9 @@ impl StateMachine for Counter {
 
 async fn start(config: &NodeConfig, version_max: u16) -> NodeHandle<Counter> {
     let machine = Counter::supporting(version_max);
-    let node = Node::start(config.clone(), machine).await.unwrap();
+    let node = NodeHandle::start_without_waiting(config.clone(), machine)
+        .await
+        .unwrap();
     node.timeout(WAIT_TIMEOUT)
 }
 

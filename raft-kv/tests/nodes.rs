@@ -89,7 +89,8 @@ pub(crate) async fn stop(server: &Server) {
 }
 
 /// Stops a node with its own state machine.
-pub(crate) async fn stop_node(node: &NodeControl) {
+pub(crate) async fn stop_node(node: &impl AsRef<NodeControl>) {
+    let node = node.as_ref();
     node.stop();
     assert_eq!(node.ended().await, Exit::Stopped);
 }

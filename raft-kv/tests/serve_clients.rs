@@ -190,7 +190,7 @@ async fn a_renewal_waits_until_the_state_contains_it() {
     let mut application = KvService::application(&StoreConfig::default(), None);
     application.backend.install(with_sessions(settings));
     let server = Handle::start(config, application).await.unwrap();
-    let address = server.local_addr().to_string();
+    let address = server.control().local_addr().to_string();
     let client = client_of(&address);
     let ttl = Duration::from_secs(60);
     let granted = client.grant(ttl).await.unwrap();
@@ -215,6 +215,6 @@ async fn a_renewal_waits_until_the_state_contains_it() {
         // Nobody else writes, so the next command is a record.
         while ask(Request::Status).await.header.applied == renewed.header.applied {}
     }
-    server.stop();
-    assert_eq!(server.ended().await, Exit::Stopped);
+    server.control().stop();
+    assert_eq!(server.control().ended().await, Exit::Stopped);
 }

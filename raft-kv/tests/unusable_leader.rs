@@ -15,13 +15,13 @@ async fn a_leader_whose_certificate_has_ended_is_replaced() {
     client.put("a", "1").await.unwrap();
     let mut view = nodes.running[&1].watch_cluster();
     let before = soon(view.wait_for(|view| view.leader.is_some())).await;
-    let old = before.unwrap().leader.as_ref().unwrap().node;
+    let old = before.unwrap().leader.unwrap().0;
 
     nodes.ca.lifetime = Some(Duration::from_secs(5));
     nodes.ca.node(old);
     nodes.running[&old].reload_certificates().await;
     let mut view = nodes.running[&old].watch_cluster();
-    let is_replaced = view.wait_for(|view| view.leader.as_ref().is_some_and(|now| now.node != old));
+    let is_replaced = view.wait_for(|view| view.leader.is_some_and(|now| now.0 != old));
     soon(is_replaced).await.unwrap();
     // This client has no connection yet.
     nodes.client(Some(user)).put("a", "2").await.unwrap();

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_node::{
-    ApplyError, Encoded, LogId, Node, NodeConfig, NodeError, Replicated, State, StateMachine,
+    ApplyError, Encoded, LogId, NodeHandle, NodeConfig, NodeError, Replicated, State, StateMachine,
     StateSnapshot,
 };
 use serde::{Deserialize, Serialize};
@@ -108,7 +108,7 @@ async fn typed() -> Result<u64, Error> {
 
 async fn untyped() -> Result<u64, Error> {
     let home = tempfile::tempdir()?;
-    let node = Node::start(config(&home), Untyped::default()).await?;
+    let node = NodeHandle::start_without_waiting(config(&home), Untyped::default()).await?;
     node.ready().await?;
     let caller = node.clone();
     let rate = measure(move |add: u64| {

@@ -17,11 +17,11 @@ enum Command {
 
 impl State for Bank {
     type Command = Command;
-    type Output = i64;
-    fn apply(&mut self, Command::Deposit { account, amount }: Command) -> i64 {
+    type Output = Option<i64>;
+    fn apply(&mut self, Command::Deposit { account, amount }: Command) -> Option<i64> {
         let balance = self.0.entry(account).or_default();
-        *balance += amount;
-        *balance
+        *balance = balance.checked_add(amount)?;
+        Some(*balance)
     }
 }
 
@@ -29,9 +29,9 @@ impl State for Bank {
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let id = std::env::args().nth(1).ok_or("usage: bank ID")?.parse()?;
     let nodes = [
-        (1, "127.0.0.1:7101"),
-        (2, "127.0.0.1:7102"),
-        (3, "127.0.0.1:7103"),
+        (1, "127.0.0.1:7201"),
+        (2, "127.0.0.1:7202"),
+        (3, "127.0.0.1:7203"),
     ];
     let bank = Replicated::<Bank>::start(NodeConfig::new(id, format!("data/{id}"), nodes)).await?;
     let balance = bank
@@ -40,7 +40,26 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
             amount: 5,
         })
         .await?;
-    let total = bank.read(|bank| bank.0.values().sum::<i64>()).await?;
-    println!("ann has {balance}, and all accounts have {total}");
+    let count = bank.read(|bank| bank.0.len()).await?;
+    println!("ann has {balance:?}; accounts: {count}");
     Err(bank.ended().await.into())
+}
+
+#[tokio::test]
+async fn a_partition_loses_no_deposit() -> Result<(), Box<dyn std::error::Error>> {
+    let mut cluster = raft_node::testing::Cluster::new(3);
+    let banks = cluster.start_all(Replicated::<Bank>::start).await?;
+
+    cluster.isolate(3);
+    banks[0]
+        .apply(Command::Deposit {
+            account: "ann".into(),
+            amount: 5,
+        })
+        .await?;
+    cluster.heal();
+
+    let third = cluster.restart(3, Replicated::<Bank>::start).await?;
+    assert_eq!(third.read(|bank| bank.0["ann"]).await?, 5);
+    Ok(cluster.check().await?)
 }

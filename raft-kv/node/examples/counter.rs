@@ -4,7 +4,9 @@
 
 use std::io::{self, Read};
 
-use raft_node::{ApplyError, Bytes, Encoded, LogId, Node, NodeConfig, StateMachine, StateSnapshot};
+use raft_node::{
+    ApplyError, Bytes, Encoded, LogId, NodeConfig, NodeHandle, StateMachine, StateSnapshot,
+};
 
 /// Adds up the bytes of all commands.
 #[derive(Default)]
@@ -42,7 +44,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         let config = NodeConfig::new(id, home.path().join(id.to_string()), cluster.clone());
-        nodes.push(Node::start(config, Counter::default()).await?);
+        nodes.push(NodeHandle::start_without_waiting(config, Counter::default()).await?);
     }
 
     // Every node accepts commands, and waits until the cluster is ready.

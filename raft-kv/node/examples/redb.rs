@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use raft_node::database::{Batch, Database, Fault, Image, Scan};
-use raft_node::{Node, NodeConfig};
+use raft_node::NodeConfig;
+use raft_node::database::{Batch, Database, DatabaseHandle, Fault, Image, Scan};
 use redb::{Durability, ReadableDatabase, ReadableTable, TableDefinition};
 
 pub(crate) const FILE: &str = "counters.redb";
@@ -107,8 +107,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let id = std::env::args().nth(1).ok_or("give 1, 2 or 3")?.parse()?;
     let cluster = [1, 2, 3].map(|id| (id, format!("127.0.0.1:{}", 7500 + id)));
     let config = NodeConfig::new(id, format!("counters-{id}"), cluster);
-    let node = Node::start_database(config, open).await?;
-    node.ready().await?;
+    let node = DatabaseHandle::start(config, open).await?;
 
     node.propose("starts").await?;
     let starts = node.read(|db| {

@@ -1,13 +1,12 @@
 //! State machines on disk. They continue after a restart, and may be larger than the memory.
 //!
-//! Implement [`Database`] for an engine, and start it with [`Node::start_database`].
+//! Implement [`Database`] for an engine, and start it with [`DatabaseHandle::start`].
 //! `examples/redb.rs` does that for redb. For SQLite, the crate `raft-sqlite` has done it.
 //!
 //! `docs/databases.md` says what a node does with the database, and what operators should know.
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::Deref;
 use std::panic::resume_unwind;
 use std::path::Path;
 use std::pin::Pin;
@@ -19,13 +18,14 @@ use raft_node_database::{DatabaseBackend, DatabaseFiles, Host, ReadAccess};
 use raft_node_disk::WatchedFiles;
 use raft_node_machine::Validator;
 use raft_node_machine::backup_file::{EncodedState, Summary};
-use raft_node_replica::Exit;
+use raft_node_replica::{Exit, Freshness};
 use raft_node_runtime::{AnyService, Handle, NodeConfig, NodeControl, NodeError, StartError};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::Node;
+use crate::Term;
+use crate::common::common_methods;
 
 pub use raft_log::FileHandle;
 pub use raft_node_database::{Batch, Command, Database, Fault, Image, Record, Scan};
@@ -36,31 +36,6 @@ const READS_MAX: usize = 16;
 const PAUSE: Duration = Duration::from_millis(20);
 
 type Service = AnyService<DatabaseFiles<WatchedFiles>>;
-
-impl Node {
-    /// Starts a node that replicates a database with the other nodes in `config.cluster`.
-    ///
-    /// `open` opens the database in a directory, or creates it if that is empty. The node calls it
-    /// for `database` in its data directory, and for copies that it has received. It must not change
-    /// the content, apart from creating empty tables.
-    ///
-    /// This returns when the node runs. [`DatabaseHandle::ready`] waits for the cluster. Must be
-    /// called in a tokio runtime with its time and I/O drivers enabled.
-    ///
-    /// # Errors
-    /// The node cannot start, see [`StartError`]. It refuses a database that belongs to another
-    /// cluster, or that no node has created.
-    pub async fn start_database<D: Database>(
-        config: NodeConfig,
-        open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
-    ) -> Result<DatabaseHandle<D>, StartError> {
-        Ok(DatabaseHandle {
-            handle: start_any(config, Host::new(open), D::validate).await?,
-            reads: Arc::new(Semaphore::new(READS_MAX)),
-            database: PhantomData,
-        })
-    }
-}
 
 type Starting = Pin<Box<dyn Future<Output = Result<Handle<Service>, StartError>> + Send>>;
 
@@ -86,7 +61,7 @@ fn start_any(config: NodeConfig, host: Arc<Host>, validator: Validator) -> Start
 /// database of this node. All of them are repeated until they succeed or their
 /// [time](Self::timeout) is over, 10 s by default. That is safe: a command is applied at most once.
 ///
-/// It has all methods of [`NodeControl`] too, for the members and for the end of the node.
+/// [`control`](Self::control) has further methods, such as those for the members.
 pub struct DatabaseHandle<D> {
     handle: Handle<Service>,
     reads: Arc<Semaphore>,
@@ -104,14 +79,44 @@ pub enum ReadError<E> {
     Database(E),
 }
 
-/// Which commands a read has to see.
-#[derive(Clone, Copy)]
-enum Consistency {
-    Linearizable,
-    Local,
-}
-
 impl<D: Database> DatabaseHandle<D> {
+    /// Starts this node, and waits until the cluster is [ready](Self::ready). If the future is
+    /// dropped, the node stops. See [`start_without_waiting`](Self::start_without_waiting) for `open`.
+    ///
+    /// # Errors
+    /// The node cannot start, see [`StartError`].
+    pub async fn start(
+        config: NodeConfig,
+        open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
+    ) -> Result<Self, StartError> {
+        let node = Self::start_without_waiting(config, open).await?;
+        node.ready().await?;
+        Ok(node)
+    }
+
+    /// Starts a node that replicates a database with the other nodes in `config.cluster`.
+    ///
+    /// `open` opens the database in a directory, or creates it if that is empty. The node calls it
+    /// for `database` in its data directory, and for copies that it has received. It must not change
+    /// the content, apart from creating empty tables.
+    ///
+    /// This returns when the node runs. [`DatabaseHandle::ready`] waits for the cluster. Must be
+    /// called in a tokio runtime with its time and I/O drivers enabled.
+    ///
+    /// # Errors
+    /// The node cannot start, see [`StartError`]. It refuses a database that belongs to another
+    /// cluster, or that no node has created.
+    pub async fn start_without_waiting(
+        config: NodeConfig,
+        open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
+    ) -> Result<Self, StartError> {
+        Ok(Self {
+            handle: start_any(config, Host::new(open), D::validate).await?,
+            reads: Arc::new(Semaphore::new(READS_MAX)),
+            database: PhantomData,
+        })
+    }
+
     /// Returns a handle whose requests may take this long, all attempts together.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
@@ -121,13 +126,17 @@ impl<D: Database> DatabaseHandle<D> {
         }
     }
 
-    /// Waits until the node belongs to a cluster that has a leader, and its database has everything
-    /// that was acknowledged before. That may take as long as it takes to start the other nodes.
+    /// Returns a handle whose commands reach the log only while this node leads in `term`. So none
+    /// is applied after a command of a later leader. [`leadership`](Self::leadership) has the term.
     ///
-    /// # Errors
-    /// Why the node has stopped.
-    pub async fn ready(&self) -> Result<(), Exit> {
-        self.handle.ready().await
+    /// Otherwise, they fail with [`NodeError::NotLeader`]. One that is in the log when the node
+    /// loses its leadership fails with [`NodeError::Unknown`].
+    #[must_use]
+    pub fn as_leader(&self, term: Term) -> Self {
+        Self {
+            handle: self.handle.as_leader(term),
+            ..self.clone()
+        }
     }
 
     /// Replicates a command and returns its output.
@@ -164,12 +173,14 @@ impl<D: Database> DatabaseHandle<D> {
         T: Send + 'static,
         F: FnOnce(&D::Reader) -> Result<T, D::Error> + Send + 'static,
     {
-        self.read_with(Consistency::Linearizable, read).await
+        self.read_with(Freshness::LinearizableHere, read).await
     }
 
     /// Like [`read`](Self::read), but may lack the newest commands. This asks no other node and
     /// waits for no command, so it also works without a leader. After a start, it waits until the
     /// node has caught up with the leader if there is one. It fails on a removed node.
+    ///
+    /// On a follower, even a command that this handle has just completed may be missing.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -181,7 +192,29 @@ impl<D: Database> DatabaseHandle<D> {
         T: Send + 'static,
         F: FnOnce(&D::Reader) -> Result<T, D::Error> + Send + 'static,
     {
-        self.read_with(Consistency::Local, read).await
+        self.read_with(Freshness::Stale, read).await
+    }
+
+    /// Waits until the state of this node meets a condition. `condition` runs like a
+    /// [`read`](Self::read), and again whenever the node has applied commands. It may miss a state
+    /// that lasts only for a moment.
+    ///
+    /// # Errors
+    /// [`NodeError::NotApplied`] if the [time](Self::timeout) is over, or the node was removed.
+    /// `timeout(Duration::MAX)` waits without a limit.
+    ///
+    /// # Panics
+    /// If `condition` panics. The node continues.
+    pub async fn wait_until(
+        &self,
+        condition: impl Fn(&D::Reader) -> Result<bool, D::Error> + Send + Sync + 'static,
+    ) -> Result<(), ReadError<D::Error>> {
+        let condition = Arc::new(condition);
+        let check = |freshness| {
+            let condition = condition.clone();
+            self.read_with(freshness, move |reader| condition(reader))
+        };
+        self.handle.wait_until(check).await
     }
 
     /// Saves a backup of the database to a new file. It contains all commands that were
@@ -193,20 +226,22 @@ impl<D: Database> DatabaseHandle<D> {
         self.handle.backup_as::<EncodedState>(file).await
     }
 
-    async fn read_with<T, F>(
-        &self,
-        consistency: Consistency,
-        read: F,
-    ) -> Result<T, ReadError<D::Error>>
+    common_methods!();
+
+    fn handle(&self) -> &Handle<Service> {
+        &self.handle
+    }
+
+    async fn read_with<T, F>(&self, freshness: Freshness, read: F) -> Result<T, ReadError<D::Error>>
     where
         T: Send + 'static,
         F: FnOnce(&D::Reader) -> Result<T, D::Error> + Send + 'static,
     {
-        let deadline = Instant::now() + self.handle.time_limit();
+        let deadline = self.handle.deadline();
         let mut unused = Some(read);
 
         loop {
-            let access = access(&self.handle, consistency, deadline).await?;
+            let access = access(&self.handle, freshness, deadline).await?;
             let turn = timeout_at(deadline, self.reads.clone().acquire_owned()).await;
             let turn =
                 turn.map_err(|_| NodeError::NotApplied("too many reads are running".into()))?;
@@ -231,17 +266,15 @@ impl<D: Database> DatabaseHandle<D> {
 /// Waits until the database has what a read has to see.
 async fn access(
     handle: &Handle<Service>,
-    consistency: Consistency,
+    freshness: Freshness,
     deadline: Instant,
 ) -> Result<ReadAccess, NodeError> {
     loop {
         let handle = handle.timeout(deadline.saturating_duration_since(Instant::now()));
-        let access = match consistency {
-            Consistency::Linearizable => handle.read(DatabaseBackend::read_access).await?,
-            Consistency::Local => handle.read_local(DatabaseBackend::read_access).await?,
-        };
-
-        match access {
+        match handle
+            .read_with(freshness, DatabaseBackend::read_access)
+            .await?
+        {
             Some(access) => return Ok(access),
             None => pause(deadline).await?,
         }
@@ -269,18 +302,16 @@ impl<D> Clone for DatabaseHandle<D> {
     }
 }
 
-impl<D> Deref for DatabaseHandle<D> {
-    type Target = NodeControl;
-
-    fn deref(&self) -> &NodeControl {
-        &self.handle
+impl<D: Database> AsRef<NodeControl> for DatabaseHandle<D> {
+    fn as_ref(&self) -> &NodeControl {
+        self.control()
     }
 }
 
 impl<D> fmt::Debug for DatabaseHandle<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DatabaseHandle")
-            .field("local_addr", &self.local_addr())
+            .field("local_addr", &self.handle.control().local_addr())
             .finish_non_exhaustive()
     }
 }

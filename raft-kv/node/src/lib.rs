@@ -20,7 +20,7 @@
 //! }
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//! let nodes = [(1, "127.0.0.1:7101"), (2, "127.0.0.1:7102"), (3, "127.0.0.1:7103")];
+//! let nodes = [(1, "127.0.0.1:7201"), (2, "127.0.0.1:7202"), (3, "127.0.0.1:7203")];
 //! let counter = Replicated::<Counter>::start(NodeConfig::new(1, "data", nodes)).await?;
 //! let count = counter.apply(3).await?;
 //! assert!(counter.read(|counter| counter.0).await? >= count);
@@ -29,7 +29,7 @@
 //! ```
 //!
 //! The README shows the whole way, with three processes and a rolling upgrade. For your own
-//! encoding, implement [`StateMachine`], and start it with [`Node::start`].
+//! encoding, implement [`StateMachine`], and start it with [`NodeHandle::start`].
 //!
 //! The handle of a node also changes the members ([`NodeControl`]) and saves backups
 //! ([`NodeHandle::backup`]). [`restore`] creates a new cluster from one. Without a backup,
@@ -41,8 +41,11 @@
 //!   faster without it.
 //! - `database`: state machines on disk, in the module `database`.
 //! - `http`: the status page, health checks and metrics on the port of a node.
+//! - `testing`: a cluster for the tests of a program, in the module `testing`.
 //! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
 
+#[cfg(any(feature = "memory", feature = "database"))]
+mod common;
 #[cfg(feature = "database")]
 pub mod database;
 pub mod error;
@@ -53,6 +56,8 @@ pub mod recovery;
 #[cfg(feature = "memory")]
 mod replicated;
 mod restore;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 // A state with serde.
 pub use raft_node_machine::{
@@ -72,7 +77,9 @@ pub use raft_node_protocol::wire::Encoded;
 #[cfg(feature = "memory")]
 pub use node::NodeHandle;
 pub use raft_node_protocol::Opaque;
-pub use raft_node_runtime::{COMMAND_BYTES_MAX, Changes, ClusterView, NodeConfig, NodeControl};
+pub use raft_node_runtime::{
+    COMMAND_BYTES_MAX, Changes, ClusterView, Leadership, NodeConfig, NodeControl,
+};
 
 // The program's own port.
 pub use raft_node_runtime::{CustomTransport, Remote, Tunnel};
@@ -97,10 +104,6 @@ pub use raft_node_protocol::RequestError;
 pub use raft_node_replica::bootstrap::InitialMembersError;
 pub use raft_node_replica::{Exit, Fatal, ReplicaError};
 pub use raft_node_runtime::{AddressError, NodeConfigError, NodeError, StartError};
-
-/// Starts nodes, with one function for each of the features `memory` and `database`.
-#[derive(Clone, Copy, Debug)]
-pub struct Node;
 
 raft_node_protocol::debug_like_display!(RestoreError);
 

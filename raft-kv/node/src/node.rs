@@ -2,21 +2,22 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::Deref;
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_node_machine::backup_file::{EncodedState, Summary};
 use raft_node_machine::{AnyMachine, StateMachine};
 use raft_node_protocol::wire::Encoded;
-use raft_node_replica::Exit;
+use raft_node_replica::Freshness;
 use raft_node_runtime::{
     AnyService, BackendOf, Changes, Handle, NodeConfig, NodeControl, NodeError, StartError,
 };
 
-use crate::Node;
+use crate::Term;
+use crate::common::common_methods;
 
 /// A running node. Clones refer to the same node. It stops when the last one is dropped. Before you
 /// start a node on the same directory again, call [`stop`](NodeControl::stop), and wait for
@@ -26,13 +27,24 @@ use crate::Node;
 /// are answered from the state of this node. All of them are repeated until they succeed or their
 /// [time](Self::timeout) is over, 10 s by default. That is safe: a command is applied at most once.
 ///
-/// It has all methods of [`NodeControl`] too, for the members and for the end of the node.
+/// [`control`](Self::control) has further methods, such as those for the members.
 pub struct NodeHandle<M> {
     handle: Handle<AnyService>,
     machine: PhantomData<fn(&M)>,
 }
 
-impl Node {
+impl<M: StateMachine<Output = Encoded>> NodeHandle<M> {
+    /// Starts this node, and waits until the cluster is [ready](Self::ready). If the future is
+    /// dropped, the node stops. See [`start_without_waiting`](Self::start_without_waiting) for `machine`.
+    ///
+    /// # Errors
+    /// The node cannot start, see [`StartError`].
+    pub async fn start(config: NodeConfig, machine: M) -> Result<Self, StartError> {
+        let node = Self::start_without_waiting(config, machine).await?;
+        node.ready().await?;
+        Ok(node)
+    }
+
     /// Starts a node that replicates `machine` with the other nodes in `config.cluster`. `machine`
     /// must not have applied anything, because the node applies the whole log to it.
     ///
@@ -41,13 +53,8 @@ impl Node {
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
-    pub async fn start<M: StateMachine<Output = Encoded>>(
-        config: NodeConfig,
-        machine: M,
-    ) -> Result<NodeHandle<M>, StartError> {
-        Ok(NodeHandle::of(
-            start_any(config, AnyMachine::new(machine)).await?,
-        ))
+    pub async fn start_without_waiting(config: NodeConfig, machine: M) -> Result<Self, StartError> {
+        Ok(Self::of(start_any(config, AnyMachine::new(machine)).await?))
     }
 }
 
@@ -67,6 +74,10 @@ fn start_any(config: NodeConfig, machine: AnyMachine) -> Starting {
 }
 
 impl<M> NodeHandle<M> {
+    pub(crate) fn handle(&self) -> &Handle<AnyService> {
+        &self.handle
+    }
+
     fn of(handle: Handle<AnyService>) -> Self {
         Self {
             handle,
@@ -82,13 +93,14 @@ impl<M: StateMachine> NodeHandle<M> {
         Self::of(self.handle.timeout(timeout))
     }
 
-    /// Waits until the node belongs to a cluster that has a leader, and has applied everything that
-    /// was acknowledged before. That may take as long as it takes to start the other nodes.
+    /// Returns a handle whose commands reach the log only while this node leads in `term`. So none
+    /// is applied after a command of a later leader. [`leadership`](Self::leadership) has the term.
     ///
-    /// # Errors
-    /// Why the node has stopped.
-    pub async fn ready(&self) -> Result<(), Exit> {
-        self.handle.ready().await
+    /// Otherwise, they fail with [`NodeError::NotLeader`]. One that is in the log when the node
+    /// loses its leadership fails with [`NodeError::Unknown`].
+    #[must_use]
+    pub fn as_leader(&self, term: Term) -> Self {
+        Self::of(self.handle.as_leader(term))
     }
 
     /// Replicates a command and returns the output of the state machine.
@@ -129,6 +141,8 @@ impl<M: StateMachine> NodeHandle<M> {
     /// node, so it also works without a leader. After a start, it waits until the node has applied
     /// its log, and has caught up with the leader if there is one. It fails on a removed node.
     ///
+    /// On a follower, even a command that this handle has just completed may be missing.
+    ///
     /// # Errors
     /// See [`NodeError`].
     ///
@@ -140,8 +154,31 @@ impl<M: StateMachine> NodeHandle<M> {
         F: FnOnce(&M) -> T + Send + 'static,
     {
         self.handle
-            .read_local(|backend| inspect(state_of(backend)))
+            .read_with(Freshness::Stale, |backend| inspect(state_of(backend)))
             .await
+    }
+
+    /// Waits until the state of this node meets a condition. `condition` runs like a
+    /// [`read`](Self::read), and again whenever the node has applied commands. It may miss a state
+    /// that lasts only for a moment.
+    ///
+    /// # Errors
+    /// [`NodeError::NotApplied`] if the [time](Self::timeout) is over, or the node was removed.
+    /// `timeout(Duration::MAX)` waits without a limit.
+    ///
+    /// # Panics
+    /// If `condition` panics. The node continues.
+    pub async fn wait_until(
+        &self,
+        condition: impl Fn(&M) -> bool + Send + Sync + 'static,
+    ) -> Result<(), NodeError> {
+        let condition = Arc::new(condition);
+        let check = |freshness| {
+            let condition = condition.clone();
+            self.handle
+                .read_with(freshness, move |backend| condition(state_of(backend)))
+        };
+        self.handle.wait_until(check).await
     }
 
     /// Reads the state of this node like [`read`](Self::read), and returns it with all commands
@@ -171,6 +208,8 @@ impl<M: StateMachine> NodeHandle<M> {
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
         self.handle.backup_as::<EncodedState>(file).await
     }
+
+    common_methods!();
 }
 
 fn state_of<M: StateMachine>(backend: &BackendOf<AnyService>) -> &M {
@@ -186,18 +225,16 @@ impl<M> Clone for NodeHandle<M> {
     }
 }
 
-impl<M> Deref for NodeHandle<M> {
-    type Target = NodeControl;
-
-    fn deref(&self) -> &NodeControl {
-        &self.handle
+impl<M: StateMachine> AsRef<NodeControl> for NodeHandle<M> {
+    fn as_ref(&self) -> &NodeControl {
+        self.control()
     }
 }
 
 impl<M> fmt::Debug for NodeHandle<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NodeHandle")
-            .field("local_addr", &self.local_addr())
+            .field("local_addr", &self.handle.control().local_addr())
             .finish_non_exhaustive()
     }
 }

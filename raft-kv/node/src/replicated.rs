@@ -1,18 +1,26 @@
 //! Runs the [`State`] of a program on a node.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::marker::PhantomData;
-use std::ops::Deref;
+use std::path::Path;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_core::Stream;
+use raft_node_runtime::{AnyService, Handle};
+
+use crate::common::common_methods;
 use crate::{
-    Changes, Machine, Node, NodeConfig, NodeError, NodeHandle, RequestError, StartError, State,
+    Changes, Machine, NodeConfig, NodeControl, NodeError, NodeHandle, RequestError, StartError,
+    State, Summary, Term,
 };
 
 /// A replicated state, on one of the nodes of its cluster. Clones refer to the same node, which
 /// stops when the last one is dropped.
 ///
-/// It has all methods of [`NodeHandle`] too, for members, backups and the end of the node.
+/// [`control`](Self::control) has further methods, such as those for the members.
 pub struct Replicated<T: State>(NodeHandle<Machine<T>>);
 
 impl<T: State> Replicated<T> {
@@ -25,8 +33,19 @@ impl<T: State> Replicated<T> {
     /// # Errors
     /// The node cannot start, see [`StartError`].
     pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
-        let node = Node::start(config, Machine::default()).await?;
+        let node = Self::start_without_waiting(config).await?;
         node.ready().await?;
+        Ok(node)
+    }
+
+    /// Starts this node, and returns when it runs, also without a majority. Then
+    /// [`read_local`](Self::read_local) shows what the node knows to be committed. After a crash,
+    /// that may lack the last commands. [`ready`](Self::ready) waits for the cluster.
+    ///
+    /// # Errors
+    /// The node cannot start, see [`StartError`].
+    pub async fn start_without_waiting(config: NodeConfig) -> Result<Self, StartError> {
+        let node = NodeHandle::start_without_waiting(config, Machine::default()).await?;
         Ok(Self(node))
     }
 
@@ -65,6 +84,8 @@ impl<T: State> Replicated<T> {
     /// node, so it also works without a leader. After a start, it waits until the node has applied
     /// its log, and has caught up with the leader if there is one. It fails on a removed node.
     ///
+    /// On a follower, even a command that this handle has just completed may be missing.
+    ///
     /// # Errors
     /// See [`NodeError`].
     ///
@@ -77,6 +98,25 @@ impl<T: State> Replicated<T> {
     {
         self.0
             .read_local(move |machine| look(machine.state()))
+            .await
+    }
+
+    /// Waits until the state of this node meets a condition. `condition` runs like a
+    /// [`read`](Self::read), and again whenever the node has applied commands. It may miss a state
+    /// that lasts only for a moment.
+    ///
+    /// # Errors
+    /// [`NodeError::NotApplied`] if the [time](Self::timeout) is over, or the node was removed.
+    /// `timeout(Duration::MAX)` waits without a limit.
+    ///
+    /// # Panics
+    /// If `condition` panics. The node continues.
+    pub async fn wait_until(
+        &self,
+        condition: impl Fn(&T) -> bool + Send + Sync + 'static,
+    ) -> Result<(), NodeError> {
+        self.0
+            .wait_until(move |machine| condition(machine.state()))
             .await
     }
 
@@ -97,7 +137,7 @@ impl<T: State> Replicated<T> {
         let looked = self.0.follow(move |machine| look(machine.state()));
         let (state, changes) = looked.await?;
         let changes = StateChanges {
-            changes,
+            changes: Some(changes),
             state_type: PhantomData,
         };
         Ok((state, changes))
@@ -109,27 +149,77 @@ impl<T: State> Replicated<T> {
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self(self.0.timeout(timeout))
     }
+
+    /// Returns a handle whose commands reach the log only while this node leads in `term`. So none
+    /// is applied after a command of a later leader. [`leadership`](Self::leadership) has the term.
+    ///
+    /// Otherwise, they fail with [`NodeError::NotLeader`]. One that is in the log when the node
+    /// loses its leadership fails with [`NodeError::Unknown`].
+    #[must_use]
+    pub fn as_leader(&self, term: Term) -> Self {
+        Self(self.0.as_leader(term))
+    }
+
+    /// Saves a backup of the state to a new file. It contains all commands that were acknowledged
+    /// before this call. [`restore`](crate::restore) creates a new cluster from it.
+    ///
+    /// # Errors
+    /// See [`NodeError`]. Then there is no file.
+    pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
+        self.0.backup(file).await
+    }
+
+    common_methods!();
+
+    fn handle(&self) -> &Handle<AnyService> {
+        self.0.handle()
+    }
 }
 
-/// The commands that a node applies after a read, see [`Replicated::follow`].
-#[derive(Debug)]
+/// The commands that a node applies after [`Replicated::follow`], with their outputs.
+///
+/// The stream ends if there may be a gap: the caller took too long for the last 256 commands, a
+/// snapshot has replaced the state, or the node has stopped or was removed. Then call `follow`
+/// again. If only the state matters, [`Replicated::wait_until`] is simpler.
 pub struct StateChanges<T> {
-    changes: Changes,
+    /// None after the end.
+    changes: Option<Changes>,
     state_type: PhantomData<fn(&T)>,
 }
 
 impl<T: State> StateChanges<T> {
-    /// Waits for the next command, and returns it with its output. Returns none if there may be a
-    /// gap: the caller took too long for the last 256 commands, a snapshot has replaced the state,
-    /// or the node has stopped or was removed. Then call [`Replicated::follow`] again.
+    /// Waits for the next command. None at the end of the stream. If the future is dropped, no
+    /// command is lost.
     pub async fn next(&mut self) -> Option<(T::Command, T::Output)> {
-        loop {
-            let change = self.changes.next().await?;
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+impl<T: State> Stream for StateChanges<T> {
+    type Item = (T::Command, T::Output);
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while let Some(changes) = &mut self.changes
+            && let Some(change) = ready!(Pin::new(changes).poll_next(context))
+        {
             // Raising the version is a command without an output for the program.
-            if let Some(command) = Machine::<T>::decode_command(&change.command) {
-                return Some((command, Machine::<T>::decode_output(&change.output).ok()?));
+            let Some(command) = Machine::<T>::decode_command(&change.command) else {
+                continue;
+            };
+            match Machine::<T>::decode_output(&change.output) {
+                Ok(output) => return Poll::Ready(Some((command, output))),
+                Err(_) => break,
             }
         }
+
+        self.changes = None;
+        Poll::Ready(None)
+    }
+}
+
+impl<T> fmt::Debug for StateChanges<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StateChanges").finish_non_exhaustive()
     }
 }
 
@@ -139,11 +229,9 @@ impl<T: State> Clone for Replicated<T> {
     }
 }
 
-impl<T: State> Deref for Replicated<T> {
-    type Target = NodeHandle<Machine<T>>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.0
+impl<T: State> AsRef<NodeControl> for Replicated<T> {
+    fn as_ref(&self) -> &NodeControl {
+        self.control()
     }
 }
 

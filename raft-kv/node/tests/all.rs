@@ -10,5 +10,8 @@ mod nodes;
 
 #[cfg(feature = "database")]
 mod database;
+mod lifecycle;
 mod one_port;
 mod replicated;
+mod services;
+mod test_cluster;

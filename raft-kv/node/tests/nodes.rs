@@ -1,10 +1,10 @@
-//! The settings of real nodes in this process, and ways to wait for them.
+//! What all tests use: a simple state, and ways to wait.
 
 use std::panic::Location;
-use std::path::Path;
 use std::time::Duration;
 
-use raft_node::NodeConfig;
+use raft_node::testing::Cluster;
+use raft_node::{NodeId, Replicated, State};
 use tokio::time::{sleep, timeout};
 use xtask_fixtures::free_ports;
 
@@ -36,15 +36,39 @@ pub(crate) fn found<T>(mut find: impl AsyncFnMut() -> Option<T>) -> impl Future<
     })
 }
 
-/// The settings of all nodes of a new cluster. They elect quickly, and have small files.
-pub(crate) fn configs(home: &Path, count: u64) -> Vec<NodeConfig> {
-    let cluster = free_ports::addresses(count);
-    let config = |id: u64| {
-        let mut config = NodeConfig::new(id, home.join(id.to_string()), cluster.clone());
-        config.election_timeout = Duration::from_millis(500);
-        config.heartbeat = Duration::from_millis(50);
-        config.segment_bytes = 1 << 20;
-        config
-    };
-    (1..=count).map(config).collect()
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Counter(pub(crate) u64);
+
+impl State for Counter {
+    type Command = u64;
+    type Output = u64;
+
+    fn apply(&mut self, add: u64) -> u64 {
+        self.0 += add;
+        self.0
+    }
+}
+
+pub(crate) type Count = Replicated<Counter>;
+
+/// A running cluster of counters.
+pub(crate) async fn counters(size: u64) -> (Cluster, Vec<Count>) {
+    let mut cluster = Cluster::new(size);
+    let nodes = cluster.start_all(Count::start).await.unwrap();
+    (cluster, nodes)
+}
+
+/// The handle of the node with this id.
+pub(crate) fn of<H>(nodes: &[H], id: NodeId) -> &H {
+    &nodes[id.0 as usize - 1]
+}
+
+/// Gives each node a port, for a test that needs HTTP or addresses.
+pub(crate) fn use_ports(cluster: &mut Cluster) {
+    let addresses = free_ports::addresses(cluster.config(1).cluster.len() as u64);
+    cluster.configure(|config| {
+        config.transport = None;
+        config.listen = addresses[&config.id].clone();
+        config.cluster = addresses.clone();
+    });
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use raft_net_tcp::{Dial, Local, NetworkConfig, ProcessIdentity, Role, Tunnels};
-use raft_node::{CustomTransport, NodeConfig, Remote, Replicated, State, Tunnel};
+use raft_node::{CustomTransport, NodeConfig, Remote, Replicated, Tunnel};
 use raft_node_client::{Client, Options};
 use raft_node_protocol::{Opaque, wire};
 use tokio::io::AsyncReadExt;
@@ -19,22 +19,9 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use xtask_fixtures::free_ports::addresses;
 
-use crate::nodes::{WAIT_TIMEOUT, found, soon};
+use crate::nodes::{Counter, WAIT_TIMEOUT, found, soon};
 
 const SECRET: &str = "secret";
-
-#[derive(Default, serde::Serialize, serde::Deserialize)]
-struct Counter(u64);
-
-impl State for Counter {
-    type Command = u64;
-    type Output = u64;
-
-    fn apply(&mut self, add: u64) -> u64 {
-        self.0 += add;
-        self.0
-    }
-}
 
 /// Starts these nodes on one port, and returns them in the same order.
 async fn program(port: String, configs: Vec<NodeConfig>) -> Vec<Replicated<Counter>> {
@@ -126,12 +113,12 @@ async fn a_node_is_added_while_strangers_fill_the_port() {
 
     let second = NodeConfig::joining(2, home.path().join("2"), address(2));
     let second = tokio::spawn(program(ports[&2].clone(), vec![second]));
-    first.add_member(2, address(2)).await.unwrap();
+    first.control().add_member(2, address(2)).await.unwrap();
     let second = second.await.unwrap().remove(0);
     assert_eq!(second.apply(1).await.unwrap(), 2);
 
     // Only a voter can lead.
-    found(async || first.transfer_leadership(Some(2)).await.ok()).await;
+    found(async || first.control().transfer_leadership(Some(2)).await.ok()).await;
     assert_eq!(first.apply(1).await.unwrap(), 3);
 }
 

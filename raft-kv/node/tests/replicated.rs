@@ -1,24 +1,24 @@
 //! Typed states on real nodes: `State` and `Replicated`.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_node::testing::{Cluster, ClusterError};
 use raft_node::{
-    Admin, Exit, Fatal, NodeConfig, NodeError, NodeRole, Replicated, StartError, State,
+    Admin, Exit, Fatal, NodeConfig, NodeError, NodeId, NodeRole, Replicated, State,
     assert_convertible,
 };
 use raft_node_client::{Client, Options};
 use raft_node_protocol::Opaque;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 use xtask_cluster::local::Forwarder;
 use xtask_fixtures::free_ports::{addresses, port};
 
-use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, configs, found, soon};
+use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, of, soon, use_ports};
 
 /// The first version of a program, and the second one, which can also transfer.
 mod v1 {
@@ -126,48 +126,16 @@ mod v2 {
     }
 }
 
-async fn start<T: State>(config: NodeConfig) -> Replicated<T> {
-    loop {
-        match Replicated::start(config.clone()).await {
-            Ok(node) => return node.timeout(WAIT_TIMEOUT),
-            // A node that failed may use its directory for a moment longer.
-            Err(StartError::Directory(_)) => sleep(Duration::from_millis(10)).await,
-            Err(error) => panic!("{error}"),
-        }
-    }
-}
-
-/// Starts all nodes at the same time, because each waits for the others.
-async fn start_all<T: State>(configs: &[NodeConfig]) -> Vec<Replicated<T>> {
-    let starting: Vec<_> = configs
-        .iter()
-        .map(|config| tokio::spawn(start::<T>(config.clone())))
-        .collect();
-    let mut nodes = Vec::new();
-    for node in starting {
-        nodes.push(soon(node).await.unwrap());
-    }
-    nodes
-}
-
-async fn stop<T: State>(node: Replicated<T>) {
-    node.stop();
-    assert_eq!(node.ended().await, Exit::Stopped);
-}
-
-async fn leader<T: State>(nodes: &[Replicated<T>]) -> usize {
-    let leads = |node: &Replicated<T>| node.watch_cluster().borrow().is_leader;
-    found(async || nodes.iter().position(leads)).await
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn every_node_applies_commands_and_reads_them() {
-    let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path(), 3);
+    let mut cluster = Cluster::new(3);
     let mut balance = 0;
     for _ in 0..2 {
-        let nodes = start_all::<v1::Bank>(&configs).await;
+        let nodes = cluster
+            .start_all(Replicated::<v1::Bank>::start)
+            .await
+            .unwrap();
         for node in &nodes {
             balance += 5;
             assert_eq!(node.apply(v1::deposit(5)).await, Ok(balance));
@@ -175,8 +143,8 @@ async fn every_node_applies_commands_and_reads_them() {
                 assert_eq!(reader.read(|bank| bank.0["ann"]).await, Ok(balance));
             }
         }
-        for node in nodes {
-            stop(node).await;
+        for id in 1..=3 {
+            assert_eq!(cluster.stop(id).await, Exit::Stopped);
         }
     }
 }
@@ -186,20 +154,24 @@ async fn every_node_applies_commands_and_reads_them() {
 #[ignore = "slow; use cargo xtask test"]
 async fn distant_nodes_with_default_settings_serve_a_crowd() {
     const TASKS: i64 = 10_000;
-    let home = tempfile::tempdir().unwrap();
     let network = Forwarder::new();
     network.delay(Duration::from_millis(150));
 
-    let cluster = addresses(3);
-    let config = |id: u64| {
-        let mut config = NodeConfig::new(id, home.path().join(id.to_string()), cluster.clone());
-        for (&to, address) in cluster.iter().filter(|(to, _)| **to != id) {
+    let addresses = addresses(3);
+    let mut cluster = Cluster::new(3);
+    cluster.configure(|config| {
+        let id = config.id;
+        *config = NodeConfig::new(id, &config.data_dir, addresses.clone());
+        config.request_timeout = WAIT_TIMEOUT;
+        for (&to, address) in addresses.iter().filter(|(to, _)| **to != id) {
             let link = network.open(id as u8, to as u8, address.parse().unwrap());
             config.dial_override.insert(to, link.unwrap().to_string());
         }
-        config
-    };
-    let nodes = start_all::<v1::Bank>(&[1, 2, 3].map(config)).await;
+    });
+    let nodes = cluster
+        .start_all(Replicated::<v1::Bank>::start)
+        .await
+        .unwrap();
 
     let mut crowd = JoinSet::new();
     for (_, node) in (0..TASKS).zip(nodes.iter().cycle()) {
@@ -220,8 +192,11 @@ async fn distant_nodes_with_default_settings_serve_a_crowd() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_program_follows_the_changes_of_its_state() {
-    let home = tempfile::tempdir().unwrap();
-    let mut nodes = start_all::<v1::Bank>(&configs(home.path(), 2)).await;
+    let mut cluster = Cluster::new(2);
+    let mut nodes = cluster
+        .start_all(Replicated::<v1::Bank>::start)
+        .await
+        .unwrap();
     assert_eq!(nodes[0].apply(v1::deposit(5)).await, Ok(5));
     let follower = nodes.remove(1);
     let (balance, mut changes) = follower.follow(|bank| bank.0["ann"]).await.unwrap();
@@ -239,9 +214,9 @@ async fn a_program_follows_the_changes_of_its_state() {
     assert!(changes.next().await.is_none());
 
     let (_, mut changes) = follower.follow(|_| ()).await.unwrap();
-    stop(nodes.remove(0)).await;
+    cluster.stop(1).await;
     assert_eq!(follower.read_local(|bank| bank.0["ann"]).await, Ok(300));
-    stop(follower).await;
+    cluster.stop(2).await;
     assert!(changes.next().await.is_none());
 }
 
@@ -249,10 +224,12 @@ async fn a_program_follows_the_changes_of_its_state() {
 /// applied once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_survive_a_change_of_the_leader() {
-    let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path(), 3);
-    let mut nodes = start_all::<v1::Bank>(&configs).await;
-    let stopped = nodes.remove(leader(&nodes).await);
+    let mut cluster = Cluster::new(3);
+    let mut nodes = cluster
+        .start_all(Replicated::<v1::Bank>::start)
+        .await
+        .unwrap();
+    let stopped = nodes.remove(cluster.leader().await.unwrap().0 as usize - 1);
     let mut deposits = Vec::new();
     for number in 0..200 {
         let node = nodes[number % 2].clone();
@@ -270,14 +247,19 @@ async fn commands_survive_a_change_of_the_leader() {
     assert_eq!(stopped.ended().await, Exit::Stopped);
     assert_eq!(
         stopped.apply(v1::deposit(1)).await,
-        Err(NodeError::Stopped(Exit::Stopped))
+        Err(NodeError::NotApplied(
+            "the node has stopped: stopped".into()
+        ))
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_panic_of_a_read_ends_only_the_caller() {
-    let home = tempfile::tempdir().unwrap();
-    let nodes = start_all::<v1::Bank>(&configs(home.path(), 1)).await;
+    let mut cluster = Cluster::new(1);
+    let nodes = cluster
+        .start_all(Replicated::<v1::Bank>::start)
+        .await
+        .unwrap();
     let reader = nodes[0].clone();
     let read = tokio::spawn(async move { reader.read(|bank| bank.0["nobody"]).await });
     assert!(read.await.unwrap_err().is_panic());
@@ -287,14 +269,16 @@ async fn a_panic_of_a_read_ends_only_the_caller() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
-    let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path(), 3);
-    let mut old = start_all::<v1::Bank>(&configs).await;
+    let mut cluster = Cluster::new(3);
+    let mut old = cluster
+        .start_all(Replicated::<v1::Bank>::start)
+        .await
+        .unwrap();
     let mut new: Vec<Replicated<v2::Bank>> = Vec::new();
     let mut balance = 0;
-    for config in &configs {
-        stop(old.remove(0)).await;
-        new.push(soon(start(config.clone())).await);
+    for id in 1..=3 {
+        old.remove(0);
+        new.push(cluster.restart(id, Replicated::start).await.unwrap());
         // Both programs work all the time.
         for node in &old {
             balance += 1;
@@ -316,16 +300,30 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
     assert_eq!(new[0].apply(v2::transfer(3)).await, Ok(3));
     let bank = new[2].read(|bank| (bank.transfers, bank.accounts["ann"]));
     assert_eq!(bank.await, Ok((1, balance - 3)));
-    let compared = new[1].compare_states().await.unwrap();
-    assert!(compared.is_equal(), "{compared:?}");
-    assert_eq!(compared.hashes.len(), 3);
-    for node in new {
-        stop(node).await;
-    }
+    cluster.check().await.unwrap();
+    cluster.stop_all().await;
 
-    let refused = Replicated::<v1::Bank>::start(configs[0].clone()).await;
+    let refused = cluster.start(1, Replicated::<v1::Bank>::start).await;
     let refused = refused.unwrap_err().to_string();
     assert!(refused.contains("start the new program"), "{refused}");
+}
+
+#[tokio::test]
+async fn an_upgrade_keeps_the_accounts() -> Result<(), Box<dyn std::error::Error>> {
+    let mut cluster = Cluster::new(3);
+    let old = cluster.start_all(Replicated::<v1::Bank>::start).await?;
+    old[0]
+        .apply(v1::Command::Deposit {
+            account: "ann".into(),
+            amount: 5,
+        })
+        .await?;
+
+    for id in 1..=3 {
+        let new = cluster.restart(id, Replicated::<v2::Bank>::start).await?;
+        assert_eq!(new.read(|bank| bank.accounts["ann"]).await?, 5);
+    }
+    Ok(cluster.check().await?)
 }
 
 #[test]
@@ -385,15 +383,19 @@ impl<const CORRECT: bool> State for Divided<CORRECT> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
-    let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path(), 3);
-    let nodes = start_all::<Divided<false>>(&configs).await;
+    let mut cluster = Cluster::new(3);
+    let nodes = cluster
+        .start_all(Replicated::<Divided<false>>::start)
+        .await
+        .unwrap();
     assert_eq!(nodes[0].apply(10).await, Ok(100));
-    let leader = leader(&nodes).await;
-    let failed = nodes[leader].apply(0).await.unwrap_err();
-    let NodeError::Stopped(exit) = &failed else {
-        panic!("{failed}");
-    };
+    let leader = of(&nodes, cluster.leader().await.unwrap());
+    let failed = leader.apply(0).await.unwrap_err();
+    let exit = &leader.ended().await;
+    assert_eq!(
+        failed,
+        NodeError::Unknown(format!("the node has stopped: {exit}"))
+    );
     let Exit::Fatal(Fatal::ApplyPanicked { at, message }) = exit else {
         panic!("{exit}");
     };
@@ -403,7 +405,10 @@ async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
         assert!(said.contains(part), "{said}");
     }
     assert!(!said.contains("disk"), "{said}");
-    assert_eq!(nodes[leader].read(|_| ()).await, Err(failed.clone()));
+    assert_eq!(
+        leader.read(|_| ()).await,
+        Err(NodeError::Stopped(exit.clone()))
+    );
     for node in nodes {
         // The last one alone cannot know that the entry is committed.
         node.stop();
@@ -415,7 +420,10 @@ async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
         assert!(exit == panicked || exit == Exit::Stopped, "{exit}");
     }
 
-    let nodes = start_all::<Divided<true>>(&configs).await;
+    let nodes = cluster
+        .start_all(Replicated::<Divided<true>>::start)
+        .await
+        .unwrap();
     for node in &nodes {
         assert_eq!(node.read(|divided| divided.0).await, Ok(100));
     }
@@ -439,13 +447,18 @@ impl State for Undetermined {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_comparison_finds_states_that_differ() {
-    let home = tempfile::tempdir().unwrap();
-    let nodes = start_all::<Undetermined>(&configs(home.path(), 3)).await;
+    let mut cluster = Cluster::new(3);
+    let nodes = cluster
+        .start_all(Replicated::<Undetermined>::start)
+        .await
+        .unwrap();
     let node = &nodes[0];
-    assert!(node.compare_states().await.unwrap().is_equal());
+    cluster.check().await.unwrap();
     node.apply(()).await.unwrap();
-    let compared = node.compare_states().await.unwrap();
-    assert!(!compared.is_equal(), "{compared:?}");
+    let error = cluster.check().await.unwrap_err();
+    let ClusterError::Different(compared) = error else {
+        panic!("{error}")
+    };
     assert_eq!(compared.hashes.len(), 3);
 }
 
@@ -458,23 +471,25 @@ async fn sees<T: State>(node: &Replicated<T>, wanted: impl FnMut(&raft_node::Clu
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn members_are_added_moved_replaced_and_removed() {
-    let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path(), 3);
-    let mut nodes = start_all::<v1::Bank>(&configs).await;
+    let mut cluster = Cluster::new(3);
+    use_ports(&mut cluster);
+    let nodes = cluster
+        .start_all(Replicated::<v1::Bank>::start)
+        .await
+        .unwrap();
     nodes[0].apply(v1::deposit(7)).await.unwrap();
-    let joins = |id: u64, dir: &str| {
-        let address = format!("127.0.0.1:{}", port());
-        let mut config = NodeConfig::joining(id, home.path().join(dir), &*address);
-        config.election_timeout = configs[0].election_timeout;
-        config.heartbeat = configs[0].heartbeat;
-        config.segment_bytes = configs[0].segment_bytes;
-        (address, config)
+    let first = nodes[0].control();
+    let program = Replicated::<v1::Bank>::start_without_waiting;
+    let give_port = |config: &mut NodeConfig| {
+        config.transport = None;
+        config.listen = format!("127.0.0.1:{}", port());
+        config.listen.clone()
     };
-    let first = nodes[0].clone();
 
     // A fourth node, which reads the state when it is ready.
-    let (address, config) = joins(4, "4");
-    let fourth = tokio::spawn(start::<v1::Bank>(config));
+    let id = cluster.add_node();
+    let address = give_port(cluster.config_mut(id));
+    let fourth = cluster.start(id, program).await.unwrap();
     // If a client knows only this node, the error says what it waits for.
     let stranger = Client::<Opaque>::connect([&*address], Options::default())
         .unwrap()
@@ -491,28 +506,32 @@ async fn members_are_added_moved_replaced_and_removed() {
     soon(says_it).await;
     let members = first.add_member(4, &address).await.unwrap();
     assert_eq!(members.len(), 4);
-    let fourth = soon(fourth).await.unwrap();
+    soon(fourth.ready()).await.unwrap();
     assert_eq!(fourth.read(|bank| bank.0["ann"]).await, Ok(7));
-    sees(&fourth, |view| view.members.contains(&address)).await;
+    sees(&fourth, |view| view.members.get(&id) == Some(&address)).await;
 
     // Node 3 loses its disk, and comes back at another address.
-    stop(nodes.remove(2)).await;
-    let (address, config) = joins(3, "3 again");
-    let third = tokio::spawn(start::<v1::Bank>(config));
+    assert_eq!(cluster.stop(3).await, Exit::Stopped);
+    let config = cluster.config_mut(3);
+    config.data_dir.set_extension("new");
+    config.cluster.clear();
+    config.join = true;
+    let address = give_port(config);
+    let third = cluster.start(3, program).await.unwrap();
     first.remove_member(3).await.unwrap();
     first.add_member(3, &address).await.unwrap();
-    let third = soon(third).await.unwrap();
+    soon(third.ready()).await.unwrap();
     assert_eq!(third.read(|bank| bank.0["ann"]).await, Ok(7));
 
     // Node 2 moves.
-    stop(nodes.remove(1)).await;
-    let address = format!("127.0.0.1:{}", port());
-    let mut moved = configs[1].clone();
-    moved.listen = address.clone();
-    let second = tokio::spawn(start::<v1::Bank>(moved));
+    let address = give_port(cluster.config_mut(2));
+    let second = cluster.start(2, program).await.unwrap();
     first.move_member(2, &address).await.unwrap();
-    let second = soon(second).await.unwrap();
-    sees(&third, |view| view.members.contains(&address)).await;
+    soon(second.ready()).await.unwrap();
+    sees(&third, |view| {
+        view.members.get(&NodeId(2)) == Some(&address)
+    })
+    .await;
 
     // On a busy machine, there may have been an election.
     let (id, next) = if fourth.watch_cluster().borrow().is_leader {
@@ -523,17 +542,12 @@ async fn members_are_added_moved_replaced_and_removed() {
     first.transfer_leadership(Some(0)).await.unwrap_err();
     assert_eq!(first.transfer_leadership(Some(id)).await, Ok(id));
     sees(next, |view| view.is_leader).await;
-    sees(&second, |view| {
-        view.leader.as_ref().is_some_and(|leader| leader.node == id)
-    })
-    .await;
+    sees(&second, |view| view.leader == Some(NodeId(id))).await;
     // The address of the leader changes, without an election.
-    let address = format!("localhost:{}", next.local_addr().port());
+    let address = format!("localhost:{}", next.control().local_addr().port());
     first.move_member(id, &address).await.unwrap();
     sees(&second, |view| {
-        view.leader
-            .as_ref()
-            .is_some_and(|leader| leader.address == address)
+        view.leader_address.as_ref() == Some(&address)
     })
     .await;
     let left = first.remove_member(1).await.unwrap();
@@ -544,25 +558,22 @@ async fn members_are_added_moved_replaced_and_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_becomes_another_cluster() {
-    let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path(), 3);
-    let nodes = start_all::<v1::Bank>(&configs).await;
+    let mut cluster = Cluster::new(3);
+    let nodes = cluster
+        .start_all(Replicated::<v1::Bank>::start)
+        .await
+        .unwrap();
     nodes[0].apply(v1::deposit(7)).await.unwrap();
-    let backup = home.path().join("backup.snap");
+    let backup = cluster.path().join("backup.snap");
     nodes[1].backup(&backup).await.unwrap();
     assert!(nodes[1].backup(&backup).await.is_err(), "the file exists");
 
     assert_eq!(nodes[0].apply(v1::deposit(2)).await, Ok(9));
-    assert_eq!(restored(backup).await.apply(v1::deposit(1)).await, Ok(8));
-}
 
-/// Starts a new cluster of one node from a backup.
-async fn restored(backup: PathBuf) -> Replicated<v1::Bank> {
-    let data_dir = backup.with_extension("dir");
-    let cluster = BTreeMap::from([(1, format!("127.0.0.1:{}", port()))]);
-    let config = NodeConfig::new(1, data_dir, cluster);
-    raft_node::restore(&config, &backup).unwrap();
-    start(config).await
+    let mut other = Cluster::new(1);
+    other.restore(backup).unwrap();
+    let restored = other.start(1, Replicated::<v1::Bank>::start).await.unwrap();
+    assert_eq!(restored.apply(v1::deposit(1)).await, Ok(8));
 }
 
 /// Keeps everything that it is given.
@@ -584,17 +595,16 @@ impl State for Pile {
 #[ignore = "runs alone; use cargo xtask test"]
 async fn a_snapshot_of_the_largest_state_causes_no_election() {
     const CHUNKS: u64 = 64;
-    let home = tempfile::tempdir().unwrap();
-    let mut configs = configs(home.path(), 3);
-    for config in &mut configs {
+    let mut cluster = Cluster::new(3);
+    cluster.configure(|config| {
         config.snapshot_every = CHUNKS + 10;
         config.snapshot_tail = 1;
         config.segment_bytes = 16 << 20;
         config.election_timeout = Duration::from_secs(1);
         config.heartbeat = Duration::from_millis(100);
-    }
-    let nodes = start_all::<Pile>(&configs).await;
-    let leader = &nodes[leader(&nodes).await];
+    });
+    let nodes = cluster.start_all(Replicated::<Pile>::start).await.unwrap();
+    let leader = of(&nodes, cluster.leader().await.unwrap());
     for _ in 0..CHUNKS {
         leader.apply(vec![7; 1 << 20].into()).await.unwrap();
     }
@@ -634,7 +644,23 @@ fn the_program_of_the_readme_is_an_example_and_has_30_lines() {
     let program = program_of_the_readme();
     assert!(program.lines().count() <= 30, "{program}");
     let example = include_str!("../examples/bank.rs").replace("pub(crate)", "");
-    assert!(squeeze(&example).ends_with(&squeeze(program)));
+    assert!(squeeze(&example).contains(&squeeze(program)));
+}
+
+#[test]
+fn the_tests_of_the_readme_are_among_ours() {
+    let ours = squeeze(concat!(
+        include_str!("../examples/bank.rs"),
+        include_str!("replicated.rs")
+    ));
+    let readme = include_str!("../README.md");
+    let tests: Vec<_> = readme.split("#[tokio::test]\n").skip(1).collect();
+
+    assert_eq!(tests.len(), 2);
+    for test in tests {
+        let (test, _) = test.split_once("```").unwrap();
+        assert!(ours.contains(&squeeze(test)), "{test}");
+    }
 }
 
 #[path = "../examples/bank.rs"]
@@ -690,7 +716,7 @@ impl Process {
         let output = std::io::BufReader::new(self.0.stdout.take().unwrap());
         let mut lines = output.lines().map(Result::unwrap);
         let line = lines.find(|line| line.contains("ann has ")).unwrap();
-        let (_, balance) = line.split_once("ann has ").unwrap();
-        balance.split_once(',').unwrap().0.parse().unwrap()
+        let (_, balance) = line.split_once("ann has Some(").unwrap();
+        balance.split_once(')').unwrap().0.parse().unwrap()
     }
 }

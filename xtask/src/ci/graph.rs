@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 36] = [
+const LAYERS: [(&str, &[&str]); 35] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -80,7 +80,6 @@ const LAYERS: [(&str, &[&str]); 36] = [
     ),
     ("xtask-testing", &[]),
     ("xtask-fixtures", &["raft-core", "raft-node-protocol"]),
-    ("xtask-fixtures-sqlite", &["raft-sqlite", "xtask-fixtures"]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
     ("xtask", &["xtask-cluster"]),
@@ -130,7 +129,6 @@ fn tests_may_use(name: &str, on: &str) -> bool {
         "raft-log-sim" | "xtask-cluster" | "xtask-fixtures" | "xtask-process" | "xtask-testing" => {
             true
         }
-        "xtask-fixtures-sqlite" => ["raft-sqlite", "raft-cli"].contains(&name),
         // Clients need a server, and the programs are tried with other state machines too.
         "raft-kv" | "raft-sqlite" => name == "raft-cli",
         "raft-core" | "raft-kv-store" | "raft-node-machine" => name == "raft-kv-client",

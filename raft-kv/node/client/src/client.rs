@@ -328,8 +328,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         &self.inner.endpoints
     }
 
-    /// Why it is no use to wait for the cluster: [`Cause::Refusing`] or [`Cause::OtherCluster`].
-    /// None if it may help.
+    /// Why it is no use to wait for the cluster: [`Cause::Refusing`], [`Cause::OtherCluster`] or
+    /// [`Cause::Closed`]. None if it may help.
     pub fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
         self.inner.io.reason_to_stop()
     }
@@ -353,6 +353,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub async fn close(&self) {
         // If this fails, the session expires.
         let _ = self.ask(Ask::EndSession).await;
+    }
+
+    /// Ends all requests of this client and its clones with [`Cause::Closed`], also later ones.
+    /// Writes that were sent have an unknown outcome.
+    pub fn abort(&self) {
+        self.inner.io.close();
     }
 
     /// Makes a linearizable read without a result. It succeeds if a majority of the cluster serves

@@ -71,7 +71,7 @@ struct IoState<P: Protocol, X: Extension<P>> {
     timer_at: Option<Time>,
     /// A factor for the time that an attempt to connect may take.
     timeout_factor: u32,
-    /// Whether the runtime has ended or the machine has panicked. Then all requests fail.
+    /// Whether all requests fail: after an abort, the end of the runtime, or a panic.
     closed: bool,
 }
 
@@ -135,7 +135,7 @@ impl<P: Protocol, X: Extension<P>> Drop for ClientIo<P, X> {
     }
 }
 
-/// The error of all calls after the runtime has ended or the machine has panicked.
+/// The error of all calls after an abort, the end of the runtime, or a panic of the machine.
 pub(super) struct Closed;
 
 impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
@@ -202,7 +202,11 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
 
     /// See [`Machine::reason_to_stop`].
     pub(super) fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
-        self.state().machine.reason_to_stop()
+        let state = self.state();
+        if state.closed {
+            return Some(Cause::Closed);
+        }
+        state.machine.reason_to_stop()
     }
 
     /// Reports that the caller has taken this many bytes of a stream.
@@ -413,12 +417,13 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         updated.is_ok() && wrong.is_none()
     }
 
-    /// Ends all requests and streams, because the runtime has ended.
-    fn close(&self) {
+    /// Ends all requests, streams and connections.
+    pub(super) fn close(&self) {
         let _ = self.update(|state, _| {
             state.closed = true;
             state.machine.close();
         });
+        self.state().connections.clear();
     }
 }
 

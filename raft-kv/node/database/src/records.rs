@@ -182,8 +182,8 @@ impl Ledger {
 
         let mut has_failed = false;
         let reply = self.sessions.apply_once(at.index, sender, || {
-            // Only the leader's own commands have no session.
-            if sender.numbers.session == 0 {
+            // Only the node's own commands have neither a session nor a number.
+            if sender.numbers.session == 0 && sender.numbers.sequence == 0 {
                 self.version = self.version.max(raised_version(&bytes, self.version_max)?);
                 return Ok(Bytes::new().into());
             }

@@ -54,6 +54,19 @@ impl<O: LogOperation> Command<O> {
         }
     }
 
+    /// A command of the program on the leader, which appends it only once. Its number 1 tells it
+    /// from those that the node proposes by itself.
+    #[must_use]
+    pub fn without_session(operation: O) -> Self {
+        Self {
+            session: 0,
+            sequence: 1,
+            first_outstanding: 0,
+            principal: Bytes::new(),
+            operation: Some(operation),
+        }
+    }
+
     /// Ends a session.
     #[must_use]
     pub fn end_session(session: SessionId) -> Self {

@@ -16,6 +16,26 @@ use crate::fetch::Block;
 use crate::wire::{FetchRequest, PeerMessage};
 use crate::{Backend, ObjectToRead, SnapshotRequest};
 
+/// The members of a committed membership whose nodes have started.
+#[derive(Debug)]
+pub struct CommittedMembers {
+    /// The log index of the membership.
+    pub at: Index,
+    /// Their addresses.
+    pub addresses: NodeAddresses,
+}
+
+impl CommittedMembers {
+    /// What a node announces to its clients.
+    #[must_use]
+    pub fn for_clients(&self) -> MemberAddresses {
+        MemberAddresses {
+            at: self.at.0,
+            addresses: self.addresses.values().cloned().collect(),
+        }
+    }
+}
+
 /// An action for the node loop. `W` and `R` are the waiters of writes and reads.
 #[derive(Debug)]
 #[must_use = "every action must be carried out"]
@@ -45,7 +65,7 @@ pub enum Action<B: Backend, W, R> {
     /// this node too.
     Peers(NodeAddresses),
     /// The committed membership has changed: send the addresses of its members to the clients.
-    Members(MemberAddresses),
+    Members(CommittedMembers),
     /// A command was applied.
     Written {
         /// The waiter of the command.

@@ -25,7 +25,8 @@ pub mod repair {
 }
 
 pub use action::{
-    Action, Exit, Fatal, Garbage, Lane, NotApplied, Notice, View, WorkerJob, WriteFailure,
+    Action, CommittedMembers, Exit, Fatal, Garbage, Lane, NotApplied, Notice, View, WorkerJob,
+    WriteFailure,
 };
 pub use backend::{
     Backend, BackendReport, BackendStatus, Context, DiskSpace, IncomingSnapshot, MemoryBackend,

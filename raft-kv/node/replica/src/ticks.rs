@@ -12,8 +12,12 @@ pub fn tick_times(ticks: u64) -> Duration {
 
 /// The number of whole ticks in a time.
 pub const fn ticks_in(time: Duration) -> u64 {
-    // 2⁶⁴ ticks are billions of years.
-    (time.as_millis() / TICK.as_millis()) as u64
+    let ticks = time.as_millis() / TICK.as_millis();
+    if ticks > u64::MAX as u128 {
+        u64::MAX
+    } else {
+        ticks as u64
+    }
 }
 
 /// The same in milliseconds.

@@ -69,6 +69,12 @@ where
 #[derive(Clone, Debug)]
 pub struct AnyRules(Arc<Validator>);
 
+impl AnyRules {
+    pub(crate) fn validate_custom(&self, custom: &Custom) -> Result<(), RequestError> {
+        (self.0)(&custom.command).map_err(RequestError::Invalid)
+    }
+}
+
 impl PartialEq for AnyRules {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -112,7 +118,7 @@ impl Admit for AnyRules {
     fn validate(&self, command: &Command<Custom>) -> Result<(), RequestError> {
         validate_numbers(command)?;
         match &command.operation {
-            Some(custom) => (self.0)(&custom.command).map_err(RequestError::Invalid),
+            Some(custom) => self.validate_custom(custom),
             None => Ok(()),
         }
     }

@@ -59,6 +59,9 @@ pub struct NodeConfig {
     /// The interval of a leader's heartbeats. At most a third of the election timeout. Default 100
     /// ms.
     pub heartbeat: Duration,
+    /// How long a request of the node's handle may take, all attempts together. Its method
+    /// `timeout` overrides this. Default 10 s; an election takes one to two.
+    pub request_timeout: Duration,
     /// How long a voter has to be silent before a standby replaces it, while this node leads. The
     /// next replacement waits four times as long. From 1 s to a day, but it counts as at least six
     /// election timeouts. Default 15 minutes, which is longer than a reboot.
@@ -241,6 +244,7 @@ impl NodeConfig {
             join: false,
             election_timeout: Duration::from_secs(1),
             heartbeat: Duration::from_millis(100),
+            request_timeout: Duration::from_secs(10),
             replace_after: REPLACE_AFTER,
             compare_interval: Duration::from_mins(1),
             dial_override: BTreeMap::new(),

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_core::Term;
 use raft_node_client::{AdminError, Client, Comparison, Overview};
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{
@@ -12,7 +13,10 @@ use raft_node_protocol::{
 };
 use raft_node_replica::Exit;
 use tokio::sync::{oneshot, watch};
+use tokio::task::yield_now;
 
+use crate::leadership::Leadership;
+use crate::lifecycle::Lifecycle;
 use crate::monitoring::status::ClusterView;
 use crate::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
 use crate::port::security::NodeSecurity;
@@ -21,6 +25,7 @@ use crate::port::security::NodeSecurity;
 ///
 /// Every node accepts every request. Those of operators go to the leader. They are repeated until
 /// they succeed or their time is over, 10 s by default.
+#[derive(Clone)]
 pub struct NodeControl<P: Protocol = Opaque> {
     pub(crate) node: Arc<Shared<P>>,
     pub(crate) timeout: Duration,
@@ -28,7 +33,7 @@ pub struct NodeControl<P: Protocol = Opaque> {
 
 /// What all handles of a node share. The node stops when it is dropped.
 pub(crate) struct Shared<P: Protocol> {
-    pub(crate) stop: Box<dyn Fn() + Send + Sync>,
+    pub(crate) lifecycle: Lifecycle,
     pub(crate) monitor: SendRequest,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) local_addr: SocketAddr,
@@ -37,16 +42,8 @@ pub(crate) struct Shared<P: Protocol> {
     pub(crate) security: Arc<NodeSecurity>,
     pub(crate) files: WatchedFiles,
     pub(crate) view: watch::Receiver<ClusterView>,
-    /// None while the node runs.
-    pub(crate) exit: watch::Receiver<Option<Exit>>,
     /// A client of the cluster that this node belongs to.
     pub(crate) client: Client<P>,
-}
-
-impl<P: Protocol> Drop for Shared<P> {
-    fn drop(&mut self) {
-        (self.stop)();
-    }
 }
 
 impl<P: Protocol> fmt::Debug for NodeControl<P> {
@@ -57,40 +54,62 @@ impl<P: Protocol> fmt::Debug for NodeControl<P> {
     }
 }
 
-/// Why a request to a node failed.
+/// Why a request to a node failed. Only after [`Unknown`](Self::Unknown) may it have had an effect.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError<E: AppError = Never> {
     /// The request is not possible. Nothing was changed, and trying again does not help.
     #[error("{0}")]
     Refused(RequestError<E>),
-    /// The request timed out. Nothing was changed, and nothing will be.
+    /// The request timed out, or the node stops. Nothing was changed, and nothing will be.
     #[error("not applied: {0}")]
     NotApplied(String),
-    /// The request timed out, or the result was lost. A command may have been applied, or may be
-    /// applied later, but only once.
+    /// The request timed out, the node has stopped, or the result was lost. A command may have been
+    /// applied, or may be applied later, but only once.
     #[error("outcome unknown, it may have been done: {0}")]
     Unknown(String),
-    /// This node has stopped. A command that was in progress may have been applied.
+    /// The command was only for this term, and this node does not lead in it. Nothing was changed,
+    /// and nothing will be.
+    #[error("not applied: this node does not lead in term {}", .0.0)]
+    NotLeader(Term),
+    /// This node has stopped, so it cannot read or wait. A command reports its outcome instead.
     #[error("the node has stopped: {0}")]
     Stopped(Exit),
 }
 
 /// The node itself.
 impl<P: Protocol> NodeControl<P> {
-    /// Tells the node to stop. A leader first transfers its leadership. The node accepts no further
-    /// requests, answers open ones, and closes its log. [`ended`](Self::ended) waits for the end.
+    /// Tells the node to stop. [`ended`](Self::ended) waits for the end.
+    ///
+    /// From now on, its handles refuse new commands with [`NodeError::NotApplied`]. Open ones get 5 s
+    /// to finish. Then a leader transfers its leadership, and the node closes its log. A command that
+    /// is still open fails, with [`NodeError::Unknown`] if it may have reached a log.
     pub fn stop(&self) {
-        (self.node.stop)();
+        self.node.lifecycle.stop();
     }
 
     /// Waits until the node has stopped, and says why. Without a call of [`stop`](Self::stop), a
     /// node stops only after an error, so end the process then.
     pub async fn ended(&self) -> Exit {
-        let mut exit = self.node.exit.clone();
-        let ended = exit.wait_for(Option::is_some).await;
-        let exit = ended.ok().and_then(|exit| exit.clone());
-        exit.unwrap_or(Exit::RuntimeEnded)
+        self.node.lifecycle.ended().await
+    }
+
+    /// Why the node has stopped, if it has.
+    #[must_use]
+    pub fn exit(&self) -> Option<Exit> {
+        self.node.lifecycle.exit()
+    }
+
+    /// Waits until this node leads, without a time limit.
+    ///
+    /// # Errors
+    /// Why the node has stopped.
+    pub async fn leadership(&self) -> Result<Leadership, Exit> {
+        let is_stopping = self.node.lifecycle.watch_stop();
+        match Leadership::wait(self.watch_cluster(), is_stopping).await {
+            Some(leadership) => Ok(leadership),
+            None => Err(self.ended().await),
+        }
     }
 
     /// The address on which the node listens. It is `0.0.0.0:0` with a
@@ -115,7 +134,7 @@ impl<P: Protocol> NodeControl<P> {
     /// Whether the node loop works, as at `/livez`. If not, only a restart helps.
     #[must_use]
     pub fn is_live(&self) -> bool {
-        self.node.liveness.is_live()
+        self.exit().is_none() && self.node.liveness.is_live()
     }
 
     /// The state of the node in a few words, such as `follows node 2`. None if it has stopped.
@@ -231,8 +250,14 @@ impl<P: Protocol> NodeControl<P> {
     /// # Errors
     /// See [`NodeError`].
     pub async fn admin(&self, admin: Admin) -> Result<AdminReply, NodeError<P::Error>> {
-        let done = self.client().admin(admin).await;
-        done.map_err(|error| self.exit().map_or(error.into(), NodeError::Stopped))
+        let Some(_open) = self.node.lifecycle.begin_command() else {
+            return Err(self.refuse_command().await);
+        };
+
+        match self.client().admin(admin).await {
+            Ok(reply) => Ok(reply),
+            Err(error) => Err(self.fail_command(error.into()).await),
+        }
     }
 
     /// Compares the states of all members after the same log entry. They differ only if `apply` is
@@ -241,19 +266,44 @@ impl<P: Protocol> NodeControl<P> {
     /// # Errors
     /// See [`NodeError`].
     pub async fn compare_states(&self) -> Result<Comparison, NodeError<P::Error>> {
-        let compared = self.client().compare_states().await;
-        compared.map_err(|error| self.not_applied(&error))
+        self.query(self.client().compare_states()).await
+    }
+
+    /// Runs a request that changes nothing, at most until the node ends.
+    pub(crate) async fn query<T, E: fmt::Display>(
+        &self,
+        request: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, NodeError<P::Error>> {
+        tokio::select! {
+            biased;
+            exit = self.ended() => Err(NodeError::Stopped(exit)),
+            result = request => result.map_err(|why| self.not_applied(&why)),
+        }
+    }
+
+    /// The error for a command that is not sent, because the node stops.
+    pub(crate) async fn refuse_command(&self) -> NodeError<P::Error> {
+        let refusal = NodeError::NotApplied("the node is stopping".into());
+        self.fail_command(refusal).await
+    }
+
+    /// The error for a command. If the node has ended, that is the reason, and the outcome stays.
+    pub(crate) async fn fail_command(&self, mut error: NodeError<P::Error>) -> NodeError<P::Error> {
+        // A caller that tries again in a loop must not keep the other tasks from running.
+        yield_now().await;
+
+        if let NodeError::NotApplied(why) | NodeError::Unknown(why) = &mut error
+            && let Some(exit) = self.exit()
+        {
+            *why = format!("the node has stopped: {exit}");
+        }
+        error
     }
 
     /// The error for a request that changes nothing.
     pub(crate) fn not_applied(&self, why: &dyn fmt::Display) -> NodeError<P::Error> {
         let why = NodeError::NotApplied(why.to_string());
         self.exit().map_or(why, NodeError::Stopped)
-    }
-
-    /// Why the node has stopped, if it has.
-    fn exit(&self) -> Option<Exit> {
-        self.node.exit.borrow().clone()
     }
 
     pub(crate) fn client(&self) -> Client<P> {

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raft_core::{Identity, Membership, NodeId, Raft};
+use raft_core::{Identity, Index, Membership, NodeId, Raft};
 use raft_net_tcp::{BindError, Listener, Secured};
 use raft_node_disk::{BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles};
 use raft_node_protocol::ProblemKind;
@@ -22,8 +22,8 @@ use crate::clients::in_process::LocalClients;
 use crate::clients::{Clients, Closer};
 use crate::config::{NodeConfig, NodeConfigError, initial_members_of};
 use crate::monitoring::Liveness;
-use crate::monitoring::status::ClusterView;
 use crate::node_loop::inbox::{Inbox, inbox};
+use crate::node_loop::publisher::Publisher;
 use crate::node_loop::{NodeLoop, Parts};
 use crate::peers::{Dialer, Peers};
 use crate::port::Port;
@@ -67,6 +67,7 @@ pub(crate) struct Running<S: Service> {
     pub local_addr: SocketAddr,
     pub clients: LocalClients<S>,
     pub files: WatchedFiles,
+    pub applied: watch::Sender<Index>,
     /// Ends with the node, after the last responses are sent.
     pub exit: JoinHandle<Exit>,
 }
@@ -281,7 +282,9 @@ fn run<S: Service>(
     let threads = threads.map_err(StartError::Thread)?;
 
     let liveness = Arc::new(Liveness::new());
-    let (view, seen) = watch::channel(ClusterView::default());
+    let publisher = Publisher::default();
+    let seen = publisher.view.subscribe();
+    let applied = publisher.applied.clone();
     let requests = &inbox.requests;
     let security = &listening.security;
     let local = LocalClients::new(config, local_addr, &clients, requests, security, seen);
@@ -305,7 +308,7 @@ fn run<S: Service>(
         damage_at_start: directory.damage,
         processor,
         liveness: liveness.clone(),
-        view,
+        publisher,
     };
 
     let node = tokio::spawn(NodeLoop::new(parts, config.check_interval).run());
@@ -316,6 +319,7 @@ fn run<S: Service>(
         local_addr,
         clients: local,
         files,
+        applied,
         exit: tokio::spawn(wait_for_end(node, closer)),
     })
 }
@@ -412,7 +416,11 @@ async fn open_directory<T: BackendFiles>(
 /// Whether only programs on this machine can reach the node at its address in `cluster`. Such a
 /// cluster is for tests and development, or belongs to one program, and should start at once.
 fn is_local(config: &NodeConfig, listens_on: SocketAddr) -> bool {
-    listens_on.ip().is_loopback()
+    let is_loopback = match config.transport {
+        Some(_) => config.listen.split([':', '/']).next() == Some("localhost"),
+        None => listens_on.ip().is_loopback(),
+    };
+    is_loopback
         && config.advertise.is_none()
         && config.cluster.get(&config.id) == Some(&config.listen)
 }

@@ -21,6 +21,8 @@ mod config;
 mod control;
 mod handle;
 mod launch;
+mod leadership;
+mod lifecycle;
 pub mod monitoring;
 mod node_loop;
 mod peers;
@@ -52,6 +54,7 @@ pub use config::{
 pub use control::{NodeControl, NodeError};
 pub use handle::{Changes, Handle};
 pub use launch::{Application, StartError};
+pub use leadership::Leadership;
 pub use monitoring::status::{ClusterView, Inspection, status_of_node};
 pub use peers::incoming::{decode_frame, disconnected_event};
 pub use port::custom::CustomTransport;

@@ -9,7 +9,7 @@ const SCHEMA: &str = "CREATE TABLE visits (node INTEGER, at TEXT DEFAULT CURRENT
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let id: u32 = std::env::args().nth(1).ok_or("pass 1, 2 or 3")?.parse()?;
-    let nodes = [1, 2, 3].map(|id| (id, format!("127.0.0.1:710{id}")));
+    let nodes = [1, 2, 3].map(|id| (id, format!("127.0.0.1:720{id}")));
     let config = NodeConfig::new(id.into(), format!("data/{id}"), nodes);
 
     let db = Sqlite::start(config).await?;

@@ -1,13 +1,17 @@
 //! The handle through which a program uses its database.
 
-use std::ops::Deref;
 use std::path::Path;
+use std::sync::mpsc;
 use std::time::{Duration, SystemTime};
 
 use raft_node::database::{DatabaseHandle, ReadError};
-use raft_node::{Node, NodeConfig, NodeControl, NodeError, StartError, Summary};
+use raft_node::{
+    ClusterView, Comparison, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeStatus,
+    StartError, Summary, Term,
+};
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, Row};
+use tokio::sync::watch;
 
 use crate::command::{Command, Output, Work, decode, encode};
 use crate::engine::Engine;
@@ -26,7 +30,7 @@ const DEFAULT_STEPS_MAX: u32 = 100_000_000;
 /// [time](Self::timeout) is over. That is safe: a write is applied at most once. If its future is
 /// dropped, it may still be applied.
 ///
-/// It has all methods of [`NodeControl`] too, for the members and for the end of the node.
+/// [`control`](Self::control) has further methods, such as those for the members.
 #[derive(Clone, Debug)]
 pub struct Sqlite {
     node: DatabaseHandle<Engine>,
@@ -44,10 +48,20 @@ impl Sqlite {
     /// # Errors
     /// The node cannot start, see [`StartError`].
     pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
-        let node = Node::start_database(config, Engine::open).await?;
+        let node = Self::start_without_waiting(config).await?;
         node.ready().await?;
+        Ok(node)
+    }
+
+    /// Starts this node, and returns when it runs, also without a majority. Then
+    /// [`query_local`](Self::query_local) shows what the node knows to be committed, and
+    /// [`ready`](Self::ready) waits for the cluster.
+    ///
+    /// # Errors
+    /// The node cannot start, see [`StartError`].
+    pub async fn start_without_waiting(config: NodeConfig) -> Result<Self, StartError> {
         Ok(Self {
-            node,
+            node: DatabaseHandle::start_without_waiting(config, Engine::open).await?,
             steps_max: DEFAULT_STEPS_MAX,
         })
     }
@@ -70,6 +84,19 @@ impl Sqlite {
         Self {
             node: self.node.clone(),
             steps_max: steps,
+        }
+    }
+
+    /// Returns a handle whose writes reach the log only while this node leads in `term`. So none
+    /// is applied after a write of a later leader. [`leadership`](Self::leadership) has the term.
+    ///
+    /// Otherwise, they fail with [`NodeError::NotLeader`]. One that is in the log when the node
+    /// loses its leadership fails with [`NodeError::Unknown`].
+    #[must_use]
+    pub fn as_leader(&self, term: Term) -> Self {
+        Self {
+            node: self.node.as_leader(term),
+            steps_max: self.steps_max,
         }
     }
 
@@ -201,6 +228,8 @@ impl Sqlite {
     /// Like [`query`](Self::query), but may lack the newest writes. This asks no other node, so it
     /// also works without a leader.
     ///
+    /// On a follower, even a write that this handle has just completed may be missing.
+    ///
     /// # Errors
     /// See [`Error`].
     pub async fn query_local<T: Send + 'static>(
@@ -248,13 +277,105 @@ impl Sqlite {
         let read = move |reader: &Reader| reader.read(steps_max, read);
         self.node.read_local(read).await.map_err(read_error)?
     }
+
+    /// Waits until the state of this node meets a condition. `condition` runs like a
+    /// [`read`](Self::read), and again whenever the node has applied writes. It may miss a state
+    /// that lasts only for a moment.
+    ///
+    /// # Errors
+    /// [`NodeError::NotApplied`] if the [time](Self::timeout) is over, or the node was removed.
+    /// `timeout(Duration::MAX)` waits without a limit.
+    ///
+    /// # Panics
+    /// If `condition` panics. The node continues.
+    pub async fn wait_until(
+        &self,
+        condition: impl Fn(&Connection) -> rusqlite::Result<bool> + Send + Sync + 'static,
+    ) -> Result<(), Error> {
+        let steps_max = self.steps_max;
+        // An error of the query ends the wait too, but is no failure of the database.
+        let (failed, failure) = mpsc::channel();
+        let is_over = move |reader: &Reader| match reader.read(steps_max, &condition)? {
+            Ok(is_met) => Ok(is_met),
+            Err(error) => {
+                let _ = failed.send(error);
+                Ok(true)
+            }
+        };
+
+        self.node.wait_until(is_over).await.map_err(read_error)?;
+        failure.try_recv().map_or(Ok(()), Err)
+    }
 }
 
-impl Deref for Sqlite {
-    type Target = NodeControl;
+/// The node and its cluster.
+impl Sqlite {
+    /// Controls the node and its cluster: members, transfers of leadership, and more.
+    #[must_use]
+    pub fn control(&self) -> &NodeControl {
+        self.node.control()
+    }
 
-    fn deref(&self) -> &NodeControl {
-        &self.node
+    /// Waits until the node belongs to a cluster that has a leader, and has applied everything
+    /// that was acknowledged before. That may take as long as it takes to start the other
+    /// nodes.
+    ///
+    /// # Errors
+    /// Why the node has stopped.
+    pub async fn ready(&self) -> Result<(), Exit> {
+        self.node.ready().await
+    }
+
+    /// Waits until this node leads, without a time limit. See [`as_leader`](Self::as_leader).
+    ///
+    /// # Errors
+    /// Why the node has stopped.
+    pub async fn leadership(&self) -> Result<Leadership, Exit> {
+        self.node.leadership().await
+    }
+
+    /// Tells the node to [stop](NodeControl::stop).
+    pub fn stop(&self) {
+        self.node.stop();
+    }
+
+    /// Waits until the node has [ended](NodeControl::ended), and says why.
+    pub async fn ended(&self) -> Exit {
+        self.node.ended().await
+    }
+
+    /// Whether the node works. If not, only a restart helps.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.node.is_live()
+    }
+
+    /// The status of this node.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn status(&self) -> Result<NodeStatus, NodeError> {
+        self.node.status().await
+    }
+
+    /// Watches the leader, the term, the members and the version.
+    #[must_use]
+    pub fn watch_cluster(&self) -> watch::Receiver<ClusterView> {
+        self.node.watch_cluster()
+    }
+
+    /// [Compares](NodeControl::compare_states) the states of all members.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn compare_states(&self) -> Result<Comparison, NodeError> {
+        self.node.compare_states().await
+    }
+}
+
+impl AsRef<NodeControl> for Sqlite {
+    fn as_ref(&self) -> &NodeControl {
+        self.control()
     }
 }
 

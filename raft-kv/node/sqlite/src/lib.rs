@@ -25,6 +25,8 @@ mod writer;
 pub use error::{Constraint, Error};
 pub use handle::Sqlite;
 pub use params::Params;
+#[cfg(feature = "testing")]
+pub use raft_node::testing;
 pub use raft_node::{self, NodeConfig, NodeError, StartError, restore};
 pub use rusqlite;
 pub use statement::{Column, Executed, ReturnedRow, Statement};

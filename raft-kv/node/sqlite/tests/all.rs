@@ -6,6 +6,8 @@
     reason = "a test may fail so"
 )]
 
+mod nodes;
+
 mod cluster;
 mod hostile;
 mod migrations;

@@ -1,8 +1,12 @@
 //! Several nodes have the same content, also after restarts, images and backups.
 
-use raft_sqlite::Sqlite;
+use std::time::Duration;
+
+use raft_sqlite::testing::Cluster;
+use raft_sqlite::{Error, NodeError, Sqlite};
 use tokio::task::JoinSet;
-use xtask_fixtures_sqlite::{configs, numbers, start, start_all, stop};
+
+use crate::nodes::{numbers, single};
 
 const SCHEMA: &str = "
     CREATE TABLE events (
@@ -32,46 +36,95 @@ async fn insert(nodes: &[Sqlite], numbers: std::ops::Range<i64>) {
 
 #[tokio::test]
 async fn nodes_agree_after_a_restart_and_after_an_image() {
-    let home = tempfile::tempdir().unwrap();
-    let configs = configs(home.path(), 3);
-    let mut nodes = start_all(&configs).await;
+    let mut cluster = Cluster::new(3);
+    let mut nodes = cluster.start_all(Sqlite::start).await.unwrap();
     nodes[0].migrate(&[SCHEMA]).await.unwrap();
     insert(&nodes, 0..20).await;
 
     // The others compact their logs meanwhile.
-    stop(&nodes.pop().unwrap()).await;
+    nodes.pop();
+    cluster.stop(3).await;
     for start in [20, 40, 60] {
         insert(&nodes, start..start + 20).await;
     }
-    nodes.push(start(configs[2].clone()).await);
+    nodes.push(cluster.start(3, Sqlite::start).await.unwrap());
 
-    stop(&nodes[0]).await;
-    nodes[0] = start(configs[0].clone()).await;
+    nodes[0] = cluster.start(1, Sqlite::start).await.unwrap();
     insert(&nodes, 80..100).await;
 
     for db in &nodes {
         let tokens = "SELECT count(DISTINCT token) FROM events";
         assert_eq!(numbers(db, tokens).await, [100]);
     }
-    let comparison = nodes[0].compare_states().await.unwrap();
-    assert_eq!(comparison.hashes.len(), 3);
-    assert!(comparison.is_equal(), "{comparison:?}");
+    cluster.check().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_backup_starts_a_new_cluster() {
-    let home = tempfile::tempdir().unwrap();
-    let old = start_all(&configs(&home.path().join("old"), 1)).await;
-    old[0].migrate(&[SCHEMA]).await.unwrap();
-    insert(&old, 0..5).await;
-    let backup = home.path().join("backup");
-    old[0].backup(&backup).await.unwrap();
+    let (cluster, old) = single(SCHEMA).await;
+    insert(std::slice::from_ref(&old), 0..5).await;
+    let backup = cluster.path().join("backup");
+    old.backup(&backup).await.unwrap();
 
-    let config = configs(&home.path().join("new"), 1).remove(0);
-    raft_sqlite::restore(&config, &backup).unwrap();
-    let new = start(config).await;
+    let mut restored = Cluster::new(1);
+    restored.restore(&backup).unwrap();
+    let new = restored.start(1, Sqlite::start).await.unwrap();
 
     new.migrate(&[SCHEMA]).await.unwrap();
     let noise = "SELECT noise FROM audit";
-    assert_eq!(numbers(&new, noise).await, numbers(&old[0], noise).await);
+    assert_eq!(numbers(&new, noise).await, numbers(&old, noise).await);
+}
+
+#[tokio::test]
+async fn a_node_starts_and_reads_without_a_majority() {
+    let mut cluster = Cluster::new(3).without_snapshots();
+    let nodes = cluster.start_all(Sqlite::start).await.unwrap();
+    nodes[0]
+        .migrate(&["CREATE TABLE t AS SELECT 7 AS x"])
+        .await
+        .unwrap();
+    nodes[0].ready().await.unwrap();
+    cluster.stop_all().await;
+
+    let db = cluster
+        .start(1, Sqlite::start_without_waiting)
+        .await
+        .unwrap();
+
+    let rows = db.query_local("SELECT x FROM t", (), |row| row.get::<_, i64>(0));
+    assert_eq!(rows.await.unwrap(), [7]);
+}
+
+#[tokio::test]
+async fn a_leader_writes_only_in_its_term() {
+    let insert = "INSERT INTO t VALUES (1)";
+    let (mut cluster, old) = single("CREATE TABLE t (x)").await;
+    let term = old.leadership().await.unwrap().term();
+    old.as_leader(term).execute(insert, ()).await.unwrap();
+
+    let new = cluster.start(1, Sqlite::start).await.unwrap();
+
+    let late = new.as_leader(term).execute(insert, ()).await;
+    assert!(matches!(late, Err(Error::Node(NodeError::NotLeader(_)))));
+    let late = old.execute(insert, ()).await;
+    assert!(matches!(late, Err(Error::Node(NodeError::NotApplied(_)))));
+    assert_eq!(numbers(&new, "SELECT x FROM t").await, [1]);
+}
+
+#[tokio::test]
+async fn a_wait_ends_with_its_condition_or_with_the_error_of_its_query() {
+    let (_cluster, db) = single(SCHEMA).await;
+    let nodes = [db.timeout(Duration::MAX).step_limit(u32::MAX)];
+    let until =
+        |sql: &'static str| db.wait_until(move |it| it.query_row(sql, (), |row| row.get(0)));
+
+    let wait = async {
+        until("SELECT count(*) = 5 FROM events").await.unwrap();
+        numbers(&nodes[0], "SELECT count(*) FROM events").await
+    };
+    let (count, ()) = tokio::join!(wait, insert(&nodes, 0..5));
+    assert_eq!(count, [5]);
+
+    let failed = until("SELECT 1 FROM missing").await;
+    assert!(matches!(failed, Err(Error::Sql(_))), "{failed:?}");
 }

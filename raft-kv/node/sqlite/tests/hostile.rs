@@ -1,7 +1,8 @@
 //! SQL that would differ between nodes, leave the database, or never end.
 
-use raft_sqlite::Error;
-use xtask_fixtures_sqlite::{configs, numbers, single, start, stop};
+use raft_sqlite::{Error, Sqlite};
+
+use crate::nodes::{numbers, single};
 
 const SCHEMA: &str = "
     CREATE TABLE t (x);
@@ -13,8 +14,8 @@ const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 F
 
 #[tokio::test]
 async fn writes_that_could_differ_or_escape_are_refused() {
-    let (home, db) = single(SCHEMA).await;
-    let outside = home.path().join("outside");
+    let (cluster, db) = single(SCHEMA).await;
+    let outside = cluster.path().join("outside");
     let statements = [
         &format!("ATTACH '{}' AS other", outside.display()),
         &format!("ATTACH '{}' || '' AS other", outside.display()),
@@ -61,7 +62,7 @@ async fn writes_that_could_differ_or_escape_are_refused() {
 
 #[tokio::test]
 async fn invalid_sql_is_an_error_of_the_request_only() {
-    let (_home, db) = single(SCHEMA).await;
+    let (_cluster, db) = single(SCHEMA).await;
     let statements = [
         "",
         "SELEKT",
@@ -89,7 +90,7 @@ async fn invalid_sql_is_an_error_of_the_request_only() {
 
 #[tokio::test]
 async fn work_and_sizes_are_bounded() {
-    let (_home, db) = single(SCHEMA).await;
+    let (_cluster, db) = single(SCHEMA).await;
     let db = db.step_limit(100_000);
     db.execute("INSERT INTO counted VALUES (1)", ())
         .await
@@ -121,8 +122,8 @@ async fn work_and_sizes_are_bounded() {
 
 #[tokio::test]
 async fn queries_only_read_the_content() {
-    let (home, db) = single(SCHEMA).await;
-    let outside = home.path().join("outside");
+    let (cluster, db) = single(SCHEMA).await;
+    let outside = cluster.path().join("outside");
     let queries = [
         &format!("ATTACH '{}' AS other", outside.display()),
         &format!("VACUUM INTO '{}'", outside.display()),
@@ -148,7 +149,7 @@ async fn queries_only_read_the_content() {
 
 #[tokio::test]
 async fn the_rowids_of_the_table_of_sequences_cannot_run_out() {
-    let (_home, db) = single(SCHEMA).await;
+    let (_cluster, db) = single(SCHEMA).await;
     let insert = "INSERT INTO sqlite_sequence (rowid, name, seq) VALUES (?, 'x', 0)";
     let inserted = db.execute(insert, [i64::MAX - 1]).await;
     assert!(matches!(inserted, Err(Error::Limit(_))), "{inserted:?}");
@@ -157,7 +158,7 @@ async fn the_rowids_of_the_table_of_sequences_cannot_run_out() {
 /// All nodes would take their databases for damaged at the same time.
 #[tokio::test]
 async fn no_schema_keeps_the_database_from_being_opened_and_scanned() {
-    let (home, db) = single(SCHEMA).await;
+    let (mut cluster, db) = single(SCHEMA).await;
     let statements = [
         "CREATE TABLE checked (a CHECK (load_extension(a)))",
         "CREATE TABLE logged (a CHECK (sqlite_log(1, a)))",
@@ -171,8 +172,7 @@ async fn no_schema_keeps_the_database_from_being_opened_and_scanned() {
         assert!(!matches!(executed, Err(Error::Node(_))), "{executed:?}");
     }
 
-    stop(&db).await;
-    let db = start(configs(home.path(), 1).remove(0)).await;
+    let db = cluster.start(1, Sqlite::start).await.unwrap();
     db.timeout(std::time::Duration::from_secs(20))
         .compare_states()
         .await

@@ -1,7 +1,9 @@
 //! Changes of the schema.
 
-use raft_sqlite::{Constraint, Error};
-use xtask_fixtures_sqlite::{configs, numbers, single, start_all};
+use raft_sqlite::testing::Cluster;
+use raft_sqlite::{Constraint, Error, Sqlite};
+
+use crate::nodes::{numbers, single};
 
 const FIRST: &str = "
     CREATE TABLE users (id INTEGER PRIMARY KEY);
@@ -13,8 +15,8 @@ const SECOND: &str = "INSERT INTO users VALUES (NULL)";
 
 #[tokio::test]
 async fn all_nodes_migrate_at_once_with_old_and_new_lists() {
-    let home = tempfile::tempdir().unwrap();
-    let nodes = start_all(&configs(home.path(), 3)).await;
+    let mut cluster = Cluster::new(3);
+    let nodes = cluster.start_all(Sqlite::start).await.unwrap();
 
     let migrated = tokio::try_join!(
         nodes[0].migrate(&[FIRST, SECOND]),
@@ -39,7 +41,7 @@ async fn all_nodes_migrate_at_once_with_old_and_new_lists() {
 
 #[tokio::test]
 async fn an_edited_or_failing_migration_changes_nothing() {
-    let (_home, db) = single(FIRST).await;
+    let (_cluster, db) = single(FIRST).await;
 
     let edited = db.migrate(&["CREATE TABLE other (x)", SECOND]).await;
     assert!(matches!(edited, Err(Error::EditedMigration { number: 1 })));
@@ -58,7 +60,7 @@ async fn an_edited_or_failing_migration_changes_nothing() {
 
 #[tokio::test]
 async fn rebuilding_a_table_keeps_the_rows_that_refer_to_it() {
-    let (_home, db) = single(FIRST).await;
+    let (_cluster, db) = single(FIRST).await;
     let rebuild = "
         CREATE TABLE new (id INTEGER PRIMARY KEY, name TEXT NOT NULL);
         INSERT INTO new SELECT id, 'nobody' FROM users;

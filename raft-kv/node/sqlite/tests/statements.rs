@@ -2,7 +2,8 @@
 
 use raft_sqlite::rusqlite::types::Value;
 use raft_sqlite::{Constraint, Error, Statement};
-use xtask_fixtures_sqlite::{numbers, single};
+
+use crate::nodes::{numbers, single};
 
 const BANK: &str = "
     CREATE TABLE accounts (
@@ -18,7 +19,7 @@ const BANK: &str = "
 
 #[tokio::test]
 async fn values_and_results_come_back() {
-    let (_home, db) = single("CREATE TABLE t (a, b, c, d, e)").await;
+    let (_cluster, db) = single("CREATE TABLE t (a, b, c, d, e)").await;
 
     let insert = "INSERT INTO t VALUES (?, ?, ?, ?, :last) RETURNING b AS text, a";
     let values = (7, "sieben", 0.5, vec![0_u8, 255], None::<i64>);
@@ -54,7 +55,7 @@ async fn values_and_results_come_back() {
 
 #[tokio::test]
 async fn constraints_are_told_apart() {
-    let (_home, db) = single(BANK).await;
+    let (_cluster, db) = single(BANK).await;
     let cases = [
         ("UPDATE accounts SET name = 'ann'", Constraint::Unique),
         ("UPDATE accounts SET id = 1", Constraint::Unique),
@@ -74,7 +75,7 @@ async fn constraints_are_told_apart() {
 
 #[tokio::test]
 async fn a_transaction_does_all_or_nothing() {
-    let (_home, db) = single(BANK).await;
+    let (_cluster, db) = single(BANK).await;
     let transfer = |amount: i64| {
         let add = "UPDATE accounts SET balance = balance + ? WHERE id = 2";
         let take = "UPDATE accounts SET balance = balance - ?1 WHERE id = 1 AND balance >= ?1";
@@ -109,7 +110,8 @@ async fn a_transaction_does_all_or_nothing() {
 
 #[tokio::test]
 async fn ordinary_sql_is_allowed() {
-    let (_home, db) = single("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT) STRICT").await;
+    let (_cluster, db) =
+        single("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT) STRICT").await;
     let statements = [
         "INSERT INTO t SELECT value FROM json_each('[1, 2]')",
         "INSERT INTO t VALUES (1) ON CONFLICT DO UPDATE SET id = 3; -- a comment",

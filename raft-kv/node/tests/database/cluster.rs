@@ -1,4 +1,6 @@
-//! A cluster of nodes with databases. Nodes are named by their position, which is their id less 1.
+//! The test cluster, with the faults of each database and the count that they must have.
+//!
+//! Nodes are named by their position, which is their id less 1.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,21 +9,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raft_node::database::DatabaseHandle;
-use raft_node::{Exit, Node, NodeConfig, NodeStatus, Problem, ProblemKind, StartError};
+use raft_node::testing::{self, ClusterError};
+use raft_node::{Exit, NodeConfig, NodeStatus, Problem, ProblemKind};
 use redb::{ReadableDatabase, ReadableTable};
-use tempfile::TempDir;
 
 use super::example::{COUNTS, FILE};
 use super::faulty::{Faults, Faulty};
-use crate::nodes::{WAIT_TIMEOUT, configs, found, soon};
+use crate::nodes::{found, soon, use_ports};
 
 pub(super) type Handle<const VERSION: u16 = 1> = DatabaseHandle<Faulty<VERSION>>;
 
 pub(super) struct Cluster {
     running: BTreeMap<usize, Handle>,
-    pub(super) configs: Vec<NodeConfig>,
+    pub(super) nodes: testing::Cluster,
     pub(super) faults: Vec<Arc<Faults>>,
-    pub(super) home: TempDir,
     /// How often [`Cluster::increment`] was called.
     pub(super) count: u64,
 }
@@ -29,27 +30,22 @@ pub(super) struct Cluster {
 impl Cluster {
     /// A cluster whose nodes do not run yet. They compact their logs often.
     pub(super) fn new(size: u64) -> Self {
-        let home = tempfile::tempdir().unwrap();
-        let mut configs = configs(home.path(), size);
-        for config in &mut configs {
-            config.snapshot_every = 10;
-            config.snapshot_tail = 2;
-        }
-
         Self {
+            nodes: testing::Cluster::new(size),
             running: BTreeMap::new(),
-            faults: configs.iter().map(|_| Arc::default()).collect(),
-            configs,
-            home,
+            faults: (0..size).map(|_| Arc::default()).collect(),
             count: 0,
         }
     }
 
     /// Lets the logs keep all entries.
     pub(super) fn without_compaction(mut self) -> Self {
-        for config in &mut self.configs {
-            config.snapshot_every = 1_000_000;
-        }
+        self.nodes = self.nodes.without_snapshots();
+        self
+    }
+
+    pub(super) fn with_ports(mut self) -> Self {
+        use_ports(&mut self.nodes);
         self
     }
 
@@ -65,8 +61,12 @@ impl Cluster {
         &self.running[&node]
     }
 
+    pub(super) fn config(&self, node: usize) -> &NodeConfig {
+        self.nodes.config(id_of(node))
+    }
+
     pub(super) fn database_dir(&self, node: usize) -> PathBuf {
-        self.configs[node].data_dir.join("database")
+        self.config(node).data_dir.join("database")
     }
 
     pub(super) fn database_file(&self, node: usize) -> PathBuf {
@@ -86,28 +86,24 @@ impl Cluster {
 
     /// Starts a node with a release of the program, and leaves it to the caller.
     pub(super) async fn try_start<const VERSION: u16>(
-        &self,
+        &mut self,
         node: usize,
-    ) -> Result<Handle<VERSION>, StartError> {
-        let faults = self.faults[node].clone();
-        let open = move |dir: &Path| Faulty::open(dir, &faults);
-        let started = Node::start_database(self.configs[node].clone(), open).await;
-        started.map(|handle| handle.timeout(WAIT_TIMEOUT))
+    ) -> Result<Handle<VERSION>, ClusterError> {
+        let program = |config| {
+            let faults = self.faults[node].clone();
+            let open = move |dir: &Path| Faulty::open(dir, &faults);
+            DatabaseHandle::start_without_waiting(config, open)
+        };
+        self.nodes.start(id_of(node), program).await
     }
 
     pub(super) async fn start(&mut self, node: usize) {
-        let handle = found(async || match self.try_start(node).await {
-            Ok(handle) => Some(handle),
-            // A node that has failed may use its directory for a moment longer.
-            Err(error) if error.to_string().contains("is in use by") => None,
-            Err(error) => panic!("{error}"),
-        });
-        let handle = handle.await;
+        let handle = self.try_start(node).await.unwrap();
         self.running.insert(node, handle);
     }
 
     pub(super) async fn start_all(&mut self) {
-        for node in 0..self.configs.len() {
+        for node in 0..self.faults.len() {
             self.start(node).await;
         }
     }
@@ -131,7 +127,8 @@ impl Cluster {
     }
 
     pub(super) async fn ended(&mut self, node: usize) -> Exit {
-        soon(self.running.remove(&node).unwrap().ended()).await
+        soon(self.running.remove(&node).unwrap().ended()).await;
+        self.nodes.stop(id_of(node)).await
     }
 
     // Requests.
@@ -141,7 +138,7 @@ impl Cluster {
     pub(super) async fn get(&self, node: usize, path: &str) -> (u16, String) {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-        let address = self.node(node).local_addr();
+        let address = self.node(node).control().local_addr();
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         let request =
             format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
@@ -171,14 +168,13 @@ impl Cluster {
     }
 
     pub(super) async fn leader(&self) -> usize {
-        let leads = |node: &usize| self.node(*node).watch_cluster().borrow().is_leader;
-        found(async || self.running.keys().copied().find(leads)).await
+        self.nodes.leader().await.unwrap().0 as usize - 1
     }
 
     /// The leader and one of its followers.
     pub(super) async fn leader_and_follower(&self) -> (usize, usize) {
         let leader = self.leader().await;
-        (leader, (leader + 1) % self.configs.len())
+        (leader, (leader + 1) % self.faults.len())
     }
 
     /// Increments the counter `n` through a node, and checks the output.
@@ -213,14 +209,12 @@ impl Cluster {
     /// Checks the counts, and that all running nodes have the same content and sessions.
     pub(super) async fn assert_equal(&self) {
         self.assert_counts().await;
-
-        let any = self.running.values().next().unwrap();
-        let is_complete = |it: &raft_node::Comparison| it.hashes.len() == self.running.len();
-        let compared =
-            found(async || Some(any.compare_states().await.unwrap()).filter(is_complete));
-        let compared = compared.await;
-        assert!(compared.is_equal(), "{compared:?}");
+        self.nodes.compare().await.unwrap();
     }
+}
+
+fn id_of(node: usize) -> u64 {
+    node as u64 + 1
 }
 
 /// Reads the counter `n`.

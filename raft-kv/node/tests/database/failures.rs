@@ -12,7 +12,11 @@ use crate::nodes::soon;
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leader_with_a_full_disk_transfers_leadership_and_catches_up_later() {
-    let mut cluster = Cluster::new(3).without_compaction().started().await;
+    let mut cluster = Cluster::new(3)
+        .with_ports()
+        .without_compaction()
+        .started()
+        .await;
     let full = cluster.leader().await;
     cluster.faults[full].set_apply(Some(Apply::Fails(Fault::Full)));
 
@@ -106,7 +110,7 @@ async fn a_failure_stops_the_node_and_its_next_start_continues() {
 
 #[tokio::test]
 async fn a_database_that_forgets_the_records_is_refused_at_its_first_start() {
-    let cluster = Cluster::new(1);
+    let mut cluster = Cluster::new(1);
     cluster.faults[0].set_apply(Some(Apply::ForgetsRecords));
     let refusal = cluster.try_start::<1>(0).await.unwrap_err().to_string();
     assert!(refusal.contains("has not stored the records"), "{refusal}");

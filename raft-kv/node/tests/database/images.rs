@@ -4,11 +4,9 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raft_node::NodeConfig;
 use raft_node::database::{Fault, ReadError};
 use raft_node_client::{Client, Options};
 use raft_node_protocol::Opaque;
-use xtask_fixtures::free_ports::port;
 
 use super::cluster::Cluster;
 use super::faulty::{Apply, BULK_BYTES, error_of};
@@ -62,16 +60,17 @@ async fn a_new_member_fetches_everything_and_an_older_copy_only_what_differs() {
         faults.measures_images.store(true, Ordering::Relaxed);
     }
 
-    let address = format!("127.0.0.1:{}", port());
-    let mut config = NodeConfig::joining(3, cluster.home.path().join("3"), &*address);
-    config.election_timeout = cluster.configs[0].election_timeout;
-    config.heartbeat = cluster.configs[0].heartbeat;
-    config.segment_bytes = cluster.configs[0].segment_bytes;
-    cluster.configs.push(config);
+    let id = cluster.nodes.add_node();
+    let address = cluster.nodes.config(id).listen.clone();
     cluster.faults.push(Arc::default());
 
     cluster.start(2).await;
-    cluster.node(0).add_member(3, address).await.unwrap();
+    cluster
+        .node(0)
+        .control()
+        .add_member(3, address)
+        .await
+        .unwrap();
     cluster.assert_equal().await;
     let sent = take_bytes_sent(&cluster);
     assert!(sent > BULK_BYTES, "{sent}");
@@ -114,7 +113,7 @@ async fn a_database_that_is_deleted_outdated_or_unreadable_at_the_start_is_repla
 
 #[tokio::test]
 async fn a_node_without_its_database_and_without_a_source_says_what_to_do() {
-    let mut cluster = Cluster::new(1).started().await;
+    let mut cluster = Cluster::new(1).with_ports().started().await;
     cluster.compact(0).await;
     cluster.stop(0).await;
     fs::remove_dir_all(cluster.database_dir(0)).unwrap();
@@ -175,14 +174,14 @@ async fn damage_that_a_read_finds_is_repaired() {
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn damage_that_a_check_of_the_files_finds_is_reported_and_repaired() {
-    let mut cluster = Cluster::new(3).started().await;
+    let mut cluster = Cluster::new(3).with_ports().started().await;
     let (leader, follower) = cluster.leader_and_follower().await;
 
     for node in [follower, leader] {
         let copies = cluster.copies_opened(node);
         *cluster.faults[node].scan.lock().unwrap() = Some(Fault::Damaged);
 
-        let address = cluster.configs[node].listen.clone();
+        let address = cluster.config(node).listen.clone();
         let mut options = Options::default().timeout(WAIT_TIMEOUT);
         options.connect_timeout = WAIT_TIMEOUT;
         let client = Client::<Opaque>::connect([&*address], options).unwrap();

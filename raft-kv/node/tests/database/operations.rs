@@ -12,7 +12,7 @@ use crate::nodes::{SHORT_TIMEOUT, soon};
 async fn a_backup_becomes_another_cluster() {
     let mut old = Cluster::new(3).started().await;
     old.compact(0).await;
-    let backup = old.home.path().join("backup.snap");
+    let backup = old.nodes.path().join("backup.snap");
     old.node(1).backup(&backup).await.unwrap();
 
     let mut new = Cluster::new(3);
@@ -20,10 +20,8 @@ async fn a_backup_becomes_another_cluster() {
     old.increment(0).await;
     old.stop_all().await;
 
-    for config in &new.configs {
-        raft_node::restore(config, &backup).unwrap();
-    }
-    for config in old.configs.iter().chain(&new.configs) {
+    new.nodes.restore(&backup).unwrap();
+    for config in (0..3).flat_map(|node| [old.config(node), new.config(node)]) {
         let identity = raft_log::peek_identity(&config.data_dir).unwrap().unwrap();
         assert_eq!(
             decode_identity(identity.into()).unwrap().kind,

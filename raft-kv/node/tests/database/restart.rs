@@ -4,12 +4,12 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raft_node::{DirectoryError, Replicated, StartError, State, StateKind};
-use serde::{Deserialize, Serialize};
+use raft_node::testing::ClusterError;
+use raft_node::{DirectoryError, StartError, StateKind};
 
 use super::cluster::{Cluster, Handle};
 use super::example;
-use crate::nodes::{found, soon};
+use crate::nodes::{Count, found, soon};
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
@@ -53,7 +53,11 @@ async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
         let id = node as u64 + 1;
         // This is refused until the node has caught up, or if it leads already.
         found(async || {
-            _ = cluster.node(0).transfer_leadership(Some(id)).await;
+            _ = cluster
+                .node(0)
+                .control()
+                .transfer_leadership(Some(id))
+                .await;
             cluster.status(node).await.is_leader().then_some(())
         })
         .await;
@@ -112,7 +116,7 @@ async fn the_database_of_another_cluster_is_refused() {
     theirs.stop(0).await;
 
     fs::copy(theirs.database_file(0), ours.database_file(0)).unwrap();
-    let refusal = refusal(&ours).await;
+    let refusal = refusal(&mut ours).await;
     assert!(refusal.contains("it belongs to cluster"), "{refusal}");
 
     // The advice works.
@@ -128,7 +132,7 @@ async fn a_database_whose_log_is_gone_is_refused() {
     cluster.stop(0).await;
 
     let database = fs::read(cluster.database_file(0)).unwrap();
-    fs::remove_dir_all(&cluster.configs[0].data_dir).unwrap();
+    fs::remove_dir_all(&cluster.config(0).data_dir).unwrap();
     fs::create_dir_all(cluster.database_dir(0)).unwrap();
     fs::write(cluster.database_file(0), database).unwrap();
 
@@ -143,48 +147,32 @@ async fn a_database_that_no_node_has_created_is_refused() {
     fs::remove_file(cluster.database_file(0)).unwrap();
     example::open(&cluster.database_dir(0)).unwrap();
 
-    let refusal = refusal(&cluster).await;
+    let refusal = refusal(&mut cluster).await;
     assert!(refusal.contains("no node has created"), "{refusal}");
-}
-
-#[derive(Default, Serialize, Deserialize)]
-struct InMemory(u64);
-
-impl State for InMemory {
-    type Command = ();
-    type Output = ();
-
-    fn apply(&mut self, (): ()) {
-        self.0 += 1;
-    }
 }
 
 #[tokio::test]
 async fn the_snapshot_of_a_state_in_memory_is_refused_and_kept() {
-    let cluster = Cluster::new(1);
-    let start = || soon(Replicated::<InMemory>::start(cluster.configs[0].clone()));
-
-    let node = start().await.unwrap();
-    let mut count = 0;
-    while node.status().await.unwrap().first <= 2 {
-        node.apply(()).await.unwrap();
-        count += 1;
-    }
-    node.stop();
-    node.ended().await;
+    let mut cluster = Cluster::new(1);
+    let node = cluster.nodes.start(1, Count::start).await.unwrap();
+    node.apply(7).await.unwrap();
+    cluster.nodes.snapshot().await.unwrap();
 
     let refused = cluster.try_start::<1>(0).await.unwrap_err();
-    let StartError::Directory(DirectoryError::OtherKind { stored, given, .. }) = refused else {
+    let ClusterError::Start(StartError::Directory(refused)) = refused else {
+        panic!("{refused}");
+    };
+    let DirectoryError::OtherKind { stored, given, .. } = refused else {
         panic!("{refused}");
     };
     assert_eq!((stored, given), (StateKind::Machine, StateKind::Database));
 
-    let node = start().await.unwrap();
-    assert_eq!(node.read(|state| state.0).await, Ok(count));
+    let node = cluster.nodes.start(1, Count::start).await.unwrap();
+    assert_eq!(node.read(|state| state.0).await, Ok(7));
 }
 
 /// Why the first node does not start. The message must say where the database is.
-async fn refusal(cluster: &Cluster) -> String {
+async fn refusal(cluster: &mut Cluster) -> String {
     let refusal = cluster.try_start::<1>(0).await.unwrap_err().to_string();
     let dir = cluster.database_dir(0).display().to_string();
     assert!(refusal.contains(&dir), "{refusal}");

@@ -13,10 +13,10 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 #[tokio::test]
 #[ignore = "runs alone; use cargo xtask test"]
 async fn a_command_that_blocks_all_nodes_delays_nothing_else() {
-    let mut cluster = Cluster::new(3).without_compaction();
-    for config in &mut cluster.configs {
-        config.election_timeout = ELECTION_TIMEOUT;
-    }
+    let mut cluster = Cluster::new(3).with_ports().without_compaction();
+    cluster
+        .nodes
+        .configure(|config| config.election_timeout = ELECTION_TIMEOUT);
     let mut cluster = cluster.started().await;
     let leader = cluster.leader().await;
     let before = cluster.status(leader).await;

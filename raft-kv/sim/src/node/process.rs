@@ -486,7 +486,7 @@ impl<A: App> World<A> {
             Action::Peers(nodes) => self.update_peers(host, nodes),
             Action::Members(members) => {
                 return self.answer(host, |app, replica, sim| {
-                    app.members_changed(replica, members, sim);
+                    app.members_changed(replica, members.for_clients(), sim);
                 });
             }
             Action::Written { waiter, at, output } => {

@@ -100,7 +100,7 @@ impl SessionTable {
     ) -> Result<EntryReply, ApplyError> {
         self.assert_next(at);
 
-        // A leader's own command needs no session, because applying it twice does no harm.
+        // A leader's own command needs no session, because it is never retried, or harmless twice.
         let reply = if sender.numbers.session == 0 {
             EntryReply::Machine(apply()?)
         } else if let Verdict::Known(reply) = self.begin_command(at.0, sender) {

@@ -13,14 +13,13 @@
 //! and to whom this node listens (`strangers.rs`). Only the log says who votes.
 
 use raft_core::{Index, MemberId, Membership, NodeId, PeerStatus, RoleName, Status};
-use raft_node_protocol::MemberAddresses;
 
 use super::addresses::{self, Addresses};
 use super::local_node::Phase;
 use super::{LocalNode, Outbox};
 use crate::bootstrap::{BootstrapMessage, Formed};
 use crate::unstarted::is_unstarted;
-use crate::{Action, PeerMessage, WorkerJob};
+use crate::{Action, CommittedMembers, PeerMessage, WorkerJob};
 
 /// Announces the membership regularly.
 #[derive(Debug, Default)]
@@ -157,9 +156,9 @@ pub(crate) fn answer_outdated(
 pub(crate) fn announce_members(at: Index, membership: &Membership, out: &mut impl Outbox) {
     let mut started = addresses::addresses(membership);
     started.retain(|node, _| !is_unstarted(membership, *node));
-    let members = MemberAddresses {
-        at: at.0,
-        addresses: started.into_values().collect(),
+    let members = CommittedMembers {
+        at,
+        addresses: started,
     };
     out.push(Action::Members(members));
 

@@ -6,11 +6,12 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use raft_core::NodeId;
 use raft_net_tcp::Transport;
 use raft_node_budget::Budgets;
 use raft_node_client::{Client, ConnectError, LocalNode, Options, Respond};
 use raft_node_protocol::access::{Caller, NODE, Token};
-use raft_node_protocol::{LeaderHint, Protocol, Readability, Request, wire};
+use raft_node_protocol::{Protocol, Readability, Request, wire};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -133,8 +134,8 @@ impl<S: Service> LocalClients<S> {
     /// Whether an address is that of this node, as far as it knows.
     fn is_here(&self, address: &str) -> bool {
         let view = self.view.borrow();
-        let leads_at = |leader: &LeaderHint| leader.node == self.node && leader.address == address;
-        self.address == address || view.leader.as_ref().is_some_and(leads_at)
+        let leads = view.leader == Some(NodeId(self.node));
+        self.address == address || (leads && view.leader_address.as_deref() == Some(address))
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use raft_core::{LogId, NodeId, Status};
+use raft_core::{LogId, NodeId, Status, Term};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::access::Caller;
@@ -32,6 +32,11 @@ pub(crate) enum LoopRequest<S: Service> {
     Batch {
         writes: Vec<Write<ProtocolOf<S>>>,
         reads: Vec<ReadRequest<ClientRead<S>>>,
+    },
+    /// Apply a command, if this node leads in that term.
+    WriteInTerm {
+        term: Term,
+        write: Write<ProtocolOf<S>>,
     },
     Stream(StreamRequest<S>),
     Status(StatusRequest<S>),

@@ -1,6 +1,8 @@
 //! The status of a node, for clients and for HTTP.
 
-use raft_core::{PeerStatus, RoleName, Status};
+use std::collections::BTreeMap;
+
+use raft_core::{NodeId, PeerStatus, RoleName, Status, Term};
 use raft_log::Counters;
 use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeRole, NodeStatus, Problem};
 use raft_node_replica::ticks::millis;
@@ -11,12 +13,16 @@ use raft_node_replica::{Backend, Replica, convert, standbys};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterView {
-    /// The leader, if this node knows one.
-    pub leader: Option<LeaderHint>,
-    /// Whether this node is the leader.
+    /// The leader, if this node knows one. A node that has ended knows none.
+    pub leader: Option<NodeId>,
+    /// The address of that leader.
+    pub leader_address: Option<String>,
+    /// Whether this node is the leader, as far as it knows. See [`Leadership`](crate::Leadership).
     pub is_leader: bool,
+    /// The newest term that this node knows.
+    pub term: Term,
     /// The addresses of the members, from the last committed membership.
-    pub members: Vec<String>,
+    pub members: BTreeMap<NodeId, String>,
     /// The version of commands and state that is in force.
     pub version: u16,
 }

@@ -39,10 +39,10 @@ impl<S: Service> NodeLoop<S> {
             }
             Action::Members(members) => {
                 self.checks.note_members(self.parts.replica.ticks());
-                let addresses = members.addresses.clone();
-                self.parts.view.send_modify(|view| view.members = addresses);
                 // Clients need the members to find another node if theirs is removed.
-                self.parts.clients.announce_members(members);
+                self.parts.clients.announce_members(members.for_clients());
+                let view = &self.parts.publisher.view;
+                view.send_modify(|view| view.members = members.addresses);
             }
             Action::Written { waiter, at, output } => {
                 waiter.done(self.header(), Ok((at, output)));

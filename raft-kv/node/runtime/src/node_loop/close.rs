@@ -20,6 +20,9 @@ pub(super) const CLOSE_MAX: Duration = Duration::from_millis(4700);
 impl<S: Service> NodeLoop<S> {
     /// Writes what the writer has, and closes the log cleanly.
     pub(super) async fn close(self) -> Exit {
+        // The node no longer leads, however long the rest takes.
+        drop(self.parts.publisher);
+
         let Parts { threads, port, .. } = self.parts;
         let DiskThreads {
             writer,

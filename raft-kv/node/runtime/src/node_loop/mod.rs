@@ -18,6 +18,7 @@ mod load;
 mod log;
 mod membership;
 mod problems;
+pub(crate) mod publisher;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -28,22 +29,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::ProposalId;
+use raft_core::{ProposalId, RoleName};
 use raft_log::Reader;
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{Advisor, Header, Readability};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::{
-    Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage, WithSessions,
+    Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage, WithSessions, WriteFailure,
 };
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
 use crate::clients::Clients;
 use crate::clients::requests::{ChangeOutcome, ClientRead, ClientWrite, LoopRequest};
 use crate::clients::response::header;
-use crate::monitoring::status::ClusterView;
 use crate::monitoring::{Liveness, StateSize};
 use crate::peers::Peers;
 use crate::port::Port;
@@ -61,6 +61,7 @@ use health::Health;
 use inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
 use load::Load;
 use problems::Problems;
+use publisher::Publisher;
 use watchdog::Watchdog;
 
 /// The number of waiting events of each other kind that one round takes.
@@ -74,6 +75,8 @@ type ActionOf<S> = Action<<S as Service>::Backend, ClientWrite<ProtocolOf<S>>, C
 
 /// What the loop works with.
 pub(crate) struct Parts<S: Service> {
+    /// Dropped first, because dropping the threads may wait for the disk.
+    pub(crate) publisher: Publisher,
     pub(crate) replica: ReplicaOf<S>,
     pub(crate) service: S,
     pub(crate) arrivals: InboxReceivers<S>,
@@ -94,7 +97,6 @@ pub(crate) struct Parts<S: Service> {
     pub(crate) port: Port,
     pub(crate) advisor: Advisor,
     pub(crate) liveness: Arc<Liveness>,
-    pub(crate) view: watch::Sender<ClusterView>,
 }
 
 /// What has arrived since the last round.
@@ -284,6 +286,17 @@ impl<S: Service> NodeLoop<S> {
                     all_writes.append(&mut writes);
                     all_reads.append(&mut reads);
                 }
+                LoopRequest::WriteInTerm { term, write } => {
+                    // Nothing changes the term between here and the proposal below.
+                    let view = self.parts.replica.view();
+                    if view.role == RoleName::Leader && view.term == term {
+                        all_writes.push(write);
+                    } else {
+                        let (_, waiter) = write;
+                        let why = WriteFailure::NotApplied(self.parts.replica.not_leader());
+                        waiter.done(self.header(), Err(why));
+                    }
+                }
                 LoopRequest::Stream(request) => {
                     let (service, context) = self.service();
                     service.change_stream(request, &context);
@@ -393,7 +406,7 @@ impl<S: Service> NodeLoop<S> {
         }
 
         // Connections cannot access the replica, so they get what they need after each round.
-        self.update_view();
+        self.parts.publisher.publish(&self.parts.replica);
         self.report_defragmentation();
         let readability = self.parts.replica.readability();
         let is_removed = readability == Readability::Removed;

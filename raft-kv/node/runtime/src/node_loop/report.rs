@@ -1,9 +1,7 @@
 //! What a node reports about itself: its status, its metrics, and problems with other nodes.
 
-use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
-use raft_node_protocol::{
-    LeaderHint, NodeStatus, Problem, ProblemKind, Readability, Reply, days_until,
-};
+use raft_core::{Index, MemberId, Raft, RoleName, Term};
+use raft_node_protocol::{NodeStatus, Problem, ProblemKind, Readability, Reply, days_until};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::unstarted::{UNSTARTED, started_members};
 use raft_node_replica::{Backend, Defragmentation, ReadRequest, WithSessions, convert, standbys};
@@ -110,31 +108,6 @@ impl<S: Service> NodeLoop<S> {
             self.problems
                 .tls_mismatch(self.parts.peers.has_tls_mismatch());
         }
-    }
-
-    /// Shows the program that runs this node a new leader, its new address, or a new version.
-    pub(super) fn update_view(&self) {
-        let replica = &self.parts.replica;
-        let version = replica.version();
-        let is_leader = replica.view().role == RoleName::Leader;
-        let leader = replica.leader();
-
-        self.parts.view.send_if_modified(|view| {
-            let known = view.leader.as_ref();
-            let known = known.map(|leader| (NodeId(leader.node), leader.address.as_str()));
-            // Without a change, do not wake the tasks that watch the view.
-            if (known, view.is_leader, view.version) == (leader, is_leader, version) {
-                return false;
-            }
-
-            view.leader = leader.map(|(NodeId(node), address)| LeaderHint {
-                node,
-                address: address.to_owned(),
-            });
-            view.is_leader = is_leader;
-            view.version = version;
-            true
-        });
     }
 
     /// Clients may ask for this without a pause, so it must take only microseconds.

@@ -1,41 +1,45 @@
 //! A running node, as the crate that started it sees it.
 
+mod changes;
+mod commands;
+
 use std::any::Any;
 use std::fmt;
 use std::io::Write;
-use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use raft_core::Index;
-use raft_node_client::machine::{Ask, End};
-use raft_node_client::{Cause, Failure, Options};
-use raft_node_machine::AppliedCommand;
+use raft_core::{Index, Term};
+use raft_node_client::Options;
 use raft_node_machine::backup_file::{BackupContent, BackupWriter};
 use raft_node_protocol::access::ADMIN;
 use raft_node_protocol::release::RELEASE;
-use raft_node_protocol::{Custom, Never, Opaque, Protocol, Readability, Reply};
+use raft_node_protocol::{Protocol, Readability};
 use raft_node_replica::{Exit, Freshness, NotApplied, ReadRequest};
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::any_service::AnyService;
+use crate::clients::in_process::LocalClients;
 use crate::clients::requests::{ClientRead, LoopRequest, RequestQueue};
 use crate::config::NodeConfig;
 use crate::control::{NodeControl, NodeError, Shared};
 use crate::launch::{Application, Running, StartError, launch};
+use crate::lifecycle::Lifecycle;
 use crate::monitoring::{LogTail, MonitorRequest};
 use crate::node_loop::inbox::LocalEvent;
-use crate::service::{Admit, BackendOf, ProtocolOf, Service};
+use crate::service::{BackendOf, ProtocolOf, Service};
 
-/// How long a request may take by default, all attempts together. An election takes one to two
-/// seconds.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before a read is tried again.
+pub use changes::Changes;
+
+/// The time limit of one attempt to find the cluster ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer time limits count as these 30 years, because the clock cannot represent all times.
+const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
+/// The pause before a request is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Why a request to a node has failed.
@@ -44,8 +48,17 @@ type HandleError<S> = NodeError<<ProtocolOf<S> as Protocol>::Error>;
 /// A running node. Clones refer to the same node. It stops when the last one is dropped.
 pub struct Handle<S: Service> {
     control: NodeControl<ProtocolOf<S>>,
+    link: Arc<Link<S>>,
+    /// The only term in which the commands of this handle may reach the log.
+    leader_term: Option<Term>,
+}
+
+/// How the handles of a node reach its loop.
+struct Link<S: Service> {
     requests: RequestQueue<S>,
-    readability: watch::Receiver<Readability>,
+    clients: LocalClients<S>,
+    /// Only to subscribe. Without a receiver, the loop saves the work.
+    applied: watch::Sender<Index>,
 }
 
 impl<S: Service> Handle<S> {
@@ -65,7 +78,9 @@ impl<S: Service> Handle<S> {
             options.machine.user = ADMIN.into();
         }
 
+        let timeout = config.request_timeout;
         let Running {
+            applied,
             inbox,
             liveness,
             exit,
@@ -76,50 +91,52 @@ impl<S: Service> Handle<S> {
         } = launch(config, application).await?;
         tracing::info!(%member, listen = %local_addr, version = RELEASE, "node started");
 
-        let (ended, exit_seen) = watch::channel(None);
-        tokio::spawn(async move { ended.send(Some(exit.await.unwrap_or(Exit::RuntimeEnded))) });
-
         // The node tells its clients the addresses of the others.
         let client = clients.connect(vec![clients.address.clone()], options);
+        let client = client.expect("the address has a port");
         let local = inbox.local.clone();
+        let stop_loop = move || drop(local.send(LocalEvent::Stop));
         let node = Arc::new(Shared {
-            stop: Box::new(move || drop(local.send(LocalEvent::Stop))),
+            lifecycle: Lifecycle::supervise(exit, stop_loop, client.clone()),
             monitor: inbox.monitor(),
             liveness,
             local_addr,
-            address: clients.address,
-            security: clients.security,
+            address: clients.address.clone(),
+            security: clients.security.clone(),
             files,
-            view: clients.view,
-            exit: exit_seen,
-            client: client.expect("the address has a port"),
+            view: clients.view.clone(),
+            client,
         });
 
-        Ok(Self {
-            control: NodeControl {
-                node,
-                timeout: TIMEOUT,
-            },
+        let link = Link {
             requests: inbox.requests,
-            readability: clients.readability,
+            clients,
+            applied,
+        };
+        Ok(Self {
+            control: NodeControl { node, timeout },
+            link: Arc::new(link),
+            leader_term: None,
         })
+    }
+
+    #[must_use]
+    pub fn control(&self) -> &NodeControl<ProtocolOf<S>> {
+        &self.control
     }
 
     /// Returns a handle whose requests may take this long, all attempts together.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
-        let node = self.control.node.clone();
-        Self {
-            control: NodeControl { node, timeout },
-            requests: self.requests.clone(),
-            readability: self.readability.clone(),
-        }
+        let mut handle = self.clone();
+        handle.control.timeout = timeout;
+        handle
     }
 
-    /// How long a request may take, all attempts together.
+    /// The deadline of a request that starts now.
     #[must_use]
-    pub fn time_limit(&self) -> Duration {
-        self.control.timeout
+    pub fn deadline(&self) -> Instant {
+        Instant::now() + self.control.timeout.min(TIMEOUT_MAX)
     }
 
     /// Waits until the node belongs to a cluster that has a leader, and has applied everything that
@@ -128,8 +145,7 @@ impl<S: Service> Handle<S> {
     /// # Errors
     /// Why the node has stopped.
     pub async fn ready(&self) -> Result<(), Exit> {
-        // This is the limit of one attempt. All of them together have none.
-        let node = self.timeout(TIMEOUT);
+        let node = self.timeout(READY_TIMEOUT);
         loop {
             match node.read(|_| ()).await {
                 Ok(()) => return Ok(()),
@@ -142,7 +158,7 @@ impl<S: Service> Handle<S> {
     /// Starts to follow the end of this node's log. None if the node has stopped.
     pub async fn log_tail(&self) -> Option<LogTail> {
         let (answer, tail) = oneshot::channel();
-        (self.node.monitor)(MonitorRequest::LogTail(answer));
+        (self.control.node.monitor)(MonitorRequest::LogTail(answer));
         tail.await.ok()
     }
 
@@ -155,17 +171,8 @@ impl<S: Service> Handle<S> {
         self.read_with(Freshness::LinearizableHere, inspect).await
     }
 
-    /// Reads the state that this node has now. It may lack the newest commands.
-    pub async fn read_local<T, F>(&self, inspect: F) -> Result<T, HandleError<S>>
-    where
-        T: Send + 'static,
-        F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
-    {
-        self.read_with(Freshness::Stale, inspect).await
-    }
-
     /// Reads, and tries again until it succeeds or the time is over.
-    async fn read_with<T, F>(
+    pub async fn read_with<T, F>(
         &self,
         freshness: Freshness,
         mut inspect: F,
@@ -174,7 +181,7 @@ impl<S: Service> Handle<S> {
         T: Send + 'static,
         F: FnOnce(&BackendOf<S>) -> T + Send + 'static,
     {
-        let deadline = Instant::now() + self.control.timeout;
+        let deadline = self.deadline();
         loop {
             let answer = timeout_at(deadline, self.try_read(freshness, inspect)).await;
             match answer {
@@ -188,7 +195,7 @@ impl<S: Service> Handle<S> {
                     inspect = unused;
                     sleep(PAUSE).await;
                 }
-                Ok(Err(None)) => return Err(NodeError::Stopped(self.ended().await)),
+                Ok(Err(None)) => return Err(NodeError::Stopped(self.control.ended().await)),
                 Err(_) => return Err(NodeError::NotApplied("no answer in time".into())),
             }
         }
@@ -222,7 +229,7 @@ impl<S: Service> Handle<S> {
             }],
         };
 
-        self.requests.send(batch).await.map_err(|_| None)?;
+        self.link.requests.send(batch).await.map_err(|_| None)?;
         let result: Result<Result<T, Box<dyn Any + Send>>, (F, NotApplied)> =
             answer.await.map_err(|_| None)?;
 
@@ -232,6 +239,40 @@ impl<S: Service> Handle<S> {
             Err((_, NotApplied::Stopping)) => Err(None),
             Err(failed) => Err(Some(failed)),
         }
+    }
+
+    /// Repeats `check` whenever this node has applied entries, until it returns true. It has to read
+    /// with the given freshness, so that it sees no state from before this call.
+    pub async fn wait_until<F, E>(&self, check: impl Fn(Freshness) -> F) -> Result<(), E>
+    where
+        F: Future<Output = Result<bool, E>>,
+        E: From<HandleError<S>>,
+    {
+        // Subscribed before the first check, so that no change is missed.
+        let mut applied = self.link.applied.subscribe();
+        let met = async {
+            let mut freshness = Freshness::LinearizableHere;
+            while !check(freshness).await? {
+                applied.changed().await.expect("this handle has a sender");
+                freshness = Freshness::Stale;
+            }
+            Ok(())
+        };
+
+        let mut readability = self.link.clients.readability.clone();
+        let error: HandleError<S> = tokio::select! {
+            biased;
+            result = met => return result,
+            exit = self.control.ended() => NodeError::Stopped(exit),
+            Ok(_) = readability.wait_for(|now| *now == Readability::Removed) => {
+                NodeError::NotApplied("this node was removed from the cluster".into())
+            }
+            () = sleep_until(self.deadline()) => NodeError::NotApplied(format!(
+                "the condition was not met within {:?}; `timeout` sets this limit",
+                self.control.timeout
+            )),
+        };
+        Err(error.into())
     }
 
     /// Saves a backup of the state to a new file. It contains all commands that were acknowledged
@@ -249,13 +290,9 @@ impl<S: Service> Handle<S> {
             .on_disk(move || BackupWriter::create(&file, false))
             .await?;
 
-        let stream = self.client().backup().await;
-        let mut stream = stream.map_err(|error| self.not_applied(&error))?;
-        while let Some(bytes) = stream
-            .next()
-            .await
-            .map_err(|error| self.not_applied(&error))?
-        {
+        let control = &self.control;
+        let mut stream = control.query(control.client().backup()).await?;
+        while let Some(bytes) = control.query(stream.next()).await? {
             writer = self
                 .on_disk(move || writer.write_all(&bytes).map(|()| writer))
                 .await?;
@@ -276,8 +313,8 @@ impl<S: Service> Handle<S> {
         E: fmt::Display + Send + 'static,
     {
         let done = spawn_blocking(work).await;
-        let done = done.map_err(|error| self.not_applied(&error))?;
-        done.map_err(|error| self.not_applied(&error))
+        let done = done.map_err(|error| self.control.not_applied(&error))?;
+        done.map_err(|error| self.control.not_applied(&error))
     }
 }
 
@@ -288,116 +325,27 @@ impl Handle<AnyService> {
         T: Send + 'static,
         F: FnOnce(&BackendOf<AnyService>) -> T + Send + 'static,
     {
-        let readability = self.readability.clone();
+        let readability = self.link.clients.readability.clone();
         let inspect = |backend: &BackendOf<AnyService>| {
-            let changes = Changes {
-                commands: Some(backend.machine.follow()),
-                readability,
-            };
+            let changes = Changes::new(backend.machine.follow(), readability);
             (inspect(backend), changes)
         };
         self.read(inspect).await
     }
 }
 
-impl<S: Service<Rules: Admit<Protocol = Opaque>>> Handle<S> {
-    /// Replicates a command that the state machine knows since this version, and returns its
-    /// output. Waits until the version is in force.
-    pub async fn propose_for(&self, version: u16, command: Bytes) -> Result<Bytes, NodeError> {
-        let deadline = Instant::now() + self.control.timeout;
-        if self.node.view.borrow().version < version {
-            self.wait_for_version(version, deadline).await?;
-        }
-
-        let client = self.node.client.until(deadline);
-        tokio::select! {
-            // A response counts, even if the node has stopped at the same time.
-            biased;
-            end = client.ask(Ask::Write(Custom { version, command })) => output_of(end),
-            exit = self.ended() => Err(NodeError::Stopped(exit)),
-        }
-    }
-
-    /// Waits until this version is in force.
-    async fn wait_for_version(&self, version: u16, deadline: Instant) -> Result<(), NodeError> {
-        let mut view = self.node.view.clone();
-        let raised = view.wait_for(|view| view.version >= version);
-        if timeout_at(deadline, raised).await.is_ok() {
-            return Ok(());
-        }
-
-        // The time is over. Find out which member holds the version back.
-        let mut why = format!("the command needs version {version}");
-        let overview = self.overview().await;
-        if let Some(leader) = overview.leader() {
-            why += &format!(", and {} is in force", leader.cluster_version);
-        }
-        if let Some((_, reason)) = overview.held_back() {
-            why += &format!(": {reason}");
-        }
-        Err(NodeError::NotApplied(why))
-    }
-}
-
-fn output_of(end: End<Opaque>) -> Result<Bytes, NodeError> {
-    match end {
-        End::Replied {
-            reply: Reply::Command(output),
-            ..
-        } => Ok(output),
-        End::Replied { .. } => Err(NodeError::Unknown(Cause::<Never>::Protocol.to_string())),
-        End::NotApplied(Failure {
-            cause: Cause::Refused(why),
-            ..
-        }) => Err(NodeError::Refused(why)),
-        End::NotApplied(why) => Err(NodeError::NotApplied(why.to_string())),
-        End::Unknown(why) => Err(NodeError::Unknown(why.to_string())),
-    }
-}
-
 impl<S: Service> Clone for Handle<S> {
     fn clone(&self) -> Self {
-        self.timeout(self.control.timeout)
-    }
-}
-
-impl<S: Service> Deref for Handle<S> {
-    type Target = NodeControl<ProtocolOf<S>>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.control
+        Self {
+            control: self.control.clone(),
+            link: self.link.clone(),
+            leader_term: self.leader_term,
+        }
     }
 }
 
 impl<S: Service> fmt::Debug for Handle<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.control.fmt(f)
-    }
-}
-
-/// The commands that a node applies after the read of `follow`.
-#[derive(Debug)]
-pub struct Changes {
-    /// None after the end.
-    commands: Option<broadcast::Receiver<AppliedCommand>>,
-    readability: watch::Receiver<Readability>,
-}
-
-impl Changes {
-    /// Waits for the next command. Returns none if there may be a gap: the caller took too long for
-    /// the last 256 commands, a snapshot has replaced the state, or the node has stopped or was
-    /// removed. Then call `follow` again.
-    pub async fn next(&mut self) -> Option<AppliedCommand> {
-        let commands = self.commands.as_mut()?;
-        let change = tokio::select! {
-            biased;
-            change = commands.recv() => change.ok(),
-            Ok(_) = self.readability.wait_for(|now| *now == Readability::Removed) => None,
-        };
-
-        if change.is_none() {
-            self.commands = None;
-        }
-        change
     }
 }

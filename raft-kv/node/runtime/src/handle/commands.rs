@@ -1,0 +1,172 @@
+//! The commands of the program that runs a node.
+//!
+//! An ordinary command goes through the node's client, which repeats it in a session until any
+//! leader has applied it. A command for one term goes to the loop of this node, which appends it
+//! only while it leads in that term. It is appended at most once, so it needs no session.
+
+use bytes::Bytes;
+use raft_core::Term;
+use raft_node_client::machine::{Ask, End};
+use raft_node_client::{Cause, Failure};
+use raft_node_machine::EntryReply;
+use raft_node_protocol::{Command, Custom, Never, Opaque, Reply, at_most, wire};
+use raft_node_replica::{NotApplied, WriteFailure};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Handle, PAUSE};
+use crate::any_service::AnyRules;
+use crate::clients::requests::{ClientWrite, LoopRequest};
+use crate::clients::response::not_applied;
+use crate::config::COMMAND_BYTES_MAX;
+use crate::control::NodeError;
+use crate::service::Service;
+
+impl<S: Service<Rules = AnyRules>> Handle<S> {
+    /// Returns a handle whose commands reach the log only while this node leads in `term`.
+    #[must_use]
+    pub fn as_leader(&self, term: Term) -> Self {
+        Self {
+            leader_term: Some(term),
+            ..self.clone()
+        }
+    }
+
+    /// Replicates a command that the state machine knows since this version, and returns its
+    /// output. Waits until the version is in force.
+    pub async fn propose_for(&self, version: u16, command: Bytes) -> Result<Bytes, NodeError> {
+        let node = &self.control.node;
+        let Some(_open) = node.lifecycle.begin_command() else {
+            return Err(self.control.refuse_command().await);
+        };
+
+        // The rare cases are in boxes, which keeps the future of each command small.
+        let deadline = self.deadline();
+        if node.view.borrow().version < version {
+            Box::pin(self.wait_for_version(version, deadline)).await?;
+        }
+
+        let command = Custom { version, command };
+        let output = match self.leader_term {
+            Some(term) => Box::pin(self.propose_in_term(term, command, deadline)).await,
+            None => output_of(node.client.until(deadline).ask(Ask::Write(command)).await),
+        };
+        match output {
+            Ok(output) => Ok(output),
+            Err(error) => Err(self.control.fail_command(error).await),
+        }
+    }
+
+    /// Waits until this version is in force.
+    async fn wait_for_version(&self, version: u16, deadline: Instant) -> Result<(), NodeError> {
+        let mut view = self.control.watch_cluster();
+        let raised = async { view.wait_for(|view| view.version >= version).await.is_ok() };
+        match timeout_at(deadline, raised).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => return Err(self.control.refuse_command().await),
+            Err(_) => {}
+        }
+
+        // The time is over. Find out which member holds the version back.
+        let mut why = format!("the command needs version {version}");
+        let overview = self.control.overview().await;
+        if let Some(leader) = overview.leader() {
+            why += &format!(", and {} is in force", leader.cluster_version);
+        }
+        if let Some((_, reason)) = overview.held_back() {
+            why += &format!(": {reason}");
+        }
+        Err(NodeError::NotApplied(why))
+    }
+
+    /// Passes a command to the node loop, and tries again while that is busy.
+    async fn propose_in_term(
+        &self,
+        term: Term,
+        command: Custom,
+        deadline: Instant,
+    ) -> Result<Bytes, NodeError> {
+        let payload = self.admit_in_term(term, command)?;
+
+        loop {
+            let why = match self.try_in_term(term, payload.clone(), deadline).await {
+                Ok(output) => return Ok(output),
+                Err(WriteFailure::NotApplied(why)) => why,
+                Err(WriteFailure::Unknown) => {
+                    let why = "this node has lost its leadership, or had no answer in time";
+                    return Err(NodeError::Unknown(why.into()));
+                }
+            };
+
+            match why {
+                NotApplied::NotLeader { .. } | NotApplied::Stopping => {
+                    return Err(NodeError::NotLeader(term));
+                }
+                NotApplied::Refused(_) | NotApplied::TooLarge => {
+                    return Err(NodeError::Refused(not_applied(why)));
+                }
+                _ if Instant::now() + PAUSE >= deadline => {
+                    return Err(NodeError::NotApplied(why.to_string()));
+                }
+                _ => sleep(PAUSE).await,
+            }
+        }
+    }
+
+    /// Checks a command as a connection would, and encodes it for the log.
+    fn admit_in_term(&self, term: Term, command: Custom) -> Result<Bytes, NodeError> {
+        // There are rules only while the loop runs.
+        let rules = self
+            .link
+            .clients
+            .rules()
+            .ok_or(NodeError::NotLeader(term))?;
+        rules
+            .validate_custom(&command)
+            .map_err(NodeError::Refused)?;
+
+        let payload = wire::encode_command(&Command::without_session(command));
+        at_most("the request", payload.len(), COMMAND_BYTES_MAX).map_err(NodeError::Refused)?;
+        Ok(payload)
+    }
+
+    async fn try_in_term(
+        &self,
+        term: Term,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<Bytes, WriteFailure> {
+        let (waiter, outcome) = oneshot::channel();
+        let write = (payload, ClientWrite::Process(waiter));
+        let request = LoopRequest::WriteInTerm { term, write };
+        match timeout_at(deadline, self.link.requests.send(request)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => return Err(WriteFailure::NotApplied(NotApplied::Stopping)),
+            Err(_) => return Err(WriteFailure::NotApplied(NotApplied::Busy)),
+        }
+
+        let Ok(Ok(outcome)) = timeout_at(deadline, outcome).await else {
+            return Err(WriteFailure::Unknown);
+        };
+        match outcome? {
+            (_, EntryReply::Machine(output)) => Ok(output.whole()),
+            (_, EntryReply::Session(_)) => unreachable!("the command has no session"),
+        }
+    }
+}
+
+fn output_of(end: End<Opaque>) -> Result<Bytes, NodeError> {
+    match end {
+        End::Replied {
+            reply: Reply::Command(output),
+            ..
+        } => Ok(output),
+        End::Replied { .. } => Err(NodeError::Unknown(Cause::<Never>::Protocol.to_string())),
+        End::NotApplied(Failure {
+            cause: Cause::Refused(why),
+            ..
+        }) => Err(NodeError::Refused(why)),
+        End::NotApplied(why) => Err(NodeError::NotApplied(why.to_string())),
+        End::Unknown(why) => Err(NodeError::Unknown(why.to_string())),
+    }
+}

@@ -1,0 +1,16 @@
+//! What all tests use.
+
+use raft_sqlite::Sqlite;
+use raft_sqlite::testing::Cluster;
+
+/// A cluster of one node, with this schema.
+pub(crate) async fn single(schema: &str) -> (Cluster, Sqlite) {
+    let mut cluster = Cluster::new(1);
+    let db = cluster.start(1, Sqlite::start).await.unwrap();
+    db.migrate(&[schema]).await.unwrap();
+    (cluster, db)
+}
+
+pub(crate) async fn numbers(db: &Sqlite, query: &str) -> Vec<i64> {
+    db.query(query, (), |row| row.get(0)).await.unwrap()
+}

@@ -1,0 +1,70 @@
+//! What the handles of all kinds of state have in common.
+
+/// Defines the methods that do not depend on the state, for a type with a method `handle`.
+macro_rules! common_methods {
+    () => {
+        /// Controls the node and its cluster: members, transfers of leadership, and more.
+        #[must_use]
+        pub fn control(&self) -> &$crate::NodeControl {
+            self.handle().control()
+        }
+
+        /// Waits until the node belongs to a cluster that has a leader, and has applied everything
+        /// that was acknowledged before. That may take as long as it takes to start the other
+        /// nodes.
+        ///
+        /// # Errors
+        /// Why the node has stopped.
+        pub async fn ready(&self) -> Result<(), $crate::Exit> {
+            self.handle().ready().await
+        }
+
+        /// Waits until this node leads, without a time limit. See [`as_leader`](Self::as_leader).
+        ///
+        /// # Errors
+        /// Why the node has stopped.
+        pub async fn leadership(&self) -> Result<$crate::Leadership, $crate::Exit> {
+            self.control().leadership().await
+        }
+
+        /// Tells the node to [stop](crate::NodeControl::stop).
+        pub fn stop(&self) {
+            self.control().stop();
+        }
+
+        /// Waits until the node has [ended](crate::NodeControl::ended), and says why.
+        pub async fn ended(&self) -> $crate::Exit {
+            self.control().ended().await
+        }
+
+        /// Whether the node works. If not, only a restart helps.
+        #[must_use]
+        pub fn is_live(&self) -> bool {
+            self.control().is_live()
+        }
+
+        /// The status of this node.
+        ///
+        /// # Errors
+        /// See [`NodeError`].
+        pub async fn status(&self) -> Result<$crate::NodeStatus, $crate::NodeError> {
+            self.control().status().await
+        }
+
+        /// Watches the leader, the term, the members and the version.
+        #[must_use]
+        pub fn watch_cluster(&self) -> tokio::sync::watch::Receiver<$crate::ClusterView> {
+            self.control().watch_cluster()
+        }
+
+        /// [Compares](crate::NodeControl::compare_states) the states of all members.
+        ///
+        /// # Errors
+        /// See [`NodeError`].
+        pub async fn compare_states(&self) -> Result<$crate::Comparison, $crate::NodeError> {
+            self.control().compare_states().await
+        }
+    };
+}
+
+pub(crate) use common_methods;

@@ -1,0 +1,331 @@
+//! A cluster for the tests of a program. The README has an example.
+//!
+//! Its nodes are real ones. They run in the process of the test, with temporary directories, and
+//! with connections in memory instead of ports. They use threads and files, so do not pause tokio's
+//! clock.
+
+mod checks;
+mod network;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+
+use crate::error::OpenError;
+use crate::{
+    Comparison, DirectoryError, Exit, NodeConfig, NodeConfigError, NodeControl, NodeError, NodeId,
+    RestoreError, StartError,
+};
+use network::{Network, address_of};
+
+/// Only a test that hangs waits this long, also on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause before the cluster looks for something again.
+const PAUSE: Duration = Duration::from_millis(5);
+/// The number of entries between two snapshots.
+const SNAPSHOT_EVERY: u64 = 10;
+
+/// The nodes of a test, with the ids 1, 2 and so on. They stop when this is dropped.
+///
+/// To start a node, pass the *program*: a function from the settings to a handle, such as
+/// `Replicated::<Bank>::start` or `|config| DatabaseHandle::start(config, open)`. Each start may
+/// use another one. The nodes take a snapshot every ten entries, and all waits end after a minute.
+///
+/// # Panics
+/// All methods panic for an id that the cluster does not have.
+#[derive(Debug)]
+pub struct Cluster {
+    configs: BTreeMap<NodeId, NodeConfig>,
+    /// The nodes that the test has started and not stopped.
+    running: BTreeMap<NodeId, NodeControl>,
+    network: Network,
+    dir: TempDir,
+}
+
+/// What has gone wrong in a [`Cluster`].
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum ClusterError {
+    /// A node has refused to start.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// A request to a node has failed.
+    #[error(transparent)]
+    Request(#[from] NodeError),
+    /// A node has ended, although the cluster has not stopped it.
+    #[error("node {} has ended: {exit}", .node.0)]
+    Ended {
+        /// The node.
+        node: NodeId,
+        /// The reason.
+        exit: Exit,
+    },
+    /// A node cannot take a snapshot.
+    #[error("node {} cannot take a snapshot: {why}", .node.0)]
+    Snapshot {
+        /// The node.
+        node: NodeId,
+        /// The problems in its status.
+        why: String,
+    },
+    /// The nodes have different states.
+    #[error("the nodes differ, so `apply` is not deterministic: {0:?}")]
+    Different(Box<Comparison>),
+    /// Not all running nodes could be compared. Contains the reason.
+    #[error("the nodes could not be compared: {0}")]
+    NotCompared(String),
+    /// The cluster has waited for this in vain.
+    #[error("waited a minute for {0}; do enough nodes run, and can they reach each other?")]
+    Timeout(&'static str),
+}
+
+raft_node_protocol::debug_like_display!(ClusterError);
+
+/// Settings. They take effect at the next start of a node.
+impl Cluster {
+    /// Prepares a cluster with this number of nodes. None of them runs yet.
+    ///
+    /// # Panics
+    /// If no temporary directory can be created.
+    #[must_use]
+    pub fn new(size: u64) -> Self {
+        let mut cluster = Self {
+            configs: BTreeMap::new(),
+            running: BTreeMap::new(),
+            network: Network::default(),
+            dir: tempfile::tempdir().expect("a test needs a temporary directory"),
+        };
+
+        for id in 1..=size {
+            let members = (1..=size).map(|id| (id, address_of(NodeId(id))));
+            let mut config = NodeConfig::new(id, cluster.path().join(id.to_string()), members);
+            config.transport = Some(cluster.network.attach(NodeId(id)));
+            config.request_timeout = TIMEOUT;
+            config.election_timeout = Duration::from_millis(500);
+            config.heartbeat = Duration::from_millis(50);
+            config.segment_bytes = 1 << 20;
+            config.snapshot_every = SNAPSHOT_EVERY;
+            config.snapshot_tail = 2;
+            cluster.configs.insert(NodeId(id), config);
+        }
+        cluster
+    }
+
+    /// Turns the early snapshots off, so that a restart applies the old commands again.
+    #[must_use]
+    pub fn without_snapshots(mut self) -> Self {
+        self.configure(|config| config.snapshot_every = u64::MAX);
+        self
+    }
+
+    /// Changes the settings of all nodes.
+    pub fn configure(&mut self, change: impl FnMut(&mut NodeConfig)) {
+        self.configs.values_mut().for_each(change);
+    }
+
+    /// The settings of a node, such as its directory and its address.
+    pub fn config(&self, id: impl Into<NodeId>) -> &NodeConfig {
+        self.configs.get(&id.into()).expect("no node has this id")
+    }
+
+    /// Like [`config`](Self::config), for changing them.
+    pub fn config_mut(&mut self, id: impl Into<NodeId>) -> &mut NodeConfig {
+        let config = self.configs.get_mut(&id.into());
+        config.expect("no node has this id")
+    }
+
+    /// Prepares one more node like node 1, and returns its id. After its start, it waits for
+    /// [`add_member`](NodeControl::add_member).
+    pub fn add_node(&mut self) -> NodeId {
+        let id = NodeId(self.configs.len() as u64 + 1);
+        let mut config = self.config(1).clone();
+        config.id = id.0;
+        config.data_dir = self.path().join(id.0.to_string());
+        config.listen = address_of(id);
+        config.transport = Some(self.network.attach(id));
+        config.cluster.clear();
+        config.join = true;
+
+        self.configs.insert(id, config);
+        id
+    }
+
+    /// The temporary directory. A test may put its own files there, such as backups.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Creates the data directories from a backup, before the first start.
+    ///
+    /// # Errors
+    /// See [`RestoreError`].
+    pub fn restore(&self, backup: impl AsRef<Path>) -> Result<(), RestoreError> {
+        for config in self.configs.values() {
+            crate::restore(config, &backup)?;
+        }
+        Ok(())
+    }
+}
+
+/// Starting and stopping.
+impl Cluster {
+    /// Starts all nodes at the same time, and returns their handles in the order of their ids.
+    /// Nodes that still run are stopped first.
+    ///
+    /// # Errors
+    /// The first error of a node. Then the others stop too.
+    pub async fn start_all<H, F>(
+        &mut self,
+        program: impl Fn(NodeConfig) -> F,
+    ) -> Result<Vec<H>, ClusterError>
+    where
+        H: AsRef<NodeControl>,
+        F: Future<Output = Result<H, StartError>>,
+    {
+        self.stop_all().await;
+
+        let mut starts = Vec::new();
+        for config in self.configs.values() {
+            starts.push(start_node(config, &program));
+        }
+        let handles = try_join_all(starts).await?;
+
+        for (id, handle) in self.configs.keys().zip(&handles) {
+            self.running.insert(*id, handle.as_ref().clone());
+        }
+        Ok(handles)
+    }
+
+    /// Starts one node, and returns its handle. If it still runs, it is stopped first. Without a
+    /// majority, pass a program that does not wait, such as
+    /// `Replicated::<Bank>::start_without_waiting`.
+    ///
+    /// # Errors
+    /// [`ClusterError::Start`] has the error of the program.
+    pub async fn start<H, F>(
+        &mut self,
+        id: impl Into<NodeId>,
+        program: impl Fn(NodeConfig) -> F,
+    ) -> Result<H, ClusterError>
+    where
+        H: AsRef<NodeControl>,
+        F: Future<Output = Result<H, StartError>>,
+    {
+        let id = id.into();
+        if self.running.contains_key(&id) {
+            self.stop(id).await;
+        }
+
+        let handle = start_node(self.config(id), &program).await?;
+        self.running.insert(id, handle.as_ref().clone());
+        Ok(handle)
+    }
+
+    /// Like [`start`](Self::start), but the nodes first take a snapshot, as for
+    /// [`check`](Self::check). So the new program has to read the state of the old one.
+    ///
+    /// # Errors
+    /// The snapshot or the start has failed.
+    pub async fn restart<H, F>(
+        &mut self,
+        id: impl Into<NodeId>,
+        program: impl Fn(NodeConfig) -> F,
+    ) -> Result<H, ClusterError>
+    where
+        H: AsRef<NodeControl>,
+        F: Future<Output = Result<H, StartError>>,
+    {
+        self.snapshot_if_possible().await?;
+        self.start(id, program).await
+    }
+
+    /// Stops a node, and says why it has ended. That may have been earlier.
+    ///
+    /// # Panics
+    /// If the node was not started, or was stopped already.
+    pub async fn stop(&mut self, id: impl Into<NodeId>) -> Exit {
+        let node = self.running.remove(&id.into());
+        let node = node.expect("only a node that was started can be stopped");
+        node.stop();
+        node.ended().await
+    }
+
+    /// Stops all nodes, and waits for their ends.
+    pub async fn stop_all(&mut self) {
+        let nodes = std::mem::take(&mut self.running);
+        nodes.values().for_each(NodeControl::stop);
+        join_all(nodes.values().map(NodeControl::ended)).await;
+    }
+}
+
+/// The network.
+impl Cluster {
+    /// Cuts the link between two nodes: their connections close, and new ones fail.
+    pub fn cut(&self, one: impl Into<NodeId>, other: impl Into<NodeId>) {
+        let one = NodeId(self.config(one).id);
+        let other = NodeId(self.config(other).id);
+        self.network.cut(one, other);
+    }
+
+    /// Cuts all links of a node.
+    pub fn isolate(&self, id: impl Into<NodeId>) {
+        let id = id.into();
+        for other in self.configs.keys().filter(|other| **other != id) {
+            self.cut(id, *other);
+        }
+    }
+
+    /// Repairs all links.
+    pub fn heal(&self) {
+        self.network.heal();
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        self.running.values().for_each(NodeControl::stop);
+    }
+}
+
+/// Starts a node. One that has failed may use the directory and the transport a moment longer.
+async fn start_node<H, F>(
+    config: &NodeConfig,
+    program: &impl Fn(NodeConfig) -> F,
+) -> Result<H, ClusterError>
+where
+    F: Future<Output = Result<H, StartError>>,
+{
+    wait_for("the start of a node", async {
+        loop {
+            match program(config.clone()).await {
+                Err(error) if is_in_use(&error) => {}
+                started => return Ok(started?),
+            }
+            sleep(PAUSE).await;
+        }
+    })
+    .await
+}
+
+fn is_in_use(error: &StartError) -> bool {
+    match error {
+        StartError::Directory(DirectoryError::Open { source, .. }) => {
+            matches!(source, OpenError::Locked { .. })
+        }
+        StartError::Config(NodeConfigError::TransportInUse) => true,
+        _ => false,
+    }
+}
+
+async fn wait_for<T>(
+    what: &'static str,
+    work: impl Future<Output = Result<T, ClusterError>>,
+) -> Result<T, ClusterError> {
+    let result = timeout(TIMEOUT, work).await;
+    result.unwrap_or(Err(ClusterError::Timeout(what)))
+}

@@ -1,0 +1,136 @@
+//! What a service needs: work on the leader, and waiting for the state.
+
+#[path = "../examples/job_queue.rs"]
+#[allow(dead_code, reason = "the tests have their own `main`")]
+mod job_queue;
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use raft_node::testing::Cluster;
+use raft_node::{Exit, NodeError, NodeId, Replicated};
+use tokio::sync::mpsc;
+
+use crate::nodes::{Count, counters, of, soon};
+use job_queue::{Command, Queue, now_ms};
+
+#[tokio::test]
+async fn no_command_of_a_leader_is_applied_after_one_of_its_successor() {
+    let (cluster, nodes) = counters(3).await;
+    let id = cluster.leader().await.unwrap();
+    let leadership = soon(of(&nodes, id).leadership()).await.unwrap();
+    let term = leadership.term();
+    let old = of(&nodes, id).as_leader(term);
+
+    let other = of(&nodes, NodeId(id.0 % 3 + 1));
+    let not_leader = Err(NodeError::NotLeader(term));
+    assert_eq!(other.as_leader(term).apply(100).await, not_leader);
+
+    // An ordinary command would be sent to the successor after the partition.
+    cluster.isolate(id);
+    let (late, ()) = tokio::join!(old.apply(100), async {
+        assert_eq!(other.apply(1).await, Ok(1));
+        cluster.heal();
+    });
+    late.unwrap_err();
+
+    soon(leadership.lost()).await;
+    assert_eq!(old.apply(100).await, not_leader);
+    assert_eq!(old.read(|count| count.0).await, Ok(1));
+    assert!(old.watch_cluster().borrow().term > term);
+}
+
+#[tokio::test]
+async fn a_node_that_leads_again_refuses_the_commands_of_its_old_term() {
+    let (mut cluster, nodes) = counters(1).await;
+    let old = nodes[0].leadership().await.unwrap().term();
+    assert_eq!(nodes[0].as_leader(old).apply(1).await, Ok(1));
+
+    let node = cluster.start(1, Count::start).await.unwrap();
+    let new = node.leadership().await.unwrap().term();
+
+    let outdated = node.as_leader(old).timeout(Duration::MAX);
+    assert_eq!(outdated.apply(1).await, Err(NodeError::NotLeader(old)));
+    assert_eq!(node.as_leader(new).apply(1).await, Ok(2));
+}
+
+#[tokio::test]
+async fn a_wait_outlasts_a_burst_and_a_snapshot_that_replaces_the_state() {
+    let (cluster, nodes) = counters(3).await;
+    let (checked, mut checks) = mpsc::unbounded_channel();
+    let waits = nodes.iter().map(|node| {
+        let checked = checked.clone();
+        node.wait_until(move |count| {
+            checked.send(()).unwrap();
+            count.0 == 1000
+        })
+    });
+
+    let (results, ()) = tokio::join!(join_all(waits), async {
+        for _ in &nodes {
+            checks.recv().await;
+        }
+        cluster.isolate(3);
+        join_all((0..1000).map(|_| nodes[0].apply(1))).await;
+        cluster.heal();
+    });
+    assert_eq!(results, [Ok(()), Ok(()), Ok(())]);
+}
+
+#[tokio::test]
+async fn a_wait_ends_with_its_time_or_its_node() {
+    let (_cluster, nodes) = counters(1).await;
+    let hasty = nodes[0].timeout(Duration::from_millis(20));
+    let waited = hasty.wait_until(|_| false).await;
+    assert!(matches!(waited, Err(NodeError::NotApplied(_))));
+
+    let node = nodes[0].clone();
+    let waited = nodes[0].wait_until(move |_| {
+        node.stop();
+        false
+    });
+    assert_eq!(waited.await, Err(NodeError::Stopped(Exit::Stopped)));
+}
+
+#[tokio::test]
+async fn changes_are_a_stream_that_ends_with_the_node() {
+    let (mut cluster, nodes) = counters(1).await;
+    let ((), changes) = nodes[0].follow(|_| ()).await.unwrap();
+    nodes[0].apply(2).await.unwrap();
+    nodes[0].apply(3).await.unwrap();
+    cluster.stop(1).await;
+
+    assert_eq!(soon(changes.collect::<Vec<_>>()).await, [(2, 2), (3, 5)]);
+}
+
+#[tokio::test]
+async fn the_job_queue_continues_on_the_next_leader() {
+    let mut cluster = Cluster::new(3);
+    let queues = cluster.start_all(Replicated::<Queue>::start).await.unwrap();
+    let (ran, mut runs) = mpsc::unbounded_channel();
+    for queue in queues.clone() {
+        let ran = ran.clone();
+        let run = move |job: &str| ran.send(job.to_owned()).unwrap();
+        tokio::spawn(job_queue::work(queue, run));
+    }
+
+    let leader = cluster.leader().await.unwrap();
+    let queue = of(&queues, NodeId(leader.0 % 3 + 1));
+    let add = async |job: &str, due_ms| {
+        let job = job.to_owned();
+        queue.apply(Command::Add { job, due_ms }).await.unwrap();
+        queue.wait_until(|it| it.jobs.len() == 1).await.unwrap();
+    };
+    add("next year", now_ms() + 365 * 86_400_000).await;
+    add("first", 0).await;
+    cluster.isolate(leader);
+    add("second", now_ms() + 50).await;
+
+    let mut jobs = Vec::new();
+    runs.recv_many(&mut jobs, 100).await;
+    jobs.dedup();
+    assert_eq!(jobs, ["first", "second"]);
+    cluster.heal();
+    cluster.check().await.unwrap();
+}

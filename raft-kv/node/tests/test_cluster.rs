@@ -1,0 +1,86 @@
+//! The cluster for tests finds faults, and passes no check that it has not made.
+
+use raft_node::testing::{Cluster, ClusterError};
+use raft_node::{OldState, Replicated, State, StateError};
+use serde::{Deserialize, Serialize};
+
+use crate::nodes::{Count, counters};
+
+/// The next version of the counter. It applies the old commands, but cannot read the old state.
+#[derive(Default, Serialize, Deserialize)]
+struct Unconverted(u64);
+
+impl State for Unconverted {
+    type Command = u64;
+    type Output = u64;
+    const VERSION: u16 = 2;
+
+    fn apply(&mut self, add: u64) -> u64 {
+        self.0 += add;
+        self.0
+    }
+
+    fn convert(old: &OldState<'_>) -> Result<Self, StateError> {
+        Err(old.unknown())
+    }
+}
+
+#[tokio::test]
+async fn a_restart_reads_a_snapshot_even_after_one_command() {
+    let (mut cluster, nodes) = counters(3).await;
+    nodes[0].apply(1).await.unwrap();
+
+    let refused = cluster.restart(3, Replicated::<Unconverted>::start).await;
+    assert!(
+        matches!(refused, Err(ClusterError::Start(_))),
+        "{refused:?}"
+    );
+
+    cluster.restart(3, Count::start).await.unwrap();
+    cluster.check().await.unwrap();
+}
+
+/// After its first command, it cannot be encoded.
+#[derive(Default, Serialize, Deserialize)]
+enum Unwritable {
+    #[default]
+    Empty,
+    #[serde(skip)]
+    Used,
+}
+
+impl State for Unwritable {
+    type Command = ();
+    type Output = ();
+
+    fn apply(&mut self, (): ()) {
+        *self = Self::Used;
+    }
+}
+
+#[tokio::test]
+async fn a_check_finds_a_state_that_has_no_snapshot() {
+    let mut cluster = Cluster::new(1);
+    let node = cluster.start(1, Replicated::<Unwritable>::start).await;
+    node.unwrap().apply(()).await.unwrap();
+
+    let error = cluster.check().await.unwrap_err();
+    assert!(matches!(error, ClusterError::Snapshot { .. }), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_check_fails_if_a_node_is_isolated_or_has_ended() {
+    let (mut cluster, nodes) = counters(3).await;
+    cluster.isolate(3);
+    let error = cluster.check().await.unwrap_err();
+    assert!(matches!(error, ClusterError::NotCompared(_)), "{error}");
+
+    nodes[2].stop();
+    nodes[2].ended().await;
+    let error = cluster.check().await.unwrap_err();
+    assert!(matches!(error, ClusterError::Ended { .. }), "{error}");
+
+    cluster.stop(3).await;
+    cluster.check().await.unwrap();
+}
