@@ -21,35 +21,42 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Queue {
-    /// When each job is due, in milliseconds since 1970.
-    pub(crate) jobs: BTreeMap<String, u64>,
+    /// The text of each job. The one that is due first comes first.
+    pub(crate) jobs: BTreeMap<Slot, String>,
+    last_id: u64,
+}
+
+/// The position of a job in the queue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Slot {
+    /// In milliseconds since 1970.
+    due_ms: u64,
+    id: u64,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Command {
     Add { job: String, due_ms: u64 },
     Take { now_ms: u64 },
-    Finish { job: String },
+    Finish { slot: Slot },
 }
 
 impl State for Queue {
     type Command = Command;
     /// The job that was taken.
-    type Output = Option<String>;
+    type Output = Option<(Slot, String)>;
 
-    fn apply(&mut self, command: Command) -> Option<String> {
+    fn apply(&mut self, command: Command) -> Self::Output {
         match command {
             Command::Add { job, due_ms } => {
-                self.jobs.insert(job, due_ms);
+                self.last_id += 1;
+                let id = self.last_id;
+                self.jobs.insert(Slot { due_ms, id }, job);
                 None
             }
-            Command::Take { now_ms } => {
-                let (job, due_ms) = self.jobs.iter_mut().find(|(_, due)| **due <= now_ms)?;
-                *due_ms = now_ms.saturating_add(LEASE_MS);
-                Some(job.clone())
-            }
-            Command::Finish { job } => {
-                self.jobs.remove(&job);
+            Command::Take { now_ms } => self.take(now_ms),
+            Command::Finish { slot } => {
+                self.jobs.remove(&slot);
                 None
             }
         }
@@ -57,13 +64,25 @@ impl State for Queue {
 }
 
 impl Queue {
+    /// Postpones the first job that is due, for the time that a worker has.
+    fn take(&mut self, now_ms: u64) -> Option<(Slot, String)> {
+        if self.next_due_ms() > now_ms {
+            return None;
+        }
+
+        let (mut slot, job) = self.jobs.pop_first()?;
+        slot.due_ms = now_ms.saturating_add(LEASE_MS);
+        self.jobs.insert(slot, job.clone());
+        Some((slot, job))
+    }
+
     fn next_due_ms(&self) -> u64 {
-        self.jobs.values().copied().min().unwrap_or(u64::MAX)
+        self.jobs.keys().next().map_or(u64::MAX, |slot| slot.due_ms)
     }
 }
 
 /// Runs jobs whenever this node leads, until it ends.
-pub(crate) async fn work(queue: Replicated<Queue>, run: impl Fn(&str)) -> Exit {
+pub(crate) async fn work(queue: Replicated<Queue>, run: impl AsyncFn(String)) -> Exit {
     loop {
         let leadership = match queue.leadership().await {
             Ok(leadership) => leadership,
@@ -81,12 +100,12 @@ pub(crate) async fn work(queue: Replicated<Queue>, run: impl Fn(&str)) -> Exit {
     }
 }
 
-async fn run_jobs(leader: &Replicated<Queue>, run: impl Fn(&str)) -> Result<(), NodeError> {
+async fn run_jobs(leader: &Replicated<Queue>, run: impl AsyncFn(String)) -> Result<(), NodeError> {
     loop {
         until_due(leader).await?;
-        if let Some(job) = leader.apply(Command::Take { now_ms: now_ms() }).await? {
-            run(&job);
-            leader.apply(Command::Finish { job }).await?;
+        if let Some((slot, job)) = leader.apply(Command::Take { now_ms: now_ms() }).await? {
+            run(job).await;
+            leader.apply(Command::Finish { slot }).await?;
         }
     }
 }
@@ -121,5 +140,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let due_ms = now_ms() + number * 3000;
         queue.apply(Command::Add { job, due_ms }).await?;
     }
-    Err(work(queue, |job| println!("running {job}")).await.into())
+    Err(work(queue, async |job| println!("running {job}"))
+        .await
+        .into())
 }

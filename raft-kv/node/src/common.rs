@@ -11,7 +11,7 @@ macro_rules! common_methods {
 
         /// Waits until the node belongs to a cluster that has a leader, and has applied everything
         /// that was acknowledged before. That may take as long as it takes to start the other
-        /// nodes.
+        /// nodes. A node that is no member waits until it is added.
         ///
         /// # Errors
         /// Why the node has stopped.

@@ -200,8 +200,8 @@ impl<D: Database> DatabaseHandle<D> {
     /// that lasts only for a moment.
     ///
     /// # Errors
-    /// [`NodeError::NotApplied`] if the [time](Self::timeout) is over, or the node was removed.
-    /// `timeout(Duration::MAX)` waits without a limit.
+    /// [`NodeError::ConditionNotMet`] if the [time](Self::timeout) is over; with
+    /// `timeout(Duration::MAX)`, it never is. Otherwise like a read, which needs a majority.
     ///
     /// # Panics
     /// If `condition` panics. The node continues.
@@ -212,7 +212,14 @@ impl<D: Database> DatabaseHandle<D> {
         let condition = Arc::new(condition);
         let check = |freshness| {
             let condition = condition.clone();
-            self.read_with(freshness, move |reader| condition(reader))
+            async move {
+                // Under a load of commands, the checks must leave turns to other reads.
+                if freshness == Freshness::Stale {
+                    sleep(PAUSE).await;
+                }
+                self.read_with(freshness, move |reader| condition(reader))
+                    .await
+            }
         };
         self.handle.wait_until(check).await
     }

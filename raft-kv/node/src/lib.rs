@@ -14,7 +14,7 @@
 //!     type Output = u64;
 //!
 //!     fn apply(&mut self, add: u64) -> u64 {
-//!         self.0 += add;
+//!         self.0 = self.0.saturating_add(add);
 //!         self.0
 //!     }
 //! }

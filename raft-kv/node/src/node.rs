@@ -163,8 +163,8 @@ impl<M: StateMachine> NodeHandle<M> {
     /// that lasts only for a moment.
     ///
     /// # Errors
-    /// [`NodeError::NotApplied`] if the [time](Self::timeout) is over, or the node was removed.
-    /// `timeout(Duration::MAX)` waits without a limit.
+    /// [`NodeError::ConditionNotMet`] if the [time](Self::timeout) is over; with
+    /// `timeout(Duration::MAX)`, it never is. Otherwise like a read, which needs a majority.
     ///
     /// # Panics
     /// If `condition` panics. The node continues.

@@ -39,8 +39,8 @@ impl<T: State> Replicated<T> {
     }
 
     /// Starts this node, and returns when it runs, also without a majority. Then
-    /// [`read_local`](Self::read_local) shows what the node knows to be committed. After a crash,
-    /// that may lack the last commands. [`ready`](Self::ready) waits for the cluster.
+    /// [`read_local`](Self::read_local) shows what the node knows to be committed. That may lack
+    /// the last commands, above all after a crash. [`ready`](Self::ready) waits for the cluster.
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
@@ -106,8 +106,8 @@ impl<T: State> Replicated<T> {
     /// that lasts only for a moment.
     ///
     /// # Errors
-    /// [`NodeError::NotApplied`] if the [time](Self::timeout) is over, or the node was removed.
-    /// `timeout(Duration::MAX)` waits without a limit.
+    /// [`NodeError::ConditionNotMet`] if the [time](Self::timeout) is over; with
+    /// `timeout(Duration::MAX)`, it never is. Otherwise like a read, which needs a majority.
     ///
     /// # Panics
     /// If `condition` panics. The node continues.

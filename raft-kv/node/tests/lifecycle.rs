@@ -48,12 +48,12 @@ async fn assert_has_ended(node: &Count) {
     assert!(!node.is_live());
     assert_eq!(soon(node.leadership()).await.unwrap_err(), exit);
 
-    let refused = NodeError::NotApplied(format!("the node has stopped: {exit}"));
+    let stopped: NodeError = NodeError::Stopped(exit);
+    let refused = NodeError::NotApplied(stopped.to_string());
     assert_eq!(soon(node.apply(100)).await.unwrap_err(), refused);
     let removed = soon(node.control().remove_member(2)).await;
     assert_eq!(removed.unwrap_err(), refused);
 
-    let stopped = NodeError::Stopped(exit);
     let dir = tempfile::tempdir().unwrap();
     let backup = soon(node.backup(dir.path().join("backup"))).await;
     assert_eq!(backup.unwrap_err(), stopped);
@@ -76,7 +76,7 @@ async fn after_the_deadline_only_a_command_that_was_sent_has_an_unknown_outcome(
     let stop = async { nodes.iter().for_each(Count::stop) };
     let (sent, unsent, ()) = tokio::join!(biased; leader.apply(1), follower.apply(1), stop);
 
-    let why = "the node has stopped: stopped";
+    let why = "the node has stopped";
     assert_eq!(sent, Err(NodeError::Unknown(why.into())));
     assert_eq!(unsent, Err(NodeError::NotApplied(why.into())));
 }
@@ -141,6 +141,8 @@ async fn no_argument_causes_a_panic() {
             node.as_leader(term).apply(1).await.err(),
             node.read(|_| ()).await.err(),
             node.wait_until(|_| true).await.err(),
+            node.follow(|_| ()).await.err(),
+            node.control().overview().await.err(),
             node.status().await.err(),
             node.compare_states().await.err(),
             node.backup(backup).await.err(),
@@ -149,7 +151,6 @@ async fn no_argument_causes_a_panic() {
             limit.is_zero() || errors.iter().all(Option::is_none),
             "{errors:?}"
         );
-        node.control().overview().await;
     }
 
     let node = &nodes[0];

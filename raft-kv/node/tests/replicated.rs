@@ -247,9 +247,7 @@ async fn commands_survive_a_change_of_the_leader() {
     assert_eq!(stopped.ended().await, Exit::Stopped);
     assert_eq!(
         stopped.apply(v1::deposit(1)).await,
-        Err(NodeError::NotApplied(
-            "the node has stopped: stopped".into()
-        ))
+        Err(NodeError::NotApplied("the node has stopped".into()))
     );
 }
 
@@ -409,10 +407,9 @@ async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
         leader.read(|_| ()).await,
         Err(NodeError::Stopped(exit.clone()))
     );
-    for node in nodes {
+    for id in 1..=3 {
         // The last one alone cannot know that the entry is committed.
-        node.stop();
-        let exit = node.ended().await;
+        let exit = cluster.stop(id).await;
         let panicked = Exit::Fatal(Fatal::ApplyPanicked {
             at: *at,
             message: message.clone(),

@@ -83,7 +83,7 @@ async fn a_wait_ends_with_its_time_or_its_node() {
     let (_cluster, nodes) = counters(1).await;
     let hasty = nodes[0].timeout(Duration::from_millis(20));
     let waited = hasty.wait_until(|_| false).await;
-    assert!(matches!(waited, Err(NodeError::NotApplied(_))));
+    assert!(matches!(waited, Err(NodeError::ConditionNotMet(_))));
 
     let node = nodes[0].clone();
     let waited = nodes[0].wait_until(move |_| {
@@ -109,11 +109,10 @@ async fn the_job_queue_continues_on_the_next_leader() {
     let mut cluster = Cluster::new(3);
     let queues = cluster.start_all(Replicated::<Queue>::start).await.unwrap();
     let (ran, mut runs) = mpsc::unbounded_channel();
-    for queue in queues.clone() {
-        let ran = ran.clone();
-        let run = move |job: &str| ran.send(job.to_owned()).unwrap();
-        tokio::spawn(job_queue::work(queue, run));
-    }
+    let run = async |job| ran.send(job).unwrap();
+    let workers = queues
+        .iter()
+        .map(|queue| job_queue::work(queue.clone(), &run));
 
     let leader = cluster.leader().await.unwrap();
     let queue = of(&queues, NodeId(leader.0 % 3 + 1));
@@ -122,10 +121,16 @@ async fn the_job_queue_continues_on_the_next_leader() {
         queue.apply(Command::Add { job, due_ms }).await.unwrap();
         queue.wait_until(|it| it.jobs.len() == 1).await.unwrap();
     };
-    add("next year", now_ms() + 365 * 86_400_000).await;
-    add("first", 0).await;
-    cluster.isolate(leader);
-    add("second", now_ms() + 50).await;
+    let client = async {
+        add("next year", now_ms() + 365 * 86_400_000).await;
+        add("first", 0).await;
+        cluster.isolate(leader);
+        add("second", now_ms() + 50).await;
+    };
+    tokio::select! {
+        () = client => {}
+        exits = join_all(workers) => panic!("{exits:?}"),
+    }
 
     let mut jobs = Vec::new();
     runs.recv_many(&mut jobs, 100).await;

@@ -40,6 +40,18 @@ async fn a_restart_reads_a_snapshot_even_after_one_command() {
     cluster.check().await.unwrap();
 }
 
+#[tokio::test]
+async fn a_node_that_was_down_meets_a_snapshot_too() {
+    let (mut cluster, _nodes) = counters(3).await;
+    cluster.stop(3).await;
+
+    let refused = cluster.restart(3, Replicated::<Unconverted>::start).await;
+    assert!(
+        matches!(refused, Err(ClusterError::Start(_))),
+        "{refused:?}"
+    );
+}
+
 /// After its first command, it cannot be encoded.
 #[derive(Default, Serialize, Deserialize)]
 enum Unwritable {

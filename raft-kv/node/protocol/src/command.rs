@@ -8,6 +8,10 @@ use crate::{LogOperation, RequestError};
 /// The id of a session: the log index of the entry that registered it. 0 is none.
 pub type SessionId = u64;
 
+/// Marks a command of the program that has no session. The node's own commands have the number 0,
+/// and a request to hash the state has 1.
+const PROGRAM_SEQUENCE: u64 = 2;
+
 /// A command as the log holds it: an operation, with the numbers that make a retry safe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Command<O> {
@@ -15,7 +19,7 @@ pub struct Command<O> {
     /// proposes by itself.
     pub session: SessionId,
     /// Its number within the session, from 1. A retry has the same number, and the command is
-    /// applied once.
+    /// applied once. Without a session, it tells the kinds of commands apart.
     pub sequence: u64,
     /// The client has the replies to all commands below this number, so they can be discarded.
     pub first_outstanding: u64,
@@ -54,13 +58,12 @@ impl<O: LogOperation> Command<O> {
         }
     }
 
-    /// A command of the program on the leader, which appends it only once. Its number 1 tells it
-    /// from those that the node proposes by itself.
+    /// A command of the program on the leader, which appends it only once.
     #[must_use]
     pub fn without_session(operation: O) -> Self {
         Self {
             session: 0,
-            sequence: 1,
+            sequence: PROGRAM_SEQUENCE,
             first_outstanding: 0,
             principal: Bytes::new(),
             operation: Some(operation),

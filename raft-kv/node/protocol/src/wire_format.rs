@@ -109,7 +109,7 @@
 //! clients without TLS, and for what a leader proposes by itself. A command without an operation
 //! ends its session. With session 0, it opens one, or lets every node hash its state if the
 //! sequence is not 0. An operation with session 0 comes from the leader: with sequence 0 from the
-//! node itself, and with 1 from the program that runs it.
+//! node itself, and with 2 from the program that runs it.
 //!
 //! # Request
 //!

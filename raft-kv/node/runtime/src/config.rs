@@ -104,6 +104,9 @@ pub struct NodeConfig {
     /// Use connections of the program, and open no port. `listen` is then the address of this node
     /// in that transport. An address has up to 255 letters, digits and
     /// `._:/@[]%+=-`. The node serves no HTTP. Never together with `tls_dir` or `insecure`.
+    ///
+    /// If all nodes are in one process, start their addresses with `in-process/`. As on a loopback
+    /// address, a new cluster then does not wait for members of an older one on other machines.
     pub transport: Option<CustomTransport>,
     /// Adds the flags and commands of the program to the problems in the log, in the status and on
     /// the status page. By default, the node only says what has happened.

@@ -73,17 +73,28 @@ pub enum NodeError<E: AppError = Never> {
     #[error("not applied: this node does not lead in term {}", .0.0)]
     NotLeader(Term),
     /// This node has stopped, so it cannot read or wait. A command reports its outcome instead.
-    #[error("the node has stopped: {0}")]
+    #[error("{}", describe_end(.0))]
     Stopped(Exit),
+    /// The state has not met the condition of `wait_until` within this time.
+    #[error("the condition was not met within {0:?}; `timeout` sets this limit")]
+    ConditionNotMet(Duration),
+}
+
+fn describe_end(exit: &Exit) -> String {
+    match exit {
+        Exit::Stopped => "the node has stopped".into(),
+        failure => format!("the node has stopped: {failure}"),
+    }
 }
 
 /// The node itself.
 impl<P: Protocol> NodeControl<P> {
     /// Tells the node to stop. [`ended`](Self::ended) waits for the end.
     ///
-    /// From now on, its handles refuse new commands with [`NodeError::NotApplied`]. Open ones get 5 s
+    /// From now on, its handles refuse new commands with [`NodeError::NotApplied`]. Open ones get 3 s
     /// to finish. Then a leader transfers its leadership, and the node closes its log. A command that
-    /// is still open fails, with [`NodeError::Unknown`] if it may have reached a log.
+    /// is still open fails, with [`NodeError::Unknown`] if it may have reached a log. With the
+    /// default settings, all this takes at most 9 s.
     pub fn stop(&self) {
         self.node.lifecycle.stop();
     }
@@ -163,8 +174,15 @@ impl<P: Protocol> NodeControl<P> {
     }
 
     /// The status of all members that answer.
-    pub async fn overview(&self) -> Overview<P::Error> {
-        self.client().overview().await
+    ///
+    /// # Errors
+    /// The node has stopped.
+    pub async fn overview(&self) -> Result<Overview<P::Error>, NodeError<P::Error>> {
+        let overview = self.client().overview().await;
+        match self.exit() {
+            Some(exit) => Err(NodeError::Stopped(exit)),
+            None => Ok(overview),
+        }
     }
 
     /// Watches the leader, the members and the version. The receiver always has the newest view,
@@ -295,7 +313,7 @@ impl<P: Protocol> NodeControl<P> {
         if let NodeError::NotApplied(why) | NodeError::Unknown(why) = &mut error
             && let Some(exit) = self.exit()
         {
-            *why = format!("the node has stopped: {exit}");
+            *why = describe_end(&exit);
         }
         error
     }

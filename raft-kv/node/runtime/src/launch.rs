@@ -417,7 +417,7 @@ async fn open_directory<T: BackendFiles>(
 /// cluster is for tests and development, or belongs to one program, and should start at once.
 fn is_local(config: &NodeConfig, listens_on: SocketAddr) -> bool {
     let is_loopback = match config.transport {
-        Some(_) => config.listen.split([':', '/']).next() == Some("localhost"),
+        Some(_) => config.listen.starts_with("in-process/"),
         None => listens_on.ip().is_loopback(),
     };
     is_loopback

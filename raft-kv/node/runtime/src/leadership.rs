@@ -18,7 +18,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Waits until the node leads. None if it stops, or has ended.
+    /// Waits until the node leads. None if it is stopping by then, or has ended.
     pub(crate) async fn wait(
         mut view: watch::Receiver<ClusterView>,
         is_stopping: watch::Receiver<bool>,

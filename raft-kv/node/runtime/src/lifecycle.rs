@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 /// How long a node that stops waits for the open commands of its handles. That is enough for an
 /// election.
-const DRAIN_MAX: Duration = Duration::from_secs(5);
+const DRAIN_MAX: Duration = Duration::from_secs(3);
 
 /// Dropping this stops the node.
 pub(crate) struct Lifecycle {
@@ -65,7 +65,7 @@ impl Lifecycle {
     pub(crate) fn begin_command(&self) -> Option<RwLockReadGuard<'_, ()>> {
         // The lock comes first, so that a stop after the check waits for this command.
         let open = self.commands.try_read().ok()?;
-        if *self.is_stopping.borrow() {
+        if self.is_stopping() {
             return None;
         }
         Some(open)
@@ -73,6 +73,10 @@ impl Lifecycle {
 
     pub(crate) fn stop(&self) {
         self.is_stopping.send_replace(true);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        *self.is_stopping.borrow()
     }
 
     /// Becomes true, or closes, when the node is told to stop.

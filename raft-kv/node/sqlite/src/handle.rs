@@ -283,8 +283,8 @@ impl Sqlite {
     /// that lasts only for a moment.
     ///
     /// # Errors
-    /// [`NodeError::NotApplied`] if the [time](Self::timeout) is over, or the node was removed.
-    /// `timeout(Duration::MAX)` waits without a limit.
+    /// [`NodeError::ConditionNotMet`] if the [time](Self::timeout) is over; with
+    /// `timeout(Duration::MAX)`, it never is. Otherwise like a read, which needs a majority.
     ///
     /// # Panics
     /// If `condition` panics. The node continues.
@@ -318,7 +318,7 @@ impl Sqlite {
 
     /// Waits until the node belongs to a cluster that has a leader, and has applied everything
     /// that was acknowledged before. That may take as long as it takes to start the other
-    /// nodes.
+    /// nodes. A node that is no member waits until it is added.
     ///
     /// # Errors
     /// Why the node has stopped.

@@ -27,6 +27,9 @@ pub use handle::Sqlite;
 pub use params::Params;
 #[cfg(feature = "testing")]
 pub use raft_node::testing;
-pub use raft_node::{self, NodeConfig, NodeError, StartError, restore};
+pub use raft_node::{
+    self, ClusterView, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeId, StartError,
+    Term, restore,
+};
 pub use rusqlite;
 pub use statement::{Column, Executed, ReturnedRow, Statement};

@@ -1,6 +1,5 @@
 //! What a test asks of all running nodes together: their leader, snapshots, and equal states.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_node_client::machine::{Ask, End};
@@ -8,9 +7,11 @@ use raft_node_client::{Client, Options};
 use raft_node_protocol::{Admin, Opaque};
 use tokio::time::sleep;
 
-use super::{Cluster, ClusterError, PAUSE, SNAPSHOT_EVERY, wait_for};
+use super::{Cluster, ClusterError, PAUSE, wait_for};
 use crate::{NodeControl, NodeId, NodeStatus, ProblemKind};
 
+/// The most entries that the cluster writes to cause a snapshot.
+const FILLING_MAX: u64 = 1000;
 /// On a busy machine, a node may answer too late for a comparison.
 const COMPARISON_ATTEMPTS: u32 = 5;
 const COMPARISON_PAUSE: Duration = Duration::from_millis(200);
@@ -20,8 +21,7 @@ impl Cluster {
     /// Checks that the nodes can take a [`snapshot`](Self::snapshot), and then
     /// [compares](Self::compare) them.
     ///
-    /// It leaves the snapshot out while a member is down, a link is cut, the nodes run different
-    /// versions, or the test has made snapshots rarer.
+    /// There is no snapshot if the test has [turned them off](Self::without_snapshots).
     ///
     /// # Errors
     /// The snapshot or the comparison has failed.
@@ -37,13 +37,19 @@ impl Cluster {
     pub async fn compare(&self) -> Result<(), ClusterError> {
         let mut why = String::new();
         for _ in 0..COMPARISON_ATTEMPTS {
-            let (_, leader) = self.find_leader().await?;
+            let (id, leader) = self.find_leader().await?;
+            let (reached, _) = self.members_seen_from(id, leader);
+            if let Some(NodeId(node)) = self.running.keys().find(|it| !reached.contains(it)) {
+                let why = format!("node {node} is no member, or its link to the leader is cut");
+                return Err(ClusterError::NotCompared(why));
+            }
+
             match leader.compare_states().await {
                 Ok(compared) if !compared.is_equal() => {
                     return Err(ClusterError::Different(Box::new(compared)));
                 }
                 Ok(compared) if compared.hashes.len() == self.running.len() => return Ok(()),
-                Ok(_) => why = "a running node is unreachable, or no member".into(),
+                Ok(_) => why = "a node has not answered in time".into(),
                 Err(error) => why = error.to_string(),
             }
             sleep(COMPARISON_PAUSE).await;
@@ -59,18 +65,26 @@ impl Cluster {
         Ok(self.find_leader().await?.0)
     }
 
-    /// Fills the log with entries that change no state, until each running node has replaced all
-    /// earlier entries by a snapshot.
+    /// Fills the log with entries that change no state, until the nodes have replaced all earlier
+    /// entries by a snapshot.
+    ///
+    /// Members that do not reach the leader fetch that snapshot later. During an upgrade, the nodes
+    /// with the new version take none, as in production.
     ///
     /// # Errors
-    /// A node cannot take the snapshot, or does not reach the leader.
+    /// A node cannot take the snapshot, or there is no leader.
     pub async fn snapshot(&self) -> Result<(), ClusterError> {
-        let (id, leader) = self.find_leader().await?;
-        let last = leader.status().await?.last;
-        let client = self.client_of(id);
+        if let Some(node) = self.node_without_snapshots() {
+            let why = format!("its `snapshot_every` is above {FILLING_MAX}");
+            return Err(ClusterError::Snapshot { node, why });
+        }
 
+        let (id, leader) = self.find_leader().await?;
+        let client = self.client_of(id);
         wait_for("a snapshot", async {
-            while !self.has_compacted(last).await? {
+            let nodes = self.nodes_with_version_in_force(id, leader).await?;
+            let last = leader.status().await?.last;
+            while !self.have_compacted(&nodes, last).await? {
                 // If this fails, the next round tries again.
                 let _ = client.admin(Admin::HashState).await;
                 sleep(PAUSE).await;
@@ -80,26 +94,57 @@ impl Cluster {
         .await
     }
 
+    /// Takes a snapshot, unless they are turned off, or no majority is connected.
     pub(super) async fn snapshot_if_possible(&self) -> Result<(), ClusterError> {
-        let mut configs = self.configs.values();
-        let are_early = configs.all(|config| config.snapshot_every <= SNAPSHOT_EVERY);
-        if !are_early || self.network.has_cuts() || self.ensure_none_has_ended().is_err() {
-            return Ok(());
-        }
+        self.ensure_none_has_ended()?;
 
-        let statuses = self.statuses().await?;
-        let versions: BTreeSet<_> = statuses.iter().map(|it| it.cluster_version_max).collect();
-        let members = statuses.iter().flat_map(|status| &status.members);
-        let members: BTreeSet<_> = members.map(|member| NodeId(member.id)).collect();
-        if versions.len() == 1 && members.iter().eq(self.running.keys()) {
+        let has_majority = self.running.iter().any(|(id, node)| {
+            let (reached, missing) = self.members_seen_from(*id, node);
+            reached.len() > missing.len()
+        });
+        if has_majority && self.node_without_snapshots().is_none() {
             self.snapshot().await?;
         }
         Ok(())
     }
 
-    /// Whether this entry is in no log any more.
-    async fn has_compacted(&self, index: u64) -> Result<bool, ClusterError> {
-        let mut behind = self.statuses().await?;
+    fn node_without_snapshots(&self) -> Option<NodeId> {
+        let mut running = self.running.keys().copied();
+        running.find(|id| self.config(*id).snapshot_every > FILLING_MAX)
+    }
+
+    /// The members that a node reaches, including itself, and those that it does not.
+    fn members_seen_from(&self, id: NodeId, node: &NodeControl) -> (Vec<NodeId>, Vec<NodeId>) {
+        let members = node.watch_cluster().borrow().members.clone();
+        let is_reached =
+            |it: &NodeId| self.running.contains_key(it) && !self.network.is_cut(id, *it);
+        members.into_keys().partition(is_reached)
+    }
+
+    /// Of the members that the leader reaches, those whose program has the version in force. If all
+    /// members support a new version, this first waits for it.
+    async fn nodes_with_version_in_force(
+        &self,
+        id: NodeId,
+        leader: &NodeControl,
+    ) -> Result<Vec<NodeId>, ClusterError> {
+        let (reached, missing) = self.members_seen_from(id, leader);
+        loop {
+            let in_force = leader.watch_cluster().borrow().version;
+            let mut statuses = self.statuses(&reached).await?;
+            statuses.retain(|status| status.cluster_version_max <= in_force);
+
+            let is_upgrade_due = statuses.is_empty() && missing.is_empty();
+            if !is_upgrade_due {
+                return Ok(statuses.iter().map(|status| NodeId(status.id)).collect());
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Whether none of these nodes has this entry in its log any more.
+    async fn have_compacted(&self, nodes: &[NodeId], index: u64) -> Result<bool, ClusterError> {
+        let mut behind = self.statuses(nodes).await?;
         behind.retain(|status| status.first <= index);
 
         for status in &behind {
@@ -138,9 +183,9 @@ impl Cluster {
         matches!(end, End::Replied { header, .. } if header.node == id.0)
     }
 
-    async fn statuses(&self) -> Result<Vec<NodeStatus>, ClusterError> {
+    async fn statuses(&self, ids: &[NodeId]) -> Result<Vec<NodeStatus>, ClusterError> {
         let mut statuses = Vec::new();
-        for node in self.running.values() {
+        for node in ids.iter().filter_map(|id| self.running.get(id)) {
             let status = node.status().await;
             self.ensure_none_has_ended()?;
             statuses.push(status?);

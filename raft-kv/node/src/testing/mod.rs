@@ -36,7 +36,7 @@ const SNAPSHOT_EVERY: u64 = 10;
 /// use another one. The nodes take a snapshot every ten entries, and all waits end after a minute.
 ///
 /// # Panics
-/// All methods panic for an id that the cluster does not have.
+/// Methods panic for an id that the cluster does not have.
 #[derive(Debug)]
 pub struct Cluster {
     configs: BTreeMap<NodeId, NodeConfig>,
@@ -69,7 +69,7 @@ pub enum ClusterError {
     Snapshot {
         /// The node.
         node: NodeId,
-        /// The problems in its status.
+        /// The reason.
         why: String,
     },
     /// The nodes have different states.
@@ -165,7 +165,7 @@ impl Cluster {
     /// # Errors
     /// See [`RestoreError`].
     pub fn restore(&self, backup: impl AsRef<Path>) -> Result<(), RestoreError> {
-        for config in self.configs.values() {
+        for config in self.configs.values().filter(|config| !config.join) {
             crate::restore(config, &backup)?;
         }
         Ok(())
@@ -175,7 +175,7 @@ impl Cluster {
 /// Starting and stopping.
 impl Cluster {
     /// Starts all nodes at the same time, and returns their handles in the order of their ids.
-    /// Nodes that still run are stopped first.
+    /// Nodes that still run take a snapshot and stop first, as for a [`restart`](Self::restart).
     ///
     /// # Errors
     /// The first error of a node. Then the others stop too.
@@ -187,6 +187,7 @@ impl Cluster {
         H: AsRef<NodeControl>,
         F: Future<Output = Result<H, StartError>>,
     {
+        self.snapshot_if_possible().await?;
         self.stop_all().await;
 
         let mut starts = Vec::new();
@@ -206,7 +207,8 @@ impl Cluster {
     /// `Replicated::<Bank>::start_without_waiting`.
     ///
     /// # Errors
-    /// [`ClusterError::Start`] has the error of the program.
+    /// [`ClusterError::Start`] has the error of the program. A node that has failed before must be
+    /// passed to [`stop`](Self::stop) first.
     pub async fn start<H, F>(
         &mut self,
         id: impl Into<NodeId>,
@@ -217,8 +219,9 @@ impl Cluster {
         F: Future<Output = Result<H, StartError>>,
     {
         let id = id.into();
-        if self.running.contains_key(&id) {
-            self.stop(id).await;
+        let exit = self.stop(id).await;
+        if exit != Exit::Stopped {
+            return Err(ClusterError::Ended { node: id, exit });
         }
 
         let handle = start_node(self.config(id), &program).await?;
@@ -230,7 +233,7 @@ impl Cluster {
     /// [`check`](Self::check). So the new program has to read the state of the old one.
     ///
     /// # Errors
-    /// The snapshot or the start has failed.
+    /// The snapshot or the start has failed, or a node has ended by itself.
     pub async fn restart<H, F>(
         &mut self,
         id: impl Into<NodeId>,
@@ -244,13 +247,12 @@ impl Cluster {
         self.start(id, program).await
     }
 
-    /// Stops a node, and says why it has ended. That may have been earlier.
-    ///
-    /// # Panics
-    /// If the node was not started, or was stopped already.
+    /// Stops a node cleanly, unless it is down already. If it has ended by itself, this returns the
+    /// reason, and the cluster no longer counts that as an error.
     pub async fn stop(&mut self, id: impl Into<NodeId>) -> Exit {
-        let node = self.running.remove(&id.into());
-        let node = node.expect("only a node that was started can be stopped");
+        let Some(node) = self.running.remove(&id.into()) else {
+            return Exit::Stopped;
+        };
         node.stop();
         node.ended().await
     }

@@ -25,9 +25,8 @@ struct Topology {
     cuts: BTreeSet<(NodeId, NodeId)>,
 }
 
-/// With `localhost`, a new cluster does not wait for members on other machines.
 pub(super) fn address_of(node: NodeId) -> String {
-    format!("localhost/{}", node.0)
+    format!("in-process/{}", node.0)
 }
 
 impl Network {
@@ -65,8 +64,8 @@ impl Network {
         self.0.send_modify(|topology| topology.cuts.clear());
     }
 
-    pub(super) fn has_cuts(&self) -> bool {
-        !self.0.borrow().cuts.is_empty()
+    pub(super) fn is_cut(&self, one: NodeId, other: NodeId) -> bool {
+        self.0.borrow().cuts.contains(&(one, other))
     }
 }
 

@@ -1,6 +1,8 @@
 //! Backups, upgrades and comparisons.
 
-use raft_node::{NodeError, StateKind};
+use std::time::Duration;
+
+use raft_node::{COMMAND_BYTES_MAX, NodeError, StateKind};
 use raft_node_replica::wire::decode_identity;
 
 use super::cluster::{Cluster, count};
@@ -80,4 +82,22 @@ async fn a_comparison_finds_content_that_differs() {
     cluster.assert_counts().await;
     let compared = cluster.node(0).compare_states().await.unwrap();
     assert!(!compared.is_equal(), "{compared:?}");
+}
+
+#[tokio::test]
+async fn extreme_commands_get_errors_also_as_leader() {
+    let mut cluster = Cluster::new(1).started().await;
+    let node = cluster.node(0).timeout(Duration::MAX);
+    let term = node.leadership().await.unwrap().term();
+
+    for node in [node.as_leader(term), node] {
+        let refused = node.propose(vec![0; COMMAND_BYTES_MAX + 1]).await;
+        assert!(matches!(refused, Err(NodeError::Refused(_))), "{refused:?}");
+        let hasty = node.timeout(Duration::ZERO);
+        hasty.propose_for(u16::MAX, "n".into()).await.unwrap_err();
+
+        node.propose_for(0, "n".into()).await.unwrap();
+        cluster.count += 1;
+        assert_eq!(node.read(count).await.unwrap(), cluster.count);
+    }
 }

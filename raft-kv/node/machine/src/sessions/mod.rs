@@ -50,6 +50,7 @@ pub struct Sessions<S> {
 
 /// A command that the state machine has applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AppliedCommand {
     /// The command, as the state machine got it.
     pub command: Bytes,

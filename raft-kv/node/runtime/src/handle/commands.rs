@@ -60,7 +60,13 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
     /// Waits until this version is in force.
     async fn wait_for_version(&self, version: u16, deadline: Instant) -> Result<(), NodeError> {
         let mut view = self.control.watch_cluster();
-        let raised = async { view.wait_for(|view| view.version >= version).await.is_ok() };
+        let mut is_stopping = self.control.node.lifecycle.watch_stop();
+        let raised = async {
+            tokio::select! {
+                raised = view.wait_for(|view| view.version >= version) => raised.is_ok(),
+                _ = is_stopping.wait_for(|is_stopping| *is_stopping) => false,
+            }
+        };
         match timeout_at(deadline, raised).await {
             Ok(true) => return Ok(()),
             Ok(false) => return Err(self.control.refuse_command().await),
@@ -69,7 +75,7 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
 
         // The time is over. Find out which member holds the version back.
         let mut why = format!("the command needs version {version}");
-        let overview = self.control.overview().await;
+        let overview = self.control.client().overview().await;
         if let Some(leader) = overview.leader() {
             why += &format!(", and {} is in force", leader.cluster_version);
         }

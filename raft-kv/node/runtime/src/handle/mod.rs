@@ -16,7 +16,7 @@ use raft_node_client::Options;
 use raft_node_machine::backup_file::{BackupContent, BackupWriter};
 use raft_node_protocol::access::ADMIN;
 use raft_node_protocol::release::RELEASE;
-use raft_node_protocol::{Protocol, Readability};
+use raft_node_protocol::{Protocol, Readability, RequestError};
 use raft_node_replica::{Exit, Freshness, NotApplied, ReadRequest};
 use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_blocking;
@@ -148,6 +148,9 @@ impl<S: Service> Handle<S> {
         let node = self.timeout(READY_TIMEOUT);
         loop {
             match node.read(|_| ()).await {
+                Ok(()) if self.control.node.lifecycle.is_stopping() => {
+                    return Err(self.control.ended().await);
+                }
                 Ok(()) => return Ok(()),
                 Err(NodeError::Stopped(exit)) => return Err(exit),
                 Err(_) => {}
@@ -265,12 +268,10 @@ impl<S: Service> Handle<S> {
             result = met => return result,
             exit = self.control.ended() => NodeError::Stopped(exit),
             Ok(_) = readability.wait_for(|now| *now == Readability::Removed) => {
-                NodeError::NotApplied("this node was removed from the cluster".into())
+                let why = "this node was removed from the cluster; ask a member";
+                NodeError::Refused(RequestError::Invalid(why.into()))
             }
-            () = sleep_until(self.deadline()) => NodeError::NotApplied(format!(
-                "the condition was not met within {:?}; `timeout` sets this limit",
-                self.control.timeout
-            )),
+            () = sleep_until(self.deadline()) => NodeError::ConditionNotMet(self.control.timeout),
         };
         Err(error.into())
     }
