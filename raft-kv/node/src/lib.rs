@@ -96,7 +96,7 @@ pub use raft_node_replica::Divergence;
 
 // Backups.
 pub use raft_node_machine::backup_file::{BackupError, JumpTooFar, Summary};
-pub use restore::{RestoreError, restore};
+pub use restore::{RestoreError, restore, restore_checked};
 
 // Errors. Their causes are in `error`.
 pub use raft_node_disk::DirectoryError;

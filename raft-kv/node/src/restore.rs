@@ -1,5 +1,6 @@
 //! Creates the data directories of a new cluster from a backup.
 
+use std::io;
 use std::path::Path;
 
 use raft_core::NodeId;
@@ -7,7 +8,11 @@ use raft_log::OsFiles;
 use raft_node_disk::{
     DirectoryError, NotRestored, REVISION_JUMP, draw_incarnation, log_options, restore_with,
 };
-use raft_node_machine::backup_file::{Backup, BackupError, EncodedState, JumpTooFar, Summary};
+use raft_node_machine::backup_file::{
+    Backup, BackupContent, BackupError, EncodedState, JumpTooFar, Summary,
+};
+use raft_node_machine::{SessionSettings, Sessions, StateMachine, with_read_back};
+use raft_node_protocol::wire::Encoded;
 use raft_node_replica::bootstrap::check_initial_members;
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
 
@@ -18,6 +23,9 @@ pub enum RestoreError {
     /// The backup cannot be read.
     #[error(transparent)]
     Backup(#[from] BackupError),
+    /// The state machine cannot read the state in the backup.
+    #[error("the backup does not fit this program: {0}")]
+    State(#[source] io::Error),
     /// The settings are invalid.
     #[error(transparent)]
     Config(#[from] NodeConfigError),
@@ -36,15 +44,44 @@ pub enum RestoreError {
 /// The directory must not exist, or be empty. It is complete and durable when this returns. After a
 /// crash, the node refuses to start with the incomplete directory.
 ///
+/// This does not decode the state. For one in memory, prefer [`restore_checked`].
+///
 /// # Errors
 /// See [`RestoreError`].
 pub fn restore(config: &NodeConfig, backup: impl AsRef<Path>) -> Result<Summary, RestoreError> {
+    restore_if(config, backup.as_ref(), |_| Ok(()))
+}
+
+/// Like [`restore`], but creates nothing unless `machine` can read the state in the backup. It must
+/// not have applied anything. For a [`State`](crate::State), it is `Machine::<T>::default()`.
+///
+/// # Errors
+/// See [`RestoreError`].
+pub fn restore_checked(
+    config: &NodeConfig,
+    backup: impl AsRef<Path>,
+    machine: impl StateMachine<Output = Encoded>,
+) -> Result<Summary, RestoreError> {
+    let machine = Sessions::of_any(machine, SessionSettings::default());
+    restore_if(config, backup.as_ref(), |backup| {
+        let state = with_read_back(backup.state.to_snapshot(), backup.file.last, machine);
+        state.write_to(&mut io::sink())
+    })
+}
+
+fn restore_if(
+    config: &NodeConfig,
+    backup: &Path,
+    check: impl FnOnce(&Backup<EncodedState>) -> io::Result<()>,
+) -> Result<Summary, RestoreError> {
     // The list comes first. The node's own address is taken from it, and may be empty.
     let members = initial_members_of(config);
     check_initial_members(&members, NodeId(config.id)).map_err(NodeConfigError::from)?;
     config.validate()?;
 
-    let backup = Backup::<EncodedState>::read(backup.as_ref())?;
+    let backup = Backup::<EncodedState>::read(backup)?;
+    check(&backup).map_err(RestoreError::State)?;
+
     let restored = restore_with(
         &OsFiles,
         &config.data_dir,

@@ -13,7 +13,7 @@ use std::task::Poll;
 use std::{io, iter, mem};
 
 use bytes::Bytes;
-use raft_core::{Entry, Index, Payload, Term};
+use raft_core::{Entry, Index, LogId, Payload, Term};
 use raft_kv_api::Revision;
 use raft_kv_store::Store;
 use raft_node_disk::is_full;
@@ -353,6 +353,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             state_hash: Some(self.machine.state_hash()),
             // Only the version in force decides what a command does, so all releases are compared.
             hash_format: 0,
+            defers_snapshots: false,
         }
     }
 
@@ -512,7 +513,7 @@ where
         self.machine.borrow().session_count()
     }
 
-    fn backup(&self) -> StateSnapshot {
+    fn backup(&self, _: LogId) -> StateSnapshot {
         self.machine.borrow().backup()
     }
 }

@@ -178,9 +178,11 @@ fn read<D: BackendFiles<F>, F: Files>(
 }
 
 fn unreadable(dir: &Path, source: io::Error) -> DirectoryError {
-    DirectoryError::RestoredState {
-        dir: dir.to_path_buf(),
-        source,
+    let dir = dir.to_path_buf();
+    match source.kind() {
+        // The file is sound, so another restore would not help.
+        io::ErrorKind::Unsupported => DirectoryError::OtherState { dir, source },
+        _ => DirectoryError::RestoredState { dir, source },
     }
 }
 

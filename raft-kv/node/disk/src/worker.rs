@@ -2,12 +2,15 @@
 //! A node has a thread for each lane, and the simulator calls [`Worker::run`] directly.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raft_log::{Files, SnapshotReader, Snapshots};
 use raft_node_machine::wire::SnapshotFile;
-use raft_node_replica::{Backend, SnapshotRequest, WorkerJob, WorkerResult, Written, convert};
+use raft_node_replica::{
+    Backend, Fatal, SnapshotRequest, WorkerJob, WorkerResult, Written, convert,
+};
 use tracing::{debug, info, warn};
 
 use crate::object_reader::{ObjectReader, ReadBlocks};
@@ -145,6 +148,11 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
             // The next start tries the repair again, so this must not keep the node down.
             Err(LoadError::Write(failure)) => {
                 WorkerResult::PartsLost(format!("parts of the snapshot are missing, and {failure}"))
+            }
+            // The file is sound, so neither another disk nor another node would help.
+            Err(LoadError::Io(error)) if error.kind() == ErrorKind::Unsupported => {
+                let why = error.to_string();
+                WorkerResult::Fatal(Fatal::OtherState { last, why })
             }
             Err(error) => WorkerResult::NotRestored(error.to_string()),
         }

@@ -106,6 +106,10 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
         self.machine.upgrade_command(version)
     }
 
+    fn defers_snapshots(&self) -> bool {
+        self.machine.defers_snapshots()
+    }
+
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
         self.machine.tick(leading, elapsed_ms)
     }

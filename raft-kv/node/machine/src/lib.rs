@@ -11,6 +11,7 @@
 pub mod backup_file;
 pub mod hash;
 mod hosted;
+mod read_back;
 mod sessions;
 mod state;
 mod state_machine;
@@ -21,6 +22,7 @@ pub mod wire_format;
 
 pub use hash::hash_of_snapshot;
 pub use hosted::{AnyMachine, Hosted, Validator};
+pub use read_back::{restore_all, with_read_back};
 pub use sessions::{
     AppliedCommand, EntryReply, SessionSettings, SessionTable, Sessions, split_entry,
 };

@@ -122,12 +122,22 @@ pub trait StateMachine: Any + Send {
         self.release().version_max.into()
     }
 
+    /// Whether the node should take no snapshot before the next version is in force, because
+    /// members with an older program could not read it. Backups do not wait. The default is for a
+    /// state machine that writes its snapshots in the version in force.
+    fn defers_snapshots(&self) -> bool {
+        false
+    }
+
     /// Returns the current state, for another thread to write while this one applies further
     /// commands. The node does nothing else until this returns, so clone only what is cheap to
     /// clone, and share the rest with an [`Arc`](std::sync::Arc).
     ///
     /// The written bytes must depend only on the state. Then the next leader can continue a
     /// snapshot transfer that another one began.
+    ///
+    /// The same thread [restores](Self::restore) the bytes, before the node compacts its log or
+    /// completes a backup. So there must be memory for them, and for a second state.
     fn snapshot(&self) -> StateSnapshot;
 
     /// Returns a new state machine with the same settings, which has applied nothing. The node

@@ -67,6 +67,29 @@
 //! is a packed number: twice the distance from the revision before it, or from 0, plus 1 if a
 //! packed step follows. Otherwise the step is 0. A backup is never a checkpoint.
 //!
+//! # A `State`
+//!
+//! | what | bytes |
+//! |---|---|
+//! | a command | a value, and the byte 0 |
+//! | the command that raises the version | the version `u16`, and the byte 1 |
+//! | an output | a value; or `0xFF`, and a text that says why it cannot be encoded |
+//! | the state | the version in force `u16`, the version of the state's type `u16`, and a value |
+//!
+//! The versions are little-endian. A *value* is CBOR (RFC 8949), in which all arrays and maps have
+//! an indefinite length. A type with two forms uses the human-readable one.
+//!
+//! | serde | CBOR |
+//! |---|---|
+//! | integer | the shortest integer; beyond 64 bits, tag 2 or 3 |
+//! | `bool`, `f32`, `f64`, string, bytes | the same; a `char` is a string |
+//! | `None`; `()` and unit struct | null; undefined |
+//! | `Some` | its content; after tag 6 if that is null, undefined or has this tag |
+//! | newtype struct | its content |
+//! | sequence, tuple, tuple struct | array |
+//! | map, struct | map; the key of a field is its name |
+//! | unit variant; other variant | its name; a map from its name to its content |
+//!
 //! # Backups and restored states
 //!
 //! A backup is a snapshot file (`raft-log/src/snapshot_format.rs`) with the payload

@@ -1,13 +1,14 @@
 //! Recovers a state machine that needs all of its snapshot.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use raft_core::LogId;
 use raft_log::{Files, OsFiles, SnapshotCopy};
 use raft_node_machine::backup_file::{EncodedState, Summary};
 use raft_node_machine::wire::read_snapshot_head;
-use raft_node_machine::{AnyMachine, Hosted, SessionSettings, Sessions, StateMachine};
+use raft_node_machine::{
+    AnyMachine, Hosted, SessionSettings, Sessions, StateMachine, restore_all, with_read_back,
+};
 use raft_node_protocol::wire::Encoded;
 
 use crate::{Directories, Log, Output, Rebuilt, RecoverError, Replay, Report, Unused, apply_entry};
@@ -42,7 +43,8 @@ pub fn recover<M: StateMachine<Output = Encoded>>(
     let mut machine = Sessions::of_any(machine, SessionSettings::default());
     let Rebuilt { head, report } = rebuild(&mut machine, &directories)?;
 
-    let backup = output.write::<EncodedState>(&head, machine.backup())?;
+    let state = with_read_back(machine.backup(), head.snapshot.last, machine.empty());
+    let backup = output.write::<EncodedState>(&head, state)?;
     Ok(Recovered { report, backup })
 }
 
@@ -88,12 +90,7 @@ fn restore_newest(
         let failed = |error| RecoverError::content(format!("the snapshot at {last}"), error);
         let mut bytes = snapshot.payload.as_slice();
         let head = read_snapshot_head(&mut bytes).map_err(failed)?;
-        machine.restore(last, &mut bytes).map_err(failed)?;
-        // The rest would be missing in the backup.
-        if !bytes.is_empty() {
-            let why = "the state machine did not read its whole snapshot";
-            return Err(failed(io::Error::new(io::ErrorKind::InvalidData, why)));
-        }
+        restore_all(machine, last, bytes).map_err(failed)?;
 
         return Ok(Replay::after_snapshot(last, Some(head)));
     }

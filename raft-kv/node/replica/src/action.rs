@@ -464,6 +464,14 @@ pub enum Fatal {
         /// The message of the panic.
         message: String,
     },
+    /// The state machine does not support the state in the snapshot of another member.
+    #[error("this node stops before the snapshot at {last}, which it cannot read: {why}")]
+    OtherState {
+        /// The last entry in the snapshot.
+        last: LogId,
+        /// The reason.
+        why: String,
+    },
     /// The database has failed, or does not belong to the log. The text says what to do.
     #[error("this node stopped because of its database: {0}")]
     Database(String),

@@ -104,6 +104,10 @@ impl<S: StateMachine> StateMachine for Observed<S> {
         self.inner.hash_format()
     }
 
+    fn defers_snapshots(&self) -> bool {
+        self.inner.defers_snapshots()
+    }
+
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
         self.inner.tick(leading, elapsed_ms)
     }

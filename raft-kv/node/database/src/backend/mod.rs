@@ -26,7 +26,7 @@ use std::task::{Poll, ready};
 use std::{fmt, io, mem};
 
 use bytes::Bytes;
-use raft_core::{ClusterId, Entry, Index, MemberId, Payload, Term};
+use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Payload, Term};
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::release::Release;
 use raft_node_protocol::{FileKind, Problem, ProblemKind};
@@ -429,6 +429,7 @@ impl Backend for DatabaseBackend {
             state_hash: None,
             // Only the version in force decides what a command does, so all releases are compared.
             hash_format: 0,
+            defers_snapshots: false,
         }
     }
 
@@ -585,7 +586,7 @@ impl WithSessions for DatabaseBackend {
     }
 
     /// The image is made only when the backup is written, so it may have later entries.
-    fn backup(&self) -> StateSnapshot {
+    fn backup(&self, _: LogId) -> StateSnapshot {
         let access = self.read_access();
         StateSnapshot::new(move |out| {
             let being_replaced = || io::Error::other("the database is being replaced");

@@ -296,6 +296,10 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
         Some(self.own_command(&raise))
     }
 
+    fn defers_snapshots(&self) -> bool {
+        self.machine.defers_snapshots()
+    }
+
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
         let commands = self.machine.tick(leading, elapsed_ms);
         commands

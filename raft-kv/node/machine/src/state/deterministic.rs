@@ -4,7 +4,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::State;
-use super::machine::{OldState, decode, encode};
+use super::encoding::{Subject, decode, encode};
+use super::machine::OldState;
 
 /// Checks that two nodes would have the same state after these commands. Call it in a test, with
 /// commands that reach all code in [`State::apply`].
@@ -34,10 +35,10 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
 
     for (command, number) in commands.into_iter().zip(1..) {
         // Each copy gets its own decoded command, as each node does.
-        let command = to_bytes("command", &command);
+        let command = to_bytes(Subject::Command, &command);
         let apply = |state: &mut T| {
-            let output = state.apply(from_bytes("command", &command));
-            to_bytes("output", &output)
+            let output = state.apply(from_bytes(Subject::Command, &command));
+            to_bytes(Subject::Output, &output)
         };
 
         let outputs = [apply(&mut running), apply(&mut restarted)];
@@ -47,15 +48,15 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
              not skip fields"
         );
 
-        let state = to_bytes("state", &running);
+        let state = to_bytes(Subject::State, &running);
         assert!(
-            state == to_bytes("state", &restarted),
+            state == to_bytes(Subject::State, &restarted),
             "two nodes have different states after command {number}: use a BTreeMap instead of a HashMap, and no clock or random numbers"
         );
 
         // Only this copy passes through its encoding, so a field that the encoding loses makes the
         // copies differ.
-        restarted = from_bytes("state", &state);
+        restarted = from_bytes(Subject::State, &state);
     }
 }
 
@@ -64,7 +65,8 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
 /// state in a module of the test.
 ///
 /// It applies the commands to both versions. After each one, [`State::convert`] must turn the old
-/// state into the new one.
+/// state into the new one. The old version must also be able to read each command as the new one
+/// writes it, unless [`State::needs`] holds it back.
 ///
 /// # Panics
 /// If the outputs or the states differ. The message has the number of the command, from 1.
@@ -77,11 +79,11 @@ pub fn assert_convertible<Old: State, New: State>(
     let check = |old: &Old, new: &New, number: u64| {
         let old = OldState {
             version: Old::VERSION,
-            encoded: &to_bytes("state", old),
+            encoded: &to_bytes(Subject::State, old),
         };
         let converted = New::convert(&old).unwrap_or_else(|error| panic!("{error}"));
         assert!(
-            to_bytes("state", &converted) == to_bytes("state", new),
+            to_bytes(Subject::State, &converted) == to_bytes(Subject::State, new),
             "after {number} commands, `convert` returns another state than the new program has"
         );
     };
@@ -89,9 +91,17 @@ pub fn assert_convertible<Old: State, New: State>(
     // A node may be upgraded before the first command, too.
     check(&old, &new, 0);
     for (command, number) in commands.into_iter().zip(1..) {
-        let command = to_bytes("command", &command);
-        let before = to_bytes("output", &old.apply(from_bytes("command", &command)));
-        let after = to_bytes("output", &new.apply(from_bytes("command", &command)));
+        let command = to_bytes(Subject::Command, &command);
+        assert_readable::<Old, New>(&from_bytes(Subject::Command, &command), number);
+
+        let before = to_bytes(
+            Subject::Output,
+            &old.apply(from_bytes(Subject::Command, &command)),
+        );
+        let after = to_bytes(
+            Subject::Output,
+            &new.apply(from_bytes(Subject::Command, &command)),
+        );
         assert!(
             before == after,
             "command {number} has another output in the new version"
@@ -100,11 +110,23 @@ pub fn assert_convertible<Old: State, New: State>(
     }
 }
 
-fn to_bytes<V: Serialize>(what: &str, value: &V) -> Vec<u8> {
+/// Checks that a command of an upgraded node would not stop the others.
+fn assert_readable<Old: State, New: State>(command: &New::Command, number: u64) {
+    if New::needs(command) > Old::VERSION {
+        return;
+    }
+
+    let sent = to_bytes(Subject::Command, command);
+    if let Err(error) = decode::<Old::Command>(Subject::Command, &sent) {
+        panic!("`needs` lets command {number} reach the old version, where {error}");
+    }
+}
+
+fn to_bytes<V: Serialize>(what: Subject, value: &V) -> Vec<u8> {
     encode(what, value).unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn from_bytes<V: DeserializeOwned>(what: &str, bytes: &[u8]) -> V {
+fn from_bytes<V: Serialize + DeserializeOwned>(what: Subject, bytes: &[u8]) -> V {
     decode(what, bytes).unwrap_or_else(|error| panic!("{error}"))
 }
 

@@ -1,7 +1,8 @@
 //! Encodes commands, outputs and snapshots of a [`State`], and keeps track of its version.
 
-use std::io;
+use std::cmp::Ordering;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::LogId;
@@ -11,12 +12,18 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::State;
+use super::encoding::{Subject, decode, encode};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
 /// The last byte of a command for the state.
 const COMMAND: u8 = 0;
 /// The last byte of a command that raises the version in force.
 const RAISE: u8 = 1;
+/// The first byte of the reason why an output is missing. No encoded value starts with it.
+const NO_OUTPUT: u8 = 0xff;
+
+/// The advice for a node whose types do not fit what it has to read.
+const TYPE_CHANGED: &str = "if a type was changed, start a program whose types can read this, such as the one that wrote it";
 
 /// The node does nothing else while it encodes a state. If that takes longer, it is logged. The
 /// shortest election timeout is a second by default.
@@ -38,25 +45,32 @@ pub struct OldState<'a> {
     pub(super) encoded: &'a [u8],
 }
 
-/// Why a state, a command or an output cannot be encoded or decoded.
+/// Why a state, a command or an output cannot be encoded, decoded or converted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct StateError(String);
+
+impl StateError {
+    /// Creates an error with a reason of your own, for [`State::convert`].
+    pub fn new(why: impl fmt::Display) -> Self {
+        Self(why.to_string())
+    }
+}
 
 impl OldState<'_> {
     /// Decodes the state as the type that it had in its version.
     ///
     /// # Errors
-    /// It had another type.
-    pub fn decode<Old: DeserializeOwned>(&self) -> Result<Old, StateError> {
-        decode("state", self.encoded)
+    /// This type would lose or change a part of the state.
+    pub fn decode<Old: Serialize + DeserializeOwned>(&self) -> Result<Old, StateError> {
+        decode(Subject::State, self.encoded)
     }
 
     /// The error for a version that [`State::convert`] does not know.
     #[must_use]
     pub fn unknown(&self) -> StateError {
         StateError(format!(
-            "this program cannot convert a state of version {}; start an older version of the program first, which can",
+            "this program cannot convert a state of version {}; first run a version that can on all members, until each has taken its snapshot",
             self.version
         ))
     }
@@ -71,9 +85,9 @@ impl<T: State> Machine<T> {
     /// Encodes a command for the log.
     ///
     /// # Errors
-    /// Postcard cannot encode its type.
+    /// It is nested too deeply, or its `Serialize` has failed.
     pub fn encode_command(command: &T::Command) -> Result<Bytes, StateError> {
-        let mut encoded = encode("command", command)?;
+        let mut encoded = encode(Subject::Command, command)?;
         encoded.push(COMMAND);
         Ok(encoded.into())
     }
@@ -81,7 +95,7 @@ impl<T: State> Machine<T> {
     /// Decodes a command from the log. None if it only raises the version.
     pub fn decode_command(command: &[u8]) -> Option<T::Command> {
         match command.split_last() {
-            Some((&COMMAND, command)) => decode("command", command).ok(),
+            Some((&COMMAND, command)) => decode(Subject::Command, command).ok(),
             _ => None,
         }
     }
@@ -89,9 +103,12 @@ impl<T: State> Machine<T> {
     /// Decodes the output of a command.
     ///
     /// # Errors
-    /// It has another type.
+    /// It has another type, or could not be encoded.
     pub fn decode_output(output: &[u8]) -> Result<T::Output, StateError> {
-        decode("output", output)
+        match output.split_first() {
+            Some((&NO_OUTPUT, why)) => Err(StateError::new(String::from_utf8_lossy(why))),
+            _ => decode(Subject::Output, output),
+        }
     }
 }
 
@@ -115,22 +132,18 @@ impl<T: State> StateMachine for Machine<T> {
 
         // Decode the command before it is proposed. In the log, a command that cannot be decoded
         // would stop every node.
-        let decoded = decode::<T::Command>("command", command);
+        let decoded = decode::<T::Command>(Subject::Command, command);
         decoded.map(drop).map_err(|error| error.to_string())
     }
 
     fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
-        let failed = |error: StateError| {
-            ApplyError(format!(
-                "{error}; was a type changed without a new version?"
-            ))
-        };
+        let failed = |error| ApplyError(format!("{error}; {TYPE_CHANGED}"));
 
         match command.split_last() {
             Some((&COMMAND, command)) => {
-                let command = decode("command", command).map_err(failed)?;
+                let command = decode(Subject::Command, command).map_err(failed)?;
                 let output = self.state.apply(command);
-                encode("output", &output).map(Encoded::from).map_err(failed)
+                Ok(encode_output(&output).into())
             }
             Some((&RAISE, &[low, high])) => {
                 let version = u16::from_le_bytes([low, high]);
@@ -161,17 +174,15 @@ impl<T: State> StateMachine for Machine<T> {
         (version > self.version).then(|| Bytes::copy_from_slice(&[low, high, RAISE]))
     }
 
-    fn snapshot(&self) -> StateSnapshot {
+    fn defers_snapshots(&self) -> bool {
         // The state already has the new type, so it can only be written in the new version.
-        if self.version < T::VERSION {
-            let why =
-                "some members still run an older version of the program, which could not read it";
-            return StateSnapshot::new(move |_| Err(io::Error::other(why)));
-        }
+        self.version < T::VERSION
+    }
 
+    fn snapshot(&self) -> StateSnapshot {
         let begun = Instant::now();
         // Encoded now, because the state changes while the snapshot is written.
-        let state = encode("state", &self.state);
+        let state = encode(Subject::State, &self.state);
         let took = begun.elapsed();
         if took > ENCODE_MAX {
             tracing::warn!(
@@ -180,8 +191,10 @@ impl<T: State> StateMachine for Machine<T> {
             );
         }
 
+        let in_force = self.version;
         StateSnapshot::new(move |out| {
             let state = state.map_err(io::Error::other)?;
+            out.write_all(&in_force.to_le_bytes())?;
             out.write_all(&T::VERSION.to_le_bytes())?;
             out.write_all(&state)
         })
@@ -192,51 +205,48 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        let mut version = [0; 2];
-        from.read_exact(&mut version)?;
+        let in_force = read_version(from)?;
+        let version = read_version(from)?;
         let mut encoded = Vec::new();
         from.read_to_end(&mut encoded)?;
-        let version = u16::from_le_bytes(version);
 
-        // With this kind of error, the node reports the state of another program, and not damage.
-        let unsupported = |why| io::Error::new(io::ErrorKind::Unsupported, why);
         let old = OldState {
             version,
             encoded: &encoded,
         };
-        let state = match version {
-            _ if version > T::VERSION => return Err(unsupported(too_new(version, T::VERSION))),
-            _ if version == T::VERSION => old.decode(),
-            _ => T::convert(&old),
+        let state = match version.cmp(&T::VERSION) {
+            Ordering::Less => T::convert(&old).map_err(|error| {
+                format!("`State::convert` has failed for version {version}: {error}")
+            }),
+            Ordering::Equal => old
+                .decode()
+                .map_err(|error| format!("{error}; {TYPE_CHANGED}")),
+            Ordering::Greater => Err(too_new(version, T::VERSION)),
         };
-        self.state = state.map_err(|error| unsupported(error.to_string()))?;
+        // With this kind of error, the node reports the state of another program, and not damage.
+        self.state = state.map_err(|why| io::Error::new(io::ErrorKind::Unsupported, why))?;
 
         // The version in force stays that of the snapshot, although the state is converted. Only a
         // command raises it, at the same entry on all nodes.
-        self.version = version;
+        self.version = in_force;
         Ok(())
     }
+}
+
+/// An output that cannot be encoded concerns only its caller. It must not stop the cluster.
+fn encode_output(output: &impl Serialize) -> Vec<u8> {
+    encode(Subject::Output, output)
+        .unwrap_or_else(|error| [&[NO_OUTPUT], error.0.as_bytes()].concat())
+}
+
+fn read_version(from: &mut dyn io::Read) -> io::Result<u16> {
+    let mut version = [0; 2];
+    from.read_exact(&mut version)?;
+    Ok(u16::from_le_bytes(version))
 }
 
 fn too_new(version: u16, newest: u16) -> String {
     format!(
         "the cluster uses version {version} of the state, but this program supports up to {newest}; start the new program on this data directory"
     )
-}
-
-pub(super) fn encode<V: Serialize>(what: &str, value: &V) -> Result<Vec<u8>, StateError> {
-    let encoded = postcard::to_stdvec(value);
-    encoded.map_err(|error| StateError(format!("the {what} cannot be encoded: {error}")))
-}
-
-/// Decodes a value, which must use all bytes.
-pub(super) fn decode<V: DeserializeOwned>(what: &str, encoded: &[u8]) -> Result<V, StateError> {
-    match postcard::take_from_bytes(encoded) {
-        Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(StateError(format!(
-            "the {what} has another type: {} bytes are left over",
-            rest.len()
-        ))),
-        Err(error) => Err(StateError(format!("the {what} cannot be decoded: {error}"))),
-    }
 }

@@ -1,6 +1,7 @@
 //! The simple way to write a state machine: [`State`] describes it, and [`Machine`] runs it.
 
 mod deterministic;
+mod encoding;
 mod machine;
 
 use serde::Serialize;
@@ -23,16 +24,41 @@ pub use machine::{Machine, OldState, StateError};
 ///
 /// # Types
 ///
-/// Commands, outputs and snapshots are encoded with [postcard], which stores no field names. So the
-/// types must not use `#[serde(flatten)]`, `#[serde(untagged)]` or `#[serde(skip_serializing_if)]`.
-/// A command or an output can have almost 2 MiB.
+/// Commands, outputs and snapshots are encoded as CBOR, with the names of fields and variants. So
+/// `serde_json::Value`, `flatten`, `untagged` and `skip_serializing_if` work. A node reads each
+/// snapshot and backup back. If that fails, it keeps its log, and reports the reason.
+///
+/// A command or an output can have almost 2 MiB. Use `Bytes` for binary data, because a `Vec<u8>`
+/// takes up to twice its size. A command can be nested 128 levels deep, a state or an output 256.
+///
+/// # Changed types
+///
+/// A node reads what was stored, or stops with a message that names the difference. Then nothing is
+/// lost: start the program that has written the data.
+///
+/// | edit | stored data is |
+/// | --- | --- |
+/// | reorder fields or variants; add a variant | read |
+/// | add a field | read if it is an `Option`, or has `#[serde(default)]` |
+/// | rename a field or a variant | read with `#[serde(alias = "old")]`, except an internal tag |
+/// | remove a field or a variant | refused if it occurs, unless the field is `None` |
+/// | wrap a type in an `Option` or a newtype | read |
+/// | choose another integer, float or collection | read if every value fits, and is kept |
+///
+/// No encoding can notice a new meaning of the same data:
+///
+/// - another unit, such as milliseconds for seconds, another default, or another effect;
+/// - swapped elements of a tuple, or untagged variants, that have the same form;
+/// - the order that a list loses when it becomes a set;
+/// - a field with `#[serde(skip)]`, which is never stored.
 ///
 /// # New versions
 ///
-/// Raise [`VERSION`](Self::VERSION) whenever you change one of the types, and follow these rules:
+/// Raise [`VERSION`](Self::VERSION) whenever you change one of the types. Otherwise a new command
+/// may reach nodes with the old program, which stop until they are upgraded. Follow these rules:
 ///
-/// 1. Add new commands and outputs to the end of their enums, and do not change old ones. The log
-///    may still contain them. Say in [`needs`](Self::needs) which version brought each command.
+/// 1. Keep the commands of the version before readable, because the log may still contain them. Say
+///    in [`needs`](Self::needs) which version brought each command.
 /// 2. Change the state as you like, and let [`convert`](Self::convert) read the old form.
 /// 3. Old commands must do the same as before, and have the same outputs. Nodes convert the state
 ///    at different times, and a node without a snapshot begins with the new default. So the
@@ -41,8 +67,9 @@ pub use machine::{Machine, OldState, StateError};
 ///
 /// Then restart one node after the other with the new program. New commands wait until all members
 /// run it, also learners and members that are down. If one takes longer than its timeout, it fails
-/// with `NodeError::NotApplied`. Until then, nodes with the new program write no snapshots and no
-/// backups, because old programs could not read them.
+/// with `NodeError::NotApplied`. Until then, nodes with the new program take no snapshots, because
+/// old programs could not read them. Afterwards each node takes one. So a version has to convert
+/// only the one before it, and those of the backups that you keep.
 ///
 /// This version of the program in the README adds transfers between accounts, and counts them:
 ///
@@ -97,12 +124,9 @@ pub use machine::{Machine, OldState, StateError};
 ///     }
 /// }
 /// ```
-///
-/// [postcard]: https://docs.rs/postcard
 pub trait State: Default + Serialize + DeserializeOwned + Send + 'static {
     /// What can be done with the state. Make it an enum, even with one variant: no other type can
-    /// get new commands later. It must not contain itself, as in `Box<Command>`: decoding a deeply
-    /// nested one would overflow the stack of every node.
+    /// get new commands later.
     type Command: Serialize + DeserializeOwned + Send;
     /// The result of a command.
     type Output: Serialize + DeserializeOwned + Send;
@@ -121,17 +145,17 @@ pub trait State: Default + Serialize + DeserializeOwned + Send + 'static {
     fn apply(&mut self, command: Self::Command) -> Self::Output;
 
     /// The first version that knows this command. The default is [`VERSION`](Self::VERSION), so all
-    /// commands wait until every member runs the new program.
+    /// commands of an upgraded node wait until every member runs the new program.
     fn needs(command: &Self::Command) -> u16 {
         let _ = command;
         Self::VERSION
     }
 
-    /// Converts the state of an older version.
+    /// Converts the state of an older version. The default decodes it as the present type.
     ///
     /// # Errors
-    /// The default cannot convert any state.
+    /// The node does not start, and changes nothing.
     fn convert(old: &OldState<'_>) -> Result<Self, StateError> {
-        Err(old.unknown())
+        old.decode()
     }
 }

@@ -7,9 +7,9 @@ use std::task::Poll;
 use std::{iter, mem};
 
 use bytes::Bytes;
-use raft_core::{Entry, Index, Payload, Term};
+use raft_core::{Entry, Index, LogId, Payload, Term};
 use raft_node_machine::hash::{Scanned, StateScan};
-use raft_node_machine::{AnyMachine, Sessions, StateMachine, StateSnapshot};
+use raft_node_machine::{AnyMachine, Sessions, StateMachine, StateSnapshot, with_read_back};
 use raft_node_protocol::release::Release;
 
 use super::context::is_hash_request;
@@ -67,6 +67,7 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
                 hash => Some(hash),
             },
             hash_format: self.machine.hash_format(),
+            defers_snapshots: self.machine.defers_snapshots(),
         }
     }
 
@@ -102,7 +103,9 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
     }
 
     fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_, Self>) {
-        context.write_snapshot(request, self.machine.snapshot());
+        let last = request.head.snapshot.last;
+        let image = with_read_back(self.machine.snapshot(), last, self.machine.empty());
+        context.write_snapshot(request, image);
     }
 
     fn fetch_state(
@@ -146,8 +149,8 @@ impl WithSessions for MemoryBackend<Sessions<AnyMachine>> {
         self.machine.session_count()
     }
 
-    fn backup(&self) -> StateSnapshot {
-        self.machine.backup()
+    fn backup(&self, last: LogId) -> StateSnapshot {
+        with_read_back(self.machine.backup(), last, self.machine.empty())
     }
 }
 

@@ -34,7 +34,7 @@ use std::fmt::Debug;
 use std::task::Poll;
 
 use bytes::Bytes;
-use raft_core::{Entry, Index, Term};
+use raft_core::{Entry, Index, LogId, Term};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::Problem;
@@ -148,7 +148,8 @@ pub trait WithSessions: Backend<Output = EntryReply> {
 
     /// The state for a backup. It begins with an empty table of sessions, see
     /// [`SessionTable::write_before_state`](raft_node_machine::SessionTable::write_before_state).
-    fn backup(&self) -> StateSnapshot;
+    /// `last` is the last applied entry. Writing it fails if it would not restore.
+    fn backup(&self, last: LogId) -> StateSnapshot;
 }
 
 /// Whether a backend can take more work.
@@ -189,6 +190,8 @@ pub struct BackendReport {
     pub state_hash: Option<u64>,
     /// See [`StateMachine::hash_format`](raft_node_machine::StateMachine::hash_format).
     pub hash_format: u64,
+    /// No snapshot should be taken before the next version is in force.
+    pub defers_snapshots: bool,
 }
 
 /// A snapshot that the replica wants.

@@ -11,6 +11,9 @@
 //! An earlier leader may have appended such an entry too. It then comes before this leader's no-op,
 //! or is truncated (paper §5.3). So once an entry of its own term is applied, a leader knows all of
 //! them.
+//!
+//! Each node takes a snapshot when the version has risen. So the next release needs to read only
+//! the state and the commands of this one.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +41,8 @@ pub(crate) struct Upgrade {
     /// applied or lost.
     raising: Option<(ProposalId, u16)>,
     look_in_ticks: u32,
+    /// The version has risen, and no snapshot has begun since.
+    needs_snapshot: bool,
 }
 
 impl Upgrade {
@@ -47,6 +52,7 @@ impl Upgrade {
             heard: BTreeMap::new(),
             raising: None,
             look_in_ticks: 0,
+            needs_snapshot: false,
         }
     }
 
@@ -257,11 +263,27 @@ impl Upgrade {
         })
     }
 
+    /// Asks the core for the snapshot of a new version, unless that has begun.
+    pub(crate) fn request_snapshot(&self, local: &mut LocalNode) {
+        if self.needs_snapshot
+            && let Some(core) = local.raft_mut()
+        {
+            core.retry_snapshot();
+            core.request_snapshot();
+        }
+    }
+
+    /// If this snapshot fails, the core itself asks for another.
+    pub(crate) fn on_snapshot_begun(&mut self) {
+        self.needs_snapshot = false;
+    }
+
     /// Reports if the entries that were just applied have raised the version from `before`.
     pub(crate) fn note_version(&mut self, before: u16, version: u16, out: &mut impl Outbox) {
         if version > before {
             let raised = Notice::VersionRaised { version };
             out.notify(raised);
+            self.needs_snapshot = true;
         }
 
         // An earlier leader may have raised the version as well.

@@ -101,12 +101,17 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Tells the core and the parts that entries were applied.
     fn report_applied(&mut self, version_before: u16) {
+        let version = self.version();
         self.upgrade
-            .note_version(version_before, self.version(), &mut self.actions);
+            .note_version(version_before, version, &mut self.actions);
         self.reads.on_applied(&self.local, &mut self.actions);
 
         let applied = self.local.applied;
         let answer = self.local.core_mut().applied(applied);
         answer.expect("the core has handed out the applied entries");
+
+        if version > version_before {
+            self.upgrade.request_snapshot(&mut self.local);
+        }
     }
 }

@@ -156,6 +156,9 @@ impl Failures {
         self.present.iter().map(|(task, failure)| match task {
             // A node must not count as unhealthy because of another one.
             Task::Transfer => Problem::other(&failure.why),
+            // The cause may be the state machine. An error of the disk has its own advice.
+            Task::Snapshot => ProblemKind::TaskFailed
+                .with_text(format!("a background task has failed: {}", failure.why)),
             _ => ProblemKind::TaskFailed.with_text(format!(
                 "a background task has failed: {}; check the disk",
                 failure.why

@@ -307,7 +307,11 @@ impl<S: Service> NodeLoop<S> {
                     // Checked against the state that is copied, because the rights may have changed
                     // since admission.
                     let allowed = S::authorize(replica.backend(), &caller, Right::Admin);
-                    let backup = || Some((replica.backup_head()?, replica.backend().backup()));
+                    let backup = || {
+                        let head = replica.backup_head()?;
+                        let state = replica.backend().backup(head.snapshot.last);
+                        Some((head, state))
+                    };
                     let _ = answer.send(allowed.map(|()| backup()));
                 }
                 LoopRequest::Change { change, answer } => self.change(&change, answer),

@@ -1,0 +1,256 @@
+//! Maps CBOR to serde's data model.
+
+use std::ptr;
+
+use cbor4ii::core::marker;
+use serde::de::value::BorrowedStrDeserializer;
+use serde::de::{self, DeserializeSeed, Deserializer, Error as _, MapAccess, Unexpected, Visitor};
+
+use super::reader::{Names, Reader, Token};
+use super::{Depth, Error, LIST, MAP, SOME};
+
+type Result<T> = std::result::Result<T, Error>;
+
+pub(super) struct Decoder<'de> {
+    reader: Reader<'de>,
+    depth: Depth,
+    enums: Vec<Names>,
+}
+
+impl<'de> Decoder<'de> {
+    pub(super) fn new(bytes: &'de [u8], depth: Depth) -> Self {
+        Self {
+            reader: Reader(bytes),
+            depth,
+            enums: Vec::new(),
+        }
+    }
+
+    /// Checks that all bytes were read. Returns the enums of the unit variants among them.
+    #[inline]
+    pub(super) fn finish(self) -> Result<Vec<Names>> {
+        if !self.reader.0.is_empty() {
+            return Err(Error::malformed());
+        }
+        Ok(self.enums)
+    }
+
+    fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.depth.enter()?;
+        let value = read(self);
+        self.depth.leave();
+        value
+    }
+
+    /// Reads the rest of a list or a map. `names` are the keys to expect.
+    fn elements<T>(
+        &mut self,
+        names: Names,
+        read: impl FnOnce(Elements<'_, 'de>) -> Result<T>,
+    ) -> Result<T> {
+        self.depth.enter()?;
+        let value = read(Elements {
+            names,
+            position: 0,
+            key: self.reader,
+            decoder: self,
+        })?;
+        self.depth.leave();
+
+        if !self.reader.consume(marker::BREAK) {
+            return Err(Error::new("it has more elements than this program reads"));
+        }
+        Ok(value)
+    }
+
+    /// Reads the name of a variant without fields.
+    fn unit_variant(&mut self, variants: Names) -> Result<&'de str> {
+        let token = self.reader.token()?;
+        let Token::Text(name) = token else {
+            return Err(unexpected(token, &"an enum"));
+        };
+        // With `#[serde(other)]`, the enum itself would accept any name, and forget it.
+        if !variants.contains(&name) {
+            return Err(Error::unknown_variant(name, variants));
+        }
+
+        if !self.enums.iter().any(|known| ptr::eq(*known, variants)) {
+            self.enums.push(variants);
+        }
+        Ok(name)
+    }
+
+    /// Reads a value that contains no others.
+    fn simple_value<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
+        match self.reader.token()? {
+            Token::None => visitor.visit_none(),
+            Token::Unit => visitor.visit_unit(),
+            Token::Bool(value) => visitor.visit_bool(value),
+            // Most visitors accept at most 64 bits.
+            Token::Unsigned(number) => match number.try_into() {
+                Ok(number) => visitor.visit_u64(number),
+                Err(_) => visitor.visit_u128(number),
+            },
+            Token::Negative(number) => match number.try_into() {
+                Ok(number) => visitor.visit_i64(number),
+                Err(_) => visitor.visit_i128(number),
+            },
+            Token::Float(number) => visitor.visit_f64(number),
+            Token::Text(text) => visitor.visit_borrowed_str(text),
+            Token::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
+            Token::Some | Token::List | Token::Map => unreachable!("the caller reads these"),
+        }
+    }
+}
+
+impl<'de> Deserializer<'de> for &mut Decoder<'de> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if self.reader.consume(MAP) {
+            self.elements(&[], |entries| visitor.visit_map(entries))
+        } else if self.reader.consume(LIST) {
+            self.elements(&[], |elements| visitor.visit_seq(elements))
+        } else if self.reader.consume(SOME) {
+            self.nested(|decoder| visitor.visit_some(decoder))
+        } else {
+            self.simple_value(visitor)
+        }
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool u8 u16 u32 u64 u128 i8 i16 i32 i64 i128 f32 f64 char str string bytes byte_buf
+        unit unit_struct seq tuple tuple_struct map identifier
+    }
+
+    fn deserialize_struct<V>(self, _: &str, fields: Names, visitor: V) -> Result<V::Value>
+    where
+        V: Visitor<'de>,
+    {
+        if !self.reader.consume(MAP) {
+            return Err(unexpected(self.reader.token()?, &visitor));
+        }
+        self.elements(fields, |entries| visitor.visit_map(entries))
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if self.reader.consume(marker::NULL) {
+            return visitor.visit_none();
+        }
+        self.reader.consume(SOME);
+        self.nested(|decoder| visitor.visit_some(decoder))
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value> {
+        self.nested(|decoder| visitor.visit_newtype_struct(decoder))
+    }
+
+    fn deserialize_enum<V>(self, _: &str, variants: Names, visitor: V) -> Result<V::Value>
+    where
+        V: Visitor<'de>,
+    {
+        if self.reader.consume(MAP) {
+            return self.elements(variants, |entry| visitor.visit_enum(entry));
+        }
+
+        let name = self.unit_variant(variants)?;
+        let value = visitor.visit_enum(BorrowedStrDeserializer::<Error>::new(name));
+        value.map_err(|error| error.at(name))
+    }
+
+    /// A struct calls this for a field that it does not know.
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        // A field that is `None` says the same as a missing one.
+        if !self.reader.consume(marker::NULL) {
+            return Err(Error::would_be_lost());
+        }
+        visitor.visit_none()
+    }
+}
+
+fn unexpected(found: Token<'_>, expected: &dyn de::Expected) -> Error {
+    Error::invalid_type(Unexpected::Other(&found.to_string()), expected)
+}
+
+/// The content of a list or a map.
+struct Elements<'a, 'de> {
+    decoder: &'a mut Decoder<'de>,
+    names: Names,
+    /// In a list, the position of the next element.
+    position: usize,
+    /// In a map, the start of the last key.
+    key: Reader<'de>,
+}
+
+impl<'de> Elements<'_, 'de> {
+    fn read_next<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
+        if self.decoder.reader.starts_with(marker::BREAK) {
+            return Ok(None);
+        }
+        seed.deserialize(&mut *self.decoder).map(Some)
+    }
+}
+
+impl<'de> de::SeqAccess<'de> for Elements<'_, 'de> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
+        let position = self.position;
+        self.position += 1;
+        self.read_next(seed).map_err(|error| error.at(position))
+    }
+}
+
+impl<'de> MapAccess<'de> for Elements<'_, 'de> {
+    type Error = Error;
+
+    fn next_key_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
+        self.key = self.decoder.reader;
+        match self.decoder.reader.consume_name(self.names) {
+            Some(name) => seed
+                .deserialize(BorrowedStrDeserializer::new(name))
+                .map(Some),
+            None => self.read_next(seed),
+        }
+    }
+
+    fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value> {
+        let value = seed.deserialize(&mut *self.decoder);
+        value.map_err(|error| error.at(self.key.name()))
+    }
+}
+
+impl<'de> de::EnumAccess<'de> for Elements<'_, 'de> {
+    type Error = Error;
+    type Variant = Self;
+
+    fn variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Result<(T::Value, Self)> {
+        let variant = self.next_key_seed(seed)?;
+        Ok((
+            variant.ok_or_else(|| unexpected(Token::Map, &"an enum"))?,
+            self,
+        ))
+    }
+}
+
+impl<'de> de::VariantAccess<'de> for Elements<'_, 'de> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<()> {
+        Err(Error::would_be_lost().at(self.key.name()))
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Result<T::Value> {
+        self.next_value_seed(seed)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value> {
+        let value = self.decoder.deserialize_any(visitor);
+        value.map_err(|error| error.at(self.key.name()))
+    }
+
+    fn struct_variant<V: Visitor<'de>>(self, fields: Names, visitor: V) -> Result<V::Value> {
+        let value = self.decoder.deserialize_struct("", fields, visitor);
+        value.map_err(|error| error.at(self.key.name()))
+    }
+}

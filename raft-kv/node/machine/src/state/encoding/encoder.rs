@@ -1,0 +1,231 @@
+//! Maps serde's data model to CBOR.
+
+use std::convert::Infallible;
+
+use cbor4ii::core::enc::{Encode, Write};
+use cbor4ii::core::{marker, types};
+use serde::{Serialize, ser};
+
+use super::{Depth, Error, LIST, MAP, SOME};
+
+type Result<T = ()> = std::result::Result<T, Error>;
+
+pub(super) struct Encoder {
+    out: Vec<u8>,
+    depth: Depth,
+}
+
+impl Encoder {
+    pub(super) fn encode(value: &impl Serialize, capacity: usize, depth: Depth) -> Result<Vec<u8>> {
+        let out = Vec::with_capacity(capacity);
+        let mut encoder = Self { out, depth };
+        value.serialize(&mut encoder)?;
+        Ok(encoder.out)
+    }
+
+    fn write(&mut self, value: impl Encode) -> Result {
+        Ok(value.encode(self)?)
+    }
+
+    fn nested(&mut self, value: &(impl Serialize + ?Sized)) -> Result {
+        self.depth.enter()?;
+        value.serialize(&mut *self)?;
+        self.depth.leave();
+        Ok(())
+    }
+
+    fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> Result {
+        self.write(name)?;
+        value.serialize(self).map_err(|error| error.at(name))
+    }
+
+    /// Begins a [`LIST`] or a [`MAP`].
+    #[inline]
+    fn open(&mut self, start: u8) -> Result<&mut Self> {
+        self.depth.enter()?;
+        self.out.push(start);
+        Ok(self)
+    }
+
+    /// Begins a map from the name of a variant to its fields, and then those.
+    #[inline]
+    fn open_variant(&mut self, name: &str, start: u8) -> Result<&mut Self> {
+        self.open(MAP)?.write(name)?;
+        self.open(start)
+    }
+
+    #[inline]
+    fn close(&mut self, levels: usize) -> Result {
+        for _ in 0..levels {
+            self.depth.leave();
+            self.out.push(marker::BREAK);
+        }
+        Ok(())
+    }
+}
+
+impl Write for Encoder {
+    type Error = Infallible;
+
+    #[inline]
+    fn push(&mut self, bytes: &[u8]) -> std::result::Result<(), Infallible> {
+        self.out.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
+/// Defines the methods for the types that CBOR has too.
+macro_rules! simple_values {
+    ($($method:ident: $type:ty,)*) => {$(
+        #[inline]
+        fn $method(self, value: $type) -> Result {
+            self.write(value)
+        }
+    )*};
+}
+
+// It counts as human-readable, which is the default. In flattened and untagged types, serde always
+// expects that form of a type that has two, such as `IpAddr`.
+impl ser::Serializer for &mut Encoder {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
+
+    simple_values! {
+        serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64,
+        serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64,
+        serialize_u128: u128, serialize_i128: i128, serialize_f32: f32, serialize_f64: f64,
+        serialize_bool: bool, serialize_str: &str,
+    }
+
+    fn serialize_char(self, value: char) -> Result {
+        self.serialize_str(value.encode_utf8(&mut [0; 4]))
+    }
+
+    fn serialize_bytes(self, value: &[u8]) -> Result {
+        self.write(types::Bytes(value))
+    }
+
+    fn serialize_none(self) -> Result {
+        self.write(types::Null)
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
+        let start = self.out.len();
+        self.nested(value)?;
+
+        // All other values have no mark, so that a field can become optional.
+        if let Some(&(marker::NULL | marker::UNDEFINED | SOME)) = self.out.get(start) {
+            self.out.insert(start, SOME);
+        }
+        Ok(())
+    }
+
+    fn serialize_unit(self) -> Result {
+        self.write(types::Undefined)
+    }
+
+    fn serialize_unit_struct(self, _: &str) -> Result {
+        self.serialize_unit()
+    }
+
+    fn serialize_unit_variant(self, _: &str, _: u32, variant: &str) -> Result {
+        self.write(variant)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result {
+        self.nested(value)
+    }
+
+    fn serialize_newtype_variant<T>(self, _: &str, _: u32, variant: &str, value: &T) -> Result
+    where
+        T: Serialize + ?Sized,
+    {
+        self.open(MAP)?.field(variant, value)?;
+        self.close(1)
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self> {
+        self.open(LIST)
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Self> {
+        self.open(LIST)
+    }
+
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self> {
+        self.open(LIST)
+    }
+
+    fn serialize_tuple_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Self> {
+        self.open_variant(variant, LIST)
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Self> {
+        self.open(MAP)
+    }
+
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Self> {
+        self.open(MAP)
+    }
+
+    fn serialize_struct_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Self> {
+        self.open_variant(variant, MAP)
+    }
+}
+
+/// Implements a trait whose methods each write one value. `levels` are open until its end.
+macro_rules! unnamed_values {
+    ($trait:ident, [$($method:ident),*], levels: $levels:literal) => {
+        impl ser::$trait for &mut Encoder {
+            type Ok = ();
+            type Error = Error;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result {
+                value.serialize(&mut **self)
+            })*
+
+            fn end(self) -> Result {
+                self.close($levels)
+            }
+        }
+    };
+}
+
+unnamed_values!(SerializeSeq, [serialize_element], levels: 1);
+unnamed_values!(SerializeTuple, [serialize_element], levels: 1);
+unnamed_values!(SerializeTupleStruct, [serialize_field], levels: 1);
+unnamed_values!(SerializeTupleVariant, [serialize_field], levels: 2);
+unnamed_values!(SerializeMap, [serialize_key, serialize_value], levels: 1);
+
+impl ser::SerializeStruct for &mut Encoder {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result {
+        self.field(name, value)
+    }
+
+    fn end(self) -> Result {
+        self.close(1)
+    }
+}
+
+impl ser::SerializeStructVariant for &mut Encoder {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result {
+        self.field(name, value)
+    }
+
+    fn end(self) -> Result {
+        self.close(2)
+    }
+}

@@ -1,0 +1,91 @@
+//! What is wrong with a value, and where.
+
+use std::fmt;
+
+use cbor4ii::core::error::{DecodeError, EncodeError};
+
+/// The most bytes of a path or a reason in a message. Both may quote data.
+const SHOWN_BYTES_MAX: usize = 300;
+
+/// Boxed, because every step of an encoding returns a result.
+#[derive(Debug)]
+pub(super) struct Error(Box<Details>);
+
+#[derive(Debug)]
+struct Details {
+    why: String,
+    /// The names, keys and positions that lead to the value, the innermost first.
+    path: Vec<String>,
+}
+
+impl Error {
+    #[cold]
+    pub(super) fn new(why: impl fmt::Display) -> Self {
+        Self(Box::new(Details {
+            why: why.to_string(),
+            path: Vec::new(),
+        }))
+    }
+
+    pub(super) fn malformed() -> Self {
+        Self::new("its bytes are malformed")
+    }
+
+    pub(super) fn would_be_lost() -> Self {
+        Self::new("this program does not keep this field, so its value would be lost")
+    }
+
+    /// Adds the name, key or position at which the error has happened.
+    #[cold]
+    pub(super) fn at(mut self, step: impl fmt::Display) -> Self {
+        self.0.path.push(step.to_string());
+        self
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let steps: Vec<&str> = self.0.path.iter().rev().map(String::as_str).collect();
+        if !steps.is_empty() {
+            write!(f, "at `{}`: ", shorten(&steps.join(".")))?;
+        }
+        f.write_str(&shorten(&self.0.why))
+    }
+}
+
+/// Leaves out the middle of a long text.
+fn shorten(text: &str) -> String {
+    if text.len() <= SHOWN_BYTES_MAX {
+        return text.to_owned();
+    }
+
+    let (start, _) = text.split_at(text.floor_char_boundary(SHOWN_BYTES_MAX / 2));
+    let (_, end) = text.split_at(text.ceil_char_boundary(text.len() - SHOWN_BYTES_MAX / 2));
+    format!("{start}…{end}")
+}
+
+impl std::error::Error for Error {}
+
+impl serde::ser::Error for Error {
+    fn custom<T: fmt::Display>(why: T) -> Self {
+        Self::new(why)
+    }
+}
+
+impl serde::de::Error for Error {
+    fn custom<T: fmt::Display>(why: T) -> Self {
+        Self::new(why)
+    }
+}
+
+impl<E: fmt::Debug> From<EncodeError<E>> for Error {
+    fn from(error: EncodeError<E>) -> Self {
+        Self::new(error)
+    }
+}
+
+impl<E> From<DecodeError<E>> for Error {
+    fn from(_: DecodeError<E>) -> Self {
+        Self::malformed()
+    }
+}

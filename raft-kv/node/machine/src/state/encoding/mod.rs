@@ -1,0 +1,114 @@
+//! Encodes the types of a program as CBOR, with the names of fields and variants.
+//!
+//! Decoding returns what was stored, or an error that names the difference. serde alone does not
+//! ensure that: it skips unknown fields, rounds numbers, and merges the duplicates in a set. Inside
+//! flattened, untagged and internally tagged types, no decoder even sees that happen. So each
+//! decoded value is encoded again, and [compared](compare) with the stored bytes.
+//!
+//! `wire_format.rs` specifies the bytes. `docs/decisions.md` says why the mapping from serde to
+//! CBOR is our own.
+
+mod compare;
+mod decoder;
+mod encoder;
+mod error;
+mod reader;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::StateError;
+use compare::Comparer;
+use decoder::Decoder;
+use encoder::Encoder;
+use error::Error;
+
+/// The CBOR tag 6. It marks a `Some` that would otherwise be read as `None`.
+const SOME: u8 = 0xc6;
+/// The start of an array of indefinite length.
+const LIST: u8 = 0x9f;
+/// The start of a map of indefinite length.
+const MAP: u8 = 0xbf;
+
+/// Enough for most commands and outputs.
+const INITIAL_BYTES: usize = 64;
+
+/// What is encoded.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Subject {
+    Command,
+    Output,
+    State,
+}
+
+impl Subject {
+    /// How deeply values may be nested. Each level takes space on the stack.
+    const fn depth_max(self) -> Depth {
+        match self {
+            Self::Command => Depth(128),
+            // These may contain what the deepest command has brought.
+            Self::Output | Self::State => Depth(256),
+        }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Command => "command",
+            Self::Output => "output",
+            Self::State => "state",
+        })
+    }
+}
+
+/// How many more levels a value may have. Lists, maps, newtypes and `Some` count.
+#[derive(Clone, Copy, Debug)]
+struct Depth(usize);
+
+impl Depth {
+    #[inline]
+    fn enter(&mut self) -> Result<(), Error> {
+        let too_deep = || Error::new("it is nested too deeply");
+        self.0 = self.0.checked_sub(1).ok_or_else(too_deep)?;
+        Ok(())
+    }
+
+    #[inline]
+    fn leave(&mut self) {
+        self.0 += 1;
+    }
+}
+
+pub(super) fn encode<V: Serialize>(subject: Subject, value: &V) -> Result<Vec<u8>, StateError> {
+    Encoder::encode(value, INITIAL_BYTES, subject.depth_max())
+        .map_err(|error| StateError::new(format!("the {subject} cannot be encoded: {error}")))
+}
+
+/// Decodes a value, which must keep everything that the bytes contain.
+pub(super) fn decode<V>(subject: Subject, stored: &[u8]) -> Result<V, StateError>
+where
+    V: Serialize + DeserializeOwned,
+{
+    decode_without_loss(stored, subject.depth_max())
+        .map_err(|error| StateError::new(format!("the {subject} cannot be decoded: {error}")))
+}
+
+fn decode_without_loss<V>(stored: &[u8], depth: Depth) -> Result<V, Error>
+where
+    V: Serialize + DeserializeOwned,
+{
+    let mut decoder = Decoder::new(stored, depth);
+    let value = V::deserialize(&mut decoder)?;
+    let enums = decoder.finish()?;
+
+    let read = Encoder::encode(&value, stored.len(), depth)?;
+    if read != stored {
+        Comparer { enums }.compare(stored, &read)?;
+    }
+    Ok(value)
+}

@@ -1,0 +1,122 @@
+//! The bytes and the limits. `raft-kv/node/tests/types` has the table of types and edits.
+
+use std::collections::HashSet;
+
+use proptest::prelude::*;
+use serde::Deserialize;
+
+use super::*;
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+enum Tree {
+    Leaf,
+    Pair(i8, f32),
+    Named { a: Option<Option<()>> },
+    Boxed(Box<Tree>),
+}
+
+fn tree(depth: usize) -> Tree {
+    (0..depth).fold(Tree::Leaf, |inner, _| Tree::Boxed(Box::new(inner)))
+}
+
+#[track_caller]
+fn assert_refused<T>(result: Result<T, StateError>, why: &str) {
+    let error = result.map(drop).unwrap_err().to_string();
+    assert!(error.ends_with(why) && error.len() < 1000, "{error}");
+}
+
+#[test]
+fn the_bytes_are_as_specified() {
+    let named = |a| Tree::Named { a };
+    let samples: [(Tree, &[u8]); 5] = [
+        (tree(1), b"\xbf\x65Boxed\x64Leaf\xff"),
+        (
+            Tree::Pair(-2, 1.0),
+            b"\xbf\x64Pair\x9f\x21\xfa\x3f\x80\0\0\xff\xff",
+        ),
+        (named(None), b"\xbf\x65Named\xbf\x61a\xf6\xff\xff"),
+        (named(Some(None)), b"\xbf\x65Named\xbf\x61a\xc6\xf6\xff\xff"),
+        (
+            named(Some(Some(()))),
+            b"\xbf\x65Named\xbf\x61a\xc6\xc6\xf7\xff\xff",
+        ),
+    ];
+
+    for (value, bytes) in samples {
+        assert_eq!(encode(Subject::State, &value).unwrap(), bytes);
+        assert_eq!(decode(Subject::State, bytes), Ok(value));
+    }
+}
+
+#[test]
+fn the_deepest_value_that_is_encoded_is_decoded() {
+    for subject in [Subject::Command, Subject::Output, Subject::State] {
+        let Depth(depth) = subject.depth_max();
+        let deepest = encode(subject, &tree(depth)).unwrap();
+
+        assert_eq!(decode(subject, &deepest), Ok(tree(depth)));
+        assert_refused(encode(subject, &tree(depth + 1)), "nested too deeply");
+    }
+}
+
+#[test]
+fn deep_input_is_refused() {
+    let deep = b"\xbf\x65Boxed".repeat(100_000);
+    assert_refused(decode::<Tree>(Subject::State, &deep), "nested too deeply");
+}
+
+#[test]
+fn a_type_that_nests_without_reading_is_stopped() {
+    #[derive(Serialize, Deserialize)]
+    struct Chain(Option<Box<Chain>>);
+
+    assert_refused(decode::<Chain>(Subject::State, &[1]), "nested too deeply");
+}
+
+/// This would not end if a list compared a pair twice.
+#[test]
+fn a_change_in_deep_lists_is_found() {
+    #[derive(Serialize, Deserialize)]
+    struct Lists<F>(F, Option<Box<Self>>);
+
+    let lists = (0..100).fold(Lists(0.1, None), |inner, _| Lists(1.0, Some(inner.into())));
+    let stored = encode(Subject::State, &lists).unwrap();
+
+    let read = decode::<Lists<f32>>(Subject::State, &stored);
+    assert_refused(read, "0.1 would be read as 0.10000000149011612");
+}
+
+/// This would take many minutes if each element were compared with all others.
+#[test]
+fn a_large_set_of_edited_elements_is_read() {
+    #[derive(Serialize)]
+    struct Old {
+        x: u32,
+        y: u32,
+    }
+    #[derive(PartialEq, Eq, Hash, Serialize, Deserialize)]
+    struct New {
+        z: Option<u32>,
+        y: u32,
+        x: u32,
+    }
+
+    let old: Vec<_> = (0..20_000).map(|x| Old { x, y: x % 7 }).collect();
+    let stored = encode(Subject::State, &old).unwrap();
+
+    let new: HashSet<New> = decode(Subject::State, &stored).unwrap();
+    assert_eq!(new.len(), old.len());
+}
+
+proptest! {
+    #[test]
+    fn damaged_bytes_cause_no_panic(position: prop::sample::Index, byte: u8) {
+        let trees = [tree(2), Tree::Pair(-100, 0.5), Tree::Named { a: Some(None) }];
+        let mut bytes = encode(Subject::State, &trees).unwrap();
+        let (start, _) = bytes.split_at(position.index(bytes.len()));
+        prop_assert!(decode::<Vec<Tree>>(Subject::State, start).is_err());
+
+        *position.get_mut(&mut bytes) = byte;
+        let _ = decode::<Vec<Tree>>(Subject::State, &bytes);
+    }
+}
