@@ -5,6 +5,7 @@ use core::fmt;
 /// The settings of a node. [`Config::new`] returns safe defaults. All constructors of
 /// [`Raft`](crate::Raft) check them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct Config {
     /// The election timeout T, in ticks. The default is 100, which is 1 s with ticks of 10 ms.
     ///
@@ -55,6 +56,7 @@ pub struct Config {
 
 /// What a crash does to the state machine. This decides when a node may apply an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum StateMachineKind {
     /// After a crash, it starts again from the last snapshot that the log has recorded.
     ///
@@ -73,6 +75,7 @@ pub enum StateMachineKind {
 /// Nodes with the same policy take their snapshots at the same entries. A node that is still busy
 /// with the last snapshot leaves one out. So the interval may reach twice the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct SnapshotPolicy {
     /// Take a snapshot at each index that is a multiple of this. With a low value, the state
     /// machine is written often. With a high one, the log gets long, and so do restarts.

@@ -273,6 +273,7 @@ pub enum Event {
 
 /// Why a leadership transfer has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum AbortReason {
     /// The target did not take over within an election timeout. The leader accepts proposals again.
     TimedOut,

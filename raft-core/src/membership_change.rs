@@ -39,6 +39,7 @@ pub enum MemberRole {
 
 /// One step of a [`MembershipChange`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum ChangeStep {
     /// Adds a member. Has no effect if it is a member already, in any role.
     Add {

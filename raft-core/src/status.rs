@@ -11,6 +11,7 @@ use crate::types::{Identity, Index, LogId, MemberId, NodeId, Term};
 
 /// The state of a node at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Status {
     /// The identity of the node.
     pub identity: Identity,
@@ -93,6 +94,7 @@ impl PeerState {
 
 /// What the leader knows about a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PeerStatus {
     /// The identity of the peer.
     pub member: MemberId,

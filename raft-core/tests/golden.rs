@@ -164,12 +164,12 @@ fn node_arg(args: &mut goldenscript::ArgumentConsumer<'_>) -> Res<u64> {
 fn snapshot_policy(text: &str) -> Res<SnapshotPolicy> {
     let mut parts = text.split('/');
     let mut next = |or: u64| parts.next().map_or(Ok(or), parse::<u64>);
-    Ok(SnapshotPolicy {
-        entries_max: next(1)?,
-        retained_entries: next(0)?,
-        bytes_max: next(1 << 30)? as usize,
-        retained_bytes: next(1 << 30)? as usize,
-    })
+    let mut policy = SnapshotPolicy::default();
+    policy.entries_max = next(1)?;
+    policy.retained_entries = next(0)?;
+    policy.bytes_max = next(1 << 30)? as usize;
+    policy.retained_bytes = next(1 << 30)? as usize;
+    Ok(policy)
 }
 
 fn log_id(text: &str) -> Res<LogId> {

@@ -15,10 +15,9 @@ fn me() -> MemberId {
 }
 
 fn config() -> Config {
-    Config {
-        log_cache_bytes_max: 1 << 16,
-        ..Config::new(1)
-    }
+    let mut config = Config::new(1);
+    config.log_cache_bytes_max = 1 << 16;
+    config
 }
 
 /// A cluster of one, with this many applied entries of two terms in its log.

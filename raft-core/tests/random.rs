@@ -60,12 +60,12 @@ fn run(seed: u64) -> [u64; 6] {
         config.state_machine = raft_core::StateMachineKind::InMemory;
     }
     if rng.chance(60) {
-        config.snapshots = Some(SnapshotPolicy {
-            entries_max: 1 + rng.below(20),
-            bytes_max: [1, 300, 1 << 20][rng.below(3) as usize],
-            retained_entries: rng.below(6),
-            retained_bytes: [0, 100, 1 << 20][rng.below(3) as usize],
-        });
+        let mut policy = SnapshotPolicy::default();
+        policy.entries_max = 1 + rng.below(20);
+        policy.bytes_max = [1, 300, 1 << 20][rng.below(3) as usize];
+        policy.retained_entries = rng.below(6);
+        policy.retained_bytes = [0, 100, 1 << 20][rng.below(3) as usize];
+        config.snapshots = Some(policy);
     }
     let nodes = [1, 2, 3, 3, 3, 5][rng.below(6) as usize];
     let mut pick = |max: u64| if rng.chance(50) { rng.below(max) } else { 0 };

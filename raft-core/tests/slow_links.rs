@@ -219,10 +219,8 @@ fn the_only_voter_leads_even_if_its_disk_hangs() {
 
 #[test]
 fn the_first_batch_is_bounded_too() {
-    let config = Config {
-        uncommitted_bytes_max: 1000,
-        ..Config::new(3)
-    };
+    let mut config = Config::new(3);
+    config.uncommitted_bytes_max = 1000;
     let mut raft = leader_of_one(config);
     assert_eq!(
         raft.propose(vec![Bytes::from(vec![0; 500]); 3]),
@@ -256,11 +254,9 @@ fn held_messages_are_bounded() {
 /// memory. The state machine is so slow that it never answers.
 #[test]
 fn the_tail_is_bounded_while_a_node_replays() {
-    let config = Config {
-        log_cache_bytes_max: 1 << 16,
-        apply_bytes_max: 1 << 10,
-        ..Config::new(7)
-    };
+    let mut config = Config::new(7);
+    config.log_cache_bytes_max = 1 << 16;
+    config.apply_bytes_max = 1 << 10;
     let disk = Recovered {
         identity: Identity {
             boot: Boot(2),

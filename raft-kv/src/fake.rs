@@ -537,40 +537,37 @@ impl FakeState {
     fn status(&self, node: u64) -> NodeStatus {
         let applied = self.store.applied().0;
         let leads = self.leader == Some(node);
-        let member = |(&id, address): (&u64, &SocketAddr)| MemberStatus {
-            id,
-            incarnation: id * 10,
-            address: address.to_string(),
-            voter: true,
-            promotable: false,
-            standby: false,
-            match_index: if leads { applied } else { 0 },
+        let member = |(&id, address): (&u64, &SocketAddr)| {
+            let mut member = MemberStatus::default();
+            member.id = id;
+            member.incarnation = id * 10;
+            member.address = address.to_string();
+            member.voter = true;
+            member.match_index = if leads { applied } else { 0 };
             // For a silent member, longer than the election timeout below.
-            silent_ms: leads.then_some(if self.is_cut_off(id) { 12_345 } else { 1 }),
-            has_full_disk: false,
+            member.silent_ms = leads.then_some(if self.is_cut_off(id) { 12_345 } else { 1 });
+            member
         };
 
-        let mut status = NodeStatus {
-            id: node,
-            incarnation: node * 10,
-            boot: 1,
-            role: if leads {
-                NodeRole::Leader
-            } else {
-                NodeRole::Follower
-            },
-            leader: self.hint(),
-            term: self.term,
-            commit: applied,
-            applied,
-            first: 1,
-            last: applied,
-            version: "0.0.0-fake".to_owned(),
-            cluster_version: 1,
-            election_timeout_ms: 1_000,
-            members: self.addresses.iter().map(member).collect(),
-            ..NodeStatus::default()
+        let mut status = NodeStatus::default();
+        status.id = node;
+        status.incarnation = node * 10;
+        status.boot = 1;
+        status.role = if leads {
+            NodeRole::Leader
+        } else {
+            NodeRole::Follower
         };
+        status.leader = self.hint();
+        status.term = self.term;
+        status.commit = applied;
+        status.applied = applied;
+        status.first = 1;
+        status.last = applied;
+        status.version = "0.0.0-fake".to_owned();
+        status.cluster_version = 1;
+        status.election_timeout_ms = 1_000;
+        status.members = self.addresses.iter().map(member).collect();
         status.set_counts(self.store.key_count() as u64, 0, 0);
         status
     }

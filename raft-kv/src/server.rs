@@ -5,7 +5,9 @@ use std::path::Path;
 use std::pin::Pin;
 use std::time::Duration;
 
-use raft_kv_api::{Admin, AdminReply, NodeStatus};
+use raft_core::NodeId;
+use raft_kv_api::NodeStatus;
+use raft_kv_client::{MemberChange, Members};
 use raft_kv_service::{KvService, StoreConfig, StoreConfigError};
 use raft_kv_store::backup::{BackupState, Summary};
 use raft_node_runtime::{Handle, ServeHttp};
@@ -122,12 +124,22 @@ impl Server {
         self.0.control().status().await
     }
 
-    /// Sends a request of an operator to the leader, such as a change of the membership.
+    /// Changes the membership. It is safe to repeat a change, because it does nothing if it is
+    /// already in force.
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, NodeError> {
-        self.0.control().admin(admin).await
+    pub async fn change_members(&self, change: MemberChange) -> Result<Members, NodeError> {
+        self.0.control().change_members(change).await
+    }
+
+    /// Transfers leadership to a member, or to the most suitable one. Returns its id. It leads a
+    /// moment later.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, NodeError> {
+        self.0.control().transfer_leadership(to).await
     }
 
     /// Saves a backup to a new file. It contains all writes that were acknowledged before this

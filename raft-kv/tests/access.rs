@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_kv::ServerConfig;
 use raft_kv::client::{
     Cause, Client, ConnectError, LockError, Options, ReadError, WatchError, WriteError,
-    WriteRefusal,
+    WriteRefusal, raw,
 };
 use raft_kv_api::access::{Token, encode_hello};
 use raft_kv_api::wire::{self, NOT_ASKED, kind};
@@ -360,7 +360,7 @@ async fn the_certificate_of_a_removed_node_is_refused() {
         id: removed,
         force: false,
     };
-    soon(admin.admin(remove)).await.unwrap();
+    soon(raw::admin(&admin, remove)).await.unwrap();
     assert_eq!(pages(leader).await, "401");
     // The other member may learn of the removal a moment later.
     soon(async { while pages(other).await != "401" {} }).await;
@@ -392,7 +392,7 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
     soon(admin.put("/a", "1")).await.unwrap();
     let leader = soon(admin.leader()).await.unwrap();
     // The leader refuses operators until it has caught up after its start.
-    soon(admin.admin(Admin::HashState)).await.unwrap();
+    soon(raw::admin(&admin, Admin::HashState)).await.unwrap();
     let certificates = nodes.ca.user("worker");
     let by_token = encode_hello("worker", Some(&token));
     let thief = Raw::connect(&leader.address, &certificates, by_token);

@@ -23,6 +23,7 @@ mod client_coordination;
 mod client_examples;
 #[cfg(feature = "test-util")]
 mod client_fake_cluster;
+mod client_interface;
 mod crowds;
 mod diverged;
 #[cfg(feature = "etcd")]

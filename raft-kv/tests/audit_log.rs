@@ -4,8 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use raft_kv::api::{Admin, KeyRange, Rights};
-use raft_kv::client::Client;
+use raft_kv::api::{KeyRange, Rights};
+use raft_kv::client::{Client, raw};
+use raft_kv_api::Admin;
 use serde_json::Value;
 use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports::port;
@@ -97,7 +98,7 @@ async fn the_audit_log_says_who_has_changed_what() {
         address: "127.0.0.1:1".into(),
         force: true,
     };
-    admin.admin(moved).await.unwrap();
+    raw::admin(&admin, moved).await.unwrap();
     let all = records(&file, "member");
     let expected = r#"{"user":"admin","action":"update member","node":1,"address":"127.0.0.1:1"}"#;
     assert_eq!(all, [serde_json::from_str::<Value>(expected).unwrap()]);

@@ -18,11 +18,9 @@ use crate::nodes::{Nodes, found};
 /// and terms.
 fn falsify(config: &ServerConfig) {
     let dir = &config.node.data_dir;
-    let options = raft_log::Options {
-        segment_bytes: config.node.segment_bytes,
-        identity: raft_log::peek_identity(dir).unwrap().unwrap(),
-        ..raft_log::Options::default()
-    };
+    let mut options = raft_log::Options::default();
+    options.segment_bytes = config.node.segment_bytes;
+    options.identity = raft_log::peek_identity(dir).unwrap().unwrap();
     let (mut log, _) = Log::open(dir, options).unwrap();
     let reader = log.reader();
     let mut entries = Vec::new();

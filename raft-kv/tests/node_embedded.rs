@@ -8,8 +8,8 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_kv::client::WriteError;
 use raft_node::{
-    Admin, ApplyError, COMMAND_BYTES_MAX, Encoded, NodeConfig, NodeError, NodeHandle, RequestError,
-    StartError, StateMachine, StateSnapshot,
+    ApplyError, COMMAND_BYTES_MAX, Encoded, JoinAs, MemberChange, NodeConfig, NodeError,
+    NodeHandle, RequestError, StartError, StateMachine, StateSnapshot,
 };
 
 use crate::http::get;
@@ -153,14 +153,8 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
     let first = start(&configs[..1], Counter::default).await.remove(0);
     let second = NodeHandle::start_without_waiting(configs[1].clone(), Counter::default()).await;
     let second = second.unwrap();
-    let learner = Admin::AddMember {
-        id: 2,
-        address: configs[1].listen.clone(),
-        voter: false,
-        standby: false,
-        force: false,
-    };
-    first.control().admin(learner).await.unwrap();
+    let learner = MemberChange::add(2, &configs[1].listen, JoinAs::Learner);
+    first.control().change_members(learner).await.unwrap();
     second.ready().await.unwrap();
     stop_node(&first).await;
     drop(first);
@@ -190,8 +184,12 @@ async fn the_changes_of_a_removed_node_end() {
     let node = |id: u64| &nodes[id as usize - 1];
     let (_, mut changes) = node(id).follow(|_| ()).await.unwrap();
 
-    let remove = Admin::RemoveMember { id, force: true };
-    node(leader.node).control().admin(remove).await.unwrap();
+    let remove = MemberChange::remove(id).force(true);
+    node(leader.node)
+        .control()
+        .change_members(remove)
+        .await
+        .unwrap();
     soon(async { while changes.next().await.is_some() {} }).await;
 }
 

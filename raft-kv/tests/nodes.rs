@@ -5,10 +5,11 @@ use std::panic::Location;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv::api::{Admin, NodeStatus, ProblemKind, RequestError};
+use raft_kv::api::{NodeStatus, ProblemKind, RequestError};
 use raft_kv::backup::{RestoreOptions, restore};
-use raft_kv::client::{AdminError, Client, Options};
+use raft_kv::client::{AdminError, Client, Options, raw};
 use raft_kv::{Exit, NodeConfig, Server, ServerConfig};
+use raft_kv_api::Admin;
 use raft_kv_command_line::advice;
 use raft_node::NodeControl;
 use tempfile::TempDir;
@@ -65,7 +66,7 @@ pub(crate) fn client_of(address: &str) -> Client {
 pub(crate) async fn refusal(client: &Client, admin: Admin) -> String {
     let hasty = client.timeout(SHORT_TIMEOUT);
     found(
-        async || match hasty.admin(admin.clone()).await.unwrap_err() {
+        async || match raw::admin(&hasty, admin.clone()).await.unwrap_err() {
             AdminError::Refused(RequestError::NotNow(why) | RequestError::Conflict(why)) => {
                 Some(advice::ANY_PROGRAM.advise(*why).to_string())
             }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv::api::{Admin, Advisor, KvStatus, NodeRole};
-use raft_kv::client::Client;
+use raft_kv::api::{Advisor, KvStatus, NodeRole};
+use raft_kv::client::{Client, raw};
 use raft_kv::{Exit, Server, ServerConfig};
+use raft_kv_api::Admin;
 use raft_kv_api::wire::PROTOCOL;
 use raft_net_tcp::{AdmitAll, Listener, Local, ProcessIdentity};
 use raft_node_replica::Fatal;
@@ -213,7 +214,7 @@ async fn a_replaced_member_is_not_reported_as_wiped() {
             links.push(listener.accept().await);
         }
     });
-    client.admin(add).await.unwrap();
+    raw::admin(&client, add).await.unwrap();
     // The nodes check this at every tick.
     for _ in 0..50 {
         for node in nodes.running.keys() {
@@ -272,11 +273,13 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
     let mut joining = without_list(nodes.config(2));
     joining.node.join = true;
     nodes.run(joining.clone()).await;
-    client.admin(add(2, &address, false, false)).await.unwrap();
+    raw::admin(&client, add(2, &address, false, false))
+        .await
+        .unwrap();
     let id = 2;
     let standby = true;
     let flag = Admin::SetStandby { id, standby };
-    client.admin(flag).await.unwrap();
+    raw::admin(&client, flag).await.unwrap();
     nodes.stop(2).await;
     std::fs::remove_dir_all(&joining.node.data_dir).unwrap();
     nodes.run(joining).await;
@@ -339,7 +342,7 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
             .any(|note| note.starts_with(&name))
     };
     assert!(impostor(&address).await);
-    client.admin(add(true)).await.unwrap();
+    raw::admin(&client, add(true)).await.unwrap();
     // Now the old one is the impostor.
     until(async || impostor(&nodes.cluster[&id]).await).await;
     stop(&other).await;
@@ -360,7 +363,7 @@ async fn an_unreachable_node_reports_how_to_set_its_address() {
         nodes.cluster[&3]
     );
     until_it_says(&client, &address, |error| error.contains(&expected)).await;
-    client.admin(update(3, &address)).await.unwrap();
+    raw::admin(&client, update(3, &address)).await.unwrap();
     until_well(&client, &address).await;
     nodes.stop_all().await;
 }
@@ -395,7 +398,7 @@ fn update(id: u64, address: &str) -> Admin {
 async fn correct(client: &Client, address: &str, moved: u64, to: &str) {
     let command = format!("`raft-cli member update {moved} {to}`");
     until_it_says(client, address, |error| error.contains(&command)).await;
-    client.admin(update(moved, to)).await.unwrap();
+    raw::admin(client, update(moved, to)).await.unwrap();
 }
 
 /// With two voters, every commit needs both, also that of the corrected address.
@@ -414,7 +417,7 @@ async fn a_member_with_a_wrong_address_stays_connected() {
         address: wrong,
         force: true,
     };
-    client.admin(forced).await.unwrap();
+    raw::admin(&client, forced).await.unwrap();
     nodes.stop_all().await;
     nodes.start_all(without_list).await;
     correct(&client, &nodes.cluster[&1], 2, &nodes.cluster[&2]).await;
@@ -490,7 +493,9 @@ impl FoundedOnLocalhost {
         nodes.run(first).await;
         nodes.run(second).await;
         let client = client_of(&one);
-        client.admin(add(2, &two, true, false)).await.unwrap();
+        raw::admin(&client, add(2, &two, true, false))
+            .await
+            .unwrap();
         Self {
             nodes,
             client,
@@ -523,7 +528,7 @@ async fn a_leader_reports_that_a_new_node_cannot_reach_it() {
     let command = "`raft-cli member update 1 HOST:PORT`";
     until_it_says(client, one, |error| error.contains(command)).await;
     until_it_says(client, two, |error| error.contains("cannot reach node 1")).await;
-    client.admin(update(1, one)).await.unwrap();
+    raw::admin(&client, update(1, one)).await.unwrap();
     cluster.until_both_vote().await;
     until_well(client, one).await;
     cluster.nodes.stop_all().await;

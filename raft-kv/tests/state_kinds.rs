@@ -80,10 +80,8 @@ fn other_kinds_are_refused_without_a_snapshot_and_despite_damage() {
             restored: false,
             kind,
         };
-        let options = Options {
-            segment_bytes: 1 << 20,
-            ..Options::new(encode_identity(&identity).to_vec())
-        };
+        let mut options = Options::new(encode_identity(&identity).to_vec());
+        options.segment_bytes = 1 << 20;
         Log::open(&dir, options).unwrap().0.close().unwrap();
         let verify = ["log", "verify", dir.to_str().unwrap()];
 

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raft_kv::api::{Admin, NodeRole};
-use raft_kv::client::{Client, WriteError};
+use raft_kv::api::NodeRole;
+use raft_kv::client::{Client, WriteError, raw};
 use raft_kv::{Server, ServerConfig};
+use raft_kv_api::Admin;
 use raft_kv_api::access::encode_hello;
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{CloseReason, Dial, Link, Local, ProcessIdentity, Refusal, Role};
@@ -255,13 +256,13 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
         force: false,
     };
     // The leader refuses operators until it has caught up after its start.
-    soon(admin.admin(Admin::HashState)).await.unwrap();
+    soon(raw::admin(&admin, Admin::HashState)).await.unwrap();
     let why = refusal(&admin, add(4, &other)).await;
     assert!(
         why.contains("5.node.raft-kv.internal") && why.contains("4.node.raft-kv.internal"),
         "{why}"
     );
-    soon(admin.admin(add(5, &other))).await.unwrap();
+    soon(raw::admin(&admin, add(5, &other))).await.unwrap();
     soon(other.ready()).await.unwrap();
     // Embedded nodes are as careful as the program.
     let mut open = join(6, PathBuf::new());
@@ -382,7 +383,10 @@ async fn clients_refuse_an_impostor_at_every_address() {
         id: 3,
         force: false,
     };
-    let error = soon(plain.admin(removal)).await.unwrap_err().to_string();
+    let error = soon(raw::admin(&plain, removal))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("takes TLS only"), "{error}");
     // An address that the client learned later.
     let client = Client::connect(["127.0.0.1:1"], options).unwrap();

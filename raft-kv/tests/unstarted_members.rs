@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId};
 use raft_kv::ServerConfig;
-use raft_kv::api::{Admin, AdminReply, MemberStatus};
-use raft_kv::client::Client;
+use raft_kv::api::MemberStatus;
+use raft_kv::client::{Client, raw};
+use raft_kv_api::{Admin, AdminReply};
 use raft_kv_command_line::advice;
 use raft_net_tcp::Role;
 use raft_node_machine::wire::cluster_id;
@@ -29,7 +30,7 @@ fn add(id: u64, address: &str, voter: bool) -> Admin {
 
 /// Returns whether the membership has changed.
 async fn change(client: &Client, admin: Admin) -> bool {
-    match client.admin(admin).await.unwrap() {
+    match raw::admin(client, admin).await.unwrap() {
         AdminReply::Members { changed, .. } => changed,
         other => panic!("{other:?}"),
     }
@@ -100,7 +101,9 @@ async fn a_member_is_bound_to_one_data_directory() {
     // The member is not unstarted again because its node is away.
     nodes.stop(2).await;
     let quick = client.timeout(Duration::from_secs(2));
-    quick.admin(add(2, &address, false)).await.unwrap_err();
+    raw::admin(&quick, add(2, &address, false))
+        .await
+        .unwrap_err();
 
     std::fs::remove_dir_all(nodes.config(2).node.data_dir).unwrap();
     nodes.run(joining(&nodes, 2)).await;
@@ -249,7 +252,7 @@ async fn repeated_commands_change_nothing() {
     }
 
     let before = client.status(&nodes.cluster[&1]).await.unwrap();
-    let moved = client.admin(Admin::TransferLeadership { to: 1 }).await;
+    let moved = raw::admin(&client, Admin::TransferLeadership { to: 1 }).await;
     assert_eq!(moved.unwrap(), AdminReply::Transferring { to: 1 });
     let after = client.status(&nodes.cluster[&1]).await.unwrap();
     assert_eq!((after.term, after.last), (before.term, before.last));

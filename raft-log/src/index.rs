@@ -317,7 +317,10 @@ impl Staged {
                 found: index,
             });
         }
-        if term < self.last_term || term == 0 {
+        if term == 0 {
+            return Err(InvalidBatch::TermZero { index });
+        }
+        if term < self.last_term {
             return Err(InvalidBatch::Term {
                 index,
                 last: self.last_term,

@@ -40,6 +40,7 @@ use queue::{Event, Queue, Refused};
 
 /// A [`Batch`] that owns its data. Its parts take effect in the order of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct OwnedBatch {
     /// A number chosen by the caller, which [`Completion`] repeats. It must rise with each batch.
     pub job: u64,
@@ -176,6 +177,7 @@ pub struct Commit {
 
 /// Limits and intervals of a [`Writer`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WriterOptions {
     /// The maximum number of batches in the queue. Default: 4096.
     pub queue_batches_max: usize,

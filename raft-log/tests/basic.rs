@@ -6,11 +6,10 @@ use raft_log::{
 };
 
 fn options() -> Options {
-    Options {
-        segment_bytes: 8192,
-        identity: b"node 1".to_vec(),
-        ..Options::default()
-    }
+    let mut options = Options::default();
+    options.segment_bytes = 8192;
+    options.identity = b"node 1".to_vec();
+    options
 }
 
 fn record(index: u64, term: u64, payload: &[u8]) -> Record<'_> {
@@ -110,13 +109,9 @@ fn a_log_keeps_everything_after_reopening() {
     drop(log);
 
     // The directory belongs to another log.
-    let foreign = Log::open(
-        &dir,
-        Options {
-            identity: b"node 2".to_vec(),
-            ..options()
-        },
-    );
+    let mut other = options();
+    other.identity = b"node 2".to_vec();
+    let foreign = Log::open(&dir, other);
     assert_matches!(foreign, Err(OpenError::ForeignIdentity { stored, .. }) if stored == b"node 1");
 }
 
@@ -153,6 +148,10 @@ fn an_invalid_batch_changes_nothing() {
     assert_eq!(
         refused(Batch::new().append(record(4, 5, b""))),
         InvalidBatch::Gap { last: 2, found: 4 }
+    );
+    assert_eq!(
+        refused(Batch::new().append(record(3, 0, b""))),
+        InvalidBatch::TermZero { index: 3 }
     );
     assert_eq!(
         refused(Batch::new().append(record(3, 4, b""))),
@@ -192,10 +191,8 @@ fn an_invalid_batch_changes_nothing() {
 #[test]
 fn large_batches_and_the_count_of_syncs() {
     let dir = tempfile::tempdir().unwrap();
-    let large = Options {
-        segment_bytes: 1 << 20,
-        ..options()
-    };
+    let mut large = options();
+    large.segment_bytes = 1 << 20;
     let (mut log, _) = Log::open(dir.path(), large).unwrap();
     append(&mut log, 1..=1, 1, &vec![1; 1_500_000]);
     let before = log.counters();

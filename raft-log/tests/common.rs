@@ -123,13 +123,9 @@ pub(crate) fn full_log() -> (SimDisk, Log<SimDisk>) {
 pub(crate) fn foreign_segment() -> Vec<u8> {
     let disk = SimDisk::new();
     let identity = b"other".to_vec();
-    open_with(
-        &disk,
-        Options {
-            identity,
-            ..options()
-        },
-    );
+    let mut options = options();
+    options.identity = identity;
+    open_with(&disk, options);
     content(&disk, &segment(1))
 }
 
@@ -169,11 +165,10 @@ pub(crate) fn job(job: u64, payload: Vec<u8>) -> OwnedBatch {
         kind: 0,
         payload: payload.into(),
     };
-    OwnedBatch {
-        job,
-        records: vec![record],
-        ..OwnedBatch::default()
-    }
+    let mut batch = OwnedBatch::default();
+    batch.job = job;
+    batch.records = vec![record];
+    batch
 }
 
 /// Starts a writer, and returns it with its completions.

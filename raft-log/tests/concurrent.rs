@@ -138,10 +138,8 @@ fn read(reader: &Reader, history: &History, seed: u64) -> u64 {
 #[test]
 fn readers_see_what_was_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
-    let options = Options {
-        segment_bytes: 32 * 1024,
-        ..Options::new("concurrent")
-    };
+    let mut options = Options::new("concurrent");
+    options.segment_bytes = 32 * 1024;
     let (mut log, _) = Log::open(dir.path(), options.clone()).unwrap();
     let history = History::default();
     history.states.write().unwrap().push(Arc::default());

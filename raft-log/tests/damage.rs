@@ -45,11 +45,8 @@ fn bytes_of(disk: &SimDisk, file: &Path) -> Vec<u8> {
 }
 
 impl Subject {
-    fn new(steps: &[Step], close: bool, options: Options) -> Subject {
-        let options = Options {
-            record_bytes_max: 512 << 20,
-            ..options
-        };
+    fn new(steps: &[Step], close: bool, mut options: Options) -> Subject {
+        options.record_bytes_max = 512 << 20;
         let (disk, history) = build(&options, steps, close);
         // The same log without its last batch shows where that batch is.
         let (before, _) = build(&options, &steps[..steps.len() - 1], false);
@@ -314,10 +311,8 @@ fn files_gone_and_swapped(subject: &Subject, tally: &mut Tally) {
 /// and older copies.
 fn files_from_elsewhere(subject: &Subject, tally: &mut Tally) {
     let steps = &subject.steps[..];
-    let others = Options {
-        identity: b"another node".to_vec(),
-        ..subject.options.clone()
-    };
+    let mut others = subject.options.clone();
+    others.identity = b"another node".to_vec();
     let (other_disk, _) = build(&others, steps, true);
     // The payloads depend on the number of the step. Everything else is equal.
     let other_history = [&[Step::UpdateWatermark], steps].concat();

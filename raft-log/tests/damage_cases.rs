@@ -6,7 +6,7 @@ use crate::common::{
     superblock, try_open, used,
 };
 use crate::harness::{History, build, options, read_model, three_segments};
-use raft_log::{Batch, Damage, OpenError, Options, ReadError};
+use raft_log::{Batch, Damage, OpenError, ReadError};
 use raft_log_sim::SimDisk;
 
 /// Three segments, closed cleanly.
@@ -18,10 +18,8 @@ fn closed_log() -> (SimDisk, History) {
 #[test]
 fn files_of_other_logs_and_old_copies_are_distinguished() {
     let (older, _) = build(&options(), &three_segments()[..1], true);
-    let others = Options {
-        identity: b"other".to_vec(),
-        ..options()
-    };
+    let mut others = options();
+    others.identity = b"other".to_vec();
     let (other, _) = build(&others, &three_segments(), true);
     for (file, source, what) in [
         (superblock(), Some(&older), Damage::SuperblockOld),

@@ -6,7 +6,7 @@ use crate::common::{
 };
 use crate::harness::sweep::fail_each_operation;
 use crate::harness::{build, dir, options, random_steps, read_model, segments_of, two_pages};
-use raft_log::{Batch, OpenError, Options, Space, WriteError};
+use raft_log::{Batch, OpenError, Space, WriteError};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
 /// A sync fails and the operating system drops the pages, so the next sync would report success
@@ -258,10 +258,8 @@ fn a_failure_while_preparing_a_segment_is_final() {
             Operation::SyncDir,
         ] {
             let disk = SimDisk::new();
-            let options = Options {
-                background,
-                ..segments_of(16 << 20)
-            };
+            let mut options = segments_of(16 << 20);
+            options.background = background;
             let mut log = open_with(&disk, options);
             let mut index = 0;
             let file = if operation == Operation::SyncDir {

@@ -62,11 +62,10 @@ impl Drop for Tmpfs {
 }
 
 fn options(background: bool) -> Options {
-    Options {
-        segment_bytes: SEGMENT_BYTES,
-        background,
-        ..Options::new("full")
-    }
+    let mut options = Options::new("full");
+    options.segment_bytes = SEGMENT_BYTES;
+    options.background = background;
+    options
 }
 
 fn payload(index: u64) -> Vec<u8> {
@@ -181,10 +180,8 @@ fn a_writer_on_a_full_disk_goes_on() {
     let disk = Tmpfs::mount();
     let (log, _) = Log::open(disk.log(), options(true)).unwrap();
     let ballast = disk.fill_up(SEGMENT_BYTES);
-    let limits = WriterOptions {
-        retry_full_after: Duration::from_millis(5),
-        ..WriterOptions::default()
-    };
+    let mut limits = WriterOptions::default();
+    limits.retry_full_after = Duration::from_millis(5);
     let (writer, told) = spawn_writer(log, limits);
     let jobs = 300;
     for nth in 1..=jobs {

@@ -21,10 +21,9 @@ const SMALL: u64 = (16 << 20) / ENTRY_BYTES as u64;
 const LARGE: u64 = 10 * SMALL;
 
 fn options() -> Options {
-    Options {
-        segment_bytes: 8 << 20,
-        ..Options::new("memory")
-    }
+    let mut options = Options::new("memory");
+    options.segment_bytes = 8 << 20;
+    options
 }
 
 /// The additional memory that was used at once.
@@ -60,13 +59,11 @@ fn write(dir: &Path, records: u64) {
 
 /// Submits faster than the disk can write. The queue is bounded.
 fn write_through_the_writer(dir: &Path, records: u64) {
-    let limits = WriterOptions {
-        queue_bytes_max: 4 << 20,
-        // Some batches are in memory in addition to the cache. With small ones, it hardly matters
-        // when the queue is full.
-        commit_bytes_max: 256 << 10,
-        ..WriterOptions::default()
-    };
+    let mut limits = WriterOptions::default();
+    limits.queue_bytes_max = 4 << 20;
+    // Some batches are in memory in addition to the cache. With small ones, it hardly matters
+    // when the queue is full.
+    limits.commit_bytes_max = 256 << 10;
     let (tell, told) = sync_channel(1);
     let writer = Writer::spawn_with(open(dir), limits, move |done| match done {
         Completion::Durable(commit) if commit.job == records => tell.send(()).unwrap(),
@@ -83,13 +80,10 @@ fn write_through_the_writer(dir: &Path, records: u64) {
             // Each payload has its own buffer, as if it came from the network.
             payload: Bytes::copy_from_slice(&payload),
         };
-        writer
-            .submit(OwnedBatch {
-                job: index,
-                records: vec![record],
-                ..OwnedBatch::default()
-            })
-            .unwrap();
+        let mut batch = OwnedBatch::default();
+        batch.job = index;
+        batch.records = vec![record];
+        writer.submit(batch).unwrap();
     }
     told.recv().unwrap();
     writer.close().unwrap();
@@ -130,10 +124,8 @@ fn the_peak_does_not_grow_with_the_log() {
     // Waits for the next segment. Otherwise it would be random whether opening fills one with zeros
     // at the same time.
     for (dir, _) in &dirs {
-        let at_once = Options {
-            background: false,
-            ..options()
-        };
+        let mut at_once = options();
+        at_once.background = false;
         drop(Log::open(dir, at_once).unwrap());
     }
     compare("opening", &|dir, _| drop(open(dir)));

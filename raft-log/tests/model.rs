@@ -2,7 +2,7 @@
 
 use crate::harness::{Op, Step, check_recovery, dir, options, run};
 use proptest::prelude::*;
-use raft_log::{Options, OsFiles};
+use raft_log::OsFiles;
 use raft_log_sim::{Keep, SimDisk};
 
 fn op() -> impl Strategy<Value = Op> {
@@ -48,7 +48,8 @@ proptest! {
     #[test]
     fn like_a_vector_on_real_files(steps in steps()) {
         let temporary = tempfile::tempdir().unwrap();
-        let options = Options { background: true, ..options() };
+        let mut options = options();
+options.background = true;
         let history = run(&OsFiles, temporary.path(), &options, &steps, true);
         prop_assert_eq!(&history.error, &None);
         let checked = check_recovery(&OsFiles, temporary.path(), &options, &history);

@@ -689,17 +689,15 @@ fn through_the_writer() {
     let (disk, log) = log_with(5, 1);
     let (writer, tell) = spawn_writer(log, WriterOptions::default());
     let ahead = try_write(&writer.snapshots(), 40, 2, b"ahead").unwrap();
-    let unit = OwnedBatch {
-        job: 1,
-        snapshot: Some(SnapshotMark::Installed(ahead.clone())),
-        records: vec![raft_log::OwnedRecord {
-            index: 41,
-            term: 2,
-            kind: 0,
-            payload: bytes::Bytes::new(),
-        }],
-        ..OwnedBatch::default()
-    };
+    let mut unit = OwnedBatch::default();
+    unit.job = 1;
+    unit.snapshot = Some(SnapshotMark::Installed(ahead.clone()));
+    unit.records = vec![raft_log::OwnedRecord {
+        index: 41,
+        term: 2,
+        kind: 0,
+        payload: bytes::Bytes::new(),
+    }];
     writer.submit(unit).unwrap();
     assert_matches!(tell.recv().unwrap(), Completion::Durable(commit) if commit.job == 1);
     assert_eq!(writer.reader().snapshot(), Some(ahead.id()));

@@ -19,12 +19,11 @@ const WORKLOAD_DIR: &str = "RAFT_LOG_WORKLOAD";
 const STEPS: usize = 18;
 
 fn options() -> Options {
-    Options {
-        segment_bytes: 4096,
-        // One thread, so that the calls have an order.
-        background: false,
-        ..Options::new("strace")
-    }
+    let mut options = Options::new("strace");
+    options.segment_bytes = 4096;
+    // One thread, so that the calls have an order.
+    options.background = false;
+    options
 }
 
 /// The expected log: term and length of each record.

@@ -203,10 +203,8 @@ fn the_watermark_is_updated_on_a_full_disk() {
 fn an_idle_writer_updates_the_watermark_once() {
     let disk = SimDisk::new();
     let log = open(&disk);
-    let limits = WriterOptions {
-        update_watermark_after: Duration::from_millis(1),
-        ..WriterOptions::default()
-    };
+    let mut limits = WriterOptions::default();
+    limits.update_watermark_after = Duration::from_millis(1);
     let (writer, tell) = spawn_writer(log, limits);
     writer.submit(job(1, b"x".into())).unwrap();
     tell.recv().unwrap();

@@ -13,17 +13,15 @@ use raft_log::{InvalidBatch, Log, Options, WriteError};
 use raft_log_sim::{Fault, Operation, SimDisk};
 
 fn options() -> Options {
-    Options {
-        background: true,
-        ..segments_of(1 << 20)
-    }
+    let mut options = segments_of(1 << 20);
+    options.background = true;
+    options
 }
 
 fn batch(nth: u64, bytes: usize) -> OwnedBatch {
-    OwnedBatch {
-        metadata: Some(nth.to_string().into()),
-        ..job(nth, vec![nth as u8; bytes])
-    }
+    let mut batch = job(nth, vec![nth as u8; bytes]);
+    batch.metadata = Some(nth.to_string().into());
+    batch
 }
 
 fn spawn(dir: &Path, limits: WriterOptions) -> (Writer, Receiver<Completion>) {
@@ -69,12 +67,10 @@ fn group_commit_reports_every_job_once() {
 #[test]
 fn a_small_queue_pushes_back_and_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let limits = WriterOptions {
-        queue_batches_max: 2,
-        queue_bytes_max: 3000,
-        commit_bytes_max: 1,
-        ..WriterOptions::default()
-    };
+    let mut limits = WriterOptions::default();
+    limits.queue_batches_max = 2;
+    limits.queue_bytes_max = 3000;
+    limits.commit_bytes_max = 1;
     let (writer, told) = spawn(dir.path(), limits);
     let mut refused = 0;
     for job in 1..=50 {
@@ -117,10 +113,8 @@ fn a_compaction_through_the_writer() {
 #[test]
 fn an_invalid_batch_ends_the_writer() {
     let dir = tempfile::tempdir().unwrap();
-    let limits = WriterOptions {
-        queue_batches_max: 1,
-        ..WriterOptions::default()
-    };
+    let mut limits = WriterOptions::default();
+    limits.queue_batches_max = 1;
     let (writer, told) = spawn(dir.path(), limits);
     writer.submit(batch(7, 1)).unwrap();
     // The queue is sometimes full. Waiting callers must return.
@@ -181,10 +175,8 @@ fn a_failure_while_preparing_a_segment_is_reported_when_idle() {
     let third = segment(3);
     disk.fail_next(Operation::SyncAll, &third, Fault::Io);
     let hold = disk.hold(Operation::SyncAll, Some(&third));
-    let limits = WriterOptions {
-        update_watermark_after: Duration::from_millis(1),
-        ..WriterOptions::default()
-    };
+    let mut limits = WriterOptions::default();
+    limits.update_watermark_after = Duration::from_millis(1);
     let (writer, told) = spawn_writer(log, limits);
     (1..=3).for_each(|job| writer.submit(batch(job, 400_000)).unwrap());
     while !matches!(told.recv_timeout(Duration::from_secs(60)).unwrap(), Completion::Durable(commit) if commit.job == 3)

@@ -17,12 +17,11 @@ fn batch(job: u64) -> OwnedBatch {
         kind: 0,
         payload: Bytes::from(vec![index as u8; [20, 700, 0, 300][index as usize % 4]]),
     };
-    OwnedBatch {
-        job,
-        metadata: Some(Bytes::from(vec![job as u8; 8])),
-        records: vec![record(2 * job - 1), record(2 * job)],
-        ..OwnedBatch::default()
-    }
+    let mut batch = OwnedBatch::default();
+    batch.job = job;
+    batch.metadata = Some(Bytes::from(vec![job as u8; 8]));
+    batch.records = vec![record(2 * job - 1), record(2 * job)];
+    batch
 }
 
 /// Submits all jobs at once, so that they are grouped. Returns the highest job that was reported as

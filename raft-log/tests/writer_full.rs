@@ -10,8 +10,8 @@ use crate::common::{
 };
 use crate::harness::{dir, options};
 use bytes::Bytes;
+use raft_log::Space;
 use raft_log::writer::{CloseError, Completion, OwnedBatch, SubmitError, Writer, WriterOptions};
-use raft_log::{Options, Space};
 use raft_log_sim::{Fault, Keep, Operation, SimDisk};
 
 fn entry(nth: u64) -> OwnedBatch {
@@ -19,21 +19,19 @@ fn entry(nth: u64) -> OwnedBatch {
 }
 
 fn vote(job: u64) -> OwnedBatch {
-    OwnedBatch {
-        job,
-        metadata: Some(Bytes::from_static(b"a vote")),
-        ..OwnedBatch::default()
-    }
+    let mut batch = OwnedBatch::default();
+    batch.job = job;
+    batch.metadata = Some(Bytes::from_static(b"a vote"));
+    batch
 }
 
 /// Nothing happens without a batch, a compaction or a close.
 fn patient() -> WriterOptions {
-    WriterOptions {
-        queue_batches_max: 2,
-        update_watermark_after: Duration::from_secs(3600),
-        retry_full_after: Duration::from_secs(3600),
-        ..WriterOptions::default()
-    }
+    let mut writer_options = WriterOptions::default();
+    writer_options.queue_batches_max = 2;
+    writer_options.update_watermark_after = Duration::from_secs(3600);
+    writer_options.retry_full_after = Duration::from_secs(3600);
+    writer_options
 }
 
 /// A writer on a disk with space only for the superblock and the two existing segments.
@@ -46,10 +44,8 @@ fn spawn_with(
     background: bool,
 ) -> (SimDisk, Writer<SimDisk>, Receiver<Completion>) {
     let disk = SimDisk::new();
-    let options = Options {
-        background,
-        ..options()
-    };
+    let mut options = options();
+    options.background = background;
     let mut log = open_with(&disk, options);
     // Waits for the next segment before the disk becomes full.
     while disk.files().len() < 3 || log.space() == Space::Full {
@@ -198,13 +194,11 @@ fn the_disk_fills_up_while_one_waits_for_the_queue() {
 #[test]
 fn an_idle_writer_reports_when_there_is_space() {
     for background in [false, true] {
-        let limits = WriterOptions {
-            // One batch for each commit, because a larger one might need its own segment.
-            commit_bytes_max: 1,
-            update_watermark_after: Duration::from_millis(1),
-            retry_full_after: Duration::from_millis(1),
-            ..WriterOptions::default()
-        };
+        let mut limits = WriterOptions::default();
+        // One batch for each commit, because a larger one might need its own segment.
+        limits.commit_bytes_max = 1;
+        limits.update_watermark_after = Duration::from_millis(1);
+        limits.retry_full_after = Duration::from_millis(1);
         let (disk, writer, tell) = spawn_with(limits, background);
         // They partly fill the second segment. There is no space for a third.
         let jobs = 12;
@@ -245,16 +239,15 @@ fn batches_with_use_reserve_in_the_writer() {
     limit_to_two_segments(&disk);
     while append(&mut log, 6).is_ok() {}
     let jobs = log.last_index() + 1;
-    let small = |nth, index, use_reserve| OwnedBatch {
-        job: nth,
-        use_reserve,
-        ..job(index, b"member".into())
+    let small = |nth, index, use_reserve| {
+        let mut batch = job(index, b"member".into());
+        batch.job = nth;
+        batch.use_reserve = use_reserve;
+        batch
     };
 
-    let limits = WriterOptions {
-        queue_batches_max: 10,
-        ..patient()
-    };
+    let mut limits = patient();
+    limits.queue_batches_max = 10;
     let (writer, tell) = spawn_writer(log, limits);
     writer.submit(small(jobs, jobs, true)).unwrap();
     writer.submit(vote(jobs + 1)).unwrap();
@@ -331,10 +324,8 @@ fn votes_reach_the_reserve_only_at_the_head() {
 /// reported.
 #[test]
 fn a_failed_attempt_is_not_reported_as_space() {
-    let limits = WriterOptions {
-        retry_full_after: Duration::from_millis(1),
-        ..WriterOptions::default()
-    };
+    let mut limits = WriterOptions::default();
+    limits.retry_full_after = Duration::from_millis(1);
     let (disk, writer, tell) = spawn_with(limits, true);
     let jobs = 12;
     (1..=jobs).for_each(|job| writer.submit(entry(job)).unwrap());
@@ -360,10 +351,8 @@ fn a_failed_attempt_is_not_reported_as_space() {
 /// is space.
 #[test]
 fn the_writer_waits_for_room() {
-    let limits = WriterOptions {
-        retry_full_after: Duration::from_millis(1),
-        ..WriterOptions::default()
-    };
+    let mut limits = WriterOptions::default();
+    limits.retry_full_after = Duration::from_millis(1);
     let (disk, writer, tell) = spawn(limits);
     (1..=40).for_each(|job| writer.submit(entry(job)).unwrap());
     let mut durable = 0;

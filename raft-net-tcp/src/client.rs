@@ -4,8 +4,10 @@ use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
 use tracing::{debug, trace};
 
 use crate::connection_task::Delivery;
@@ -36,6 +38,7 @@ struct ClientConnection {
     requests: Arc<Requests>,
     next_id: AtomicU64,
     in_flight: Semaphore,
+    request_timeout: Duration,
 }
 
 impl Drop for ClientConnection {
@@ -77,6 +80,7 @@ impl Client {
             next_id: AtomicU64::new(1),
             // A semaphore panics if it has more permits.
             in_flight: Semaphore::new(dial.config.in_flight_max.min(Semaphore::MAX_PERMITS)),
+            request_timeout: dial.config.request_timeout,
         };
 
         debug!(%remote, who = %connection.hello.identity, "connected");
@@ -101,12 +105,18 @@ impl Client {
     /// [`NetworkConfig::in_flight_max`](crate::NetworkConfig::in_flight_max) other requests have no
     /// answer.
     ///
-    /// There is no time limit, so use one around this call. If the future is dropped, the request
-    /// may still be carried out.
+    /// It ends after [`NetworkConfig::request_timeout`](crate::NetworkConfig::request_timeout) at
+    /// the latest. If the future is dropped, the request may still be carried out.
     ///
     /// # Errors
     /// See [`RequestError`]. A full send queue refuses the request with [`SendError::Full`].
     pub async fn request(&self, kind: u8, body: impl Into<Body>) -> Result<Frame, RequestError> {
+        let limit = self.connection.request_timeout;
+        let answer = timeout(limit, self.exchange(kind, body.into())).await;
+        answer.unwrap_or(Err(RequestError::TimedOut(limit)))
+    }
+
+    async fn exchange(&self, kind: u8, body: Body) -> Result<Frame, RequestError> {
         let ClientConnection {
             queue,
             requests,
@@ -128,7 +138,7 @@ impl Client {
         // Removes the entry whenever this future ends.
         let _open = OpenRequest { requests, id };
 
-        queue.push(kind, id, body.into()).map_err(|error| {
+        queue.push(kind, id, body).map_err(|error| {
             // If the connection has ended, its reason says more than this error.
             match (error, requests.close_reason()) {
                 (SendError::Closed, Some(reason)) => RequestError::NotSent(NotSent::Closed(reason)),

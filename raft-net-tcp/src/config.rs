@@ -6,6 +6,7 @@ use crate::handshake::Role;
 
 /// The configuration of all connections with one role.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RoleConfig {
     /// The largest accepted body in bytes. The other side learns it in the handshake. A larger one
     /// closes the connection before memory is allocated.
@@ -40,6 +41,7 @@ pub struct RoleConfig {
 
 /// The pause between attempts to connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Backoff {
     /// The pause after the first failure. It doubles with each further one. The actual pause is
     /// random, between half and all of this time.
@@ -62,6 +64,7 @@ pub struct Backoff {
 /// # Ok::<(), raft_net_tcp::NetworkConfigError>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NetworkConfig {
     /// For [`Role::Peer`]. Default: frames of 8 MiB, silence of 2 s, 64 connections.
     pub peer: RoleConfig,
@@ -88,6 +91,9 @@ pub struct NetworkConfig {
     /// The maximum number of unanswered requests of a [`crate::Client`]. Further ones wait.
     /// Default: 16,384.
     pub in_flight_max: usize,
+    /// The time limit for a request of a [`crate::Client`], from the call to the answer. Default:
+    /// 60 s.
+    pub request_timeout: Duration,
 }
 
 const MIB: usize = 1024 * 1024;
@@ -133,6 +139,7 @@ impl Default for NetworkConfig {
                 max: Duration::from_millis(100),
             },
             in_flight_max: 16_384,
+            request_timeout: Duration::from_secs(60),
         }
     }
 }
@@ -164,6 +171,7 @@ impl NetworkConfig {
             // Without a pause, attempts to reach a stopped node would take all processor time.
             ("backoff.min", self.backoff.min.is_zero()),
             ("in_flight_max", self.in_flight_max == 0),
+            ("request_timeout", self.request_timeout.is_zero()),
         ];
         if let Some((field, _)) = positive.into_iter().find(|(_, zero)| *zero) {
             return Err(NetworkConfigError::Zero { field });
@@ -173,6 +181,7 @@ impl NetworkConfig {
             ("handshake_timeout", self.handshake_timeout),
             ("connect_timeout", self.connect_timeout),
             ("backoff.max", self.backoff.max),
+            ("request_timeout", self.request_timeout),
         ];
         check_times(&times)?;
 

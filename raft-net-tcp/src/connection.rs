@@ -478,8 +478,8 @@ impl Connection {
             (State::Open(_), ..=KIND_MAX) => self.events.push_back(Event::Frame(frame)),
             // `handle_read` has already noted that the other side is alive.
             (State::Open(open), KIND_PING) => {
-                self.pings_until = self.pings_until.max(now) + PING_INTERVAL_MIN;
-                let is_flood = self.pings_until > now + PINGS_AHEAD_MAX;
+                self.pings_until = self.pings_until.max(now).saturating_add(PING_INTERVAL_MIN);
+                let is_flood = self.pings_until > now.saturating_add(PINGS_AHEAD_MAX);
                 if open.role == Role::Client && is_flood {
                     self.end(CloseReason::TooManyPings);
                 }

@@ -298,6 +298,10 @@ pub enum RequestError {
         "the connection ended before the answer came, the request may have been carried out: {0}"
     )]
     MaybeSent(CloseReason),
+    /// No answer came within [`request_timeout`](crate::NetworkConfig::request_timeout). The
+    /// request may have been carried out. The connection stays open.
+    #[error("no answer came within {0:?}, the request may have been carried out")]
+    TimedOut(Duration),
 }
 
 /// Why a request was not sent.

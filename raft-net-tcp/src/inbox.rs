@@ -3,8 +3,11 @@
 //! The frames of one connection stay in order. If the inbox is full, the connections take turns,
 //! and the transport slows down their senders. No frame is dropped.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
+use futures_core::Stream;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -80,6 +83,15 @@ impl Inbox {
             return std::future::pending().await;
         }
         frames
+    }
+}
+
+/// Yields the frames one by one.
+impl Stream for Inbox {
+    type Item = Incoming;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.frames.poll_recv(context)
     }
 }
 

@@ -3,9 +3,11 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
+use futures_core::Stream;
 use tracing::debug;
 
 use crate::config::RoleConfig;
@@ -19,6 +21,7 @@ use crate::transport::Security;
 
 /// An open connection.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Link {
     /// The hello of the other side.
     pub hello: Hello,
@@ -120,17 +123,30 @@ impl Receiver {
     /// # Errors
     /// See [`recv_many`](Receiver::recv_many).
     pub async fn recv(&mut self) -> Result<Frame, CloseReason> {
+        poll_fn(|context| self.poll_recv(context)).await
+    }
+
+    fn poll_recv(&mut self, context: &Context<'_>) -> Poll<Result<Frame, CloseReason>> {
         loop {
             if let Some(frame) = self.batch.pop_front() {
-                return Ok(frame);
+                return Poll::Ready(Ok(frame));
             }
-            self.batch = self.recv_many().await?.into();
+            self.batch = ready!(self.receive_queue.poll_take(context))?.into();
         }
     }
 
     /// Why the connection is closed. `None` while it is not. There may still be frames to receive.
     pub fn close_reason(&self) -> Option<CloseReason> {
         self.receive_queue.close_reason()
+    }
+}
+
+/// Yields the frames, and ends with the connection. [`Receiver::close_reason`] then says why.
+impl Stream for Receiver {
+    type Item = Frame;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_recv(context).map(Result::ok)
     }
 }
 

@@ -8,12 +8,16 @@
 //! the one that accepts them. With two runtimes, handshakes delay no connection.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_core::Stream;
 use tokio::net::{TcpListener, TcpStream, ToSocketAddrs};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinHandle, yield_now};
@@ -61,6 +65,7 @@ pub struct Listener {
 
 /// Totals of a listener.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ListenerStats {
     /// Successful handshakes.
     pub accepted: u64,
@@ -288,17 +293,21 @@ impl Listener {
     /// Waits for the next connection after its handshake. It belongs to the runtime of the caller.
     /// Dropping the future loses none.
     pub async fn accept(&mut self) -> Link {
+        poll_fn(|context| self.poll_accept(context)).await
+    }
+
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<Link> {
         loop {
-            let Some((mut opened, slot)) = self.links.recv().await else {
+            let Some((mut opened, slot)) = ready!(self.links.poll_recv(context)) else {
                 // The task ends only with its runtime, because this process ends.
-                return std::future::pending().await;
+                return Poll::Pending;
             };
 
             let remote = opened.remote;
             match opened.task.enter_runtime() {
                 Ok(()) => {
                     let limits = self.acceptor.config.role(opened.hello.role);
-                    return link::spawn(opened, limits, slot.taken());
+                    return Poll::Ready(link::spawn(opened, limits, slot.taken()));
                 }
                 Err(error) => debug!(%remote, %error, "a connection could not be passed on"),
             }
@@ -323,6 +332,15 @@ impl Listener {
             refused: self.acceptor.refused.load(Ordering::Relaxed),
             displaced: self.acceptor.displaced.load(Ordering::Relaxed),
         }
+    }
+}
+
+/// Yields the connections that [`Listener::accept`] returns. It never ends.
+impl Stream for Listener {
+    type Item = Link;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_accept(context).map(Some)
     }
 }
 

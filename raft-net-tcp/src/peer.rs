@@ -57,6 +57,7 @@ struct Addresses {
 
 /// The state of the connection to one node.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct PeerStatus {
     /// The node, while connected.
     pub connected: Option<Arc<PeerInfo>>,
@@ -72,6 +73,7 @@ pub struct PeerStatus {
 
 /// A connected node.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct PeerInfo {
     /// The address that was used, as given.
     pub address: String,

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{address, dial, echo_client, listen, local, patient_network, soon};
+use futures_util::StreamExt;
 use raft_net_tcp::{
-    Client, CloseReason, Connection, Link, NetworkConfig, NotSent, Refusal, RequestError, Role,
-    SendError,
+    Client, CloseReason, Connection, Dial, Inbox, Link, NetworkConfig, NotSent, Refusal,
+    RequestError, Role, SendError,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -23,11 +24,9 @@ async fn connected(config: NetworkConfig) -> (Client, Link) {
 #[tokio::test]
 async fn pipelining() {
     for (in_flight_max, count) in [(patient_network().in_flight_max, 5000u32), (3, 100)] {
-        let client = echo_client(NetworkConfig {
-            in_flight_max,
-            ..patient_network()
-        })
-        .await;
+        let mut config = patient_network();
+        config.in_flight_max = in_flight_max;
+        let client = echo_client(config).await;
         let request = |number: u32| {
             let client = client.clone();
             tokio::spawn(async move { client.request(1, number.to_le_bytes().to_vec()).await })
@@ -38,6 +37,41 @@ async fn pipelining() {
             assert_eq!(response.body[..], number.to_le_bytes());
         }
     }
+}
+
+#[tokio::test]
+async fn a_request_without_an_answer_ends() {
+    let limit = Duration::from_millis(10);
+    let mut config = patient_network();
+    config.request_timeout = limit;
+    let listener = listen(1, patient_network()).await;
+    let dial = Dial::new(config, Role::Client, local(9));
+    let client = Client::connect(&address(&listener), &dial).await.unwrap();
+    let mut inbox = Inbox::new(listener);
+
+    let error = soon(client.request(7, "ignored")).await.unwrap_err();
+
+    assert_eq!(error, RequestError::TimedOut(limit));
+    assert_eq!(soon(inbox.next()).await.unwrap().frame.kind, 7);
+    assert_eq!(client.close_reason(), None);
+}
+
+#[tokio::test]
+async fn connections_and_frames_are_streams() {
+    let mut listener = listen(1, patient_network()).await;
+    let link = dial(Role::Client)
+        .connect(&address(&listener))
+        .await
+        .unwrap();
+    for kind in [1, 2] {
+        link.sender.try_send(kind, 0, "frame").unwrap();
+    }
+    drop(link);
+
+    let accepted = soon(listener.next()).await.unwrap();
+    let kinds = accepted.receiver.map(|frame| frame.kind);
+
+    assert_eq!(soon(kinds.collect::<Vec<_>>()).await, [1, 2]);
 }
 
 /// Responses may come in another order than the requests.
@@ -65,11 +99,9 @@ async fn answers_out_of_order() {
 /// If the caller drops a request, its late response is ignored.
 #[tokio::test]
 async fn a_dropped_request() {
-    let client = echo_client(NetworkConfig {
-        in_flight_max: 1,
-        ..patient_network()
-    })
-    .await;
+    let mut config = patient_network();
+    config.in_flight_max = 1;
+    let client = echo_client(config).await;
     let given_up = tokio::time::timeout(Duration::ZERO, client.request(1, "never mind")).await;
     drop(given_up);
     assert_eq!(

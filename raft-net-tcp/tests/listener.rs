@@ -12,8 +12,8 @@ use crate::common::{
     patient_network, read_to_end, refused, soon, until,
 };
 use raft_net_tcp::{
-    AdmitAll, CloseReason, ConnectError, Dial, Hello, Link, Listener, Local, NetworkConfig, Plain,
-    Policy, ProcessIdentity, Refusal, Role, Secured, Socket, Transport, Versions,
+    AdmitAll, CloseReason, ConnectError, Dial, Hello, Link, Listener, Local, Plain, Policy,
+    ProcessIdentity, Refusal, Role, Secured, Socket, Transport, Versions,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -271,10 +271,8 @@ async fn assert_delivers((near, far): &mut (Link, Link)) {
 
 #[tokio::test]
 async fn a_socket_beyond_the_limit_is_closed() {
-    let config = NetworkConfig {
-        sockets_max: 2,
-        ..patient_network()
-    };
+    let mut config = patient_network();
+    config.sockets_max = 2;
     let mut listener = listen(1, config).await;
     let mut bystander = pair(&mut listener, Role::Client).await;
     let last = pair(&mut listener, Role::Client).await;
@@ -360,10 +358,8 @@ async fn unknown_nodes_take_no_places_of_known_ones() {
 /// With room for 64 handshakes, a thousand silent connections do not keep a peer out.
 #[tokio::test]
 async fn a_thousand_idle_connections_do_not_keep_a_peer_out() {
-    let config = NetworkConfig {
-        pending_handshakes_max: 64,
-        ..patient_network()
-    };
+    let mut config = patient_network();
+    config.pending_handshakes_max = 64;
     let mut listener = listen(1, config).await;
     let mut idle = Vec::new();
     for _ in 0..idle_connections() {
@@ -506,10 +502,8 @@ async fn handshakes_from_one_address_do_not_delay_those_from_others() {
 #[tokio::test]
 async fn slow_loris() {
     ignore_stalls();
-    let config = NetworkConfig {
-        handshake_timeout: Duration::from_millis(200),
-        ..patient_network()
-    };
+    let mut config = patient_network();
+    config.handshake_timeout = Duration::from_millis(200);
     let mut listener = listen(1, config).await;
     let (mut read, mut write) = TcpStream::connect(listener.local_addr())
         .await
@@ -551,10 +545,8 @@ async fn http_connections_are_handed_to_the_owner() {
     ignore_stalls();
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (http, mut connections) = tokio::sync::mpsc::channel(1);
-    let config = NetworkConfig {
-        handshake_timeout: Duration::from_millis(200),
-        ..patient_network()
-    };
+    let mut config = patient_network();
+    config.handshake_timeout = Duration::from_millis(200);
     let mut listener = Listener::from_tcp(
         socket,
         config,
@@ -655,10 +647,8 @@ async fn an_idle_connection_stays_open() {
 
 #[tokio::test]
 async fn an_invalid_configuration_is_named() {
-    let config = NetworkConfig {
-        in_flight_max: 0,
-        ..patient_network()
-    };
+    let mut config = patient_network();
+    config.in_flight_max = 0;
     let error = Listener::bind("127.0.0.1:0", config, local(1), AdmitAll)
         .await
         .unwrap_err();

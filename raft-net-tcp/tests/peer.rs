@@ -10,8 +10,8 @@ use crate::common::{
     status,
 };
 use raft_net_tcp::{
-    AdmitAll, CloseReason, ConnectError, Dial, Link, NetworkConfig, Peer, PeerError, PeerStatus,
-    Plain, Refusal, Role, Secured, Security, SendError, Socket, Transport,
+    AdmitAll, CloseReason, ConnectError, Dial, Link, Peer, PeerError, PeerStatus, Plain, Refusal,
+    Role, Secured, Security, SendError, Socket, Transport,
 };
 use tokio::sync::Notify;
 use xtask_fixtures::free_ports;
@@ -180,10 +180,8 @@ async fn a_head_start_stays_short_after_many_timeouts() {
     let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let regular = hole.local_addr().unwrap().to_string();
     let other = free_address().to_string();
-    let config = NetworkConfig {
-        connect_timeout: CONNECT_TIMEOUT,
-        ..patient_network()
-    };
+    let mut config = patient_network();
+    config.connect_timeout = CONNECT_TIMEOUT;
     let peer = spawn_peer(&regular, Dial::new(config, Role::Peer, local(9)));
     peer.set_addresses(regular, vec![other.clone()]);
     status(&peer, |status| status.failures >= 3).await;
@@ -265,10 +263,8 @@ async fn a_black_hole_delays_nobody_else() {
     ignore_stalls();
     let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let black_holed = {
-        let config = NetworkConfig {
-            connect_timeout: Duration::from_millis(300),
-            ..patient_network()
-        };
+        let mut config = patient_network();
+        config.connect_timeout = Duration::from_millis(300);
         let dial = Dial::new(config, Role::Peer, local(9)).expect_node(1);
         spawn_peer(hole.local_addr().unwrap(), dial)
     };
@@ -326,10 +322,8 @@ async fn a_silent_peer_is_dialled_again() {
 async fn a_handshake_may_take_longer_than_the_connect_timeout() {
     ignore_stalls();
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let config = NetworkConfig {
-        connect_timeout: Duration::from_millis(100),
-        ..patient_network()
-    };
+    let mut config = patient_network();
+    config.connect_timeout = Duration::from_millis(100);
     let dial = Dial::new(config, Role::Peer, local(9));
     let peer = spawn_peer(server.local_addr().unwrap(), dial);
 

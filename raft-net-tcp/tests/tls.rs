@@ -609,10 +609,8 @@ async fn unfinished_handshakes_keep_nobody_out() {
     ignore_stalls();
     let home = home();
     let ca = Authority::new(home.path());
-    let config = NetworkConfig {
-        pending_handshakes_max: 32,
-        ..patient_network()
-    };
+    let mut config = patient_network();
+    config.pending_handshakes_max = 32;
     let mut listener = listen_with(node(ca.node(1), 1), config, None).await;
     let mut idle = Vec::new();
     for number in 0..200 {

@@ -235,12 +235,11 @@ mod tests {
     #[test]
     fn damage_that_is_left_is_status_10_and_an_unfinished_check_is_6() {
         let status = |has_read_all, repaired, may_be_running| {
-            let result = Ok(FileCheck {
-                has_read_all,
-                damaged: 2,
-                repaired,
-                ..FileCheck::default()
-            });
+            let mut check = FileCheck::default();
+            check.has_read_all = has_read_all;
+            check.damaged = 2;
+            check.repaired = repaired;
+            let result = Ok(check);
             failure(&[Checked { id: 1, result }], may_be_running).map(|it| it.exit as u8)
         };
 

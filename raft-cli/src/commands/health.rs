@@ -214,11 +214,9 @@ mod tests {
 
     #[test]
     fn a_store_that_is_nearly_full_is_a_warning() {
-        let mut leader = NodeStatus {
-            state_bytes: 9,
-            state_max: 10,
-            ..NodeStatus::default()
-        };
+        let mut leader = NodeStatus::default();
+        leader.state_bytes = 9;
+        leader.state_max = 10;
         let lagging = vec![(2, 7)];
         assert_eq!(
             warnings(&leader, lagging),

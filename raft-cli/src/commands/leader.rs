@@ -1,7 +1,6 @@
 //! `leader`.
 
 use clap::{Args, Subcommand};
-use raft_kv_client::api::{Admin, AdminReply};
 use raft_kv_client::{Member, Overview};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -42,14 +41,7 @@ pub(super) async fn leader(context: &mut Context, args: LeaderArgs) -> Outcome {
 
 /// Transfers leadership, and waits until the new leader says that it leads.
 async fn transfer(context: &mut Context, to: Option<u64>) -> Outcome {
-    // 0 lets the leader choose.
-    let transfer = Admin::TransferLeadership {
-        to: to.unwrap_or(0),
-    };
-    let to = match context.client().admin(transfer).await? {
-        AdminReply::Transferring { to } => to,
-        other => return Err(unexpected_answer(&other)),
-    };
+    let to = context.client().transfer_leadership(to).await?;
 
     loop {
         let overview = overview(context, context.status_timeout()).await;
@@ -68,11 +60,6 @@ async fn transfer(context: &mut Context, to: Option<u64>) -> Outcome {
         }
         sleep(RETRY_INTERVAL).await;
     }
-}
-
-pub(super) fn unexpected_answer(reply: &AdminReply) -> Failure {
-    let message = format!("unexpected answer from the leader: {reply:?}");
-    Failure::new(Exit::Unknown, message)
 }
 
 /// Prints the leader, if there is one.

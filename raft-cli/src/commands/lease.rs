@@ -146,6 +146,7 @@ fn renewal_failed(id: LeaseId, error: LeaseError) -> Failure {
         LeaseError::Ended => not_found(id),
         LeaseError::Refused(error) => Failure::refused(&error),
         LeaseError::Unavailable(failure) => Failure::unavailable(&failure),
+        other => Failure::new(Exit::Other, other.to_string()),
     }
 }
 

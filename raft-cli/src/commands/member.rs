@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use raft_kv_client::Overview;
-use raft_kv_client::api::{Admin, AdminReply, MemberStatus};
+use raft_kv_client::api::MemberStatus;
+use raft_kv_client::{JoinAs, MemberChange, Overview};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::leader::{unexpected_answer, wait_for_leader};
+use super::leader::wait_for_leader;
 use super::status::{in_words, overview, replacements};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
@@ -108,14 +108,15 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             standby,
             force,
         } => {
-            let admin = Admin::AddMember {
-                id,
-                address,
-                voter,
-                standby,
-                force,
+            let role = if voter {
+                JoinAs::Voter
+            } else if standby {
+                JoinAs::Standby
+            } else {
+                JoinAs::Learner
             };
-            let (changed, members) = change(context, admin).await?;
+            let add = MemberChange::add(id, address, role).force(force);
+            let (changed, members) = change(context, add).await?;
             let (members, advice) = wait_for_start(context, id, members).await;
             if let Some(advice) = advice {
                 print(context, Some(changed), &members)?;
@@ -131,23 +132,22 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             }
         }
         MemberCommand::Promote { id } => {
-            let (changed, members) = change(context, Admin::PromoteMember { id }).await?;
+            let (changed, members) = change(context, MemberChange::promote(id)).await?;
             wait_for_promotion(context, id, changed, members).await
         }
         MemberCommand::Standby { id, off } => {
-            let standby = !off;
-            let (changed, members) = change(context, Admin::SetStandby { id, standby }).await?;
+            let (changed, members) = change(context, MemberChange::set_standby(id, !off)).await?;
             print(context, Some(changed), &members)
         }
         MemberCommand::Pause { time } => pause(context, time).await,
         MemberCommand::Resume => pause(context, Duration::ZERO).await,
         MemberCommand::Update { id, address, force } => {
-            let admin = Admin::UpdateMember { id, address, force };
-            let (changed, members) = change(context, admin).await?;
+            let update = MemberChange::set_address(id, address).force(force);
+            let (changed, members) = change(context, update).await?;
             print(context, Some(changed), &members)
         }
         MemberCommand::Remove { id, force } => {
-            let (changed, members) = change(context, Admin::RemoveMember { id, force }).await?;
+            let (changed, members) = change(context, MemberChange::remove(id).force(force)).await?;
             print(context, Some(changed), &members)
         }
     }
@@ -182,17 +182,17 @@ fn print_notes(context: &mut Context, notes: impl IntoIterator<Item = String>) -
 }
 
 async fn pause(context: &mut Context, time: Duration) -> Outcome {
-    let pause_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let (changed, _) = change(context, Admin::PauseReplacements { pause_ms }).await?;
+    let (changed, _) = change(context, MemberChange::pause_replacements(time)).await?;
     list(context, Some(changed)).await
 }
 
 /// Changes the membership. Returns whether it was different before, and the new members.
-async fn change(context: &Context, admin: Admin) -> Result<(bool, Vec<MemberStatus>), Failure> {
-    match context.client().admin(admin).await? {
-        AdminReply::Members { changed, members } => Ok((changed, members)),
-        other => Err(unexpected_answer(&other)),
-    }
+async fn change(
+    context: &Context,
+    change: MemberChange,
+) -> Result<(bool, Vec<MemberStatus>), Failure> {
+    let after = context.client().change_members(change).await?;
+    Ok((after.changed, after.members))
 }
 
 /// Waits a moment for the node of an unstarted member. Returns the members, and how to start the

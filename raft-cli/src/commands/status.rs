@@ -260,56 +260,36 @@ mod tests {
 
     fn example() -> Overview {
         let seen = |id: u64, match_index| {
-            Some(MemberStatus {
-                id,
-                address: format!("n{id}:1"),
-                voter: true,
-                match_index,
-                silent_ms: Some(700),
-                ..MemberStatus::default()
-            })
+            let mut member = MemberStatus::default();
+            member.id = id;
+            member.address = format!("n{id}:1");
+            member.voter = true;
+            member.match_index = match_index;
+            member.silent_ms = Some(700);
+            Some(member)
         };
-        let leader = NodeStatus {
-            id: 1,
-            role: NodeRole::Leader,
-            term: 3,
-            commit: 90,
-            applied: 88,
-            first: 1,
-            last: 91,
-            disk_bytes: 3 << 20,
-            version: "0.1.0".into(),
-            cluster_version: 1,
-            cluster_version_max: 2,
-            certificate_days: Some(364),
-            held_back: "node 2 does not answer".into(),
-            election_timeout_ms: 1000,
-            members: [seen(1, 91), seen(2, 40)].into_iter().flatten().collect(),
-            ..NodeStatus::default()
-        };
+        let mut leader = NodeStatus::default();
+        leader.id = 1;
+        leader.role = NodeRole::Leader;
+        leader.term = 3;
+        leader.commit = 90;
+        leader.applied = 88;
+        leader.first = 1;
+        leader.last = 91;
+        leader.disk_bytes = 3 << 20;
+        leader.version = "0.1.0".into();
+        leader.cluster_version = 1;
+        leader.cluster_version_max = 2;
+        leader.certificate_days = Some(364);
+        leader.held_back = "node 2 does not answer".into();
+        leader.election_timeout_ms = 1000;
+        leader.members = [seen(1, 91), seen(2, 40)].into_iter().flatten().collect();
         let down = Err(EndpointState::Unreachable("connection refused".into()));
-        Overview {
-            members: vec![
-                Member {
-                    address: "n1:1".into(),
-                    id: Some(1),
-                    seen: seen(1, 91),
-                    status: Ok(leader),
-                },
-                Member {
-                    address: "n2:1".into(),
-                    id: Some(2),
-                    seen: seen(2, 40),
-                    status: down.clone(),
-                },
-                Member {
-                    address: "x:1".into(),
-                    id: None,
-                    seen: None,
-                    status: down,
-                },
-            ],
-        }
+        Overview::from_iter([
+            Member::new("n1:1".into(), Some(1), seen(1, 91), Ok(leader)),
+            Member::new("n2:1".into(), Some(2), seen(2, 40), down.clone()),
+            Member::new("x:1".into(), None, None, down),
+        ])
     }
 
     #[test]
@@ -394,41 +374,36 @@ mod tests {
     /// others.
     fn large() -> Overview {
         let address = |id: u64| format!("raft-kv-{id}.raft-kv.production.svc.cluster.local:7101");
-        let known = |id: u64| MemberStatus {
-            id,
-            address: address(id),
-            voter: true,
-            silent_ms: Some(if id == 6 { 12_001 } else { 80 }),
-            ..MemberStatus::default()
+        let known = |id: u64| {
+            let mut member = MemberStatus::default();
+            member.id = id;
+            member.address = address(id);
+            member.voter = true;
+            member.silent_ms = Some(if id == 6 { 12_001 } else { 80 });
+            member
         };
-        let member = |id: u64| Member {
-            address: address(id),
-            id: Some(id),
-            seen: Some(known(id)),
-            status: Ok(NodeStatus {
-                id,
-                role: if id == 1 {
-                    NodeRole::Leader
-                } else {
-                    NodeRole::Follower
-                },
-                term: 1234,
-                commit: 12_345_678_901,
-                applied: 12_345_678_901 - id,
-                election_timeout_ms: 1000,
-                members: (1..=7).map(known).collect(),
-                problems: vec![Problem::other(match id {
-                    6 => {
-                        "cannot reach nodes 1, 2, 3, 4, 5, 7: connection accepted, but no answer within 200ms"
-                    }
-                    _ => "cannot reach node 6: connection accepted, but no answer within 200ms",
-                })],
-                ..NodeStatus::default()
-            }),
+        let member = |id: u64| {
+            let mut status = NodeStatus::default();
+            status.id = id;
+            status.role = if id == 1 {
+                NodeRole::Leader
+            } else {
+                NodeRole::Follower
+            };
+            status.term = 1234;
+            status.commit = 12_345_678_901;
+            status.applied = 12_345_678_901 - id;
+            status.election_timeout_ms = 1000;
+            status.members = (1..=7).map(known).collect();
+            status.problems = vec![Problem::other(match id {
+                6 => {
+                    "cannot reach nodes 1, 2, 3, 4, 5, 7: connection accepted, but no answer within 200ms"
+                }
+                _ => "cannot reach node 6: connection accepted, but no answer within 200ms",
+            })];
+            Member::new(address(id), Some(id), Some(known(id)), Ok(status))
         };
-        Overview {
-            members: (1..=7).map(member).collect(),
-        }
+        (1..=7).map(member).collect::<Overview>()
     }
 
     #[test]

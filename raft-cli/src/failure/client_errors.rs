@@ -75,6 +75,7 @@ impl From<ReadError> for Failure {
             }
             ReadError::Revision(error) => Failure::new(Exit::Refused, error.to_string()),
             ReadError::Unavailable(failure) => Failure::unavailable(&failure),
+            other => Failure::new(Exit::Other, other.to_string()),
         }
     }
 }
@@ -126,6 +127,7 @@ impl From<WatchError> for Failure {
                 .hint("read the current data, then watch again with --rev and the next revision"),
             WatchError::Refused(error) => Failure::refused(&error),
             WatchError::Unavailable(failure) => Failure::unavailable(&failure),
+            other => Failure::new(Exit::Other, other.to_string()),
         }
     }
 }

@@ -60,17 +60,16 @@ impl Node for Ours {
             incarnation: Incarnation(node),
         };
         let members = Membership::of_voters((1..=nodes).map(|node| (member(node), Bytes::new())))?;
-        let config = Config {
-            election_timeout_ticks: ELECTION_TICKS,
-            heartbeat_ticks,
-            batch_bytes_max: MESSAGE_BYTES_MAX,
-            inflight_appends_max: APPENDS_IN_FLIGHT_MAX,
-            // The other side has no limit on bytes, so this one must never be reached.
-            inflight_bytes_max: APPENDS_IN_FLIGHT_MAX * MESSAGE_BYTES_MAX,
-            uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX,
-            log_cache_bytes_max: KEPT_ENTRIES as usize * (COMMAND_BYTES + Entry::OVERHEAD_BYTES),
-            ..Config::new(1)
-        };
+        let mut config = Config::new(1);
+        config.election_timeout_ticks = ELECTION_TICKS;
+        config.heartbeat_ticks = heartbeat_ticks;
+        config.batch_bytes_max = MESSAGE_BYTES_MAX;
+        config.inflight_appends_max = APPENDS_IN_FLIGHT_MAX;
+        // The other side has no limit on bytes, so this one must never be reached.
+        config.inflight_bytes_max = APPENDS_IN_FLIGHT_MAX * MESSAGE_BYTES_MAX;
+        config.uncommitted_bytes_max = UNCOMMITTED_BYTES_MAX;
+        config.log_cache_bytes_max =
+            KEPT_ENTRIES as usize * (COMMAND_BYTES + Entry::OVERHEAD_BYTES);
         (1..=nodes)
             .map(|node| {
                 let identity = Identity {

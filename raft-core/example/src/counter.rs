@@ -117,11 +117,10 @@ fn start(member: MemberId, members: &Members, log: &Log, found: Recovery) -> Res
     };
     let mut config = Config::new(0);
     // Far less than the defaults, so that you see snapshots soon.
-    config.snapshots = Some(SnapshotPolicy {
-        entries_max: 100,
-        retained_entries: 10,
-        ..SnapshotPolicy::new()
-    });
+    let mut policy = SnapshotPolicy::new();
+    policy.entries_max = 100;
+    policy.retained_entries = 10;
+    config.snapshots = Some(policy);
 
     if found.is_empty() {
         let voters = Membership::of_voters(members.keys().map(|&id| (id, Default::default())))?;

@@ -27,18 +27,17 @@ pub fn member(node: usize) -> MemberId {
 /// Settings for the search. Disks may be arbitrarily slow, and only one append with one entry is in
 /// flight at a time.
 pub fn config() -> Config {
-    Config {
-        election_timeout_ticks: TIMEOUT,
-        heartbeat_ticks: HEARTBEAT,
-        disk_stall_ticks: u32::MAX,
-        batch_bytes_max: 1,
-        inflight_appends_max: 1,
-        // Entries that are durable and applied are read from disk, as after a restart.
-        log_cache_bytes_max: 1,
-        // This kind applies the same entries as the other one, but sooner.
-        state_machine: raft_core::StateMachineKind::InMemory,
-        ..Config::new(0)
-    }
+    let mut config = Config::new(0);
+    config.election_timeout_ticks = TIMEOUT;
+    config.heartbeat_ticks = HEARTBEAT;
+    config.disk_stall_ticks = u32::MAX;
+    config.batch_bytes_max = 1;
+    config.inflight_appends_max = 1;
+    // Entries that are durable and applied are read from disk, as after a restart.
+    config.log_cache_bytes_max = 1;
+    // This kind applies the same entries as the other one, but sooner.
+    config.state_machine = raft_core::StateMachineKind::InMemory;
+    config
 }
 
 /// The durable data of a node.

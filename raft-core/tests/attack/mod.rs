@@ -134,24 +134,23 @@ struct Victim {
 }
 
 fn config() -> Config {
-    Config {
-        election_timeout_ticks: 9,
-        heartbeat_ticks: 3,
-        log_cache_bytes_max: 40,
-        batch_bytes_max: 200,
-        inflight_appends_max: 3,
-        apply_bytes_max: 100,
-        uncommitted_bytes_max: 1000,
-        command_bytes_max: 100,
-        reads_max: 4,
-        snapshots: Some(SnapshotPolicy {
-            entries_max: 3,
-            bytes_max: 1000,
-            retained_entries: 1,
-            retained_bytes: 60,
-        }),
-        ..Config::new(3)
-    }
+    let mut config = Config::new(3);
+    config.election_timeout_ticks = 9;
+    config.heartbeat_ticks = 3;
+    config.log_cache_bytes_max = 40;
+    config.batch_bytes_max = 200;
+    config.inflight_appends_max = 3;
+    config.apply_bytes_max = 100;
+    config.uncommitted_bytes_max = 1000;
+    config.command_bytes_max = 100;
+    config.reads_max = 4;
+    let mut policy = SnapshotPolicy::default();
+    policy.entries_max = 3;
+    policy.bytes_max = 1000;
+    policy.retained_entries = 1;
+    policy.retained_bytes = 60;
+    config.snapshots = Some(policy);
+    config
 }
 
 fn identity(boot: u64) -> Identity {

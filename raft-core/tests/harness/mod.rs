@@ -50,11 +50,10 @@ pub fn identity(node: u64) -> Identity {
 
 /// Settings with an election timeout of 10 ticks, and a heartbeat interval of 3.
 pub fn short_timeouts(seed: u64) -> Config {
-    Config {
-        election_timeout_ticks: 10,
-        heartbeat_ticks: 3,
-        ..Config::new(seed)
-    }
+    let mut config = Config::new(seed);
+    config.election_timeout_ticks = 10;
+    config.heartbeat_ticks = 3;
+    config
 }
 
 /// A message to node 1, from a node at its first boot.

@@ -218,16 +218,14 @@ fn settings_that_cannot_work() {
         |c| c.reads_max = 0,
         |c| c.disk_stall_ticks = 0,
         |c| {
-            c.snapshots = Some(SnapshotPolicy {
-                entries_max: 0,
-                ..SnapshotPolicy::new()
-            });
+            let mut policy = SnapshotPolicy::new();
+            policy.entries_max = 0;
+            c.snapshots = Some(policy);
         },
         |c| {
-            c.snapshots = Some(SnapshotPolicy {
-                bytes_max: 0,
-                ..SnapshotPolicy::new()
-            });
+            let mut policy = SnapshotPolicy::new();
+            policy.bytes_max = 0;
+            c.snapshots = Some(policy);
         },
     ];
     for spoil in zeros {
@@ -243,11 +241,9 @@ fn settings_that_cannot_work() {
         (3, 1, true),
         (2, 1, false),
     ] {
-        let config = Config {
-            election_timeout_ticks,
-            heartbeat_ticks,
-            ..Config::new(1)
-        };
+        let mut config = Config::new(1);
+        config.election_timeout_ticks = election_timeout_ticks;
+        config.heartbeat_ticks = heartbeat_ticks;
         assert_eq!(
             config.validate().is_ok(),
             good,

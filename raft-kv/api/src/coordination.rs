@@ -12,7 +12,8 @@ use crate::{KeyRange, KeyValue, LeaseId, Revision};
 pub type Token = Revision;
 
 /// A lease. The keys that are bound to it are deleted when it ends.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct LeaseInfo {
     /// The id of the lease.
     pub lease: LeaseId,

@@ -186,6 +186,7 @@ impl AccessReply {
 
 /// Why the store has refused a request. "Not applied" means that it never will be.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum KvError {
     /// The revision cannot be read or watched.
     #[error(transparent)]

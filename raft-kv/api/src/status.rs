@@ -31,10 +31,10 @@ impl KvStatus for NodeStatus {
     }
 
     fn set_counts(&mut self, keys: u64, leases: u64, watches: u64) {
-        self.store = Some(StoreCounts {
-            keys,
-            leases,
-            watches,
-        });
+        let mut counts = StoreCounts::default();
+        counts.keys = keys;
+        counts.leases = leases;
+        counts.watches = watches;
+        self.store = Some(counts);
     }
 }

@@ -21,9 +21,9 @@ pub use raft_kv_api::{
 
 // The cluster.
 pub use raft_kv_api::{
-    AccessMode, Activity, Admin, AdminReply, Advisor, Alarm, AlarmKind, DamagedFile, FileCheck,
-    FileKind, KvStatus, LeaderHint, MemberStatus, NodeRole, NodeStatus, PAUSE_MS_MAX, Problem,
-    ProblemKind, QuotaUse, Readability, StoreCounts,
+    AccessMode, Activity, Advisor, Alarm, AlarmKind, DamagedFile, FileCheck, FileKind, KvStatus,
+    LeaderHint, MemberStatus, NodeRole, NodeStatus, PAUSE_MS_MAX, Problem, ProblemKind, QuotaUse,
+    Readability, StoreCounts,
 };
 
 // Errors.

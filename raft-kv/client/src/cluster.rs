@@ -1,11 +1,17 @@
 //! Requests of operators: the status, the membership, checks and backups. They work with the nodes
 //! of any state machine.
 
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
 use bytes::Bytes;
-use raft_kv_api::{Admin, AdminReply, FileCheck, Kv, KvError, LeaderHint, NodeStatus};
+use futures_core::Stream;
+use raft_kv_api::{FileCheck, Kv, KvError, LeaderHint, NodeStatus};
 
 use crate::machine::ReadsAndWatches;
-use crate::{Client, Comparison, EndpointState};
+use crate::steps::Steps;
+use crate::{Client, Comparison, EndpointState, MemberChange, Members};
 
 /// The status of all known nodes, at about the same time.
 pub type Overview = raft_node_client::Overview<KvError>;
@@ -38,13 +44,22 @@ impl Client {
         self.inner.leader().await
     }
 
-    /// Sends an operator's request to the leader. It is safe to repeat a request, because it
-    /// changes nothing if it is already fulfilled.
+    /// Changes the membership. It is safe to repeat a change, because it does nothing if it is
+    /// already in force.
     ///
     /// # Errors
     /// See [`AdminError`].
-    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, AdminError> {
-        self.inner.admin(admin).await
+    pub async fn change_members(&self, change: MemberChange) -> Result<Members, AdminError> {
+        self.inner.change_members(change).await
+    }
+
+    /// Transfers leadership to a member, or to the most suitable one. Returns its id. It leads a
+    /// moment later.
+    ///
+    /// # Errors
+    /// See [`AdminError`].
+    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, AdminError> {
+        self.inner.transfer_leadership(to).await
     }
 
     /// Asks the node at `address` about the last check of its files, once. With `start`, the node
@@ -78,7 +93,7 @@ impl Client {
     /// # Errors
     /// [`BackupFailure::NotBegun`].
     pub async fn backup(&self) -> Result<BackupStream, BackupFailure> {
-        self.inner.backup().await.map(BackupStream)
+        self.inner.backup().await.map(BackupStream::new)
     }
 }
 
@@ -89,7 +104,7 @@ impl Client {
 /// [`BackupFailure::NotBegun`], also if there is no majority and access is closed.
 pub async fn backup_first(client: &Client) -> Result<BackupStream, BackupFailure> {
     let address = client.endpoints().first().cloned().unwrap_or_default();
-    client.inner.backup_at(address).await.map(BackupStream)
+    client.inner.backup_at(address).await.map(BackupStream::new)
 }
 
 /// A backup that is being fetched from a node: the bytes of a backup file. They are not verified;
@@ -97,19 +112,44 @@ pub async fn backup_first(client: &Client) -> Result<BackupStream, BackupFailure
 ///
 /// The node discards the backup if no chunk is requested for 30 seconds.
 #[derive(Debug)]
-pub struct BackupStream(raft_node_client::BackupStream<Kv, ReadsAndWatches>);
+pub struct BackupStream {
+    chunks: Steps<Download, Result<Option<Bytes>, BackupFailure>>,
+    address: String,
+    received: u64,
+    /// Whether it has ended as a [`Stream`].
+    has_yielded_error: bool,
+}
+
+type Download = raft_node_client::BackupStream<Kv, ReadsAndWatches>;
 
 impl BackupStream {
+    fn new(download: Download) -> Self {
+        let address = download.address().to_owned();
+        let chunks = Steps::new(download, |mut download| {
+            Box::pin(async move {
+                let chunk = download.next().await;
+                (download, chunk)
+            })
+        });
+
+        Self {
+            chunks,
+            address,
+            received: 0,
+            has_yielded_error: false,
+        }
+    }
+
     /// The address of the node that sends the backup.
     #[must_use]
     pub fn address(&self) -> &str {
-        self.0.address()
+        &self.address
     }
 
     /// The number of bytes received so far.
     #[must_use]
     pub fn received(&self) -> u64 {
-        self.0.received()
+        self.received
     }
 
     /// Returns the next bytes, or none at the end. If the connection is lost, it connects again,
@@ -118,6 +158,32 @@ impl BackupStream {
     /// # Errors
     /// If the backup cannot continue. Start another one.
     pub async fn next(&mut self) -> Result<Option<Bytes>, BackupFailure> {
-        self.0.next().await
+        poll_fn(|context| self.poll_chunk(context)).await
+    }
+
+    fn poll_chunk(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, BackupFailure>> {
+        let chunk = ready!(self.chunks.poll(context))?;
+        if let Some(bytes) = &chunk {
+            self.received += bytes.len() as u64;
+        }
+        Poll::Ready(Ok(chunk))
+    }
+}
+
+/// Yields the bytes, and ends after the last ones or after the first error.
+impl Stream for BackupStream {
+    type Item = Result<Bytes, BackupFailure>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.has_yielded_error {
+            return Poll::Ready(None);
+        }
+
+        let chunk = ready!(self.poll_chunk(context));
+        self.has_yielded_error = chunk.is_err();
+        Poll::Ready(chunk.transpose())
     }
 }

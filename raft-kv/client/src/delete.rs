@@ -18,6 +18,7 @@ const PART_KEYS: u64 = DELETED_MAX as u64 / 2;
 
 /// The result of a deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Deleted {
     /// The number of deleted keys, which may be 0.
     pub count: u64,

@@ -1,27 +1,27 @@
 //! Elections: a lock whose holder publishes a value, and clients that observe the holder.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_core::Stream;
 
 use super::Client;
 use super::lock::Acquire;
 use super::lock_queue;
 use super::read::read;
+use super::steps::Steps;
 use super::watch::{Watch, WatchError};
 use crate::api::{Event, KeyValue, Query};
 
 /// The leaders of an election, one after the other. See [`Client::observe`].
 #[derive(Debug)]
 pub struct Observer {
-    client: Client,
-    name: Bytes,
-    /// Reports changes of the queue. None if the queue has to be read first.
-    watch: Option<Watch>,
-    /// The keys of the leader and of all candidates.
-    queue: BTreeMap<Bytes, KeyValue>,
-    /// What [`next`](Observer::next) returned last.
-    last: Option<Option<KeyValue>>,
+    leaders: Steps<Election, Result<Option<KeyValue>, WatchError>>,
+    /// Whether it has ended as a [`Stream`].
+    has_yielded_error: bool,
 }
 
 impl Observer {
@@ -33,6 +33,39 @@ impl Observer {
     /// See [`WatchError`]. Call it again to continue. Leaders can be skipped only after
     /// [`WatchError::Compacted`].
     pub async fn next(&mut self) -> Result<Option<KeyValue>, WatchError> {
+        poll_fn(|context| self.leaders.poll(context)).await
+    }
+}
+
+/// Yields what [`Observer::next`] returns, and ends after the first error.
+impl Stream for Observer {
+    type Item = Result<Option<KeyValue>, WatchError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.has_yielded_error {
+            return Poll::Ready(None);
+        }
+
+        let leader = ready!(self.leaders.poll(context));
+        self.has_yielded_error = leader.is_err();
+        Poll::Ready(Some(leader))
+    }
+}
+
+/// What an observer knows about an election.
+struct Election {
+    client: Client,
+    name: Bytes,
+    /// Reports changes of the queue. None if the queue has to be read first.
+    watch: Option<Watch>,
+    /// The keys of the leader and of all candidates.
+    queue: BTreeMap<Bytes, KeyValue>,
+    /// What [`next`](Observer::next) returned last.
+    last: Option<Option<KeyValue>>,
+}
+
+impl Election {
+    async fn next_leader(&mut self) -> Result<Option<KeyValue>, WatchError> {
         loop {
             match &mut self.watch {
                 None => self.read().await?,
@@ -73,7 +106,7 @@ impl Observer {
 
     /// Reads the queue at one revision, in parts if it is long, and watches it from there.
     async fn read(&mut self) -> Result<(), WatchError> {
-        // An interrupted call may have read a part.
+        // A failed call may have read a part.
         self.queue.clear();
         let mut query = Query {
             // As many keys as fit into one reply.
@@ -125,13 +158,24 @@ impl Client {
     /// Observes an election without standing in it.
     #[must_use]
     pub fn observe(&self, name: impl Into<Bytes>) -> Observer {
-        Observer {
+        let election = Election {
             // The observation continues after the deadline of the caller.
             client: self.lasting(),
             name: name.into(),
             watch: None,
             queue: BTreeMap::new(),
             last: None,
+        };
+
+        let leaders = Steps::new(election, |mut election| {
+            Box::pin(async move {
+                let leader = election.next_leader().await;
+                (election, leader)
+            })
+        });
+        Observer {
+            leaders,
+            has_yielded_error: false,
         }
     }
 }

@@ -36,6 +36,7 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a lease was not renewed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum LeaseError {
     /// The lease does not exist, or is about to expire. Do not rely on it any more.
     #[error("the lease no longer exists")]
@@ -50,6 +51,7 @@ pub enum LeaseError {
 
 /// The lease has ended, and its keys are deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Revoked {
     /// The number of deleted keys.
     pub count: u64,

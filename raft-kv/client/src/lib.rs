@@ -36,6 +36,7 @@ mod range;
 #[doc(hidden)]
 pub mod raw;
 mod read;
+mod steps;
 mod system;
 mod transaction;
 mod watch;
@@ -53,7 +54,9 @@ pub use lease::{Lease, LeaseError, Revoked};
 pub use lock::{Acquire, Lock, LockError};
 pub use put::{Put, Written};
 pub use raft_node_client::machine::{Config as MachineConfig, ReadFrom};
-pub use raft_node_client::{Comparison, ConnectError, Health, Options};
+pub use raft_node_client::{
+    Comparison, ConnectError, Health, JoinAs, MemberChange, Members, Options,
+};
 pub use range::{Listed, Range};
 pub use read::ReadError;
 pub use transaction::{Transacted, Transaction};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use raft_kv_api::{Header, Kv, NodeStatus};
+use raft_kv_api::{Admin, AdminReply, Header, Kv, NodeStatus};
 use raft_net_tcp::Transport;
 use raft_node_client::LocalNode;
 
@@ -13,7 +13,7 @@ pub use crate::lease::{all_leases, lease_request};
 pub use crate::lock::key_changed;
 pub use crate::read::{NO_KEYS, Readable, read, read_first};
 pub use crate::write::write;
-use crate::{Client, ConnectError, EndpointState, Options, Update, Watch, WatchError};
+use crate::{AdminError, Client, ConnectError, EndpointState, Options, Update, Watch, WatchError};
 
 /// The queue of a lock or an election.
 pub mod lock_queue {
@@ -43,6 +43,14 @@ pub fn in_process<E: Into<String>>(
 /// each request.
 pub fn lasting(client: &Client) -> Client {
     client.lasting()
+}
+
+/// Sends any request of an operator to the leader.
+///
+/// # Errors
+/// See [`AdminError`].
+pub async fn admin(client: &Client, admin: Admin) -> Result<AdminReply, AdminError> {
+    client.inner.admin(admin).await
 }
 
 /// Polls [`Watch::next_or_progress`], for a task that serves many watches.

@@ -12,6 +12,7 @@ use super::{Cause, EndpointState, Failure};
 
 /// Why a read failed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ReadError {
     /// The request is not valid. A retry does not help.
     #[error("{0}")]

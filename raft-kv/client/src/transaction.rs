@@ -13,6 +13,7 @@ use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, writ
 
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Transacted {
     /// Whether all conditions were true, so that the first branch was executed.
     pub succeeded: bool,

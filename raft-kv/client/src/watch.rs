@@ -2,8 +2,10 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use futures_core::Stream;
 use raft_kv_api::{
     self as api, Change, Event, KeyRange, KvError, KvRequest, Query, RequestError, Revision,
     RevisionError,
@@ -18,6 +20,7 @@ use super::{Cause, Failure};
 
 /// Why a watch cannot begin, or has ended.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WatchError {
     /// Some changes are no longer available, because the watch started too far in the past or was
     /// read too slowly. Read the current state, and start a watch after its revision.
@@ -48,7 +51,8 @@ impl From<ReadError> for WatchError {
 }
 
 /// The watched changes at one revision. More than 512 KiB are split into several updates.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Update {
     /// The revision.
     pub revision: Revision,
@@ -104,6 +108,7 @@ impl BeginWatch {
             unreported_bytes: 0,
             seen,
             ended: None,
+            has_yielded_error: false,
         })
     }
 }
@@ -153,6 +158,8 @@ pub struct Watch {
     unreported_bytes: usize,
     seen: Revision,
     ended: Option<WatchError>,
+    /// Whether it has ended as a [`Stream`].
+    has_yielded_error: bool,
 }
 
 impl Watch {
@@ -162,10 +169,14 @@ impl Watch {
     /// # Errors
     /// When the watch has ended, see [`WatchError`]. Further calls return the same error.
     pub async fn next(&mut self) -> Result<Update, WatchError> {
+        poll_fn(|context| self.poll_changes(context)).await
+    }
+
+    fn poll_changes(&mut self, context: &mut Context<'_>) -> Poll<Result<Update, WatchError>> {
         loop {
-            let update = self.next_or_progress().await?;
+            let update = ready!(self.poll_update(context))?;
             if !update.events.is_empty() {
-                return Ok(update);
+                return Poll::Ready(Ok(update));
             }
         }
     }
@@ -254,6 +265,21 @@ impl Watch {
             let bytes = std::mem::take(&mut self.unreported_bytes);
             self.client.inner.taken(self.key, bytes);
         }
+    }
+}
+
+/// Yields what [`Watch::next`] returns, and ends after the first error.
+impl Stream for Watch {
+    type Item = Result<Update, WatchError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.has_yielded_error {
+            return Poll::Ready(None);
+        }
+
+        let update = ready!(self.poll_changes(context));
+        self.has_yielded_error = update.is_err();
+        Poll::Ready(Some(update))
     }
 }
 

@@ -60,6 +60,7 @@ impl WriteError {
 
 /// Why a write was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WriteRefusal {
     /// The node refused it before it was proposed.
     #[error("{0}")]

@@ -162,12 +162,10 @@ impl Script {
             node: 9,
             address: address.to_owned(),
         });
-        let status = NodeStatus {
-            role,
-            term,
-            leader,
-            ..NodeStatus::default()
-        };
+        let mut status = NodeStatus::default();
+        status.role = role;
+        status.term = term;
+        status.leader = leader;
         self.answer(connection, id, Ok(Reply::Status(Box::new(status))));
     }
 
@@ -302,16 +300,15 @@ fn members_in_a_status_become_endpoints() {
     script.get(5000);
     let a = script.up("a:1");
     let (id, _) = script.take(a, |r| matches!(r, Request::Status)).unwrap();
-    let member = |address: &str| MemberStatus {
-        address: address.to_owned(),
-        ..MemberStatus::default()
+    let member = |address: &str| {
+        let mut member = MemberStatus::default();
+        member.address = address.to_owned();
+        member
     };
     let members = vec![member("a:1"), member("b:1"), member("")];
-    let status = NodeStatus {
-        role: NodeRole::Follower,
-        members,
-        ..NodeStatus::default()
-    };
+    let mut status = NodeStatus::default();
+    status.role = NodeRole::Follower;
+    status.members = members;
     script.answer(a, id, Ok(Reply::Status(Box::new(status))));
     assert_eq!(
         script

@@ -323,13 +323,12 @@ impl World {
         } else {
             NodeRole::Follower
         };
-        NodeStatus {
-            id: node,
-            role,
-            term: self.term,
-            leader: self.hint(),
-            ..NodeStatus::default()
-        }
+        let mut status = NodeStatus::default();
+        status.id = node;
+        status.role = role;
+        status.term = self.term;
+        status.leader = self.hint();
+        status
     }
 
     fn drain(&mut self) {

@@ -251,6 +251,7 @@ impl From<ReadError> for Status {
             ReadError::Refused(error) => error.into(),
             ReadError::Revision(error) => error.into(),
             ReadError::Unavailable(failure) => not_applied(failure),
+            _ => UNEXPECTED,
         }
     }
 }
@@ -263,7 +264,7 @@ impl From<WriteError> for Status {
             WriteError::NotApplied(failure) => not_applied(failure),
             WriteError::Unknown(_) => TIMED_OUT,
             // Conditions are sent in transactions only, where a false one is not an error.
-            WriteError::ConditionFailed { .. } => UNEXPECTED,
+            WriteError::ConditionFailed { .. } | WriteError::Refused(_) => UNEXPECTED,
         }
     }
 }
@@ -274,6 +275,7 @@ impl From<LeaseError> for Status {
             LeaseError::Ended => NO_SUCH_LEASE,
             LeaseError::Refused(error) => error.into(),
             LeaseError::Unavailable(failure) => not_applied(failure),
+            _ => UNEXPECTED,
         }
     }
 }
@@ -284,6 +286,7 @@ impl From<WatchError> for Status {
             WatchError::Compacted { .. } => COMPACTED,
             WatchError::Refused(error) => error.into(),
             WatchError::Unavailable(failure) => not_applied(failure),
+            _ => UNEXPECTED,
         }
     }
 }

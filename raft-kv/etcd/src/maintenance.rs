@@ -9,7 +9,7 @@ use raft_kv_api::{
     Admin, AdminReply, Alarm, AlarmKind, CommandReply, Header, KeyRange, NodeStatus, Operation,
     Query, Readability, RevisionError, SetAlarm,
 };
-use raft_kv_client::raw::{NO_KEYS, backup_first, read_first, status_with_header, write};
+use raft_kv_client::raw::{NO_KEYS, admin, backup_first, read_first, status_with_header, write};
 use raft_kv_client::{BackupStream, Client, EndpointState, ReadError};
 use raft_node_protocol::padding::etcd_padding;
 use tokio::sync::oneshot;
@@ -337,7 +337,7 @@ pub(crate) async fn move_leader(
         return Ok(done);
     }
 
-    call.client.admin(Admin::TransferLeadership { to }).await?;
+    call.client.transfer_leadership(Some(to)).await?;
     // The leader answers when the transfer begins, and etcd when it is complete.
     let transferred = async {
         loop {
@@ -381,7 +381,7 @@ pub(crate) async fn defragment(
 
 /// Appends an entry that changes nothing, and returns its index. Only admins may do that.
 async fn append_entry(call: &Call) -> Result<u64, Status> {
-    match call.client.admin(Admin::HashState).await? {
+    match admin(&call.client, Admin::HashState).await? {
         AdminReply::Hashing { at } => Ok(at),
         _ => Err(UNEXPECTED),
     }

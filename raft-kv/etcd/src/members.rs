@@ -1,7 +1,7 @@
 //! Lists and changes members. A peer URL is the address of a node, with a scheme before it.
 
 use raft_kv_api::{Admin, AdminReply, Header, MemberStatus, NodeStatus, RequestError};
-use raft_kv_client::AdminError;
+use raft_kv_client::{AdminError, raw};
 use tokio::time::{Instant, timeout_at};
 
 use crate::Call;
@@ -157,7 +157,7 @@ async fn change(call: &Call, change: Admin) -> Result<Vec<MemberStatus>, Status>
     let ends = now + call.ends.saturating_duration_since(now) * 4 / 5;
     let removes = matches!(change, Admin::RemoveMember { .. });
 
-    match call.client.until(ends).admin(change).await {
+    match raw::admin(&call.client.until(ends), change).await {
         Ok(AdminReply::Members { members, .. }) => Ok(members),
         Ok(_) => Err(UNEXPECTED),
         Err(AdminError::Refused(RequestError::NotNow(_))) if removes => Err(UNHEALTHY),

@@ -468,11 +468,10 @@ mod tests {
             },
             previous: None,
         };
-        let update = Update {
-            revision,
-            events: sizes.iter().map(put).collect(),
-            complete: true,
-        };
+        let mut update = Update::default();
+        update.revision = revision;
+        update.events = sizes.iter().map(put).collect();
+        update.complete = true;
 
         let mut change = EncodedChange::default();
         assert!(change.add(update, &selection(false)));

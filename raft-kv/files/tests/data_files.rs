@@ -160,12 +160,10 @@ impl Node {
     }
 
     fn start(disk: SimDisk) -> Result<Self, LoadError> {
-        let options = Options {
-            segment_bytes: 4096,
-            record_bytes_max: 1024,
-            background: false,
-            ..Options::default()
-        };
+        let mut options = Options::default();
+        options.segment_bytes = 4096;
+        options.record_bytes_max = 1024;
+        options.background = false;
         let (log, _) = Log::open_with(disk.clone(), dir(), options).unwrap();
         let mut data = DataFiles::open(disk.clone(), dir(), Incarnation(1))?;
         data.config = CONFIG;

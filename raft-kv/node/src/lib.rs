@@ -86,11 +86,12 @@ pub use raft_node_runtime::{CustomTransport, Remote, Tunnel};
 
 // Its cluster.
 pub use raft_core::{ClusterId, NodeId};
-pub use raft_node_client::{Comparison, EndpointState, Health, Member, Overview};
+pub use raft_node_client::{
+    Comparison, EndpointState, Health, JoinAs, Member, MemberChange, Members, Overview,
+};
 pub use raft_node_protocol::{
-    AccessMode, Activity, Admin, AdminReply, Advisor, Alarm, AlarmKind, DamagedFile, FileCheck,
-    FileKind, LeaderHint, MemberStatus, NodeRole, NodeStatus, Problem, ProblemKind, QuotaUse,
-    StateKind, StoreCounts,
+    AccessMode, Activity, Advisor, Alarm, AlarmKind, DamagedFile, FileCheck, FileKind, LeaderHint,
+    MemberStatus, NodeRole, NodeStatus, Problem, ProblemKind, QuotaUse, StateKind, StoreCounts,
 };
 pub use raft_node_replica::Divergence;
 

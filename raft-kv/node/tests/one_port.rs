@@ -118,7 +118,14 @@ async fn a_node_is_added_while_strangers_fill_the_port() {
     assert_eq!(second.apply(1).await.unwrap(), 2);
 
     // Only a voter can lead.
-    found(async || first.control().transfer_leadership(Some(2)).await.ok()).await;
+    found(async || {
+        first
+            .control()
+            .transfer_leadership(Some(2.into()))
+            .await
+            .ok()
+    })
+    .await;
     assert_eq!(first.apply(1).await.unwrap(), 3);
 }
 
@@ -168,10 +175,8 @@ async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
             node: 2,
             ..ProcessIdentity::default()
         };
-        let network = NetworkConfig {
-            connect_timeout: WAIT_TIMEOUT,
-            ..NetworkConfig::default()
-        };
+        let mut network = NetworkConfig::default();
+        network.connect_timeout = WAIT_TIMEOUT;
         let dial = Dial::new(network, Role::Peer, move || {
             Local::new(wire::PROTOCOL, identity)
         })

@@ -8,8 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_node::testing::{Cluster, ClusterError};
 use raft_node::{
-    Admin, Exit, Fatal, NodeConfig, NodeError, NodeId, NodeRole, Replicated, State,
-    assert_convertible,
+    Exit, Fatal, NodeConfig, NodeError, NodeId, NodeRole, Replicated, State, assert_convertible,
 };
 use raft_node_client::{Client, Options};
 use raft_node_protocol::Opaque;
@@ -492,7 +491,7 @@ async fn members_are_added_moved_replaced_and_removed() {
         .unwrap()
         .timeout(Duration::from_millis(200));
     let says_it = async {
-        let ask = || stranger.admin(Admin::TransferLeadership { to: 0 });
+        let ask = || stranger.transfer_leadership(None);
         while !ask()
             .await
             .unwrap_err()
@@ -536,8 +535,14 @@ async fn members_are_added_moved_replaced_and_removed() {
     } else {
         (4, &fourth)
     };
-    first.transfer_leadership(Some(0)).await.unwrap_err();
-    assert_eq!(first.transfer_leadership(Some(id)).await, Ok(id));
+    first
+        .transfer_leadership(Some(NodeId(0)))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        first.transfer_leadership(Some(NodeId(id))).await,
+        Ok(NodeId(id))
+    );
     sees(next, |view| view.is_leader).await;
     sees(&second, |view| view.leader == Some(NodeId(id))).await;
     // The address of the leader changes, without an election.

@@ -108,12 +108,10 @@ fn snapshot(last: LogId, membership: &Membership) -> (SnapshotFile, Snapshot) {
 
 /// Any file with the last entry [`RECEIVED`].
 fn finished_snapshot() -> FinishedSnapshot {
-    let options = Options {
-        segment_bytes: 4096,
-        record_bytes_max: 1024,
-        background: false,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.segment_bytes = 4096;
+    options.record_bytes_max = 1024;
+    options.background = false;
     let (log, _) = Log::open_with(SimDisk::new(), "data".as_ref(), options).unwrap();
     let draft = log
         .snapshots()
@@ -166,11 +164,9 @@ struct Node {
 
 impl Node {
     fn start(disk: FormedDisk, machine: Sessions<Store>) -> Self {
-        let core = Config {
-            election_timeout_ticks: ELECTION_TICKS,
-            heartbeat_ticks: 3,
-            ..Config::new(7)
-        };
+        let mut core = Config::new(7);
+        core.election_timeout_ticks = ELECTION_TICKS;
+        core.heartbeat_ticks = 3;
         let history = HistoryConfig::new(HISTORY_BYTES_MAX);
         let backend = StoreBackend::new(machine, history, DataConfig::new(0));
         let membership = disk.initial_membership.clone().unwrap();

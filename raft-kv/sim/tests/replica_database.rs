@@ -41,22 +41,19 @@ impl Node {
         let host = Host::new(move |dir| Chain::open(&engine_disk, dir, id));
         let mut backend = DatabaseBackend::new(host);
 
-        let options = Options {
-            segment_bytes: 8192,
-            record_bytes_max: 1024,
-            background: false,
-            ..Options::default()
-        };
+        let mut options = Options::default();
+        options.segment_bytes = 8192;
+        options.record_bytes_max = 1024;
+        options.background = false;
         let incarnation = || Incarnation(id);
         let directory = open_with(disk.clone(), dir(), id, options, &backend, incarnation);
         let directory = directory.unwrap();
         load_state(&disk, &directory, dir(), &mut backend).unwrap();
 
-        let config = ReplicaConfig::new(Config {
-            election_timeout_ticks: ELECTION_TICKS,
-            heartbeat_ticks: 3,
-            ..Config::new(id)
-        });
+        let mut settings = Config::new(id);
+        settings.election_timeout_ticks = ELECTION_TICKS;
+        settings.heartbeat_ticks = 3;
+        let config = ReplicaConfig::new(settings);
         let origin = Origin::Bootstrap(initial_members(1..=3));
         let mut scripted = ScriptedNode::start(directory, origin, config, backend).unwrap();
         scripted.start_worker(disk.clone(), dir());

@@ -67,12 +67,10 @@ fn data_files(config: DataConfig, keys: u8) -> OpenFiles {
         },
     };
 
-    let options = Options {
-        segment_bytes: 4096,
-        record_bytes_max: 1024,
-        background: false,
-        ..Options::default()
-    };
+    let mut options = Options::default();
+    options.segment_bytes = 4096;
+    options.record_bytes_max = 1024;
+    options.background = false;
     let disk = SimDisk::new();
     let backend = StoreBackend::new(empty_store(), HISTORY, config);
     let opened = open_with(disk.clone(), dir(), 1, options, &backend, || Incarnation(1));
@@ -108,14 +106,12 @@ struct LoneReplica {
 
 impl LoneReplica {
     fn start(entries_max: u64, history: HistoryConfig, data: DataConfig) -> Self {
-        let snapshots = Some(SnapshotPolicy {
-            entries_max,
-            ..SnapshotPolicy::new()
-        });
-        let config = ReplicaConfig::new(Config {
-            snapshots,
-            ..Config::new(1)
-        });
+        let mut policy = SnapshotPolicy::new();
+        policy.entries_max = entries_max;
+
+        let mut settings = Config::new(1);
+        settings.snapshots = Some(policy);
+        let config = ReplicaConfig::new(settings);
         let start = Start {
             member: MEMBER,
             boot: Boot(1),

@@ -33,12 +33,11 @@ fn initial_members() -> NodeAddresses {
 }
 
 fn options() -> Options {
-    Options {
-        segment_bytes: 4096,
-        record_bytes_max: 1024,
-        background: false,
-        ..Options::default()
-    }
+    let mut options = Options::default();
+    options.segment_bytes = 4096;
+    options.record_bytes_max = 1024;
+    options.background = false;
+    options
 }
 
 fn put(session: u64, sequence: u64, key: &'static str) -> Command {
@@ -127,11 +126,10 @@ impl SingleNode {
             None => Origin::Bootstrap(initial_members()),
         };
 
-        let config = ReplicaConfig::new(Config {
-            election_timeout_ticks: 10,
-            heartbeat_ticks: 3,
-            ..Config::new(1)
-        });
+        let mut settings = Config::new(1);
+        settings.election_timeout_ticks = 10;
+        settings.heartbeat_ticks = 3;
+        let config = ReplicaConfig::new(settings);
         let mut scripted = ScriptedNode::start(directory, origin, config, backend).unwrap();
         scripted.start_worker(disk.clone(), dir());
         Ok(Self { scripted })

@@ -240,12 +240,11 @@ mod tests {
     #[test]
     fn the_usage_warns_before_the_store_is_full() {
         let usage_of = |state_bytes, state_max| {
-            usage(&NodeStatus {
-                disk_bytes: 1,
-                state_bytes,
-                state_max,
-                ..NodeStatus::default()
-            })
+            let mut status = NodeStatus::default();
+            status.disk_bytes = 1;
+            status.state_bytes = state_bytes;
+            status.state_max = state_max;
+            usage(&status)
         };
 
         assert!(usage_of(79, 100).contains("79 B of 100 B</span><span class=\"good\">"));

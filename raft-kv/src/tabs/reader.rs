@@ -284,6 +284,7 @@ impl From<ReadError> for Error {
                 }
                 cause => Self::Unavailable(cause.to_string()),
             },
+            other => Self::Refused(other.to_string()),
         }
     }
 }

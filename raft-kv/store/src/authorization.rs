@@ -198,12 +198,12 @@ impl Store {
         };
         let keys = left.take_while(fits).collect();
 
-        Some(LeaseInfo {
-            lease,
-            ttl_ms: found.ttl_ms,
-            remaining_ms: self.lessor.remaining_ms(lease),
-            more: bytes > bytes_max,
-            keys,
-        })
+        let mut info = LeaseInfo::default();
+        info.lease = lease;
+        info.ttl_ms = found.ttl_ms;
+        info.remaining_ms = self.lessor.remaining_ms(lease);
+        info.more = bytes > bytes_max;
+        info.keys = keys;
+        Some(info)
     }
 }

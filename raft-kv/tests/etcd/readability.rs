@@ -1,7 +1,8 @@
 //! What a node shows after its start, and after its removal.
 
-use raft_kv::api::{Admin, KeyRange, Query};
-use raft_kv::client::raw::{NO_KEYS, read_first};
+use raft_kv::api::{KeyRange, Query};
+use raft_kv::client::raw::{self, NO_KEYS, read_first};
+use raft_kv_api::Admin;
 use serde_json::json;
 use tokio::task::block_in_place;
 
@@ -81,7 +82,7 @@ async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
     until(async || queue().await.unwrap().kvs.len() == 2).await;
 
     let remove = Admin::RemoveMember { id, force: true };
-    client.admin(remove).await.unwrap();
+    raw::admin(&client, remove).await.unwrap();
     let (_, refused) = soon(waiter).await.unwrap();
     assert!(refused.to_string().contains("was removed"), "{refused}");
     let ended = block_in_place(|| theirs.next());

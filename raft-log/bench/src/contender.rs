@@ -162,10 +162,8 @@ pub struct Background {
 impl Background {
     /// Each batch has its own sync, like the others.
     pub fn open_single(dir: &Path, contents: &Contents) -> Result<Background> {
-        let options = WriterOptions {
-            commit_bytes_max: 1,
-            ..WriterOptions::default()
-        };
+        let mut options = WriterOptions::default();
+        options.commit_bytes_max = 1;
         Background::open(
             dir,
             contents,
@@ -250,11 +248,9 @@ impl Contender for Background {
                 kind: 0,
                 payload: frame.shared(index),
             };
-            let unit = OwnedBatch {
-                job: indexes.end - 1,
-                records: indexes.clone().map(record).collect(),
-                ..OwnedBatch::default()
-            };
+            let mut unit = OwnedBatch::default();
+            unit.job = indexes.end - 1;
+            unit.records = indexes.clone().map(record).collect();
             self.writer.submit(unit)?;
             self.next = indexes.end;
             slot = (slot + 1) % self.frames.len();

@@ -24,9 +24,15 @@ pub enum InvalidBatch {
         /// The highest possible index.
         max: u64,
     },
-    /// The term of a record is 0, or lower than that of the previous record.
+    /// The term of a record is 0.
+    #[error("record {index} has term 0, but terms begin at 1; without terms, use 1 everywhere")]
+    TermZero {
+        /// The index of the record.
+        index: u64,
+    },
+    /// The term of a record is lower than that of the previous record.
     #[error(
-        "record {index} has term {found}, but the previous record has term {last}; terms begin at 1 and never decrease"
+        "record {index} has term {found}, but the previous record has term {last}; terms never decrease"
     )]
     Term {
         /// The index of the record.

@@ -37,6 +37,7 @@ impl<F: Files> std::fmt::Debug for SnapshotCopy<F> {
 
 /// The best bytes that some copies of a snapshot have.
 #[derive(Debug, Default)]
+#[non_exhaustive]
 pub struct CombinedSnapshot {
     /// The metadata, followed by the payload. Only the first `verified` bytes are certain.
     pub payload: Vec<u8>,

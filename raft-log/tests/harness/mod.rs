@@ -226,12 +226,11 @@ pub(crate) fn dir() -> PathBuf {
 }
 
 pub(crate) fn options() -> Options {
-    Options {
-        segment_bytes: 4096,
-        background: false,
-        identity: b"sim".to_vec(),
-        ..Options::default()
-    }
+    let mut options = Options::default();
+    options.segment_bytes = 4096;
+    options.background = false;
+    options.identity = b"sim".to_vec();
+    options
 }
 
 /// Segments of two pages. Recycling clears only the first, so the second keeps old bytes.
@@ -241,17 +240,15 @@ pub(crate) fn two_pages() -> Options {
 
 /// Segments of one page, then two, then three.
 pub(crate) fn growing() -> Options {
-    Options {
-        first_segment_bytes: Some(4096),
-        ..segments_of(12_288)
-    }
+    let mut options = segments_of(12_288);
+    options.first_segment_bytes = Some(4096);
+    options
 }
 
 pub(crate) fn segments_of(segment_bytes: u64) -> Options {
-    Options {
-        segment_bytes,
-        ..options()
-    }
+    let mut options = options();
+    options.segment_bytes = segment_bytes;
+    options
 }
 
 /// The current segment, according to the superblock.

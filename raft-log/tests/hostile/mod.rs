@@ -182,11 +182,9 @@ pub(crate) fn image(bytes: &[u8]) -> SimDisk {
 
 fn open(disk: &SimDisk) -> Result<(Log<SimDisk>, Recovery), String> {
     let identity = peek_identity_with(disk, dir()).map_err(|error| error.to_string())?;
-    let options = Options {
-        segment_bytes: SEGMENT_BYTES as u64,
-        background: false,
-        ..Options::new(identity.unwrap_or_default())
-    };
+    let mut options = Options::new(identity.unwrap_or_default());
+    options.segment_bytes = SEGMENT_BYTES as u64;
+    options.background = false;
     Log::open_with(disk.clone(), dir(), options).map_err(|error| error.to_string())
 }
 

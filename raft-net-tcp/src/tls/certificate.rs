@@ -10,6 +10,7 @@ use rustls::pki_types::pem::PemObject;
 
 /// What a certificate says. Nothing of it is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct CertificateInfo {
     /// The end of its validity, as Unix time in seconds.
     pub expiry: u64,

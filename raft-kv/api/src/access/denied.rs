@@ -18,6 +18,7 @@ pub struct Denied {
 
 /// Something that a user asked for.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum DeniedAction {
     /// Anything: the cluster does not know the user.
     Anything,

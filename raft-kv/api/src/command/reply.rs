@@ -49,6 +49,7 @@ pub enum CommandReply {
 
 /// Why the state does not allow a valid command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
 pub enum Refusal {
     /// The lease does not exist.
     #[error("there is no such lease")]

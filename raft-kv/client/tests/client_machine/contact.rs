@@ -86,15 +86,16 @@ impl Nodes {
             };
             let leads = *address == self.addresses[self.leader];
             let body = match request {
-                Request::Status => Ok(Reply::Status(Box::new(NodeStatus {
-                    role: if leads {
+                Request::Status => {
+                    let mut status = NodeStatus::default();
+                    status.role = if leads {
                         NodeRole::Leader
                     } else {
                         NodeRole::Follower
-                    },
-                    term: self.term,
-                    ..NodeStatus::default()
-                }))),
+                    };
+                    status.term = self.term;
+                    Ok(Reply::Status(Box::new(status)))
+                }
                 Request::Write(_) if !leads => not_leader(None),
                 Request::Write(command) => match command.operation {
                     None => Ok(Reply::Session(SessionReply::Registered { session: 7 })),

@@ -304,15 +304,13 @@ fn a_watch_leaves_a_node_that_is_behind() {
     let b = script.up("b:1");
     script.watch(1);
     script.begun(b);
-    let behind = NodeStatus {
-        role: NodeRole::Follower,
-        applied: 49,
-        leader: Some(LeaderHint {
-            node: 1,
-            address: "a:1".to_owned(),
-        }),
-        ..NodeStatus::default()
-    };
+    let mut behind = NodeStatus::default();
+    behind.role = NodeRole::Follower;
+    behind.applied = 49;
+    behind.leader = Some(LeaderHint {
+        node: 1,
+        address: "a:1".to_owned(),
+    });
     // The first time, the node need not have it yet.
     for _ in 0..3 {
         script.advance(2000);

@@ -20,6 +20,8 @@ use crate::machine::{self, Ask, End, Extension, Machine, Message, ReadFrom, Stre
 
 /// How often a caller that waits for a reason to stop asks the machine.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The longest time limit: 30 years. The clock cannot represent all times.
+const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 
 /// The options of a client. Start with the default, and change it with the methods or the fields.
 #[derive(Clone, Debug)]
@@ -172,6 +174,8 @@ struct ClientInner<P: Protocol, X: Extension<P>> {
     stream_bytes_max: usize,
     /// The default time limit for requests.
     timeout: Duration,
+    /// A later deadline counts as this one, so that no sum with it overflows.
+    deadline_max: Instant,
 }
 
 /// The key of a stream, and its messages.
@@ -288,6 +292,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             endpoints,
             stream_bytes_max,
             timeout: options.timeout,
+            deadline_max: Instant::now() + TIMEOUT_MAX,
         };
 
         Ok(Client {
@@ -310,7 +315,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     pub fn until(&self, deadline: Instant) -> Self {
         Client {
             inner: self.inner.clone(),
-            limit: Limit::At(deadline),
+            limit: Limit::At(deadline.min(self.inner.deadline_max)),
         }
     }
 
@@ -436,10 +441,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// The deadline of a request that starts now.
     pub fn deadline(&self) -> Instant {
         match self.limit {
-            // Limit the timeout to 30 years, because the clock cannot represent all times.
-            Limit::After(timeout) => {
-                Instant::now() + timeout.min(Duration::from_secs(30 * 365 * 86_400))
-            }
+            Limit::After(timeout) => Instant::now() + timeout.min(TIMEOUT_MAX),
             Limit::At(deadline) => deadline,
         }
     }

@@ -13,6 +13,7 @@ use super::status::{Member, Overview, is_same};
 
 /// Whether a cluster works, as its members have answered.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Health {
     /// The node that leads.
     pub leader: Option<u64>,
@@ -432,35 +433,34 @@ mod tests {
     /// Node 1 of three leads, and all of them answer.
     fn healthy() -> Overview {
         let members: Vec<MemberStatus> = (1..=3)
-            .map(|id| MemberStatus {
-                id,
-                incarnation: id,
-                address: format!("n{id}:1"),
-                voter: true,
-                silent_ms: Some(80),
-                ..MemberStatus::default()
+            .map(|id| {
+                let mut member = MemberStatus::default();
+                member.id = id;
+                member.incarnation = id;
+                member.address = format!("n{id}:1");
+                member.voter = true;
+                member.silent_ms = Some(80);
+                member
             })
             .collect();
         let row = |seen: &MemberStatus| {
-            let status = NodeStatus {
-                id: seen.id,
-                incarnation: seen.id,
-                role: if seen.id == 1 {
-                    NodeRole::Leader
-                } else {
-                    NodeRole::Follower
-                },
-                leader: Some(raft_node_protocol::LeaderHint {
-                    node: 1,
-                    address: "n1:1".into(),
-                }),
-                term: 4,
-                commit: 90,
-                applied: 90,
-                election_timeout_ms: 1_000,
-                members: members.clone(),
-                ..NodeStatus::default()
+            let mut status = NodeStatus::default();
+            status.id = seen.id;
+            status.incarnation = seen.id;
+            status.role = if seen.id == 1 {
+                NodeRole::Leader
+            } else {
+                NodeRole::Follower
             };
+            status.leader = Some(raft_node_protocol::LeaderHint {
+                node: 1,
+                address: "n1:1".into(),
+            });
+            status.term = 4;
+            status.commit = 90;
+            status.applied = 90;
+            status.election_timeout_ms = 1_000;
+            status.members = members.clone();
             Member {
                 address: seen.address.clone(),
                 id: Some(seen.id),

@@ -28,7 +28,7 @@ use super::failure::{Cause, EndpointState};
 use super::in_process::LocalNode;
 use super::machine::{
     ConnectionId, End, Extension, Machine, Message, NotSent, Output, RequestKey, Stream, StreamKey,
-    Time,
+    Time, WAIT_MAX,
 };
 
 /// The most responses that are passed to the machine at once. Their callers can then send the next
@@ -337,10 +337,9 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             };
         }
 
-        let mut config = NetworkConfig {
-            connect_timeout: self.connector.timeout.saturating_mul(timeout_factor),
-            ..NetworkConfig::default()
-        };
+        let mut config = NetworkConfig::default();
+        let timeout = self.connector.timeout.saturating_mul(timeout_factor);
+        config.connect_timeout = timeout.min(WAIT_MAX);
         config.client.frame_bytes_max = wire::CLIENT_FRAME_BYTES_MAX;
         // A firewall may forget a connection to a leader that still works. The client asks for a
         // ping each second, so it notices that within a few seconds.
@@ -678,10 +677,11 @@ mod tests {
                     Reply::Command(Bytes::new())
                 }
                 Request::Write(_) => Reply::Session(SessionReply::Registered { session: 1 }),
-                _ => Reply::Status(Box::new(NodeStatus {
-                    role: NodeRole::Leader,
-                    ..NodeStatus::default()
-                })),
+                _ => {
+                    let mut status = NodeStatus::default();
+                    status.role = NodeRole::Leader;
+                    Reply::Status(Box::new(status))
+                }
             }
         }
     }

@@ -25,6 +25,7 @@ mod health;
 mod in_process;
 mod io;
 pub mod machine;
+mod members;
 mod status;
 
 pub use admin::AdminError;
@@ -34,6 +35,7 @@ pub use comparison::{Comparison, ComparisonError};
 pub use failure::{Cause, EndpointReport, EndpointState, Failure};
 pub use health::Health;
 pub use in_process::{LocalNode, Respond};
+pub use members::{JoinAs, MemberChange, Members};
 pub use status::{Column, Member, MemberRow, Overview, member_cell, member_row};
 
 raft_node_protocol::debug_like_display!(ConnectError);

@@ -21,6 +21,7 @@ type StatusAt<E> = (String, Result<NodeStatus, EndpointState<E>>);
 
 /// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Member<E: AppError = Never> {
     /// The address that was asked.
     pub address: String,
@@ -34,11 +35,37 @@ pub struct Member<E: AppError = Never> {
     pub status: Result<NodeStatus, EndpointState<E>>,
 }
 
+impl<E: AppError> Member<E> {
+    #[doc(hidden)]
+    pub fn new(
+        address: String,
+        id: Option<u64>,
+        seen: Option<MemberStatus>,
+        status: Result<NodeStatus, EndpointState<E>>,
+    ) -> Self {
+        Self {
+            address,
+            id,
+            seen,
+            status,
+        }
+    }
+}
+
 /// The status of all known nodes, at about the same time.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Overview<E: AppError = Never> {
     /// In the order of their ids, then those without a known id.
     pub members: Vec<Member<E>>,
+}
+
+impl<E: AppError> FromIterator<Member<E>> for Overview<E> {
+    fn from_iter<I: IntoIterator<Item = Member<E>>>(members: I) -> Self {
+        Self {
+            members: members.into_iter().collect(),
+        }
+    }
 }
 
 impl<E: AppError> Default for Overview<E> {
@@ -596,24 +623,25 @@ mod tests {
 
     fn node(id: u64, role: NodeRole, term: u64) -> NodeStatus {
         let members = (1..=3)
-            .map(|id| MemberStatus {
-                id,
-                incarnation: id * 10,
-                address: format!("n{id}:1"),
-                voter: true,
-                silent_ms: (role == NodeRole::Leader).then_some(if id == 3 { 5_000 } else { 80 }),
-                ..MemberStatus::default()
+            .map(|id| {
+                let mut member = MemberStatus::default();
+                member.id = id;
+                member.incarnation = id * 10;
+                member.address = format!("n{id}:1");
+                member.voter = true;
+                member.silent_ms =
+                    (role == NodeRole::Leader).then_some(if id == 3 { 5_000 } else { 80 });
+                member
             })
             .collect();
-        NodeStatus {
-            id,
-            incarnation: id * 10,
-            role,
-            term,
-            members,
-            election_timeout_ms: 1_000,
-            ..NodeStatus::default()
-        }
+        let mut status = NodeStatus::default();
+        status.id = id;
+        status.incarnation = id * 10;
+        status.role = role;
+        status.term = term;
+        status.members = members;
+        status.election_timeout_ms = 1_000;
+        status
     }
 
     #[test]
@@ -669,9 +697,10 @@ mod tests {
     #[test]
     fn a_node_with_the_id_of_a_member_does_not_hide_it() {
         let refused = || Err(EndpointState::Unreachable("refused".into()));
-        let old = |role| NodeStatus {
-            incarnation: 31,
-            ..node(3, role, 4)
+        let old = |role| {
+            let mut status = node(3, role, 4);
+            status.incarnation = 31;
+            status
         };
         let mut leader = node(1, NodeRole::Leader, 4);
         leader.members[2].silent_ms = Some(80);
@@ -729,10 +758,11 @@ mod tests {
 
     #[test]
     fn a_cluster_without_a_membership_has_no_voters() {
-        let forming = |id| NodeStatus {
-            id,
-            role: NodeRole::Forming,
-            ..NodeStatus::default()
+        let forming = |id| {
+            let mut status = NodeStatus::default();
+            status.id = id;
+            status.role = NodeRole::Forming;
+            status
         };
         let answers = vec![
             ("n1:1".to_owned(), Ok(forming(1))),

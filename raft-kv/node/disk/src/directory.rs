@@ -84,15 +84,12 @@ pub fn load<D: BackendFiles<F>, F: Files>(
     files: &F,
     dir: &Path,
     id: u64,
-    options: Options,
+    mut options: Options,
     incarnation: Incarnation,
     backend: &mut D::Backend,
 ) -> Result<(Directory<D, F>, Option<LoadedState>), DirectoryError> {
     // If the state turns out to be damaged, `recover` can use what the log no longer needs.
-    let options = Options {
-        defers_cleanup: true,
-        ..options
-    };
+    options.defers_cleanup = true;
 
     let draw = || incarnation;
     let mut repairs = 0;
@@ -218,12 +215,9 @@ pub(crate) fn open_log<F: Files>(
     files: F,
     dir: &Path,
     identity: &DirectoryIdentity,
-    options: Options,
+    mut options: Options,
 ) -> Result<(Log<F>, Recovery), DirectoryError> {
-    let options = Options {
-        identity: wire::encode_identity(identity).to_vec(),
-        ..options
-    };
+    options.identity = wire::encode_identity(identity).to_vec();
     Log::open_with(files, dir, options).map_err(|source| DirectoryError::Open {
         dir: dir.to_path_buf(),
         source,
@@ -294,12 +288,11 @@ fn open_as<D: BackendFiles<F>, F: Files>(
 
 /// The settings of the log. The identity is set when the directory is opened.
 pub fn log_options(segment_bytes: u64) -> Options {
-    Options {
-        segment_bytes,
-        // A process may have many nodes that write little. Each then takes 1.5 MiB.
-        first_segment_bytes: Some(512 << 10),
-        ..Options::default()
-    }
+    let mut options = Options::default();
+    options.segment_bytes = segment_bytes;
+    // A process may have many nodes that write little. Each then takes 1.5 MiB.
+    options.first_segment_bytes = Some(512 << 10);
+    options
 }
 
 /// Loads the state in the directory into a backend that has applied nothing, and gives it its

@@ -41,8 +41,7 @@ impl<P: Protocol> AnyClient for Client<P> {
         let client = self.until(Instant::now() + ASK_MAX);
         Box::pin(async move {
             let overview = client.overview_with(Some(own)).await;
-            let members = overview.members.into_iter().map(without_protocol).collect();
-            Overview { members }
+            overview.members.into_iter().map(without_protocol).collect()
         })
     }
 
@@ -59,12 +58,12 @@ fn without_protocol<E: AppError>(member: Member<E>) -> Member {
         EndpointState::Unreachable(why) => EndpointState::Unreachable(why),
         other => EndpointState::Error(RequestError::NotNow(other.to_string().into())),
     };
-    Member {
-        address: member.address,
-        id: member.id,
-        seen: member.seen,
-        status: member.status.map_err(in_words),
-    }
+    Member::new(
+        member.address,
+        member.id,
+        member.seen,
+        member.status.map_err(in_words),
+    )
 }
 
 /// Asks the members of the cluster for their status.
@@ -292,21 +291,11 @@ mod tests {
     #[test]
     fn before_bootstrap_the_page_shows_what_is_missing() {
         let address = |id: u64| format!("127.0.0.1:{id}");
-        let member = |id, status| Member {
-            address: address(id),
-            id: None,
-            seen: None,
-            status,
-        };
-        let node = NodeStatus {
-            id: 1,
-            role: NodeRole::Forming,
-            ..NodeStatus::default()
-        };
-        let own = Member {
-            id: Some(1),
-            ..member(1, Ok(node))
-        };
+        let member = |id, status| Member::new(address(id), None, None, status);
+        let mut node = NodeStatus::default();
+        node.id = 1;
+        node.role = NodeRole::Forming;
+        let own: Member = Member::new(address(1), Some(1), None, Ok(node));
         let members = |initial_members: &[u64]| {
             let initial_members = initial_members.iter().map(|id| (*id, address(*id)));
             let here = ([127, 0, 0, 1], 1).into();
@@ -314,9 +303,7 @@ mod tests {
         };
         let awaited = |members: &Members, rows: &[&Member]| {
             let rows = rows.iter().map(|row| (*row).clone());
-            let overview = members.named(Overview {
-                members: rows.collect(),
-            });
+            let overview = members.named(rows.collect::<Overview>());
             let problems = members.awaited(&overview).into_iter();
             problems.map(|p| p.kind).collect::<Vec<_>>()
         };

@@ -331,11 +331,10 @@ mod tests {
             node: 1,
             address: String::new(),
         };
+        let mut status = NodeStatus::default();
+        status.leader = Some(leader);
         NodeState {
-            node: NodeStatus {
-                leader: Some(leader),
-                ..NodeStatus::default()
-            },
+            node: status,
             election_in: None,
             recent: Vec::new(),
             member_by: Some(1),

@@ -137,9 +137,12 @@ fn findings(report: &ClusterReport) -> String {
 /// say why in the table.
 fn notes(overview: &Overview, advisor: Advisor) -> String {
     let answer = |member: &&Member| member.status.is_ok();
-    let answered = Overview {
-        members: overview.members.iter().filter(answer).cloned().collect(),
-    };
+    let answered = overview
+        .members
+        .iter()
+        .filter(answer)
+        .cloned()
+        .collect::<Overview>();
     let note = |note: &String| format!("<li>{}</li>\n", with_commands(note));
     let notes: String = answered.notes(advisor).iter().map(note).collect();
     list("notes", &notes)
@@ -377,13 +380,14 @@ mod tests {
 
     fn members() -> Vec<MemberStatus> {
         (1..=3)
-            .map(|id| MemberStatus {
-                id,
-                incarnation: id,
-                address: format!("n{id}:1"),
-                voter: true,
-                silent_ms: Some(if id == 3 { 12_001 } else { 80 }),
-                ..MemberStatus::default()
+            .map(|id| {
+                let mut member = MemberStatus::default();
+                member.id = id;
+                member.incarnation = id;
+                member.address = format!("n{id}:1");
+                member.voter = true;
+                member.silent_ms = Some(if id == 3 { 12_001 } else { 80 });
+                member
             })
             .collect()
     }
@@ -391,49 +395,50 @@ mod tests {
     /// Node 2 of three leads and draws the page. Node 3 does not answer.
     fn report() -> ClusterReport {
         let members = members();
-        let status = |id| NodeStatus {
-            id,
-            incarnation: id,
-            role: if id == 2 {
+        let status = |id| {
+            let mut status = NodeStatus::default();
+            status.id = id;
+            status.incarnation = id;
+            status.role = if id == 2 {
                 NodeRole::Leader
             } else {
                 NodeRole::Follower
-            },
-            term: 7,
-            commit: 81_220,
-            applied: 81_220,
-            store: Some(StoreCounts {
-                keys: 1,
-                leases: 1_234,
-                watches: 5,
-            }),
-            version: "0.1.0".into(),
-            election_timeout_ms: 1_000,
-            leader: Some(LeaderHint {
+            };
+            status.term = 7;
+            status.commit = 81_220;
+            status.applied = 81_220;
+            let mut counts = StoreCounts::default();
+            counts.keys = 1;
+            counts.leases = 1_234;
+            counts.watches = 5;
+            status.store = Some(counts);
+            status.version = "0.1.0".into();
+            status.election_timeout_ms = 1_000;
+            status.leader = Some(LeaderHint {
                 node: 2,
                 address: "n2:1".into(),
-            }),
-            members: members.clone(),
-            activity: Activity {
-                reads: 600,
-                writes: 400,
-                write_p99_us: (id == 2).then_some(3_200),
-                last_backup_seconds: (id == 1).then_some(1_000_000),
-            },
-            ..NodeStatus::default()
+            });
+            status.members = members.clone();
+            let mut activity = Activity::default();
+            activity.reads = 600;
+            activity.writes = 400;
+            activity.write_p99_us = (id == 2).then_some(3_200);
+            activity.last_backup_seconds = (id == 1).then_some(1_000_000);
+            status.activity = activity;
+            status
         };
-        let member = |seen: &MemberStatus| Member {
-            address: seen.address.clone(),
-            id: Some(seen.id),
-            seen: Some(seen.clone()),
-            status: match seen.id {
-                3 => Err(EndpointState::Unreachable("connection refused".into())),
-                id => Ok(status(id)),
-            },
+        let member = |seen: &MemberStatus| {
+            Member::new(
+                seen.address.clone(),
+                Some(seen.id),
+                Some(seen.clone()),
+                match seen.id {
+                    3 => Err(EndpointState::Unreachable("connection refused".into())),
+                    id => Ok(status(id)),
+                },
+            )
         };
-        let overview = Overview {
-            members: members.iter().map(member).collect(),
-        };
+        let overview = members.iter().map(member).collect::<Overview>();
         let seen = |node, term, ago, after: Option<u64>| SeenLeader {
             node,
             term,

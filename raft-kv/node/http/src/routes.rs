@@ -479,17 +479,15 @@ impl Site {
         let seen = seen.cloned();
         let address = seen.as_ref().map(|seen| seen.address.clone());
         let error = Some(node.problems_text()).filter(|error| !error.is_empty());
-        let member: Member = Member {
-            address: address.unwrap_or_else(|| self.members.local_addr.to_string()),
-            id: Some(node.id),
+        let member: Member = Member::new(
+            address.unwrap_or_else(|| self.members.local_addr.to_string()),
+            Some(node.id),
             seen,
-            status: Ok(node),
-        };
+            Ok(node),
+        );
 
         // An overview of this one node, so that the row has the same form as that of raft-cli.
-        let overview = Overview {
-            members: vec![member.clone()],
-        };
+        let overview = Overview::from_iter([member.clone()]);
         let status = json!(Status {
             row: member_row(&overview, &member, error),
             election_timeout_ms,

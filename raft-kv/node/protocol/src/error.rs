@@ -7,6 +7,7 @@ use crate::{AppError, Never, Problem};
 
 /// Why a request failed. "Not applied" means that it never will be.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum RequestError<E = Never> {
     /// This node is not the leader. Not applied.
     #[error("this node does not lead{}", .leader.as_ref().map(|l| format!("; node {} at {} does", l.node, l.address)).unwrap_or_default())]

@@ -6,6 +6,7 @@ use crate::wire::packed;
 
 /// The kinds of files in a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum FileKind {
     /// A segment of the log.
     Segment,
@@ -56,6 +57,7 @@ impl FileKind {
 
 /// The progress or the result of a check that an operator has started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct FileCheck {
     /// Whether the node has read all its files. Repairs may take longer.
     pub has_read_all: bool,

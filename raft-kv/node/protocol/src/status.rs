@@ -69,6 +69,7 @@ pub enum AccessMode {
 
 /// What a node of the key-value store counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct StoreCounts {
     /// The number of keys.
     pub keys: u64,
@@ -80,6 +81,7 @@ pub struct StoreCounts {
 
 /// The status of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct NodeStatus {
     /// The id of the node.
     pub id: u64,
@@ -156,6 +158,7 @@ pub struct NodeStatus {
 
 /// How full a node is, for programs that compare the size of etcd's database with its quota.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct QuotaUse {
     /// The size of the data. It is at least the limit while the alarm NOSPACE is in force.
     pub used_bytes: u64,
@@ -165,6 +168,7 @@ pub struct QuotaUse {
 
 /// The load of a node by its clients. Rates are averages over the last five seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Activity {
     /// Reads per second.
     pub reads: u64,
@@ -295,6 +299,7 @@ impl NodeStatus {
 
     /// Hides how much data there is, except for what [`state_warning`](Self::state_warning) says
     /// about all of it.
+    #[doc(hidden)]
     pub fn hide_sizes(&mut self) {
         self.disk_bytes = 0;
         self.share_percent = 0;
@@ -369,6 +374,7 @@ pub struct MemberAddresses {
 
 /// The status of a member, as another node sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct MemberStatus {
     /// The id of the node.
     pub id: u64,

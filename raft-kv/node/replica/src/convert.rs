@@ -57,15 +57,14 @@ pub fn batch(cluster: ClusterId, job: PersistJob, mark: Option<SnapshotMark>) ->
     let is_command = |entry: &Entry| matches!(entry.payload, Payload::Command(_));
     let use_reserve = job.use_reserve || !job.entries.iter().all(is_command);
 
-    OwnedBatch {
-        job: job.id.0,
-        metadata,
-        snapshot: mark,
-        truncate_from: job.truncate_from.map(|index| index.0),
-        records,
-        use_reserve,
-        ..OwnedBatch::default()
-    }
+    let mut batch = OwnedBatch::default();
+    batch.job = job.id.0;
+    batch.metadata = metadata;
+    batch.snapshot = mark;
+    batch.truncate_from = job.truncate_from.map(|index| index.0);
+    batch.records = records;
+    batch.use_reserve = use_reserve;
+    batch
 }
 
 fn record(entry: &Entry) -> OwnedRecord {

@@ -18,12 +18,11 @@ fn dir() -> &'static Path {
 }
 
 fn options() -> Options {
-    Options {
-        segment_bytes: 4096,
-        background: false,
-        identity: b"node".to_vec(),
-        ..Options::default()
-    }
+    let mut options = Options::default();
+    options.segment_bytes = 4096;
+    options.background = false;
+    options.identity = b"node".to_vec();
+    options
 }
 
 fn payload(index: u64, term: u64) -> Vec<u8> {

@@ -274,25 +274,23 @@ impl NodeConfig {
         let election_timeout_ticks = ticks("election_timeout", self.election_timeout)?;
         let heartbeat_ticks = ticks("heartbeat", self.heartbeat)?;
 
-        let config = Config::new(seed);
-        let config = Config {
-            election_timeout_ticks,
-            heartbeat_ticks,
-            // If all disks are slow, a longer election timeout makes the cluster work.
-            disk_stall_ticks: config.disk_stall_ticks.max(3 * election_timeout_ticks),
-            command_bytes_max: COMMAND_BYTES_MAX,
-            batch_bytes_max: BATCH_BYTES_MAX,
-            log_cache_bytes_max: LOG_CACHE_BYTES_MAX,
-            snapshots: Some(SnapshotPolicy {
-                entries_max: self.snapshot_every,
-                bytes_max: self.snapshot_bytes,
-                // A follower that was away for a short time continues from the log, and needs no
-                // snapshot.
-                retained_entries: self.snapshot_tail,
-                retained_bytes: self.snapshot_bytes / 4,
-            }),
-            ..config
-        };
+        let mut config = Config::new(seed);
+        config.election_timeout_ticks = election_timeout_ticks;
+        config.heartbeat_ticks = heartbeat_ticks;
+        // If all disks are slow, a longer election timeout makes the cluster work.
+        config.disk_stall_ticks = config.disk_stall_ticks.max(3 * election_timeout_ticks);
+        config.command_bytes_max = COMMAND_BYTES_MAX;
+        config.batch_bytes_max = BATCH_BYTES_MAX;
+        config.log_cache_bytes_max = LOG_CACHE_BYTES_MAX;
+
+        let mut policy = SnapshotPolicy::default();
+        policy.entries_max = self.snapshot_every;
+        policy.bytes_max = self.snapshot_bytes;
+        // A follower that was away for a short time continues from the log, and needs no
+        // snapshot.
+        policy.retained_entries = self.snapshot_tail;
+        policy.retained_bytes = self.snapshot_bytes / 4;
+        config.snapshots = Some(policy);
 
         config.validate().map_err(|error| match error {
             ConfigError::ElectionTooShort { .. } => NodeConfigError::ElectionTooShort {
@@ -349,12 +347,10 @@ impl NodeConfig {
             return Err(NodeConfigError::ReplaceAfter(self.replace_after));
         }
 
+        let mut options = raft_log::Options::default();
+        options.segment_bytes = self.segment_bytes;
         // As when the log is opened, but before anything is created on the disk.
-        raft_log::Options {
-            segment_bytes: self.segment_bytes,
-            ..raft_log::Options::default()
-        }
-        .validate()?;
+        options.validate()?;
         self.core(0).map(drop)
     }
 }

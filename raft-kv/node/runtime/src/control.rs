@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::Term;
-use raft_node_client::{AdminError, Client, Comparison, Overview};
+use raft_core::{NodeId, Term};
+use raft_node_client::{AdminError, Client, Comparison, JoinAs, MemberChange, Members, Overview};
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{
-    Admin, AdminReply, AppError, MemberStatus, Never, NodeStatus, Opaque, Protocol, RequestError,
+    AppError, MemberStatus, Never, NodeStatus, Opaque, Protocol, RequestError,
 };
 use raft_node_replica::Exit;
 use tokio::sync::{oneshot, watch};
@@ -200,26 +200,23 @@ impl<P: Protocol> NodeControl<P> {
     /// See [`NodeError`]. It is refused if a member with this id still answers.
     pub async fn add_member(
         &self,
-        id: u64,
+        id: impl Into<NodeId>,
         address: impl Into<String>,
     ) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
-        let add = Admin::AddMember {
-            id,
-            address: address.into(),
-            voter: true,
-            standby: false,
-            force: false,
-        };
-        self.change_members(add).await
+        let add = MemberChange::add(id.into().0, address, JoinAs::Voter);
+        Ok(self.change_members(add).await?.members)
     }
 
     /// Removes a member. Returns the others.
     ///
     /// # Errors
     /// See [`NodeError`]. It is refused if the remaining voters had no majority that answers.
-    pub async fn remove_member(&self, id: u64) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
-        let remove = Admin::RemoveMember { id, force: false };
-        self.change_members(remove).await
+    pub async fn remove_member(
+        &self,
+        id: impl Into<NodeId>,
+    ) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
+        let remove = MemberChange::remove(id.into().0);
+        Ok(self.change_members(remove).await?.members)
     }
 
     /// Changes the address of a member, which must already answer there. Returns all members.
@@ -228,20 +225,23 @@ impl<P: Protocol> NodeControl<P> {
     /// See [`NodeError`].
     pub async fn move_member(
         &self,
-        id: u64,
+        id: impl Into<NodeId>,
         address: impl Into<String>,
     ) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
-        let address = address.into();
-        let force = false;
-        let update = Admin::UpdateMember { id, address, force };
-        self.change_members(update).await
+        let update = MemberChange::set_address(id.into().0, address);
+        Ok(self.change_members(update).await?.members)
     }
 
-    async fn change_members(&self, admin: Admin) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
-        match self.admin(admin).await? {
-            AdminReply::Members { members, .. } => Ok(members),
-            other => Err(NodeError::Unknown(format!("unexpected answer: {other:?}"))),
-        }
+    /// Changes the membership. It is safe to repeat a change, because it does nothing if it is
+    /// already in force.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn change_members(
+        &self,
+        change: MemberChange,
+    ) -> Result<Members, NodeError<P::Error>> {
+        self.admin(self.client().change_members(change)).await
     }
 
     /// Transfers leadership to a member, or to the most suitable one. Returns its id. It leads a
@@ -249,30 +249,25 @@ impl<P: Protocol> NodeControl<P> {
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, NodeError<P::Error>> {
-        // In the request, 0 lets the leader choose.
-        if to == Some(0) {
-            let why = "there is no node 0".to_owned();
-            return Err(NodeError::Refused(RequestError::Invalid(why)));
-        }
-
-        let to = to.unwrap_or(0);
-        match self.admin(Admin::TransferLeadership { to }).await? {
-            AdminReply::Transferring { to } => Ok(to),
-            other => Err(NodeError::Unknown(format!("unexpected answer: {other:?}"))),
-        }
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<NodeId>,
+    ) -> Result<NodeId, NodeError<P::Error>> {
+        let client = self.client();
+        let transfer = client.transfer_leadership(to.map(|node| node.0));
+        self.admin(transfer).await.map(NodeId)
     }
 
-    /// Sends any request of an operator to the leader.
-    ///
-    /// # Errors
-    /// See [`NodeError`].
-    pub async fn admin(&self, admin: Admin) -> Result<AdminReply, NodeError<P::Error>> {
+    /// Waits for the outcome of an operator's request.
+    async fn admin<T>(
+        &self,
+        request: impl Future<Output = Result<T, AdminError<P::Error>>>,
+    ) -> Result<T, NodeError<P::Error>> {
         let Some(_open) = self.node.lifecycle.begin_command() else {
             return Err(self.refuse_command().await);
         };
 
-        match self.client().admin(admin).await {
+        match request.await {
             Ok(reply) => Ok(reply),
             Err(error) => Err(self.fail_command(error.into()).await),
         }

@@ -56,7 +56,7 @@ async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
             _ = cluster
                 .node(0)
                 .control()
-                .transfer_leadership(Some(id))
+                .transfer_leadership(Some(id.into()))
                 .await;
             cluster.status(node).await.is_leader().then_some(())
         })

@@ -48,12 +48,11 @@ fn member(node: usize) -> MemberId {
 }
 
 pub(super) fn options() -> Options {
-    Options {
-        segment_bytes: 8192,
-        record_bytes_max: 4096,
-        background: false,
-        ..Options::default()
-    }
+    let mut options = Options::default();
+    options.segment_bytes = 8192;
+    options.record_bytes_max = 4096;
+    options.background = false;
+    options
 }
 
 fn empty() -> Sessions<Store> {

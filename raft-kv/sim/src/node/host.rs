@@ -167,13 +167,12 @@ impl<A: App> World<A> {
     }
 
     pub(crate) fn log_options(&self) -> Options {
-        Options {
-            segment_bytes: self.setup.tuning.segment_bytes,
-            record_bytes_max: 4096,
-            // A thread would make the run depend on the machine.
-            background: false,
-            ..Options::default()
-        }
+        let mut options = Options::default();
+        options.segment_bytes = self.setup.tuning.segment_bytes;
+        options.record_bytes_max = 4096;
+        // A thread would make the run depend on the machine.
+        options.background = false;
+        options
     }
 
     /// The data directory could not be opened. After an I/O error, the node is started again.
@@ -463,20 +462,18 @@ impl<A: App> World<A> {
         let tuning = &self.setup.tuning;
         let ticks = |time: Duration| ticks_in(time) as u32;
 
-        Config {
-            election_timeout_ticks: ticks(tuning.election_timeout),
-            heartbeat_ticks: ticks(tuning.heartbeat),
-            batch_bytes_max: tuning.batch_bytes_max,
-            inflight_appends_max: tuning.inflight_appends_max,
-            log_cache_bytes_max: tuning.log_cache_bytes_max,
-            command_bytes_max: COMMAND_BYTES_MAX,
-            snapshots: Some(SnapshotPolicy {
-                entries_max: tuning.snapshot.0,
-                retained_entries: tuning.snapshot.1,
-                ..SnapshotPolicy::new()
-            }),
-            ..Config::new(seed)
-        }
+        let mut config = Config::new(seed);
+        config.election_timeout_ticks = ticks(tuning.election_timeout);
+        config.heartbeat_ticks = ticks(tuning.heartbeat);
+        config.batch_bytes_max = tuning.batch_bytes_max;
+        config.inflight_appends_max = tuning.inflight_appends_max;
+        config.log_cache_bytes_max = tuning.log_cache_bytes_max;
+        config.command_bytes_max = COMMAND_BYTES_MAX;
+        let mut policy = SnapshotPolicy::new();
+        policy.entries_max = tuning.snapshot.0;
+        policy.retained_entries = tuning.snapshot.1;
+        config.snapshots = Some(policy);
+        config
     }
 
     pub(crate) fn start_in(&mut self, host: usize, delay: Duration) {

@@ -299,12 +299,10 @@ impl World {
         let machine = Tally(Vec::new(), version_max, 0);
         let backend = MemoryBackend { machine };
 
-        let options = Options {
-            segment_bytes: 4096,
-            record_bytes_max: 1024,
-            background: false,
-            ..Options::default()
-        };
+        let mut options = Options::default();
+        options.segment_bytes = 4096;
+        options.record_bytes_max = 1024;
+        options.background = false;
         let incarnation = || {
             host.lives += 1;
             Incarnation(node * 1000 + host.lives)
@@ -672,13 +670,11 @@ impl World {
 }
 
 fn config() -> ReplicaConfig {
-    let core = Config {
-        election_timeout_ticks: ELECTION_TICKS,
-        heartbeat_ticks: 3,
-        log_cache_bytes_max: 600,
-        batch_bytes_max: 400,
-        ..Config::new(7)
-    };
+    let mut core = Config::new(7);
+    core.election_timeout_ticks = ELECTION_TICKS;
+    core.heartbeat_ticks = 3;
+    core.log_cache_bytes_max = 600;
+    core.batch_bytes_max = 400;
     ReplicaConfig {
         writes_max: WRITES_MAX,
         replace_after_ticks: REPLACE_AFTER_TICKS.into(),

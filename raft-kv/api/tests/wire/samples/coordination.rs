@@ -249,6 +249,12 @@ pub(super) fn questions() -> Vec<Sample> {
             golden,
         )
     };
+    let mut info = LeaseInfo::default();
+    info.lease = 300;
+    info.ttl_ms = 10_000;
+    info.remaining_ms = Some(500);
+    info.keys = vec!["k".into()];
+    info.more = false;
     vec![
         ask(
             "ask a lease",
@@ -273,13 +279,7 @@ pub(super) fn questions() -> Vec<Sample> {
         ),
         answer(
             "a lease",
-            LeaseReply::Info(Some(LeaseInfo {
-                lease: 300,
-                ttl_ms: 10_000,
-                remaining_ms: Some(500),
-                keys: vec!["k".into()],
-                more: false,
-            })),
+            LeaseReply::Info(Some(info)),
             "0101 636c75737465722d6964656e7469747901020304 000601 0001ac02904e01f40301016b00",
         ),
         answer(

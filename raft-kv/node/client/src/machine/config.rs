@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+/// The longest waiting time. It is so short that sums and multiples of such times cannot overflow.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
 /// Which node a client asks first for a linearizable read of the state.
 ///
 /// The answer is the same: a follower gets the commit index from the leader, and waits until it has
@@ -20,7 +23,7 @@ pub enum ReadFrom {
 }
 
 /// Limits and waiting times. The defaults are for a local network and an election timeout of about
-/// a second.
+/// a second. A time above a day counts as a day.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
@@ -80,6 +83,29 @@ pub struct Config {
     /// A stream that receives nothing for this time moves to another endpoint. Nodes report
     /// progress every 10 to 20 s. Default 30 s.
     pub stream_silence: Duration,
+}
+
+impl Config {
+    /// Limits all times to [`WAIT_MAX`].
+    pub(super) fn limit_times(&mut self) {
+        for time in [
+            &mut self.suspect_after,
+            &mut self.stale_retry_after,
+            &mut self.pass_on_after,
+            &mut self.seek_wait.0,
+            &mut self.seek_wait.1,
+            &mut self.busy_wait.0,
+            &mut self.busy_wait.1,
+            &mut self.idle_close,
+            &mut self.reconnect_wait.0,
+            &mut self.reconnect_wait.1,
+            &mut self.refresh_every,
+            &mut self.stream_check,
+            &mut self.stream_silence,
+        ] {
+            *time = WAIT_MAX.min(*time);
+        }
+    }
 }
 
 impl Default for Config {

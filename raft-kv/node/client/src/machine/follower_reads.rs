@@ -46,7 +46,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return None;
         };
 
-        let is_full = endpoint.in_flight >= endpoint.streams + self.config.in_flight_max;
+        let is_full =
+            endpoint.in_flight >= endpoint.streams.saturating_add(self.config.in_flight_max);
         if is_full || now < endpoint.reads_paused_until {
             return None;
         }

@@ -44,6 +44,7 @@ use fastrand::Rng;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, SessionReply};
 
 use self::backoff::Backoff;
+pub(crate) use self::config::WAIT_MAX;
 pub use self::config::{Config, ReadFrom};
 use self::endpoint::{Endpoint, EndpointIndex, Endpoints, Link};
 pub use self::extension::{Extension, Message, Read, Stream, StreamReply};
@@ -168,7 +169,9 @@ struct Attempt {
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Creates a machine that knows these endpoints. They may be any part of the cluster. `seed`
     /// determines random waiting times.
-    pub fn new(config: Config, endpoints: impl IntoIterator<Item = String>, seed: u64) -> Self {
+    pub fn new(mut config: Config, endpoints: impl IntoIterator<Item = String>, seed: u64) -> Self {
+        config.limit_times();
+
         Machine {
             now: Time::ZERO,
             rng: Rng::with_seed(seed),

@@ -356,13 +356,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 }
                 self.retry(key, false);
             }
-            error @ (RequestError::Invalid(_)
-            | RequestError::Conflict(_)
-            | RequestError::TooLarge { .. }
-            | RequestError::StateFull
-            | RequestError::Unauthenticated
-            | RequestError::UnknownUser(_)
-            | RequestError::App(_)) => match key {
+            // All other errors refuse the request itself, or its user.
+            error => match key {
                 Some(key) => self.fail(key, Cause::Refused(error)),
                 // The user may not open a session, so it may not write.
                 None if error.is_denial() => {

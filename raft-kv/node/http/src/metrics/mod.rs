@@ -167,15 +167,14 @@ mod tests {
             help: str::from_utf8(&[b'x'; 160]).unwrap(),
             value: Some(1 << 50),
         };
+        let mut status = NodeStatus::default();
+        status.version = "0.1.0 \"x\"\\".into();
+        status.role = NodeRole::Leader;
+        status.state_max = 1 << 50;
+        status.members = vec![MemberStatus::default(); 1 + peers as usize];
         All {
             node: NodeMetrics {
-                node: NodeStatus {
-                    version: "0.1.0 \"x\"\\".into(),
-                    role: NodeRole::Leader,
-                    state_max: 1 << 50,
-                    members: vec![MemberStatus::default(); 1 + peers as usize],
-                    ..NodeStatus::default()
-                },
+                node: status,
                 cluster: ClusterId([255; 16]),
                 leader_changes: 1 << 50,
                 proposals_failed: 1 << 50,

@@ -26,10 +26,8 @@ proptest! {
 
 #[test]
 fn a_program_can_keep_a_status_as_json() {
-    let status = NodeStatus {
-        problems: vec![ProblemKind::DiskFull.with_text("no space")],
-        ..NodeStatus::default()
-    };
+    let mut status = NodeStatus::default();
+    status.problems = vec![ProblemKind::DiskFull.with_text("no space")];
 
     let json = serde_json::to_string(&status).unwrap();
     assert_eq!(serde_json::from_str::<NodeStatus>(&json).unwrap(), status);

@@ -56,11 +56,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .raft()
             .is_some_and(|raft| raft.leader().is_some());
 
-        OwnedBatch {
-            fallback: state.map(|state| encode_fallback(cluster, state, is_only_voter)),
-            remove_damaged_files: self.has_stored_no_claim && has_leader,
-            ..convert::batch(cluster, job, mark)
-        }
+        let mut batch = convert::batch(cluster, job, mark);
+        batch.fallback = state.map(|state| encode_fallback(cluster, state, is_only_voter));
+        batch.remove_damaged_files = self.has_stored_no_claim && has_leader;
+        batch
     }
 
     /// All jobs up to this one are durable.

@@ -52,15 +52,14 @@ impl ReplicaConfig {
     /// The defaults: 65,536 writes and as many reads, 16 MiB that wait for the disk, and reads that
     /// wait for two election timeouts.
     #[must_use]
-    pub const fn new(core: Config) -> Self {
+    pub const fn new(mut core: Config) -> Self {
         let read_wait_ticks = core.election_timeout_ticks.saturating_mul(2);
         let heartbeat_ticks = core.heartbeat_ticks;
+        // A node always starts from its last snapshot, and applies the log from there.
+        core.state_machine = StateMachineKind::InMemory;
+
         Self {
-            core: Config {
-                // A node always starts from its last snapshot, and applies the log from there.
-                state_machine: StateMachineKind::InMemory,
-                ..core
-            },
+            core,
             writes_max: 1 << 16,
             reads_max: 1 << 16,
             backlog_bytes_max: 16 << 20,

@@ -48,28 +48,26 @@ pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) ->
     let replica = inspection.replica;
     let view = replica.view();
     let identity = replica.identity();
-    let mut node = NodeStatus {
-        id: identity.member.node.0,
-        incarnation: identity.member.incarnation.0,
-        boot: identity.boot.0,
-        leader: replica.leader().map(|(node, address)| LeaderHint {
-            node: node.0,
-            address: address.to_owned(),
-        }),
-        term: view.term.0,
-        applied: view.applied.0,
-        syncs: inspection.counters.syncs,
-        version: replica.release().name.clone(),
-        cluster_version: replica.version(),
-        cluster_version_max: replica.release().version_max,
-        held_back: replica.holds_version_back().unwrap_or_default(),
-        election_timeout_ms: millis(replica.election_timeout_ticks().into()),
-        activity: inspection.activity,
-        certificate_days: inspection.certificate_days,
-        takes_plain: inspection.takes_plain,
-        share_percent: inspection.share_percent,
-        ..NodeStatus::default()
-    };
+    let mut node = NodeStatus::default();
+    node.id = identity.member.node.0;
+    node.incarnation = identity.member.incarnation.0;
+    node.boot = identity.boot.0;
+    node.leader = replica.leader().map(|(id, address)| LeaderHint {
+        node: id.0,
+        address: address.to_owned(),
+    });
+    node.term = view.term.0;
+    node.applied = view.applied.0;
+    node.syncs = inspection.counters.syncs;
+    node.version = replica.release().name.clone();
+    node.cluster_version = replica.version();
+    node.cluster_version_max = replica.release().version_max;
+    node.held_back = replica.holds_version_back().unwrap_or_default();
+    node.election_timeout_ms = millis(replica.election_timeout_ticks().into());
+    node.activity = inspection.activity;
+    node.certificate_days = inspection.certificate_days;
+    node.takes_plain = inspection.takes_plain;
+    node.share_percent = inspection.share_percent;
 
     node.hashes = replica.state_hashes();
     node.hash_format = replica.backend().report().hash_format;
@@ -128,20 +126,20 @@ pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
                 None => (0, None),
             };
 
-            MemberStatus {
-                id: member.node.0,
-                incarnation: member.incarnation.0,
-                address: convert::address(context).unwrap_or_default(),
-                voter: status.membership.is_voter(member),
-                promotable: status
-                    .membership
-                    .member(member.node)
-                    .is_some_and(|member| member.promote),
-                standby: standbys.contains(&member),
-                match_index,
-                silent_ms,
-                has_full_disk: peer.is_some_and(|peer| peer.full),
-            }
+            let mut shown = MemberStatus::default();
+            shown.id = member.node.0;
+            shown.incarnation = member.incarnation.0;
+            shown.address = convert::address(context).unwrap_or_default();
+            shown.voter = status.membership.is_voter(member);
+            shown.promotable = status
+                .membership
+                .member(member.node)
+                .is_some_and(|member| member.promote);
+            shown.standby = standbys.contains(&member);
+            shown.match_index = match_index;
+            shown.silent_ms = silent_ms;
+            shown.has_full_disk = peer.is_some_and(|peer| peer.full);
+            shown
         })
         .collect()
 }

@@ -128,16 +128,14 @@ impl DamagedFiles {
     }
 
     /// Completes the report of that check.
-    pub(super) fn add_list_to(&self, check: FileCheck) -> FileCheck {
+    pub(super) fn add_list_to(&self, mut check: FileCheck) -> FileCheck {
         let (repaired, unrepaired): (Vec<_>, Vec<_>) =
             self.listed.values().partition(|file| file.is_repaired);
         let all = unrepaired.iter().chain(&repaired);
-        FileCheck {
-            damaged: self.listed.len() as u64,
-            repaired: repaired.len() as u64,
-            damaged_files: all.take(REPORTED_MAX).map(|&file| file.clone()).collect(),
-            ..check
-        }
+        check.damaged = self.listed.len() as u64;
+        check.repaired = repaired.len() as u64;
+        check.damaged_files = all.take(REPORTED_MAX).map(|&file| file.clone()).collect();
+        check
     }
 }
 
@@ -223,10 +221,11 @@ fn is_replaced<S: Service>(parts: &Parts<S>, found: &FoundDamage) -> bool {
             let in_use = parts.reader.snapshot().map(convert::snapshot_file);
             in_use.map(Remedy::ReplaceSnapshot) != found.remedy
         }
-        FileKind::Data | FileKind::History | FileKind::Database | FileKind::Unknown => {
+        FileKind::Superblock | FileKind::Members => false,
+        // All other files belong to the backend.
+        _ => {
             let damaged = parts.replica.backend().report().damaged_files;
             !damaged.iter().any(|it| it.name == found.name)
         }
-        FileKind::Superblock | FileKind::Members => false,
     }
 }

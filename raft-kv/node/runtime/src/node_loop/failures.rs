@@ -190,10 +190,9 @@ mod tests {
     use raft_node_protocol::NodeStatus;
 
     fn status(failures: &Failures) -> NodeStatus {
-        NodeStatus {
-            problems: failures.problems().collect(),
-            ..NodeStatus::default()
-        }
+        let mut status = NodeStatus::default();
+        status.problems = failures.problems().collect();
+        status
     }
 
     #[test]

@@ -64,10 +64,8 @@ impl Load {
             sync_time: log.sync_time,
         };
 
-        self.activity = Activity {
-            last_backup_seconds: Some(traffic.last_backup_seconds).filter(|at| *at > 0),
-            ..Activity::default()
-        };
+        self.activity = Activity::default();
+        self.activity.last_backup_seconds = Some(traffic.last_backup_seconds).filter(|at| *at > 0);
         if let Some(first) = self.samples.front() {
             let time = tick_times(now.saturating_sub(first.at));
             self.activity.reads = rate(last.reads - first.reads, time);

@@ -149,12 +149,10 @@ impl Problems {
         self.state_size = before.0.after(state_percent(state_bytes, state_max));
         self.share_size = before.1.after(share_percent.into());
 
-        let status = NodeStatus {
-            state_bytes,
-            state_max,
-            share_percent,
-            ..NodeStatus::default()
-        };
+        let mut status = NodeStatus::default();
+        status.state_bytes = state_bytes;
+        status.state_max = state_max;
+        status.share_percent = share_percent;
         // This is called often, so only a rise is logged.
         if (self.state_size > before.0 || self.share_size > before.1)
             && let Some(warning) = status.state_warning()

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use raft_net_tcp::Backoff;
 use raft_node_protocol::wire::CLIENT_FRAME_BYTES_MAX;
 
 use crate::config::NodeConfig;
@@ -51,10 +50,8 @@ pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp:
 
     let soon = (heartbeat * 2).max(Duration::from_millis(20));
     net.connect_timeout = net.connect_timeout.max(election_timeout);
-    net.backoff = Backoff {
-        min: Duration::from_millis(10).min(soon),
-        max: soon,
-    };
+    net.backoff.min = Duration::from_millis(10).min(soon);
+    net.backoff.max = soon;
     net
 }
 

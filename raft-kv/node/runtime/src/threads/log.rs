@@ -21,11 +21,9 @@ pub(crate) fn spawn_writer<T: Backend>(
     let mut was_full = false;
     // The queue needs no limit: `Replica::takes_requests` limits the commands of clients, and the
     // core limits the entries from the leader.
-    let options = WriterOptions {
-        queue_batches_max: usize::MAX,
-        queue_bytes_max: usize::MAX,
-        ..WriterOptions::default()
-    };
+    let mut options = WriterOptions::default();
+    options.queue_batches_max = usize::MAX;
+    options.queue_bytes_max = usize::MAX;
 
     Writer::spawn_with(log, options, move |completion| {
         let (event, space) = match completion {

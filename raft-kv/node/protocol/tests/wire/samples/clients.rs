@@ -185,65 +185,65 @@ fn hint() -> LeaderHint {
 }
 
 fn status() -> NodeStatus {
-    NodeStatus {
-        alarms: vec![Alarm {
-            member: 3,
-            kind: AlarmKind::NoSpace,
-        }],
-        id: 1,
-        incarnation: 2,
-        boot: 3,
-        role: NodeRole::Leader,
-        leader: Some(hint()),
-        term: 4,
-        commit: 5,
-        applied: 6,
-        first: 7,
-        last: 8,
-        access: Some(AccessMode::Open),
-        disk_bytes: 300,
-        store: Some(StoreCounts {
-            keys: 10,
-            leases: 15,
-            watches: 16,
-        }),
-        state_bytes: 3000,
-        state_max: 2 << 30,
-        share_percent: 12,
-        hashes: vec![(7, 300), (8, 301)],
-        hash_format: 19,
-        syncs: 11,
-        version: "0.1".into(),
-        cluster_version: 1,
-        cluster_version_max: 2,
-        held_back: "node 3 runs release 0.1.0, which follows up to version 1".into(),
-        replacements: vec![Problem::other("r")],
-        problems: vec![Problem {
-            kind: ProblemKind::HistoryLost { revision: 9 },
-            text: "e".into(),
-            advice: Some("a".into()),
-        }],
-        election_timeout_ms: 1000,
-        activity: Activity {
-            reads: 12,
-            writes: 13,
-            write_p99_us: Some(14),
-            last_backup_seconds: Some(17),
-        },
-        certificate_days: Some(18),
-        takes_plain: true,
-        members: vec![MemberStatus {
-            id: 2,
-            incarnation: 34,
-            address: "b:2".into(),
-            voter: true,
-            promotable: false,
-            standby: false,
-            match_index: 8,
-            silent_ms: Some(20),
-            has_full_disk: true,
-        }],
-    }
+    let mut status = NodeStatus::default();
+    status.alarms = vec![Alarm {
+        member: 3,
+        kind: AlarmKind::NoSpace,
+    }];
+    status.id = 1;
+    status.incarnation = 2;
+    status.boot = 3;
+    status.role = NodeRole::Leader;
+    status.leader = Some(hint());
+    status.term = 4;
+    status.commit = 5;
+    status.applied = 6;
+    status.first = 7;
+    status.last = 8;
+    status.access = Some(AccessMode::Open);
+    status.disk_bytes = 300;
+    let mut counts = StoreCounts::default();
+    counts.keys = 10;
+    counts.leases = 15;
+    counts.watches = 16;
+    status.store = Some(counts);
+    status.state_bytes = 3000;
+    status.state_max = 2 << 30;
+    status.share_percent = 12;
+    status.hashes = vec![(7, 300), (8, 301)];
+    status.hash_format = 19;
+    status.syncs = 11;
+    status.version = "0.1".into();
+    status.cluster_version = 1;
+    status.cluster_version_max = 2;
+    status.held_back = "node 3 runs release 0.1.0, which follows up to version 1".into();
+    status.replacements = vec![Problem::other("r")];
+    status.problems = vec![Problem {
+        kind: ProblemKind::HistoryLost { revision: 9 },
+        text: "e".into(),
+        advice: Some("a".into()),
+    }];
+    status.election_timeout_ms = 1000;
+    let mut activity = Activity::default();
+    activity.reads = 12;
+    activity.writes = 13;
+    activity.write_p99_us = Some(14);
+    activity.last_backup_seconds = Some(17);
+    status.activity = activity;
+    status.certificate_days = Some(18);
+    status.takes_plain = true;
+    let mut member = MemberStatus::default();
+    member.id = 2;
+    member.incarnation = 34;
+    member.address = "b:2".into();
+    member.voter = true;
+    member.promotable = false;
+    member.standby = false;
+    member.match_index = 8;
+    member.silent_ms = Some(20);
+    member.has_full_disk = true;
+    status.members = vec![member];
+    status
 }
 
 pub(super) fn admin() -> Vec<Sample> {
@@ -355,19 +355,18 @@ pub(super) fn announcements() -> Vec<Sample> {
 }
 
 pub(super) fn file_check() -> Vec<Sample> {
-    let check = FileCheck {
-        has_read_all: true,
-        files: 7,
-        bytes: 9,
-        damaged: 1,
-        repaired: 0,
-        damaged_files: vec![DamagedFile {
-            kind: FileKind::History,
-            name: "a".into(),
-            what: "b".into(),
-            is_repaired: false,
-        }],
-    };
+    let mut check = FileCheck::default();
+    check.has_read_all = true;
+    check.files = 7;
+    check.bytes = 9;
+    check.damaged = 1;
+    check.repaired = 0;
+    check.damaged_files = vec![DamagedFile {
+        kind: FileKind::History,
+        name: "a".into(),
+        what: "b".into(),
+        is_repaired: false,
+    }];
     vec![
         (
             "admin check files",

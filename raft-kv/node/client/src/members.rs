@@ -1,0 +1,127 @@
+//! Changes of the membership and of the leader, as programs ask for them.
+
+use std::time::Duration;
+
+use raft_node_protocol::{Admin, AdminReply, MemberStatus, Protocol, RequestError};
+
+use crate::machine::Extension;
+use crate::{AdminError, Cause, Client};
+
+/// A change of the membership. The leader makes one at a time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "pass it to `change_members`"]
+pub struct MemberChange(Admin);
+
+/// What a new member becomes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum JoinAs {
+    /// It votes as soon as it has caught up.
+    Voter,
+    /// It receives the log, and has no vote.
+    Learner,
+    /// A learner that replaces a dead voter automatically.
+    Standby,
+}
+
+/// The membership after a [`MemberChange`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Members {
+    /// Whether it was different before.
+    pub changed: bool,
+    /// All members.
+    pub members: Vec<MemberStatus>,
+}
+
+impl MemberChange {
+    /// Adds the node that runs at `address`, now or later. If a member with this id has lost its
+    /// disk, the node replaces it, and must run already.
+    pub fn add(id: u64, address: impl Into<String>, role: JoinAs) -> Self {
+        Self(Admin::AddMember {
+            id,
+            address: address.into(),
+            voter: role == JoinAs::Voter,
+            standby: role == JoinAs::Standby,
+            force: false,
+        })
+    }
+
+    /// Makes a learner a voter as soon as it has caught up.
+    pub fn promote(id: u64) -> Self {
+        Self(Admin::PromoteMember { id })
+    }
+
+    /// Makes a learner a standby, or an ordinary learner again.
+    pub fn set_standby(id: u64, standby: bool) -> Self {
+        Self(Admin::SetStandby { id, standby })
+    }
+
+    /// Changes the address of a member, which must already answer there.
+    pub fn set_address(id: u64, address: impl Into<String>) -> Self {
+        Self(Admin::UpdateMember {
+            id,
+            address: address.into(),
+            force: false,
+        })
+    }
+
+    /// Removes a member. A majority of the remaining voters must answer.
+    pub fn remove(id: u64) -> Self {
+        Self(Admin::RemoveMember { id, force: false })
+    }
+
+    /// Lets no standby replace a voter for this time, at most a day. Zero ends a pause.
+    pub fn pause_replacements(time: Duration) -> Self {
+        let pause_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        Self(Admin::PauseReplacements { pause_ms })
+    }
+
+    /// Sets whether to make the change regardless of which members answer. Then [`add`](Self::add)
+    /// also replaces a member that still runs.
+    pub fn force(mut self, is_forced: bool) -> Self {
+        if let Admin::AddMember { force, .. }
+        | Admin::UpdateMember { force, .. }
+        | Admin::RemoveMember { force, .. } = &mut self.0
+        {
+            *force = is_forced;
+        }
+        self
+    }
+}
+
+impl<P: Protocol, X: Extension<P>> Client<P, X> {
+    /// Changes the membership. It is safe to repeat a change, because it does nothing if it is
+    /// already in force.
+    ///
+    /// # Errors
+    /// See [`AdminError`].
+    pub async fn change_members(
+        &self,
+        change: MemberChange,
+    ) -> Result<Members, AdminError<P::Error>> {
+        match self.admin(change.0).await? {
+            AdminReply::Members { changed, members } => Ok(Members { changed, members }),
+            _ => Err(AdminError::Unknown(Cause::Protocol.into())),
+        }
+    }
+
+    /// Transfers leadership to a member, or to the most suitable one. Returns its id. It leads a
+    /// moment later.
+    ///
+    /// # Errors
+    /// See [`AdminError`].
+    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, AdminError<P::Error>> {
+        // In the request, 0 lets the leader choose.
+        if to == Some(0) {
+            let why = "there is no node 0".to_owned();
+            return Err(AdminError::Refused(RequestError::Invalid(why)));
+        }
+
+        let to = to.unwrap_or(0);
+        match self.admin(Admin::TransferLeadership { to }).await? {
+            AdminReply::Transferring { to } => Ok(to),
+            _ => Err(AdminError::Unknown(Cause::Protocol.into())),
+        }
+    }
+}
