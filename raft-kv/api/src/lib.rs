@@ -57,7 +57,7 @@ pub use status::KvStatus;
 /// something raises it by one.
 pub type Revision = u64;
 
-/// The id of a lease: usually the log index of the entry that granted it. 0 is none.
+/// The id of a lease: a random number, unless a client of the etcd API has chosen it. 0 is none.
 pub type LeaseId = u64;
 
 /// Compiles the example of the README.

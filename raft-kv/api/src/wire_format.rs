@@ -12,7 +12,7 @@
 //! | 0 | put | a put; conditions |
 //! | 1 | delete | a delete; conditions |
 //! | 2 | transaction | conditions; steps if all of them hold; steps if not |
-//! | 3 | grant a lease | time to live in milliseconds `u64`; lease `u64`, 0 to let the store choose |
+//! | 3 | grant a lease | time to live in milliseconds `u64`; lease `u64`, a random number from 1 to 2⁶³ − 1 |
 //! | 4 | revoke a lease | lease `u64` |
 //! | 5 | leases expire, only from a leader and without a session | list of leases `u64`; the log index until which they were granted `u64` |
 //! | 6 | compact | revision `u64` |

@@ -36,7 +36,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(15);
 /// The memory of a key in an answer, in addition to its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Grants a lease with this time to live, in seconds. With `id` 0, the store chooses one.
+/// Grants a lease with this time to live, in seconds. With `id` 0, it gets a random one.
 pub(crate) async fn grant_lease(
     call: &Call,
     ttl: i64,
@@ -47,11 +47,11 @@ pub(crate) async fn grant_lease(
         return Err(TTL_TOO_LARGE);
     }
 
-    let operation = Operation::Grant(Grant {
-        ttl_ms,
-        lease: id.cast_unsigned(),
-    });
-    match write(&call.client, operation).await? {
+    let grant = match id.cast_unsigned() {
+        0 => Grant::new(ttl_ms),
+        lease => Grant { ttl_ms, lease },
+    };
+    match write(&call.client, Operation::Grant(grant)).await? {
         (header, CommandReply::Granted(reply)) => Ok((header, reply.lease)),
         _ => Err(UNEXPECTED),
     }

@@ -245,8 +245,6 @@ marks! {
     PutKeepsValue,
     /// A put keeps the lease of its key.
     PutKeepsLease,
-    /// A client chose the id of a lease.
-    LeaseChosen,
     /// A transaction that only reads was answered without the log.
     ReadTransaction,
     /// An alarm refused a command.

@@ -70,7 +70,10 @@ fn ask(random: &mut Random, number: u64, newest: Revision) -> Input {
     let token = newest.saturating_sub(random.below(8)).max(1);
     let holds = Condition::create_revision("k0", token);
     if number < 2 {
-        return Input::Write(Operation::Grant(Grant::new(1000)));
+        return Input::Write(Operation::Grant(Grant {
+            ttl_ms: 1000,
+            lease: number + 2,
+        }));
     }
     match random.below(12) {
         0..=4 => {

@@ -72,7 +72,13 @@ fn state() -> Sessions<Store> {
     let ttl_ms = tick_times(TTL_TICKS.into()).as_millis();
     let commands = [
         Command::register_session(),
-        command(1, Operation::Grant(Grant::new(ttl_ms.try_into().unwrap()))),
+        command(
+            1,
+            Operation::Grant(Grant {
+                ttl_ms: ttl_ms.try_into().unwrap(),
+                lease: 2,
+            }),
+        ),
         command(2, Operation::Put(Put::new("k", VALUE), vec![])),
     ];
     for (index, command) in (1..).zip(&commands) {

@@ -310,8 +310,9 @@ mod tests {
         }
 
         fn grant(&mut self, user: &str) -> LeaseId {
-            self.execute(user, &Operation::Grant(Grant::new(1000)));
-            self.applied
+            let grant = Grant::new(1000);
+            self.execute(user, &Operation::Grant(grant));
+            grant.lease
         }
 
         fn check(&self, user: &str, put: Put) -> Result<(), RequestError> {

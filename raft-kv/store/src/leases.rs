@@ -169,18 +169,6 @@ impl Leases {
         leases.map(|lease| (lease.id(), lease))
     }
 
-    /// An id for the lease that the entry at this index grants.
-    pub(super) fn free_id(&self, index: Index) -> LeaseId {
-        // No other entry has this index, so no lease gets the id of an earlier one.
-        let mut id = index.0;
-        // A client has chosen it. Take one of the numbers that no log reaches.
-        while self.get(id).is_some() {
-            let next = ItemHash::new(hash::LEASE).word(index.0).word(id).finish();
-            id = next >> 2 | 1 << 62;
-        }
-        id
-    }
-
     /// The log index at which the last of these leases was granted.
     pub(super) fn granted_until(&self, ids: impl IntoIterator<Item = LeaseId>) -> u64 {
         let leases = ids.into_iter().filter_map(|id| self.get(id));

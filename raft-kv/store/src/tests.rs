@@ -113,7 +113,7 @@ proptest! {
             let lease = leases.get(usize::from(kind) % leases.len().max(1)).copied().unwrap_or(0);
             let operation = match kind {
                 0..6 => Operation::Delete(delete(KeyRange::Prefix(vec![first].into())), vec![]),
-                6..8 => Operation::Grant(Grant::new(5000)),
+                6..8 => Operation::Grant(Grant { ttl_ms: 5000, lease: index }),
                 8..14 => Operation::Put(Put { lease, ..put(first, value_bytes) }, vec![]),
                 14..17 => {
                     let keep_value = kind == 14;
@@ -388,7 +388,13 @@ fn a_put_with_many_conditions_is_long() {
 fn a_lease_has_a_limited_number_of_keys() {
     let mut store = Store::new(Settings::default());
     let lease = 1;
-    store.execute(Index(lease), &Operation::Grant(Grant::new(5000)));
+    store.execute(
+        Index(lease),
+        &Operation::Grant(Grant {
+            ttl_ms: 5000,
+            lease,
+        }),
+    );
     let mut put = |number: usize| {
         let put = Put {
             lease,
@@ -422,8 +428,14 @@ fn the_state_hash_depends_on_every_part_of_the_state() {
         // The keys and revisions are the same, but the history differs.
         hash(&[set(7, 3), set(7, 3)]),
         hash(&[set(7, 4), set(7, 3)]),
-        hash(&[Operation::Grant(Grant::new(5000))]),
-        hash(&[Operation::Grant(Grant::new(5001))]),
+        hash(&[Operation::Grant(Grant {
+            ttl_ms: 5000,
+            lease: 1,
+        })]),
+        hash(&[Operation::Grant(Grant {
+            ttl_ms: 5001,
+            lease: 1,
+        })]),
         hash(&[set(7, 3), Operation::Compact(Compact { revision: 2 })]),
     ];
     for user in [b"eve", b"web"] {

@@ -183,7 +183,7 @@ fn the_number_of_leases_is_limited() {
 }
 
 #[test]
-fn the_store_chooses_no_lease_that_a_client_has_chosen() {
+fn a_lease_needs_an_id_of_its_own() {
     let mut store = Store::new(Settings::default());
     let mut grant = |index, lease| {
         let grant = Grant {
@@ -194,11 +194,8 @@ fn the_store_chooses_no_lease_that_a_client_has_chosen() {
     };
     assert_eq!(grant(1, 3), CommandReply::Granted(GrantReply { lease: 3 }));
     assert_eq!(grant(2, 3), CommandReply::Refused(Refusal::LeaseExists));
-    let CommandReply::Granted(GrantReply { lease }) = grant(3, 0) else {
-        panic!("no lease");
-    };
-    assert!((1 << 62..1 << 63).contains(&lease), "{lease}");
-    assert_eq!(store.lease_count(), 2);
+    assert_eq!(grant(3, 0), CommandReply::Refused(Refusal::NoSuchLease));
+    assert_eq!(store.lease_count(), 1);
 }
 
 /// The commands of the leader's clock are in the log after a client has granted the id again.

@@ -196,7 +196,10 @@ fn small() -> Store {
         Operation::Put(put, vec![])
     };
     let operations = [
-        Operation::Grant(Grant::new(5000)),
+        Operation::Grant(Grant {
+            ttl_ms: 5000,
+            lease: 1,
+        }),
         put("gone", "1"),
         put("k", "one"),
         put("k", "two"),

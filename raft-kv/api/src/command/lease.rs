@@ -1,5 +1,7 @@
 //! Grants, revokes and expires leases.
 
+use std::hash::{BuildHasher, RandomState};
+
 use serde::{Deserialize, Serialize};
 
 use super::Describe;
@@ -17,15 +19,20 @@ pub const TTL_MS_MAX: u64 = 366 * 24 * 3_600_000;
 pub struct Grant {
     /// The lease expires if it is not renewed for this time, in milliseconds.
     pub ttl_ms: u64,
-    /// Its id; 0 to let the store choose one that no earlier lease had.
+    /// Its id. It must not be 0, or that of an existing lease.
     pub lease: LeaseId,
 }
 
 impl Grant {
-    /// Grants a lease whose id the store chooses.
+    /// Grants a lease with a random id. A counter of the store would repeat its ids in a restored
+    /// or a new cluster, where a client of the old one would then renew the lease of another.
     #[must_use]
-    pub const fn new(ttl_ms: u64) -> Self {
-        Self { ttl_ms, lease: 0 }
+    pub fn new(ttl_ms: u64) -> Self {
+        // The keys of a `RandomState` come from the operating system.
+        let random = RandomState::new().hash_one(());
+        // Clients of etcd expect a positive `i64`.
+        let lease = (random >> 1).max(1);
+        Self { ttl_ms, lease }
     }
 }
 
@@ -81,6 +88,10 @@ impl Describe for Grant {
     }
 
     fn validate(&self) -> Result<(), RequestError> {
+        if self.lease == 0 {
+            return invalid("a lease needs an id other than 0");
+        }
+
         match self.ttl_ms {
             TTL_MS_MIN..=TTL_MS_MAX => Ok(()),
             ttl_ms => invalid(&format!(

@@ -40,7 +40,10 @@ fn delete(number: usize) -> Operation {
 /// overwritten value. Unless `names_keys` is set, the history has nothing else.
 fn with_snapshot(size: usize, data: DataConfig, names_keys: bool) -> Cluster {
     let mut cluster = Cluster::new(size, data);
-    cluster.execute(Operation::Grant(Grant::new(10_000)));
+    cluster.execute(Operation::Grant(Grant {
+        ttl_ms: 10_000,
+        lease: 3,
+    }));
     for number in 0..KEYS {
         let lease = if number == KEYS - 1 { 3 } else { 0 };
         let put = Put {

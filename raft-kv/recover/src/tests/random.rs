@@ -54,7 +54,10 @@ fn operation(rng: &mut Rng, store: &Store) -> Operation {
             otherwise: vec![Step::Delete(delete(key(rng).into()))],
         }),
         12 if lease != 0 => Operation::Revoke(Revoke { lease }),
-        12 | 13 => Operation::Grant(Grant::new(10_000)),
+        12 | 13 => Operation::Grant(Grant {
+            ttl_ms: 10_000,
+            lease: store.revision(),
+        }),
         14 => Operation::Compact(Compact {
             revision: store.revision(),
         }),

@@ -167,7 +167,11 @@ impl Node {
 
     /// Grants a lease to a user, or to a client without TLS.
     fn grant_lease(&mut self, user: &str) -> LeaseId {
-        let grant = Operation::Grant(Grant::new(5000));
+        let lease = self.backend.machine.applied().0 + 1;
+        let grant = Operation::Grant(Grant {
+            ttl_ms: 5000,
+            lease,
+        });
         match self.write(user, grant) {
             Ok(CommandReply::Granted(GrantReply { lease })) => lease,
             other => panic!("{other:?}"),

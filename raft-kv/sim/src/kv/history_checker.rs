@@ -143,7 +143,7 @@ impl HistoryChecker<'_> {
                     let outcome = Outcome::Returned { output, at };
                     ((effect.index, false), outcome)
                 }
-                (None, Some(effect)) => ((effect.index, false), unanswered(effect)),
+                (None, Some(effect)) => ((effect.index, false), Outcome::Unknown),
                 // A read has no entry. It comes after the last one that its node had applied.
                 (Some((at, End::Replied { header, .. }, output)), None) => {
                     let at = nanos(at);
@@ -319,18 +319,6 @@ fn contradicts(oracle: &Oracle, expected: &CommandReply, reply: &CommandReply) -
 
 fn is_forbidden(reply: &CommandReply) -> bool {
     matches!(reply, CommandReply::Refused(Refusal::Forbidden(_)))
-}
-
-/// Returns the outcome of an unanswered write that was executed. The id of a new lease is the log
-/// index.
-fn unanswered(effect: &Executed) -> Outcome<Output> {
-    match effect.reply {
-        CommandReply::Granted(_) => Outcome::Returned {
-            output: Output::Write(effect.reply.clone()),
-            at: u64::MAX,
-        },
-        _ => Outcome::Unknown,
-    }
 }
 
 /// Returns the error if a request failed because its revision is not available.

@@ -84,12 +84,11 @@ impl Locker {
     }
 
     fn grant(&mut self) -> Grant {
-        let mut grant = Grant::new(self.rng.u64(1000..4000));
-        if self.rng.u8(0..4) == 0 {
-            // An id that neither the store nor another request chooses.
-            grant.lease = ((self.number as u64 + 1) << 40) + self.asked;
+        Grant {
+            ttl_ms: self.rng.u64(1000..4000),
+            // No other request chooses this id.
+            lease: ((self.number as u64 + 1) << 40) + self.asked,
         }
-        grant
     }
 
     /// Changes the key of another client, which loses the lock or its place in the queue by that. A

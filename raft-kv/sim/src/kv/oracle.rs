@@ -106,7 +106,7 @@ impl Oracle {
                     (None, 0) => retries.open(index),
                     (None, session) => retries.end(session),
                     (Some(operation @ Operation::Expire(_)), 0) => {
-                        state.carry_out(operation, None);
+                        state.carry_out(operation);
                         oracle.leader_commands.push(LeaderCommand {
                             index,
                             operation: operation.clone(),
@@ -181,7 +181,7 @@ impl Oracle {
                 self.decide_last_changes(&mut transaction, index - 1);
                 Ok(state.transact(&transaction))
             }
-            _ => state.carry_out(operation, Some(index)).ok_or_else(|| {
+            _ => state.carry_out(operation).ok_or_else(|| {
                 wrong(format!(
                     "entry {index} has an unexpected command: {operation:?}"
                 ))

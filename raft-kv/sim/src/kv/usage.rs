@@ -18,7 +18,6 @@ pub(super) fn note_operation(operation: &Operation, marks: &mut Marks) {
             note_transaction(transaction, marks);
             Mark::CommandTransaction
         }
-        Operation::Grant(grant) if grant.lease != 0 => Mark::LeaseChosen,
         Operation::Grant(_) => Mark::CommandGrant,
         Operation::Revoke(_) => Mark::CommandRevoke,
         Operation::Expire(_) => Mark::CommandExpire,

@@ -16,13 +16,14 @@ impl Execute for Grant {
             return CommandReply::Refused(Refusal::TooManyLeases);
         }
 
-        let lease = match self.lease {
-            0 => store.leases.free_id(origin.index),
-            chosen if store.leases.get(chosen).is_some() => {
-                return CommandReply::Refused(Refusal::LeaseExists);
-            }
-            chosen => chosen,
-        };
+        let lease = self.lease;
+        // For a key, 0 means no lease.
+        if lease == 0 {
+            return CommandReply::Refused(Refusal::NoSuchLease);
+        }
+        if store.leases.get(lease).is_some() {
+            return CommandReply::Refused(Refusal::LeaseExists);
+        }
 
         let owner = Bytes::copy_from_slice(origin.user);
         let granted = Lease::new(lease, origin.index, self.ttl_ms, owner);

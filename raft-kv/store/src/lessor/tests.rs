@@ -225,9 +225,10 @@ impl Cluster {
             renewed_ms: 0,
         };
         cluster.pass(0);
-        cluster
-            .proposed
-            .push_back(Operation::Grant(Grant::new(ttl_ms)));
+        cluster.proposed.push_back(Operation::Grant(Grant {
+            ttl_ms,
+            lease: LEASE,
+        }));
         cluster.commit(1);
         cluster.pass(0);
         cluster

@@ -114,7 +114,11 @@ impl Client {
     }
 
     pub(crate) fn lease(&mut self) -> LeaseId {
-        match self.run(Operation::Grant(Grant::new(5000))) {
+        let lease = self.machine.store.applied().0 + 1;
+        match self.run(Operation::Grant(Grant {
+            ttl_ms: 5000,
+            lease,
+        })) {
             CommandReply::Granted(GrantReply { lease }) => lease,
             reply => panic!("{reply:?}"),
         }

@@ -9,8 +9,7 @@ mod show;
 mod state;
 
 use raft_kv_api::{
-    self as api, CommandReply, GrantReply, LeaseReply, LeaseRequest, Query, QueryReply, Revision,
-    SessionReply,
+    self as api, CommandReply, LeaseReply, LeaseRequest, Query, QueryReply, Revision, SessionReply,
 };
 
 use super::Model;
@@ -115,12 +114,7 @@ impl Model for StoreModel {
 
 /// Executes a write, and returns whether the reply that the client got is correct.
 fn write(state: &mut StoreState, operation: &api::Operation, reply: Option<&CommandReply>) -> bool {
-    let granted = match reply {
-        Some(CommandReply::Granted(GrantReply { lease })) => Some(*lease),
-        _ => None,
-    };
-
-    let Some(expected) = state.carry_out(operation, granted) else {
+    let Some(expected) = state.carry_out(operation) else {
         return true;
     };
 

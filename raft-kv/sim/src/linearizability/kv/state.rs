@@ -74,14 +74,7 @@ impl Record {
 impl StoreState {
     /// Executes an operation and returns its reply, or `None` if the operation changes neither keys
     /// nor leases.
-    ///
-    /// `granted` is the id of the lease that a grant creates. If it is unknown, no client can use
-    /// the lease.
-    pub(crate) fn carry_out(
-        &mut self,
-        operation: &Operation,
-        granted: Option<LeaseId>,
-    ) -> Option<CommandReply> {
+    pub(crate) fn carry_out(&mut self, operation: &Operation) -> Option<CommandReply> {
         Some(match operation {
             Operation::Put(put, conditions) => match self.first_failed(conditions) {
                 Some(failed) => self.condition_failed(failed),
@@ -120,7 +113,7 @@ impl StoreState {
                 CommandReply::Refused(Refusal::LeaseExists)
             }
             Operation::Grant(Grant { ttl_ms, lease }) => {
-                let lease = if *lease == 0 { granted? } else { *lease };
+                let lease = *lease;
                 Arc::make_mut(&mut self.leases).insert(lease, *ttl_ms);
                 CommandReply::Granted(GrantReply { lease })
             }
