@@ -4,11 +4,12 @@ use std::io::Write;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
 use raft_kv::backup::{RecoverError, RestoreError, RestoreOptions, recover, restore};
-use raft_kv::client::Client;
+use raft_kv::client::{Client, LeaseError, WatchError};
 use raft_kv::{Server, ServerConfig};
 use raft_kv_api::{Command, Operation, Put, Reply, SessionReply};
 use raft_kv_store::backup::{Backup, BackupError, BackupState, BackupWriteError, BackupWriter};
@@ -20,7 +21,7 @@ use raft_node_machine::wire::{self, SnapshotHead};
 use xtask_fixtures::free_ports;
 
 use crate::binary;
-use crate::nodes::{client_of, stop};
+use crate::nodes::{client_of, soon, stop};
 
 fn command(session: u64, sequence: u64, operation: Operation) -> Command {
     Command {
@@ -76,9 +77,7 @@ fn bytes() -> Vec<u8> {
 }
 
 fn options(backup: PathBuf, data_dir: PathBuf) -> RestoreOptions {
-    let mut options = RestoreOptions::new(backup, 1, data_dir, [(1, "127.0.0.1:7000")]);
-    options.revision_jump = 1000;
-    options
+    RestoreOptions::new(backup, 1, data_dir, [(1, "127.0.0.1:7000")])
 }
 
 /// Known fault F-O3.
@@ -426,4 +425,76 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     assert_eq!(rest.report.candidates[0].last, Some(recovered.backup.last));
     assert!(rest.report.unapplied.is_some() && !rest.is_complete());
     assert!(std::fs::read(&segment).unwrap() == content);
+}
+
+/// Restores a backup for each node at another time, and starts the cluster.
+async fn restored_cluster(backup: &Path, dir: &Path, size: u64) -> (Vec<Server>, Client) {
+    let cluster = free_ports::addresses(size);
+    let mut servers = Vec::new();
+    for &id in cluster.keys() {
+        let dir = dir.join(id.to_string());
+        let restored = restore(&RestoreOptions::new(backup, id, &dir, cluster.clone()));
+        assert!(restored.unwrap().is_from_clock);
+
+        let config = ServerConfig::new(id, dir, cluster.clone());
+        servers.push(Server::start(config).await.unwrap());
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    (servers, client_of(&cluster[&1]))
+}
+
+/// F-O3.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
+    let home = tempfile::tempdir().unwrap();
+    let backup_of = |cluster: usize| home.path().join(format!("{cluster}.snap"));
+    std::fs::write(backup_of(0), bytes()).unwrap();
+    let mut earlier = Vec::new();
+
+    // The first backup, twice that of the restored cluster, and the first one again.
+    for (cluster, (source, size)) in (1..).zip([(0, 1), (1, 1), (1, 1), (0, 3)]) {
+        let dir = tempfile::tempdir().unwrap();
+        let (servers, client) = restored_cluster(&backup_of(source), dir.path(), size).await;
+        client.get("a").await.unwrap().kv.unwrap();
+        servers[0].backup(backup_of(cluster)).await.unwrap();
+        let lease = client.grant(Duration::from_secs(600)).await.unwrap();
+        let token = client.put("lock", "").await.unwrap().revision;
+
+        for &(old_lease, old_token) in &earlier {
+            assert!(token > old_token, "{token} after {old_token}");
+            assert_eq!(client.keep_alive(old_lease).await, Err(LeaseError::Ended));
+            let mut watch = client.watch("lock").from(old_token + 1).await.unwrap();
+            let update = soon(watch.next()).await;
+            assert!(matches!(update, Err(WatchError::Compacted { .. })));
+        }
+        assert!(client.compare_states().await.unwrap().is_equal());
+
+        earlier.push((lease.id(), token));
+        for server in &servers {
+            stop(server).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_that_is_ahead_of_the_clock_needs_a_jump() {
+    let home = tempfile::tempdir().unwrap();
+    let path = |name: &str| home.path().join(name);
+    std::fs::write(path("old"), bytes()).unwrap();
+    let cluster = free_ports::addresses(1);
+    let mut far = RestoreOptions::new(path("old"), 1, path("first"), cluster.clone());
+    far.revision_jump = Some(1 << 60);
+    assert!(!restore(&far).unwrap().is_from_clock);
+    let server = Server::start(ServerConfig::new(1, path("first"), cluster))
+        .await
+        .unwrap();
+    server.ready().await.unwrap();
+    server.backup(path("ahead")).await.unwrap();
+    stop(&server).await;
+
+    let mut options = options(path("ahead"), path("second"));
+    assert!(matches!(restore(&options), Err(RestoreError::Clock { .. })));
+
+    options.revision_jump = Some(1000);
+    assert_eq!(restore(&options).unwrap().revision, Some((1 << 60) + 1003));
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use raft_core::NodeId;
 use raft_log::OsFiles;
 use raft_node_disk::{
-    DirectoryError, NotRestored, REVISION_JUMP, draw_incarnation, log_options, restore_with,
+    DirectoryError, INDEX_JUMP, NotRestored, draw_incarnation, log_options, restore_with,
 };
 use raft_node_machine::backup_file::{
     Backup, BackupContent, BackupError, EncodedState, JumpTooFar, Summary,
@@ -40,6 +40,9 @@ pub enum RestoreError {
 /// Creates the data directory of one node of a new cluster from a
 /// [backup](crate::NodeHandle::backup), as `raft-kv restore` does. Call it for every node in
 /// [`NodeConfig::cluster`] with the same backup, and then start the nodes with the same settings.
+///
+/// The new cluster counts its terms from 1, and a second restore repeats the log indexes of the
+/// first. Neither is a fencing token across a restore.
 ///
 /// The directory must not exist, or be empty. It is complete and durable when this returns. After a
 /// crash, the node refuses to start with the incomplete directory.
@@ -89,7 +92,7 @@ fn restore_if(
         log_options(config.segment_bytes),
         backup,
         &members,
-        REVISION_JUMP,
+        INDEX_JUMP,
     );
 
     match restored {

@@ -16,7 +16,7 @@ pub use raft_kv_store::LostKeys;
 pub use raft_kv_store::backup::{BackupError, BackupWriteError, JumpTooFar, Summary};
 pub use raft_log::FlippedBit;
 pub use raft_log::inspect::InspectError;
-pub use raft_node_disk::{DirectoryError, REVISION_JUMP};
+pub use raft_node_disk::DirectoryError;
 pub use raft_node_protocol::StateKind;
 pub use raft_node_replica::bootstrap::InitialMembersError;
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};

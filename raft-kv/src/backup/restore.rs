@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 use raft_core::{Incarnation, NodeId};
 use raft_kv_store::backup::{Backup, BackupError, JumpTooFar, Summary};
+use raft_kv_store::restore_time::{incarnation_at, revision_of};
 use raft_log::OsFiles;
-use raft_node_disk::{
-    DirectoryError, NotRestored, REVISION_JUMP, draw_incarnation, log_options, restore_with,
-};
+use raft_node_disk::{DirectoryError, NotRestored, draw_incarnation, log_options, restore_with};
 use raft_node_replica::bootstrap::{InitialMembersError, check_initial_members};
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
 
@@ -25,16 +25,16 @@ pub struct RestoreOptions {
     /// The addresses of all members of the new cluster, including this node. They must be the same
     /// for every node.
     pub cluster: BTreeMap<u64, String>,
-    /// The increase of the revision. It must be the same for every node.
-    pub revision_jump: u64,
+    /// The least increase of the revision, for machines whose clocks are wrong. It must be the same
+    /// for every node. With none, only the clock decides.
+    pub revision_jump: Option<u64>,
     /// Whether to open access if it was closed, so that the data can be read without certificates.
     /// It must be the same for every node.
     pub open_access: bool,
 }
 
 impl RestoreOptions {
-    /// Restores a backup for node `id` in a new cluster of these nodes. The revision rises by
-    /// [`REVISION_JUMP`], and access stays as it was.
+    /// Restores a backup for node `id` in a new cluster of these nodes. Access stays as it was.
     #[must_use]
     pub fn new(
         backup: impl Into<PathBuf>,
@@ -48,7 +48,7 @@ impl RestoreOptions {
             data_dir: data_dir.into(),
             id,
             cluster: cluster.map(|(id, address)| (id, address.into())).collect(),
-            revision_jump: REVISION_JUMP,
+            revision_jump: None,
             open_access: false,
         }
     }
@@ -62,8 +62,11 @@ pub struct Restored {
     pub backup: Summary,
     /// The index of the first log entry of the new cluster.
     pub first_index: u64,
-    /// The initial revision of a store. None for another state machine.
+    /// The initial revision of a store, by the clock of this node. The cluster takes the median of
+    /// its members. None for another state machine.
     pub revision: Option<u64>,
+    /// Whether the revision is the time. If not, a later restore needs a larger `revision_jump`.
+    pub is_from_clock: bool,
     /// Whether access is closed, so that the nodes need TLS.
     pub is_closed: bool,
     /// The incarnation of the new data directory.
@@ -86,6 +89,14 @@ pub enum RestoreError {
     /// The increase of the revision is not possible.
     #[error(transparent)]
     Jump(#[from] JumpTooFar),
+    /// The clock cannot provide a new revision, and there is no `revision_jump`.
+    #[error(
+        "new revisions come from the clock, in microseconds since 1970, but it is not set, or behind revision {revision} of the backup"
+    )]
+    Clock {
+        /// The revision of the backup.
+        revision: u64,
+    },
     /// The directory cannot be created.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
@@ -104,6 +115,9 @@ impl From<NotRestored> for RestoreError {
 
 /// Creates the data directory of one node. It is complete and durable when this returns. After a
 /// crash, the node refuses to start with the incomplete directory.
+///
+/// The revisions of a store continue from the time of this call. So they are above those of all
+/// clusters that have run before it, also of earlier restores of the same backup.
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -126,19 +140,30 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     let store = backup.state.store();
     let is_closed = store.is_some_and(|store| store.rules().is_closed());
 
+    let incarnation = incarnation_at(SystemTime::now(), draw_incarnation());
+    let time = revision_of(incarnation);
+    if let Some(store) = store
+        && store.revision() >= time
+        && options.revision_jump.is_none()
+    {
+        let revision = store.revision();
+        return Err(RestoreError::Clock { revision });
+    }
+
     let restored = restore_with(
         &OsFiles,
         &options.data_dir,
-        (options.id, draw_incarnation()),
+        (options.id, incarnation),
         log_options(config.segment_bytes),
         backup,
         &initial_members,
-        options.revision_jump,
+        options.revision_jump.unwrap_or(1),
     )?;
     Ok(Restored {
         backup: restored.backup,
         first_index: restored.state.file.last.index.0 + 1,
-        revision: restored.revision,
+        revision: restored.revision.map(|jumped| jumped.max(time)),
+        is_from_clock: restored.revision.is_some_and(|jumped| jumped <= time),
         is_closed,
         incarnation: restored.incarnation,
     })

@@ -31,6 +31,7 @@ mod lessor;
 mod losses;
 mod machine;
 mod query;
+pub mod restore_time;
 mod snapshot;
 #[cfg(doc)]
 pub mod snapshot_format;

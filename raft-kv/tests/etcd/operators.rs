@@ -6,7 +6,6 @@ use std::process::Command;
 
 use raft_kv::ServerConfig;
 use raft_kv::api::{KeyRange, KeyValue};
-use raft_kv::backup::REVISION_JUMP;
 use raft_kv::client::Client;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
@@ -377,7 +376,7 @@ async fn data_moves_from_etcd_and_back() {
     let (_new, new) = restored(file.as_ref()).await;
     assert_eq!(all_keys(&new).await, before);
     new.keep_alive(6).await.unwrap();
-    assert!(new.put("next", "v").await.unwrap().revision > REVISION_JUMP);
+    assert!(new.put("next", "v").await.unwrap().revision > 1 << 50);
 
     let (back, etcd) = alone().await;
     let to = format!("http://{}", etcd.address);

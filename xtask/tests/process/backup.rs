@@ -13,7 +13,7 @@ use xtask::local::{CliOutput, wait_for};
 
 use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, started};
 
-/// The default of `--revision-jump`.
+/// The clock is further ahead of the revisions of a new cluster.
 const JUMP: u64 = 1 << 40;
 
 /// Runs `raft-kv` for a command that needs no running node.
@@ -72,7 +72,7 @@ fn restore(cluster: &TestCluster, id: u8, file: &Path) -> CliOutput {
 fn restore_all(cluster: &TestCluster, file: &Path) {
     for id in cluster.ids() {
         let message = restore(cluster, id, file).success().unwrap();
-        assert!(message.contains("raised by 1099511627776"), "{message}");
+        assert!(message.contains("by the clock"), "{message}");
     }
 }
 

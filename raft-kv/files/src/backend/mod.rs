@@ -401,11 +401,15 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     }
 
     fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_, M>) {
-        let image = self.machine.store_image();
-        // A restored cluster has no history files before its first snapshot.
+        // The first snapshot of a restored cluster. Its members are known only now, and it has no
+        // history files to wait for.
         if context.recorded_snapshot().is_none() {
-            return context.write_snapshot(request, image);
+            let store = self.machine.store_mut();
+            store.advance_to_restore_time(&request.head.initial_membership);
+            store.keep_history();
+            return context.write_snapshot(request, self.machine.store_image());
         }
+        let image = self.machine.store_image();
 
         // The one before may have ended in this round.
         self.on_snapshot_ended();

@@ -52,7 +52,7 @@ pub use memory::MemoryFiles;
 pub use names::{DirectoryLost, NodeFiles, OpenedDirectory};
 pub use recovered::{DiskError, recovered};
 pub use repair::{NoRepair, safe_metadata};
-pub use restore::{NotRestored, REVISION_JUMP, Restored, restore_with};
+pub use restore::{INDEX_JUMP, NotRestored, Restored, restore_with};
 pub use restored_state::LoadedState;
 pub use space::{DiskSpace, space};
 pub use watched_files::{Call, ThreadRole, Waits, WatchedFile, WatchedFiles};

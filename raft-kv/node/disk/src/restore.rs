@@ -11,10 +11,9 @@ use raft_node_replica::wire::DirectoryIdentity;
 
 use crate::{DirectoryError, restored_state};
 
-/// The default increase of the revision and of the log index: 2⁴⁰. This is more than a cluster
-/// applies in thirty years at a thousand commands per second. Ids that derive from them increase
-/// too. All of these numbers can be up to 2⁶³.
-pub const REVISION_JUMP: u64 = 1 << 40;
+/// The least increase of the log index: 2⁴⁰. This is more than a cluster applies in thirty years at
+/// a thousand commands per second.
+pub const INDEX_JUMP: u64 = 1 << 40;
 
 /// The result of [`restore_with`]. `B` is a [`BackupContent::Summary`].
 #[derive(Clone, Debug)]
@@ -23,7 +22,7 @@ pub struct Restored<B> {
     pub backup: B,
     /// The initial state of the new cluster.
     pub state: RestoredState,
-    /// The initial revision of the new cluster, if the state has revisions.
+    /// The revision after the jump, if the state has revisions.
     pub revision: Option<u64>,
     /// The incarnation of the new data directory.
     pub incarnation: Incarnation,
@@ -54,6 +53,10 @@ pub fn restore_with<F: Files, C: BackupContent>(
     initial_members: &NodeAddresses,
     jump: u64,
 ) -> Result<Restored<C::Summary>, NotRestored> {
+    if jump == 0 {
+        return Err(JumpTooFar { jump }.into());
+    }
+
     let summary = backup.summary();
     let Backup {
         head,
@@ -63,7 +66,7 @@ pub fn restore_with<F: Files, C: BackupContent>(
 
     // Log indexes serve as ids, as for sessions. Those that the old cluster gave after the backup
     // must not be used again.
-    let at = file.last.index.0.checked_add(jump);
+    let at = file.last.index.0.checked_add(jump.max(INDEX_JUMP));
     let at = Index(at.ok_or(JumpTooFar { jump })?);
     let revision = state.start_new_cluster(at, jump)?;
 

@@ -506,7 +506,7 @@ fn compare_restored_states(
             here.file.last.index, there.file.last.index
         ));
     }
-    Some("the same backup was restored with another choice of access, or by another release".into())
+    Some("the same backup was restored with another revision jump or choice of access, or by another release".into())
 }
 
 /// Formats a list of nodes for people.

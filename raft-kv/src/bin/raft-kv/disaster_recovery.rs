@@ -34,6 +34,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
             RestoreError::InitialMembers(_)
             | RestoreError::Config(_)
             | RestoreError::Jump(_)
+            | RestoreError::Clock { .. }
             | RestoreError::Directory(DirectoryError::NotNew { .. }) => EXIT_USAGE,
             RestoreError::Backup(error) if error.is_misnamed() => EXIT_USAGE,
             RestoreError::Backup(BackupError::Io { .. }) => EXIT_OTHER,
@@ -41,6 +42,9 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
         };
         let hint = match &error {
             RestoreError::Backup(error) => advice::for_backup(error).map(str::to_owned),
+            RestoreError::Clock { .. } => {
+                Some("set the clock, or see --revision-jump in `raft-kv restore --help`".into())
+            }
             _ => None,
         };
         Failure {
@@ -71,12 +75,18 @@ fn restored_text(
         "restored to {dir} for node {id} in incarnation {:016x}",
         restored.incarnation.0,
     )?;
-    if let Some(revision) = restored.revision {
-        write!(
+    match restored.revision {
+        Some(revision) if restored.is_from_clock => writeln!(
             out,
-            "revision {revision} (raised by {}), ",
-            options.revision_jump
-        )?;
+            "revisions continue from about {revision}, by the clock; they are new if the clock is right, \
+             and no other restore of this cluster runs from now on"
+        )?,
+        Some(revision) => writeln!(
+            out,
+            "revisions continue from {revision}, ahead of the clock; a later restore needs a larger \
+             --revision-jump, or it repeats revisions and fencing tokens"
+        )?,
+        None => {}
     }
     writeln!(
         out,
@@ -114,6 +124,7 @@ fn restored_json(options: &RestoreOptions, restored: &Restored) -> Value {
         "incarnation": format!("{:016x}", restored.incarnation.0),
         "revision": restored.revision,
         "revision_jump": options.revision_jump,
+        "revision_from_clock": restored.is_from_clock,
         "first_index": restored.first_index,
         "backup": recovery_report::summary_json(&restored.backup),
     })

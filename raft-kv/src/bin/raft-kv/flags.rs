@@ -108,10 +108,11 @@ pub(crate) struct RestoreFlags {
     /// All members of the new cluster, including this node
     #[arg(long, value_name = "ID=HOST:PORT,…")]
     pub(crate) cluster: Addresses,
-    /// Gap in the revisions after the restored data. It must be larger than the number of changes
-    /// that the old cluster made after the backup, and the same for every node
-    #[arg(long, value_name = "N", default_value_t = raft_kv::backup::REVISION_JUMP)]
-    pub(crate) revision_jump: u64,
+    /// Raise the revision by at least N, if the clocks are wrong. It must then exceed all revisions
+    /// since the backup, also those of earlier restores. Use the same N for every node
+    /// [default: continue from the time, in microseconds since 1970]
+    #[arg(long, value_name = "N")]
+    pub(crate) revision_jump: Option<u64>,
     /// Let everyone read and change everything, if the users of the backup have limited rights. Use
     /// the same option for every node
     #[arg(long)]

@@ -50,8 +50,8 @@ pub trait BackupContent: Sized {
     /// Adds what the content tells to the summary that every backup has.
     fn summarize(&self, common: Summary) -> Self::Summary;
 
-    /// Makes this the initial state of another cluster, after its entry `at`, which is `jump`
-    /// entries after the backup. All sessions end. Returns the new revision, if the state has one.
+    /// Makes this the initial state of another cluster, after its entry `at`. All sessions end.
+    /// If the state has a revision, raises it by `jump` and returns it.
     ///
     /// # Errors
     /// If the index or the revision would be too high. Then nothing has changed.

@@ -44,8 +44,7 @@ pub struct SnapshotFile {
 pub struct RestoredState {
     /// The backup that it was created from.
     pub source: SnapshotFile,
-    /// The snapshot file. Its last entry is as far after that of the backup as the revision was
-    /// raised.
+    /// The snapshot file. Its last entry is far after that of the backup.
     pub file: SnapshotFile,
 }
 
