@@ -83,7 +83,9 @@ impl State {
                 return Ok(false);
             }
 
+            let revision = self.store.revision();
             apply_entry(&mut self.store, entry)?;
+            self.losses.on_applied(&mut self.store, revision);
             loaded.iter().for_each(Item::evict_value);
             Ok(true)
         })

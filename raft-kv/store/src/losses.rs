@@ -5,7 +5,8 @@
 //! lost keys, only their number is known, and the ranges in which they are. So an absent key in
 //! these ranges may really exist.
 //!
-//! A command is applied only if it changes the same keys at the same revision, whatever is lost.
+//! A command is applied only if it changes the same readable keys at the same revision, whatever is
+//! lost. The snapshot has the number of keys of each lease, so it is known which leases lack some.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +36,12 @@ pub struct Losses {
     seen: BTreeSet<Bytes>,
     /// Keys that were lost, or may have been. Their versions and create revisions may be wrong.
     doubtful: BTreeSet<Bytes>,
+    /// The leases that had lost keys in the snapshot, and how many.
+    lost_of_lease: BTreeMap<LeaseId, u64>,
+    /// The most lost keys that puts and deletions have changed since, and so taken from a lease.
+    changed_max: u64,
+    /// The leases with lost keys that the admitted command may end.
+    ending: Vec<LeaseId>,
 }
 
 /// The keys that a recovered store lacks.
@@ -87,6 +94,19 @@ fn looks_back_to(transaction: &Transaction, revision: Revision) -> bool {
     transaction.conditions.iter().any(compares) || transaction.steps().any(nests)
 }
 
+/// The leases that an operation ends, unless it is refused.
+fn leases_ended_by(store: &Store, operation: &Operation) -> Vec<LeaseId> {
+    match operation {
+        Operation::Revoke(revoke) => vec![revoke.lease],
+        Operation::Expire(expire) => {
+            let mut leases = expire.leases.clone();
+            leases.retain(|&lease| store.leases.was_granted_by(lease, expire.granted_until));
+            leases
+        }
+        _ => Vec::new(),
+    }
+}
+
 impl Default for Losses {
     fn default() -> Self {
         Self::new(Index::ZERO, Some(0))
@@ -102,11 +122,32 @@ impl Losses {
             ranges: RangeSet::default(),
             seen: BTreeSet::new(),
             doubtful: BTreeSet::new(),
+            lost_of_lease: BTreeMap::new(),
+            changed_max: 0,
+            ending: Vec::new(),
         }
     }
 
     pub(crate) fn add_range(&mut self, keys: &KeyRange) {
         self.ranges.add(keys);
+    }
+
+    /// Compares the keys that were read with the number that each lease should have.
+    pub(crate) fn count_keys_of_leases(&mut self, store: &Store, expected: &[(LeaseId, u64)]) {
+        for &(lease, count) in expected {
+            let found = store.lease_key_count(lease) as u64;
+            if found < count {
+                self.lost_of_lease.insert(lease, count - found);
+            }
+        }
+    }
+
+    /// Adds the item of a key that was lost.
+    fn insert_found(&mut self, store: &mut Store, item: Item) {
+        if let Some(lost) = self.lost_of_lease.get_mut(&item.metadata().lease) {
+            *lost = lost.saturating_sub(1);
+        }
+        store.insert(item);
     }
 
     /// Counts one unnamed key less.
@@ -138,7 +179,7 @@ impl Losses {
         if self.named.get(item.key()) == Some(&item.id().revision) {
             self.named.remove(item.key());
             self.doubtful.remove(item.key());
-            store.insert(item);
+            self.insert_found(store, item);
         }
     }
 
@@ -149,7 +190,7 @@ impl Losses {
         }
 
         store.revision = store.revision.max(item.id().revision);
-        store.insert(item);
+        self.insert_found(store, item);
         self.count_found();
     }
 
@@ -180,7 +221,7 @@ impl Losses {
     }
 
     /// Whether the command in a log entry has its true effect on the store. If so, the caller must
-    /// apply it.
+    /// apply it, and then call [`on_applied`](Self::on_applied).
     pub fn admit(&mut self, store: &Store, command: &Bytes) -> bool {
         if self.is_empty() {
             // Even without a lost key, the history of a damaged snapshot is discarded.
@@ -193,10 +234,10 @@ impl Losses {
         let Some(operation) = operation_of(command) else {
             return true;
         };
-        let has_user = wire::split_command(command).is_ok_and(|(it, _)| !it.user.is_empty());
+        let user = wire::split_command(command).map_or(&[][..], |(sender, _)| sender.user);
         let puts = operation.puts();
-        let can_bind = |put: &&Put| self.can_bind(store, put, has_user);
-        if !self.is_independent(store, &operation) || !puts.iter().all(can_bind) {
+        let can_bind = |put: &&Put| self.can_bind(store, put, !user.is_empty());
+        if !self.is_independent(store, &operation, user) || !puts.iter().all(can_bind) {
             return false;
         }
 
@@ -208,15 +249,78 @@ impl Losses {
         // The check never fails.
         let _ = need::of_operation(&operation, &mut |need| {
             if let Need::Write(keys) = need {
-                let present = store.keys.range(&keys.to_range());
-                (self.seen).extend(present.map(|item| Bytes::copy_from_slice(item.key())));
+                self.note_write(store, &keys.to_range());
             }
             Ok(())
         });
+        for lease in leases_ended_by(store, &operation) {
+            self.note_end(store, lease);
+        }
         true
     }
 
-    fn is_independent(&self, store: &Store, operation: &Operation) -> bool {
+    fn note_write(&mut self, store: &Store, keys: &KeyRange) {
+        if !self.can_read(store, keys) {
+            self.changed_max = match keys {
+                KeyRange::Key(_) => self.changed_max.saturating_add(1),
+                KeyRange::Prefix(_) | KeyRange::Range(..) => u64::MAX,
+            };
+        }
+
+        let present = store.keys.range(keys);
+        self.seen
+            .extend(present.map(|item| Bytes::copy_from_slice(item.key())));
+    }
+
+    fn note_end(&mut self, store: &Store, lease: LeaseId) {
+        if !self.has_all_keys(store, lease) {
+            self.ending.push(lease);
+        }
+
+        let present = store.leases.keys(lease).from(&[]);
+        self.seen.extend(present.map(Bytes::copy_from_slice));
+    }
+
+    /// Adds the effect that the admitted command had on lost keys. `before` is the revision before
+    /// the command.
+    pub fn on_applied(&mut self, store: &mut Store, before: Revision) {
+        // The command may have been refused, or a retry.
+        let mut ended = std::mem::take(&mut self.ending);
+        ended.retain(|&lease| store.leases.get(lease).is_none());
+        if ended.is_empty() {
+            return;
+        }
+
+        for lease in ended {
+            self.lost_of_lease.remove(&lease);
+        }
+        self.remove_placeholders(store);
+
+        // All keys that it has deleted are lost.
+        if store.revision == before {
+            store.revision += 1;
+            store.discard_history();
+        }
+    }
+
+    /// Makes the named keys unnamed ones, because any of them may have ended with a lease.
+    fn remove_placeholders(&mut self, store: &mut Store) {
+        if self.unnamed == Some(0) {
+            self.ranges = RangeSet::default();
+        }
+
+        let keys: Vec<Bytes> = self.placeholders(store).cloned().collect();
+        self.unnamed = self.unnamed.map(|count| count + keys.len() as u64);
+        self.named.clear();
+        for key in keys {
+            self.seen.remove(&key);
+            let key = KeyRange::Key(key);
+            store.delete(&key, &mut Vec::new());
+            self.ranges.add(&key);
+        }
+    }
+
+    fn is_independent(&self, store: &Store, operation: &Operation, user: &[u8]) -> bool {
         let can_decide = |conditions: &[Condition]| self.can_decide(store, conditions);
         match operation {
             Operation::Put(put, conditions) => can_decide(conditions) && self.can_put(store, put),
@@ -226,8 +330,13 @@ impl Losses {
             Operation::Transaction(transaction) => {
                 transaction.is_read_only() || self.can_run(store, transaction)
             }
-            Operation::Revoke(revoke) => self.can_end(store, revoke.lease),
-            Operation::Expire(expire) => expire.leases.iter().all(|&it| self.can_end(store, it)),
+            // The user needs the right to delete each key, also the lost ones.
+            Operation::Revoke(revoke) if store.rules.is_closed() && !store.rules.is_admin(user) => {
+                self.has_all_keys(store, revoke.lease)
+            }
+            Operation::Revoke(_) | Operation::Expire(_) => {
+                self.can_end(store, &leases_ended_by(store, operation))
+            }
             Operation::Grant(_)
             | Operation::Compact(_)
             | Operation::SetClusterVersion(_)
@@ -278,7 +387,7 @@ impl Losses {
         let known = store.lease_key_count(put.lease) + self.named.len();
         let may_be_full = known as u64 + self.unnamed.unwrap_or(0) >= DELETED_MAX as u64;
         let needs_rights = has_user && lease.owner.is_empty();
-        !(may_be_full || needs_rights) || self.can_end(store, put.lease)
+        !(may_be_full || needs_rights) || self.has_all_keys(store, put.lease)
     }
 
     fn can_delete(&self, store: &Store, delete: &Delete) -> bool {
@@ -306,9 +415,20 @@ impl Losses {
             })
     }
 
-    /// A lost key may be bound to any lease of the snapshot.
-    fn can_end(&self, store: &Store, lease: LeaseId) -> bool {
-        !store.leases.was_granted_by(lease, self.at.0) || self.count(store) == Some(0)
+    /// The end of leases has a revision if any of them has a key.
+    fn can_end(&self, store: &Store, leases: &[LeaseId]) -> bool {
+        let has_key = |&lease: &LeaseId| {
+            store.lease_key_count(lease) > 0 || self.lost_of(lease) > self.changed_max
+        };
+        leases.iter().any(has_key) || leases.iter().all(|&lease| self.has_all_keys(store, lease))
+    }
+
+    fn has_all_keys(&self, store: &Store, lease: LeaseId) -> bool {
+        self.lost_of(lease) == 0 || self.count(store) == Some(0)
+    }
+
+    fn lost_of(&self, lease: LeaseId) -> u64 {
+        self.lost_of_lease.get(&lease).copied().unwrap_or(0)
     }
 
     /// Removes the placeholders and the keys with unreadable values from the store. If anything was

@@ -46,7 +46,7 @@
 //! | access | 12 and the document |
 //! | alarms | 1, and 9 for each |
 //! | full | 16, only if the head says so |
-//! | leases | 33 for each, and the name of its owner; sorted by number |
+//! | leases | 41 for each, and the name of its owner; sorted by number |
 //! | keys | 41 and more each, ascending in byte order, each once |
 //! | history | 8 and more for each kept revision, ascending |
 //! | state hash | 8 |
@@ -110,6 +110,7 @@
 //! | 8 | the index of the entry that granted it |
 //! | 8 | time to live, in milliseconds |
 //! | 8 | the time with which a new leader starts it, in milliseconds; not above the time to live |
+//! | 8 | the number of its keys |
 //! | 1 | length of the next field, at most 63 |
 //! | | the name of the user who owns the lease; empty if no user has used it yet |
 //!

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use raft_core::{LogId, Payload};
-use raft_kv_api::{Compact, Condition, Delete, Grant, Operation, Put};
+use raft_kv_api::{Compact, Condition, Delete, Expire, Grant, Operation, Put, Revoke};
 use raft_kv_files::data::DataConfig;
 use raft_log::{Batch, Log, Record};
 use raft_log_sim::{SimDisk, records};
@@ -207,6 +207,54 @@ fn the_log_is_applied_until_a_command_depends_on_a_lost_key() {
         assert_eq!(recovered.lost.renumbered, [key(50)]);
         assert_eq!(recovered.lost.named.contains(&key(150).into()), names_keys);
         assert!(saved.key_count() >= KEYS - 7);
+    }
+}
+
+/// `recover` of the cluster compares the revision and all keys with those without damage.
+#[test]
+fn the_log_is_applied_past_the_end_of_a_lease_if_the_revision_is_certain() {
+    const LEASED: usize = KEYS - 1;
+    let write = |number, lease| {
+        Operation::Put(
+            Put {
+                lease,
+                ..put(number, "c")
+            },
+            vec![],
+        )
+    };
+    let revoke = || Operation::Revoke(Revoke { lease: 3 });
+    let expire = Operation::Expire(Expire {
+        leases: vec![3],
+        granted_until: 3,
+    });
+
+    // Each case has the lost key, the commands, and how many of them cannot be applied.
+    let cases = [
+        // The lease has a readable key, or certainly none.
+        (50, vec![revoke(), write(1, 0)], 0),
+        (50, vec![expire, write(1, 0)], 0),
+        (50, vec![delete(LEASED), revoke(), write(1, 0)], 0),
+        // It has only a lost key, or a readable one too.
+        (LEASED, vec![revoke(), revoke(), write(1, 0)], 0),
+        (LEASED, vec![write(2, 3), revoke(), write(1, 0)], 0),
+        // The overwritten key may have been its only one.
+        (LEASED, vec![write(LEASED, 0), revoke(), write(1, 0)], 2),
+        // The deleted key may have ended with the lease.
+        (LEASED, vec![revoke(), delete(LEASED)], 1),
+    ];
+    for (lost, later, unapplied) in cases {
+        for names_keys in [false, true] {
+            let cluster = finish(with_snapshot(1, CHECKPOINTS, names_keys), later.clone());
+            destroy_value(&cluster.disk, 100);
+            destroy_value(&cluster.disk, lost);
+
+            let (recovered, _) = cluster.recover(&cluster.disk).unwrap();
+
+            assert!(!recovered.lost.is_empty());
+            let left = recovered.report.unapplied.map_or(0, |it| it.readable);
+            assert_eq!(left, unapplied, "{later:?}: {recovered:?}");
+        }
     }
 }
 

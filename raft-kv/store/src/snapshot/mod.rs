@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use raft_core::Index;
 use raft_kv_api::access::Access;
-use raft_kv_api::{Alarm, AlarmKind, SetFull};
+use raft_kv_api::{Alarm, AlarmKind, LeaseId, SetFull};
 use raft_node_protocol::release::{CLUSTER_VERSION_MAX, RELEASE_BYTES_MAX};
 
 use super::{FIRST_REVISION, Settings, Store};
@@ -135,6 +135,7 @@ impl Store {
             out.u64(found.granted_at)?;
             out.u64(found.ttl_ms)?;
             out.u64(found.remaining_ms)?;
+            out.u64(self.lease_key_count(lease) as u64)?;
             out.owner(&found.owner)?;
         }
 
@@ -213,7 +214,7 @@ impl Store {
         let front = read_front(&mut from, version_max)?;
         let (mut store, keys) = read_after_front(&mut from, front, version_max)?;
 
-        read_keys(&mut from, &mut store, keys, &mut items)?;
+        read_keys(&mut from, &mut store, &keys, &mut items)?;
         history::read(&mut from, &mut store, &mut items)?;
 
         from.at("end", 0);
@@ -228,9 +229,9 @@ impl Store {
     }
 }
 
-/// Reads everything before the keys. Returns a store without keys and history, and the number of
+/// Reads everything before the keys. Returns a store without keys and history, and the numbers of
 /// its keys.
-fn read_before_keys(from: &mut FieldReader<'_>) -> Result<(Store, u64), StoreSnapshotError> {
+fn read_before_keys(from: &mut FieldReader<'_>) -> Result<(Store, KeyCounts), StoreSnapshotError> {
     let front = read_front(from, CLUSTER_VERSION_MAX)?;
     read_after_front(from, front, CLUSTER_VERSION_MAX)
 }
@@ -239,7 +240,7 @@ fn read_after_front(
     from: &mut FieldReader<'_>,
     front: Front,
     version_max: u16,
-) -> Result<(Store, u64), StoreSnapshotError> {
+) -> Result<(Store, KeyCounts), StoreSnapshotError> {
     let is_full = front.is_full;
     let (mut store, counts) = read_head(from, front, version_max)?;
     read_access(from, &mut store)?;
@@ -250,8 +251,18 @@ fn read_after_front(
             fits_at: from.u64()?,
         });
     }
-    read_leases(from, &mut store, counts.leases)?;
-    Ok((store, counts.keys))
+    let keys = KeyCounts {
+        all: counts.keys,
+        of_leases: read_leases(from, &mut store, counts.leases)?,
+    };
+    Ok((store, keys))
+}
+
+/// How many keys a snapshot announces.
+struct KeyCounts {
+    all: u64,
+    /// With these, a recovery knows which leases have lost keys.
+    of_leases: Vec<(LeaseId, u64)>,
 }
 
 /// The numbers of items after the header.
@@ -417,11 +428,13 @@ fn read_alarms(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), Stor
     Ok(())
 }
 
+/// Returns the number of keys of each lease.
 fn read_leases(
     from: &mut FieldReader<'_>,
     store: &mut Store,
     count: u64,
-) -> Result<(), StoreSnapshotError> {
+) -> Result<Vec<(LeaseId, u64)>, StoreSnapshotError> {
+    let mut key_counts = Vec::new();
     let mut last = 0;
     for number in 1..=count {
         from.at("lease", number);
@@ -429,6 +442,7 @@ fn read_leases(
         let granted_at = Index(from.u64()?);
         let ttl_ms = from.u64()?;
         let remaining_ms = from.u64()?;
+        key_counts.push((id, from.u64()?));
 
         // Ascending, because equal states must have equal snapshots.
         from.check(id > last, "the leases do not ascend")?;
@@ -439,17 +453,17 @@ fn read_leases(
         lease.remaining_ms = remaining_ms;
         store.leases.add(lease);
     }
-    Ok(())
+    Ok(key_counts)
 }
 
 fn read_keys(
     from: &mut FieldReader<'_>,
     store: &mut Store,
-    count: u64,
+    counts: &KeyCounts,
     items: &mut ItemReader,
 ) -> Result<(), StoreSnapshotError> {
     items.begin_keys(from)?;
-    for number in 1..=count {
+    for number in 1..=counts.all {
         from.at("key", number);
         let item = items.key(from)?;
         check_revisions(from, item.metadata(), store.revision)?;
@@ -462,6 +476,11 @@ fn read_keys(
         store.leases.move_key(item.key(), 0, lease);
         let ascends = store.keys.restore(item);
         from.check(ascends, "the keys do not ascend")?;
+    }
+
+    for &(lease, count) in &counts.of_leases {
+        let has_all = store.lease_key_count(lease) as u64 == count;
+        from.check(has_all, "a lease has another number of keys")?;
     }
     Ok(())
 }

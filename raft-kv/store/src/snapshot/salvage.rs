@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raft_core::Index;
-use raft_kv_api::KeyRange;
+use raft_kv_api::{KeyRange, LeaseId};
 
 use super::fields::FieldReader;
 use super::{StoreSnapshotError, history, read_before_keys};
@@ -66,7 +66,7 @@ impl Store {
         mut items: Vec<Item>,
     ) -> Result<(Self, Losses), StoreSnapshotError> {
         let mut from = FieldReader::new(&mut start);
-        let (mut store, count) = read_before_keys(&mut from)?;
+        let (mut store, counts) = read_before_keys(&mut from)?;
 
         let past = ItemIds::decode(from.counted()?);
         let past = past.map_err(|_| from.malformed("the ids do not ascend"))?;
@@ -76,8 +76,9 @@ impl Store {
             store.insert(item);
         }
 
-        let unnamed = count.saturating_sub(store.key_count() as u64);
+        let unnamed = counts.all.saturating_sub(store.key_count() as u64);
         let mut losses = Losses::new(at, Some(unnamed));
+        losses.count_keys_of_leases(&store, &counts.of_leases);
         losses.add_range(&KeyRange::Prefix(Bytes::new()));
         for (key, revision) in history::current_keys(&mut from, &store, true) {
             losses.name(&mut store, key, revision);
@@ -108,6 +109,8 @@ struct KeySalvage {
     losses: Losses,
     /// The number of all keys. None if the part before the keys is lost.
     count: Option<u64>,
+    /// The number of keys that each lease should have.
+    of_leases: Vec<(LeaseId, u64)>,
     /// The number of keys after the last one that was read.
     keys_left: Option<u64>,
     /// The lowest key that can follow it.
@@ -116,13 +119,13 @@ struct KeySalvage {
 
 impl KeySalvage {
     fn new(at: Index, from: &mut FieldReader<'_>) -> Result<Self, StoreSnapshotError> {
-        let (store, count) = match read_before_keys(from) {
-            Ok((store, count)) => (store, Some(count)),
+        let (store, count, of_leases) = match read_before_keys(from) {
+            Ok((store, counts)) => (store, Some(counts.all), counts.of_leases),
             Err(StoreSnapshotError::Truncated { .. }) => {
                 let mut store = Store::new(Settings::default());
                 // The data may have been protected.
                 store.rules = Rules::only_admin().into();
-                (store, None)
+                (store, None, Vec::new())
             }
             Err(error) => return Err(error),
         };
@@ -131,6 +134,7 @@ impl KeySalvage {
             store,
             losses: Losses::new(at, count),
             count,
+            of_leases,
             keys_left: count,
             next_key: Bytes::new(),
         })
@@ -166,6 +170,8 @@ impl KeySalvage {
             self.losses.add_range(&KeyRange::Range(self.next_key, None));
         }
 
+        self.losses
+            .count_keys_of_leases(&self.store, &self.of_leases);
         self.store.discard_history();
         (self.store, self.losses)
     }
