@@ -28,6 +28,8 @@ pub struct Losses {
     at: Index,
     /// The named keys, with the revisions of their placeholders.
     named: BTreeMap<Bytes, Revision>,
+    /// Named keys that have no placeholders any more, because they may have ended with a lease.
+    maybe_ended: BTreeSet<Bytes>,
     /// The number of the other lost keys. None if the part before the keys is lost.
     unnamed: Option<u64>,
     /// Where the unnamed keys are.
@@ -49,6 +51,8 @@ pub struct Losses {
 pub struct LostKeys {
     /// Those whose names are known, in ascending order.
     pub named: Vec<Bytes>,
+    /// Like `named`, but the end of a lease or a later command may have deleted them.
+    pub maybe_ended: Vec<Bytes>,
     /// The most others. Later commands may have overwritten or deleted some of them.
     pub unnamed: u64,
     /// The ranges in which the others are.
@@ -65,7 +69,10 @@ impl LostKeys {
     /// Whether nothing is lost.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.named.is_empty() && self.unnamed == 0 && !self.lacks_users
+        self.named.is_empty()
+            && self.maybe_ended.is_empty()
+            && self.unnamed == 0
+            && !self.lacks_users
     }
 }
 
@@ -94,6 +101,12 @@ fn looks_back_to(transaction: &Transaction, revision: Revision) -> bool {
     transaction.conditions.iter().any(compares) || transaction.steps().any(nests)
 }
 
+/// Whether a named key still has the placeholder with this revision.
+fn is_placeholder(store: &Store, key: &[u8], revision: Revision) -> bool {
+    let item = store.keys.item(key);
+    item.is_some_and(|item| item.id().revision == revision)
+}
+
 /// The leases that an operation ends, unless it is refused.
 fn leases_ended_by(store: &Store, operation: &Operation) -> Vec<LeaseId> {
     match operation {
@@ -118,6 +131,7 @@ impl Losses {
         Self {
             at,
             named: BTreeMap::new(),
+            maybe_ended: BTreeSet::new(),
             unnamed,
             ranges: RangeSet::default(),
             seen: BTreeSet::new(),
@@ -209,15 +223,33 @@ impl Losses {
     /// The most keys that the store lacks. None if that is unknown.
     #[must_use]
     pub fn count(&self, store: &Store) -> Option<u64> {
-        Some(self.unnamed? + self.placeholders(store).count() as u64)
+        let named = self.placeholders(store).chain(self.still_unsure(store));
+        Some(self.unnamed? + named.count() as u64)
     }
 
     /// The named keys that no command has overwritten or deleted.
     fn placeholders<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = &'a Bytes> {
-        self.named.iter().filter_map(|(key, revision)| {
-            let item = store.keys.item(key)?;
-            (item.id().revision == *revision).then_some(key)
-        })
+        let named = self.named.iter();
+        named
+            .filter(|(key, revision)| is_placeholder(store, key, **revision))
+            .map(|(key, _)| key)
+    }
+
+    /// The keys that may have ended with a lease, and that no command has put again.
+    fn still_unsure<'a>(&'a self, store: &'a Store) -> impl Iterator<Item = &'a Bytes> {
+        self.maybe_ended
+            .iter()
+            .filter(|key| !self.is_known(store, key))
+    }
+
+    /// The most lost keys that have no placeholder.
+    fn hidden_max(&self) -> u64 {
+        self.unnamed.unwrap_or(0) + self.maybe_ended.len() as u64
+    }
+
+    /// Whether it is certain if a key exists, although it is in a lost range.
+    fn is_known(&self, store: &Store, key: &Bytes) -> bool {
+        store.keys.item(key).is_some() || self.seen.contains(key)
     }
 
     /// Whether the command in a log entry has its true effect on the store. If so, the caller must
@@ -260,12 +292,15 @@ impl Losses {
     }
 
     fn note_write(&mut self, store: &Store, keys: &KeyRange) {
-        if !self.can_read(store, keys) {
-            self.changed_max = match keys {
-                KeyRange::Key(_) => self.changed_max.saturating_add(1),
-                KeyRange::Prefix(_) | KeyRange::Range(..) => u64::MAX,
-            };
-        }
+        let named = self.named.range::<Bytes, _>(keys.start()..);
+        let named = named.take_while(|(key, _)| keys.contains(key));
+        let placeholders = named.filter(|(key, revision)| is_placeholder(store, key, **revision));
+        let hidden = match keys {
+            _ if !self.may_hide(store, keys) => 0,
+            KeyRange::Key(_) => 1,
+            KeyRange::Prefix(_) | KeyRange::Range(..) => self.hidden_max(),
+        };
+        self.changed_max += placeholders.count() as u64 + hidden;
 
         let present = store.keys.range(keys);
         self.seen
@@ -303,20 +338,14 @@ impl Losses {
         }
     }
 
-    /// Makes the named keys unnamed ones, because any of them may have ended with a lease.
+    /// Any of the named keys may have ended with a lease.
     fn remove_placeholders(&mut self, store: &mut Store) {
-        if self.unnamed == Some(0) {
-            self.ranges = RangeSet::default();
-        }
-
-        let keys: Vec<Bytes> = self.placeholders(store).cloned().collect();
-        self.unnamed = self.unnamed.map(|count| count + keys.len() as u64);
-        self.named.clear();
-        for key in keys {
-            self.seen.remove(&key);
-            let key = KeyRange::Key(key);
-            store.delete(&key, &mut Vec::new());
-            self.ranges.add(&key);
+        for (key, revision) in std::mem::take(&mut self.named) {
+            if is_placeholder(store, &key, revision) {
+                store.delete(&KeyRange::Key(key.clone()), &mut Vec::new());
+                self.seen.remove(&key);
+                self.maybe_ended.insert(key);
+            }
         }
     }
 
@@ -347,12 +376,15 @@ impl Losses {
         }
     }
 
-    /// Whether a range may contain an unnamed key.
+    /// Whether a range may contain a lost key that has no placeholder.
     fn may_hide(&self, store: &Store, keys: &KeyRange) -> bool {
-        let is_known = |key: &Bytes| store.keys.item(key).is_some() || self.seen.contains(key);
-        self.unnamed != Some(0)
-            && self.ranges.overlaps(keys)
-            && !matches!(keys, KeyRange::Key(key) if is_known(key))
+        if matches!(keys, KeyRange::Key(key) if self.is_known(store, key)) {
+            return false;
+        }
+
+        let next = self.maybe_ended.range::<Bytes, _>(keys.start()..).next();
+        next.is_some_and(|key| keys.contains(key))
+            || self.unnamed != Some(0) && self.ranges.overlaps(keys)
     }
 
     /// Whether the store has all keys of a range, with their true values and numbers.
@@ -385,7 +417,7 @@ impl Losses {
         };
 
         let known = store.lease_key_count(put.lease) + self.named.len();
-        let may_be_full = known as u64 + self.unnamed.unwrap_or(0) >= DELETED_MAX as u64;
+        let may_be_full = known as u64 + self.hidden_max() >= DELETED_MAX as u64;
         let needs_rights = has_user && lease.owner.is_empty();
         !(may_be_full || needs_rights) || self.has_all_keys(store, put.lease)
     }
@@ -398,7 +430,7 @@ impl Losses {
 
         // A deletion has a revision only if it finds a key, and is refused if it finds too many.
         let count = store.keys.count(&delete.keys) as u64;
-        let most = count + self.unnamed.unwrap_or(0);
+        let most = count + self.hidden_max();
         !self.may_hide(store, &delete.keys) || count > 0 && most <= DELETED_MAX as u64
     }
 
@@ -435,6 +467,7 @@ impl Losses {
     /// damaged, the history is discarded too.
     #[must_use]
     pub fn finish(self, store: &mut Store) -> LostKeys {
+        let maybe_ended = self.still_unsure(store).cloned().collect();
         let unreadable = store.items().filter(|item| item.read_value().is_err());
         let unreadable = unreadable.map(|item| Bytes::copy_from_slice(item.key()));
         let named: BTreeSet<Bytes> = self
@@ -457,6 +490,7 @@ impl Losses {
         let has_unnamed = self.unnamed != Some(0);
         LostKeys {
             named: named.into_iter().collect(),
+            maybe_ended,
             unnamed: self.unnamed.unwrap_or(0),
             ranges: self.ranges.iter().filter(|_| has_unnamed).collect(),
             renumbered: renumbered.collect(),

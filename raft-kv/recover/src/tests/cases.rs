@@ -251,7 +251,8 @@ fn the_log_is_applied_past_the_end_of_a_lease_if_the_revision_is_certain() {
 
             let (recovered, _) = cluster.recover(&cluster.disk).unwrap();
 
-            assert!(!recovered.lost.is_empty());
+            let names = [&recovered.lost.named[..], &recovered.lost.maybe_ended].concat();
+            assert_eq!(names.contains(&key(100).into()), names_keys);
             let left = recovered.report.unapplied.map_or(0, |it| it.readable);
             assert_eq!(left, unapplied, "{later:?}: {recovered:?}");
         }

@@ -367,14 +367,16 @@ impl Cluster {
         let lacking = model.items().map(Item::key);
         let lacking: BTreeSet<&[u8]> = lacking.filter(|key| saved.item(key).is_none()).collect();
         assert!(named.is_subset(&lacking), "{recovered:?}");
-        for key in &lacking - &named {
+        let mut unnamed = &lacking - &named;
+        unnamed.retain(|key| !lost.maybe_ended.iter().any(|it| it == key));
+        for key in &unnamed {
             assert!(lost.ranges.iter().any(|range| range.contains(key)));
         }
 
         if lost.lacks_users {
             assert!(saved.rules().is_closed());
         } else {
-            assert!((lacking.len() - named.len()) as u64 <= lost.unnamed);
+            assert!(unnamed.len() as u64 <= lost.unnamed);
             assert_eq!(saved.revision(), model.revision());
             assert!(saved.leases(0).eq(model.leases(0)));
         }

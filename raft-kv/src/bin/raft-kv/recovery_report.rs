@@ -97,6 +97,11 @@ fn lost_keys(out: &mut dyn Write, lost: &LostKeys) -> io::Result<()> {
         )?;
     }
 
+    for key in &lost.maybe_ended {
+        let key = key.escape_ascii();
+        writeln!(out, "LOST: the key \"{key}\", unless it ended with a lease")?;
+    }
+
     if lost.lacks_users {
         writeln!(
             out,
@@ -267,6 +272,7 @@ pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         "damaged": damaged,
         "unapplied": recovered.report.unapplied.map(unapplied_json),
         "lost_keys": keys(&lost.named),
+        "lost_or_ended_keys": keys(&lost.maybe_ended),
         "unnamed_lost_keys": (!lost.lacks_users).then_some(lost.unnamed),
         "renumbered_keys": keys(&lost.renumbered),
         "lost_users": lost.lacks_users,
