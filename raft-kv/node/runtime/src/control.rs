@@ -9,7 +9,7 @@ use raft_core::{NodeId, Term};
 use raft_node_client::{AdminError, Client, Comparison, JoinAs, MemberChange, Members, Overview};
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{
-    AppError, MemberStatus, Never, NodeStatus, Opaque, Protocol, RequestError,
+    AppError, FileCheck, MemberStatus, Never, NodeStatus, Opaque, Protocol, RequestError,
 };
 use raft_node_replica::Exit;
 use tokio::sync::{oneshot, watch};
@@ -256,6 +256,16 @@ impl<P: Protocol> NodeControl<P> {
         let client = self.client();
         let transfer = client.transfer_leadership(to.map(|node| node.0));
         self.admin(transfer).await.map(NodeId)
+    }
+
+    /// Reports on the last check of this node's files that was asked for. With `start`, the node
+    /// starts a check first, unless one is in progress.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn check_files(&self, start: bool) -> Result<Option<FileCheck>, NodeError<P::Error>> {
+        let check = self.client().check_files(&self.node.address, start).await;
+        check.map_err(|why| self.not_applied(&why))
     }
 
     /// Waits for the outcome of an operator's request.
