@@ -84,15 +84,23 @@ impl Connection {
         }
     }
 
-    async fn backup_chunk(&mut self, id: u64, offset: u64) -> Result<BackupChunk, RequestError> {
-        let request = Request::Backup {
-            id,
-            offset,
-            here: false,
-        };
-        match self.ask(request).await? {
-            Reply::Backup(chunk) => Ok(chunk),
-            other => panic!("{other:?}"),
+    async fn backup_chunk(
+        &mut self,
+        mut id: u64,
+        offset: u64,
+    ) -> Result<BackupChunk, RequestError> {
+        loop {
+            let request = Request::Backup {
+                id,
+                offset,
+                here: false,
+            };
+            match self.ask(request).await? {
+                // The node is still encoding it.
+                Reply::Backup(chunk) if chunk.bytes.is_empty() => id = chunk.id,
+                Reply::Backup(chunk) => return Ok(chunk),
+                other => panic!("{other:?}"),
+            }
         }
     }
 

@@ -107,8 +107,8 @@ pub async fn backup_first(client: &Client) -> Result<BackupStream, BackupFailure
     client.inner.backup_at(address).await.map(BackupStream::new)
 }
 
-/// A backup that is being fetched from a node: the bytes of a backup file. They are not verified;
-/// `raft-cli snapshot verify` does that.
+/// A backup that is being fetched from a node: the bytes of a backup file. It ends with an error if
+/// the state would not restore. So replace an older backup only after the end.
 ///
 /// The node discards the backup if no chunk is requested for 30 seconds.
 #[derive(Debug)]

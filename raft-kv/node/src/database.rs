@@ -97,8 +97,9 @@ impl<D: Database> DatabaseHandle<D> {
     /// Starts a node that replicates a database with the other nodes in `config.cluster`.
     ///
     /// `open` opens the database in a directory, or creates it if that is empty. The node calls it
-    /// for `database` in its data directory, and for copies that it has received. It must not change
-    /// the content, apart from creating empty tables.
+    /// for `database` in its data directory, for copies that it has received, and for the copy of
+    /// each backup, while the database is open. It must not change the content,
+    /// apart from creating empty tables.
     ///
     /// This returns when the node runs. [`DatabaseHandle::ready`] waits for the cluster. Must be
     /// called in a tokio runtime with its time and I/O drivers enabled.

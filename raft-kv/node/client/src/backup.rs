@@ -56,8 +56,8 @@ impl<E: AppError> fmt::Debug for BackupFailure<E> {
 }
 
 /// A backup that is being fetched from a node: the bytes of a snapshot file
-/// (`raft-log/src/snapshot_format.rs`). They are not verified. To do that, write them to a file
-/// with the `BackupWriter` of `raft-node-machine`.
+/// (`raft-log/src/snapshot_format.rs`). The node sends the last ones only if the state would
+/// restore. Write them to a file with the `BackupWriter` of `raft-node-machine`.
 ///
 /// The node discards the backup if no chunk is requested for 30 seconds.
 pub struct BackupStream<P: Protocol, X: Extension<P> = ()> {
@@ -195,13 +195,19 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
             return Ok(None);
         }
 
-        let chunk = match self.first.take() {
+        let mut chunk = match self.first.take() {
             Some(chunk) => chunk,
             None => match self.requested_ahead().await {
                 Some(chunk) => chunk,
                 None => self.fetch().await?,
             },
         };
+        // The node is still encoding or verifying. It has held the request for a while.
+        while chunk.bytes.is_empty() && !chunk.end {
+            self.ahead.clear();
+            chunk = self.fetch().await?;
+        }
+
         self.received += chunk.bytes.len() as u64;
         self.ended = chunk.end;
 

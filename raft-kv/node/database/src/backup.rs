@@ -22,7 +22,7 @@ use raft_node_protocol::StateKind;
 
 use crate::Image;
 use crate::loan::Loan;
-use crate::manifest::{FileEntry, LIST_BYTES_MAX, check_files, invalid};
+use crate::manifest::{FileEntry, Hash, LIST_BYTES_MAX, check_files, hash, invalid};
 use crate::records::no_sessions;
 
 const REFERENCE: u8 = 0;
@@ -39,8 +39,17 @@ pub(crate) fn read_reference(at: LogId, from: &mut dyn Read) -> io::Result<()> {
     read_start(at, REFERENCE, from)
 }
 
-pub(crate) fn write_image(at: Index, image: &Loan<Image>, out: &mut dyn Write) -> io::Result<()> {
-    let closed = || io::Error::other("the database was closed");
+pub(crate) fn closed() -> io::Error {
+    io::Error::other("the database was closed")
+}
+
+/// `verified` has the hashes that the chunks had when the image was restored on trial.
+pub(crate) fn write_image(
+    at: Index,
+    image: &Loan<Image>,
+    verified: &[Hash],
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let files = image.with(Image::entries).ok_or_else(closed)??;
     let list = postcard::to_allocvec(&files).map_err(io::Error::other)?;
 
@@ -50,11 +59,15 @@ pub(crate) fn write_image(at: Index, image: &Loan<Image>, out: &mut dyn Write) -
 
     // The loan is not used while the writer waits for its client.
     let mut chunk = Vec::new();
+    let mut verified = verified.iter();
     for (file, entry) in files.iter().enumerate() {
         for (offset, length) in entry.pieces(CHUNK_BYTES) {
             chunk.resize(length, 0);
             let read = image.with(|image| image.read(file, offset, &mut chunk));
             read.ok_or_else(closed)??;
+            if verified.next() != Some(&hash(&chunk)) {
+                return Err(invalid("the files of the image have changed"));
+            }
             out.write_all(&chunk)?;
         }
     }
@@ -115,7 +128,7 @@ mod tests {
     fn backup() -> Vec<u8> {
         let (_lender, image) = image_of(&[("a", b"xyz"), ("b", b"!")]);
         let mut bytes = Vec::new();
-        write_image(AT.index, &image, &mut bytes).unwrap();
+        write_image(AT.index, &image, &[hash(b"xyz"), hash(b"!")], &mut bytes).unwrap();
         bytes
     }
 
@@ -142,6 +155,15 @@ mod tests {
         let files = read_file_list(AT, &mut rest).unwrap();
         assert_eq!(files, [entry("a", 3), entry("b", 1)]);
         assert_eq!(rest, b"xyz!");
+    }
+
+    #[test]
+    fn only_the_bytes_that_were_verified_become_a_backup() {
+        let (_lender, image) = image_of(&[("a", b"xyz")]);
+        let write = |verified| write_image(AT.index, &image, &[verified], &mut io::sink());
+
+        write(hash(b"xyz")).unwrap();
+        write(hash(b"xyZ")).unwrap_err();
     }
 
     #[test]

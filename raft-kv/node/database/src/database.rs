@@ -127,8 +127,8 @@ type WriteContent<E> = dyn FnOnce(&mut dyn io::Write) -> Result<(), E> + Send;
 /// Reads the whole content that a [`Database`] had at one moment, such as in a read transaction.
 ///
 /// This is how a node finds damage, and how the members compare their content. A node scans its
-/// database at each check of its files, and each image before it uses it. So a scan should verify
-/// whatever the engine can verify.
+/// database at each check of its files, and each image before it uses it or saves it as a backup.
+/// So a scan should verify whatever the engine can verify.
 pub struct Scan<E>(Box<WriteContent<E>>);
 
 impl<E> Scan<E> {

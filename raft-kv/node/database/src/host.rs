@@ -367,8 +367,13 @@ impl Store {
 
     /// Reads the whole content, and makes what the engine has written since it was opened durable.
     pub(crate) fn verify(&mut self, is_cancelled: &dyn Fn() -> bool) -> Result<(), Failure> {
-        hash_content(self.engine.scan()?, is_cancelled)?;
+        self.scan(is_cancelled)?;
         self.engine.sync()
+    }
+
+    /// Reads the whole content.
+    pub(crate) fn scan(&mut self, is_cancelled: &dyn Fn() -> bool) -> Result<(), Failure> {
+        hash_content(self.engine.scan()?, is_cancelled).map(drop)
     }
 }
 

@@ -22,6 +22,11 @@ pub fn space(dir: &Path) -> DiskSpace {
     }
 }
 
+/// The free space in the file system of a directory, if it is known.
+pub fn free_bytes(dir: &Path) -> Option<u64> {
+    system::free_bytes(dir)
+}
+
 /// Includes subdirectories, such as that of a database, but follows no links.
 fn size_of_files(dir: &Path) -> u64 {
     // Files can disappear while this runs, so errors are ignored.

@@ -151,7 +151,7 @@
 //! | 1 | confirmed | |
 //! | 2 | status | `NodeStatus` in `status.rs`, in the order of its fields |
 //! | 3 | to an operator's request | 0 members: changed `bool`, list of `MemberStatus`; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64`; 3 the check of the files: `Option` of `FileCheck` in `file_check.rs`, in the order of its fields |
-//! | 4 | a chunk of a backup | the backup's id `u64`, where it begins `u64`, its bytes, whether the file ends with it `bool` |
+//! | 4 | a chunk of a backup | the backup's id `u64`, where it begins `u64`, its bytes, whether the file ends with it `bool`. Without bytes, it is not ready yet, and the client asks again |
 //! | 5 | addresses of the members | the log index of the membership `u64`, list of addresses |
 //! | 6 | a reply that the protocol adds | that reply |
 //!

@@ -35,6 +35,10 @@ pub(super) struct Faults {
     pub(super) is_too_full_to_open: AtomicBool,
     /// The next scan fails so.
     pub(super) scan: Mutex<Option<Fault>>,
+    /// The next image has these bytes instead.
+    pub(super) image: Mutex<Option<Vec<u8>>>,
+    /// Scans make progress, but do not end.
+    pub(super) scans_last: AtomicBool,
     /// Batches wait until the sender is dropped.
     gate: Mutex<Option<mpsc::Receiver<()>>>,
     /// How often the node has opened a copy: a new database, or one that it has received.
@@ -145,6 +149,11 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
 
     fn image(&mut self) -> Result<Image, redb::Error> {
         self.faults.images_made.fetch_add(1, Ordering::Relaxed);
+        if let Some(content) = self.faults.image.lock().unwrap().take() {
+            let bytes = content.len() as u64;
+            let faults = self.faults.clone();
+            return Ok(Image::new().with_file(FILE, Arc::new(Measured { content, faults }), bytes));
+        }
         if !self.faults.measures_images.load(Ordering::Relaxed) {
             let image = self.counters.image()?;
             return Ok(image.with_guard(self.faults.images.clone()));
@@ -166,7 +175,17 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
         let fault = self.faults.scan.lock().unwrap().take();
         match fault {
             Some(fault) => Ok(Scan::new(move |_| Err(error_of(fault)))),
-            None => self.counters.scan(),
+            None => {
+                let scan = self.counters.scan()?;
+                let faults = self.faults.clone();
+                Ok(Scan::new(move |out| {
+                    while faults.scans_last.load(Ordering::Relaxed) {
+                        out.flush()?;
+                        std::thread::sleep(std::time::Duration::from_millis(10));
+                    }
+                    scan.write_to(out)
+                }))
+            }
         }
     }
 

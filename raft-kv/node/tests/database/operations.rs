@@ -1,5 +1,6 @@
 //! Backups, upgrades and comparisons.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_node::{COMMAND_BYTES_MAX, NodeError, StateKind};
@@ -63,6 +64,47 @@ async fn a_new_version_comes_into_force_after_the_last_upgrade() {
     soon(first.ended()).await;
     let refused = cluster.try_start::<1>(0).await.unwrap_err().to_string();
     assert!(refused.contains("start that release"), "{refused}");
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn verifying_a_backup_may_take_longer_than_the_timeout() {
+    let cluster = Cluster::new(1).started().await;
+    let hasty = cluster.node(0).timeout(SHORT_TIMEOUT);
+    let scans_last = &cluster.faults[0].scans_last;
+    scans_last.store(true, Ordering::Relaxed);
+
+    let end_scan = async {
+        tokio::time::sleep(2 * SHORT_TIMEOUT).await;
+        scans_last.store(false, Ordering::Relaxed);
+    };
+    let (saved, ()) = tokio::join!(hasty.backup(cluster.nodes.path().join("backup")), end_scan);
+
+    saved.unwrap();
+}
+
+#[tokio::test]
+async fn a_backup_counts_only_if_its_copy_has_all_entries() {
+    let mut cluster = Cluster::new(1).started().await;
+    let home = tempfile::tempdir().unwrap();
+    let backup = home.path().join("backup.snap");
+    let last_backup = |status: &raft_node::NodeStatus| status.activity.last_backup_seconds;
+
+    // An image without its journal is intact, but old.
+    let old = cluster.faults[0].synced.lock().unwrap().clone();
+    cluster.increment(0).await;
+    *cluster.faults[0].image.lock().unwrap() = Some(old);
+    let error = cluster.node(0).backup(&backup).await.unwrap_err();
+    assert!(error.to_string().contains("ends with entry"), "{error}");
+    assert!(!backup.exists());
+    assert_eq!(last_backup(&cluster.status(0).await), None);
+
+    cluster.node(0).backup(&backup).await.unwrap();
+    cluster
+        .until(0, |status| last_backup(status).is_some())
+        .await;
+    let trial = cluster.database_dir(0).with_extension("trial");
+    assert_eq!(trial.read_dir().unwrap().count(), 0);
 }
 
 #[tokio::test]

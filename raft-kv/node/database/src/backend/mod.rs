@@ -40,7 +40,7 @@ use crate::engine::Failure;
 use crate::files::DATABASE_DIR;
 use crate::objects::Name;
 use crate::records::{Position, raise_command};
-use crate::{Fault, Host, ReadAccess, backup};
+use crate::{Fault, Host, ReadAccess};
 use applying::Applying;
 pub(crate) use job::{Done, Step, StepDone, Work};
 pub use job::{Job, JobResult};
@@ -52,9 +52,14 @@ use replacement::Replacement;
 /// The staged files of a failed replacement stay for this number of election timeouts.
 const STAGED_TIMEOUTS: u64 = 60;
 
+/// Writes the state for a backup, with at least the entry at this index.
+type WriteBackup = dyn Fn(Index, &mut dyn io::Write) -> io::Result<()> + Send + Sync;
+
 /// The backend of a node whose state is a database.
 pub struct DatabaseBackend {
     pub(crate) host: Arc<Host>,
+    /// None until the files are attached.
+    pub(crate) write_backup: Option<Arc<WriteBackup>>,
     /// The last entry that the replica has passed. The database may be ahead.
     passed: Index,
     /// The version of commands that was in force when the database was last open.
@@ -106,6 +111,7 @@ impl DatabaseBackend {
     pub fn new(host: Arc<Host>) -> Self {
         Self {
             host,
+            write_backup: None,
             passed: Index::ZERO,
             version: 1,
             position: None,
@@ -588,11 +594,10 @@ impl WithSessions for DatabaseBackend {
     /// The image is made only when the backup is written, so it may have later entries.
     fn backup(&self, _: LogId) -> StateSnapshot {
         let access = self.read_access();
+        let write = self.write_backup.clone().expect("the files are attached");
         StateSnapshot::new(move |out| {
             let being_replaced = || io::Error::other("the database is being replaced");
-            let ReadAccess { host, needed } = access.ok_or_else(being_replaced)?;
-            let (image, _) = host.image(needed)?;
-            backup::write_image(needed, &image, out)
+            write(access.ok_or_else(being_replaced)?.needed, out)
         })
     }
 }

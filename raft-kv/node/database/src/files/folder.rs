@@ -5,6 +5,7 @@
 //! | `database` | the files of the engine |
 //! | `database.staged` | other files for it that are not complete yet; empty or absent most of the time |
 //! | `database.complete` | such files that are durable and verified, while they replace the old ones |
+//! | `database.trial` | a copy of an image, while the node tries whether a backup would restore |
 //!
 //! The rename to `database.complete` decides: a start that finds this directory finishes the
 //! replacement. So the engine never opens a mix of old and new files.
@@ -28,6 +29,7 @@ pub(super) struct Folder<F> {
     pub(super) current: PathBuf,
     pub(super) staged: PathBuf,
     complete: PathBuf,
+    pub(super) trial: PathBuf,
 }
 
 impl<F: Files> Folder<F> {
@@ -38,6 +40,7 @@ impl<F: Files> Folder<F> {
             current: data_dir.join(DATABASE_DIR),
             staged: data_dir.join("database.staged"),
             complete: data_dir.join("database.complete"),
+            trial: data_dir.join("database.trial"),
         }
     }
 

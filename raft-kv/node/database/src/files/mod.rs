@@ -2,11 +2,12 @@
 
 mod folder;
 mod staging;
+mod trial;
 mod worker;
 
 use std::io::{self, Read};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use raft_core::{ClusterId, Incarnation, Index, LogId};
 use raft_log::{FileHandle, Files};
@@ -30,12 +31,14 @@ pub use worker::DatabaseWorker;
 pub struct DatabaseFiles<F> {
     folder: Folder<F>,
     host: Arc<Host>,
+    /// Held while a backup is restored on trial. There is one directory for that.
+    trial: Arc<Mutex<()>>,
 }
 
 impl<F: Files> DatabaseFiles<F> {
     /// Opens the database, or creates it. `cluster` is the one that the log belongs to.
     fn open_database(&self, cluster: Option<ClusterId>) -> Result<Position, Failure> {
-        let Self { folder, host } = self;
+        let Self { folder, host, .. } = self;
         let open = || {
             self.finish_replacement()?;
 
@@ -50,6 +53,12 @@ impl<F: Files> DatabaseFiles<F> {
 
         let path = folder.current.display();
         open().map_err(|failure| failure.during(format_args!("cannot open the database in {path}")))
+    }
+
+    /// Reads the whole database of the node. The host notes damage.
+    fn scan(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), Failure> {
+        let scan = self.host.begin_scan()?;
+        self.host.finish_scan(scan, is_cancelled).map(drop)
     }
 
     fn replace_by_staged(&self) -> io::Result<()> {
@@ -67,7 +76,7 @@ impl<F: Files> DatabaseFiles<F> {
     /// Replaces the database by the one in a backup. It continues after the entry `at` of a new
     /// cluster.
     fn restore(&self, at: LogId, from: &mut dyn Read) -> Result<(), Failure> {
-        let Self { folder, host } = self;
+        let Self { folder, host, .. } = self;
         let files = read_file_list(at, from)?;
         self.finish_replacement()?;
         folder.clear_staged()?;
@@ -108,6 +117,7 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
         Ok(Self {
             folder: Folder::new(files, dir),
             host: backend.host.clone(),
+            trial: Arc::default(),
         })
     }
 
@@ -139,6 +149,11 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
             Err(failure) => warn!("{}", failure.why),
         }
 
+        // A crash may have interrupted a backup.
+        self.remove_trial(&self.folder.trial);
+        let files = self.clone();
+        backend.write_backup = Some(Arc::new(move |needed, out| files.write_backup(needed, out)));
+
         backend.set_position(self.host.position());
         Ok(())
     }
@@ -151,9 +166,8 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
             return;
         };
 
-        let scan = self.host.begin_scan();
-        match scan.and_then(|scan| self.host.finish_scan(scan, &|| false)) {
-            Ok(_) => progress.add_files(1),
+        match self.scan(&|| false) {
+            Ok(()) => progress.add_files(1),
             // The backend learns of damage from the host.
             Err(failure) => warn!(error = failure.why, "cannot check the database"),
         }

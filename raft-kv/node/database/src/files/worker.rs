@@ -176,7 +176,7 @@ impl<F: Files> DatabaseWorker<F> {
 
     fn step(&mut self, step: Step, is_cancelled: &dyn Fn() -> bool) -> Result<StepDone, Failure> {
         const IN_ORDER: &str = "the steps of a replacement come in their order";
-        let DatabaseFiles { folder, host } = &self.data;
+        let DatabaseFiles { folder, host, .. } = &self.data;
 
         Ok(match step {
             Step::Survey { block_bytes } => {
@@ -223,7 +223,7 @@ impl<F: Files> DatabaseWorker<F> {
         needed: Index,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Position, Failure> {
-        let DatabaseFiles { folder, host } = &self.data;
+        let DatabaseFiles { folder, host, .. } = &self.data;
         let of_image =
             |failure: Failure| failure.during("the image of the other member is unusable");
 

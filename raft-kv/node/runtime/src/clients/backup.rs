@@ -3,8 +3,11 @@
 //! accepts the state of a node without a majority.
 //!
 //! The node loop provides the state, which takes about as long as for a snapshot. A thread encodes
-//! it, at most a few chunks ahead of the client. Nothing is written to the disk. The number of
-//! backups at a time is limited, and a backup ends when its client is silent.
+//! it, at most a few chunks ahead of the client. The number of backups at a time is limited, and a
+//! backup ends when its client is silent.
+//!
+//! The backend fails to write a state that would not restore. Then there is no last chunk, so no
+//! client saves the backup, and it does not count in the metrics.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
@@ -19,7 +22,7 @@ use raft_node_protocol::access::Caller;
 use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, Problem, ProblemKind, RequestError};
 use raft_node_replica::{Freshness, NotApplied};
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::admin::{ask, read};
@@ -39,6 +42,9 @@ const CHUNK_BYTES: usize = 512 << 10;
 const CHUNKS_AHEAD: usize = 4;
 /// A backup ends after this time without a request.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// After this time, a request gets an empty chunk if the thread still makes progress. Verifying a
+/// state may take much longer than a client waits for a silent node.
+const CHUNK_WAIT_MAX: Duration = Duration::from_millis(250);
 /// How long a node waits for a majority, before it saves its own state.
 const CONFIRMATION_MAX: Duration = Duration::from_secs(2);
 /// The pause before it asks again.
@@ -63,15 +69,15 @@ pub(super) struct Backups {
 #[derive(Debug, Default)]
 struct OpenBackups {
     by_id: BTreeMap<u64, mpsc::Sender<ChunkRequest>>,
-    /// The ids of those that are completely encoded, the oldest first.
-    complete: VecDeque<u64>,
+    /// The ids of those that are completely encoded or have failed, the oldest first.
+    ended: VecDeque<u64>,
 }
 
 impl OpenBackups {
-    fn on_complete(&mut self, id: u64) {
-        self.complete.push_back(id);
-        if self.complete.len() > COMPLETE_MAX
-            && let Some(oldest) = self.complete.pop_front()
+    fn on_end(&mut self, id: u64) {
+        self.ended.push_back(id);
+        if self.ended.len() > COMPLETE_MAX
+            && let Some(oldest) = self.ended.pop_front()
         {
             self.by_id.remove(&oldest);
         }
@@ -82,10 +88,22 @@ impl OpenBackups {
 #[derive(Debug)]
 struct ChunkRequest {
     offset: u64,
+    /// From when on it may get an empty chunk.
+    deadline: Instant,
     answer: oneshot::Sender<Result<BackupChunk, Problem>>,
 }
 
-/// An encoded chunk. `end` marks the last one of a backup.
+impl ChunkRequest {
+    fn new(offset: u64, answer: oneshot::Sender<Result<BackupChunk, Problem>>) -> Self {
+        Self {
+            offset,
+            deadline: Instant::now() + CHUNK_WAIT_MAX,
+            answer,
+        }
+    }
+}
+
+/// An encoded chunk. `end` marks the last one of a backup. An empty one only reports progress.
 #[derive(Debug)]
 struct EncodedChunk {
     bytes: Bytes,
@@ -133,7 +151,7 @@ impl Backups {
         let requests = self.open().by_id.get(&id).cloned().ok_or_else(gone)?;
 
         let (answer, chunk) = oneshot::channel();
-        let request = ChunkRequest { offset, answer };
+        let request = ChunkRequest::new(offset, answer);
         requests.send(request).await.map_err(|_| gone())?;
         chunk
             .await
@@ -165,12 +183,14 @@ impl Backups {
         self.open().by_id.insert(id, sender);
         let backups = self.clone();
         tokio::spawn(async move {
-            let on_complete = || {
+            let on_end = |is_complete| {
                 drop(slot);
-                backups.open().on_complete(id);
-                on_complete();
+                backups.open().on_end(id);
+                if is_complete {
+                    on_complete();
+                }
             };
-            serve(id, chunks, requests, on_complete).await;
+            serve(id, chunks, requests, on_end).await;
             backups.open().by_id.remove(&id);
         });
         Ok(id)
@@ -227,59 +247,100 @@ async fn state<S: Service>(
     state.ok_or_else(|| not_applied(NotApplied::Failed))
 }
 
-/// Answers the requests for one backup until its client is silent. Calls `on_complete` when the
-/// last chunk is encoded.
+/// Answers the requests for one backup until its client is silent. Calls `on_end` when the last
+/// chunk is encoded, or the backup has failed. Its argument is whether the backup is complete.
 async fn serve(
     id: u64,
-    mut chunks: mpsc::Receiver<Result<EncodedChunk, String>>,
+    chunks: mpsc::Receiver<Result<EncodedChunk, String>>,
     mut requests: mpsc::Receiver<ChunkRequest>,
-    on_complete: impl FnOnce(),
+    on_end: impl FnOnce(bool),
 ) {
-    let mut on_complete = Some(on_complete);
-    // The newest chunks. Requests may arrive in any order, and responses may be lost.
-    let mut window = VecDeque::<BackupChunk>::new();
-    let mut next_offset = 0;
+    let mut on_end = Some(on_end);
+    let mut window = Window {
+        id,
+        chunks,
+        newest: VecDeque::new(),
+        next_offset: 0,
+        progress_at: Instant::now(),
+        outcome: None,
+    };
 
-    while let Ok(Some(ChunkRequest { offset, answer })) =
-        timeout(SILENCE_MAX, requests.recv()).await
-    {
-        while next_offset <= offset && on_complete.is_some() {
-            let stopped = || Err("its thread has stopped".to_owned());
-            let encoded = chunks.recv().await.unwrap_or_else(stopped);
-            let EncodedChunk { bytes, end } = match encoded {
-                Ok(chunk) => chunk,
-                Err(why) => {
-                    let why = format!("cannot create the backup: {why}");
-                    let _ = answer.send(Err(ProblemKind::DetailsInStatus.with_text(why)));
-                    return;
-                }
-            };
+    while let Ok(Some(request)) = timeout(SILENCE_MAX, requests.recv()).await {
+        let chunk = window.chunk_at(request.offset, request.deadline).await;
 
-            if window.len() == BACKUP_WINDOW {
-                window.pop_front();
+        // Another backup may start. This one continues in case the client asks again.
+        if let Some(outcome) = &window.outcome
+            && let Some(on_end) = on_end.take()
+        {
+            on_end(outcome.is_ok());
+        }
+        let _ = request.answer.send(chunk);
+    }
+}
+
+/// The chunks of a backup that its client can ask for.
+struct Window {
+    id: u64,
+    chunks: mpsc::Receiver<Result<EncodedChunk, String>>,
+    /// Requests may arrive in any order, and responses may be lost.
+    newest: VecDeque<BackupChunk>,
+    next_offset: u64,
+    /// When the thread last reported progress.
+    progress_at: Instant,
+    /// None while the thread encodes.
+    outcome: Option<Result<(), String>>,
+}
+
+impl Window {
+    async fn chunk_at(&mut self, offset: u64, deadline: Instant) -> Result<BackupChunk, Problem> {
+        while self.next_offset <= offset && self.outcome.is_none() {
+            if self.progress_at >= deadline {
+                return Ok(BackupChunk {
+                    id: self.id,
+                    offset,
+                    bytes: Bytes::new(),
+                    end: false,
+                });
             }
-            let offset = next_offset;
-            next_offset += bytes.len() as u64;
-            window.push_back(BackupChunk {
-                id,
-                offset,
-                bytes,
-                end,
-            });
 
-            // Everything is encoded, so another backup may start. This one continues in case the
-            // client asks for a chunk again.
-            if end && let Some(on_complete) = on_complete.take() {
-                on_complete();
+            let stopped = || Err("its thread has stopped".to_owned());
+            match self.chunks.recv().await.unwrap_or_else(stopped) {
+                Ok(chunk) if chunk.bytes.is_empty() => self.progress_at = Instant::now(),
+                Ok(chunk) => self.push(chunk),
+                Err(why) => {
+                    warn!(error = why, "cannot create a backup");
+                    self.outcome = Some(Err(why));
+                }
             }
         }
 
-        let chunk = window.iter().find(|chunk| chunk.offset == offset).cloned();
-        let missing = || {
+        if let Some(Err(why)) = &self.outcome {
+            let why = format!("cannot create the backup: {why}");
+            return Err(ProblemKind::DetailsInStatus.with_text(why));
+        }
+        let chunk = self.newest.iter().find(|chunk| chunk.offset == offset);
+        chunk.cloned().ok_or_else(|| {
             let why = format!("the backup does not continue at byte {offset}; start it again");
             ProblemKind::Other.with_text(why)
-        };
-        let _ = answer.send(chunk.ok_or_else(missing));
+        })
+    }
+
+    fn push(&mut self, EncodedChunk { bytes, end }: EncodedChunk) {
+        if self.newest.len() == BACKUP_WINDOW {
+            self.newest.pop_front();
+        }
+
+        let offset = self.next_offset;
+        self.next_offset += bytes.len() as u64;
+        self.newest.push_back(BackupChunk {
+            id: self.id,
+            offset,
+            bytes,
+            end,
+        });
+        if end {
+            self.outcome = Some(Ok(()));
+        }
     }
 }
 
@@ -318,15 +379,18 @@ impl Chunks {
     fn send(&mut self, end: bool) -> io::Result<()> {
         let bytes = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(CHUNK_BYTES));
         let bytes = bytes.freeze();
-        let gone = |_| io::Error::other("the client no longer reads it");
         self.encoded
             .blocking_send(Ok(EncodedChunk { bytes, end }))
-            .map_err(gone)
+            .map_err(|_| unread())
     }
 
     fn end(mut self) -> io::Result<()> {
         self.send(true)
     }
+}
+
+fn unread() -> io::Error {
+    io::Error::other("the client no longer reads it")
 }
 
 impl Write for Chunks {
@@ -341,7 +405,17 @@ impl Write for Chunks {
         Ok(taken.len())
     }
 
+    /// Reports progress.
     fn flush(&mut self) -> io::Result<()> {
+        if self.encoded.is_closed() {
+            return Err(unread());
+        }
+
+        // If the queue is full, no client waits.
+        let _ = self.encoded.try_send(Ok(EncodedChunk {
+            bytes: Bytes::new(),
+            end: false,
+        }));
         Ok(())
     }
 }
@@ -360,7 +434,7 @@ mod tests {
         let (encoded, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let (sender, requests) = mpsc::channel(BACKUP_WINDOW);
         let slot = slots.clone().try_acquire_owned().unwrap();
-        tokio::spawn(serve(7, chunks, requests, || drop(slot)));
+        tokio::spawn(serve(7, chunks, requests, |_| drop(slot)));
         (sender, encoded)
     }
 
@@ -369,7 +443,10 @@ mod tests {
         offset: u64,
     ) -> Option<Result<BackupChunk, Problem>> {
         let (answer, chunk) = oneshot::channel();
-        requests.send(ChunkRequest { offset, answer }).await.ok()?;
+        requests
+            .send(ChunkRequest::new(offset, answer))
+            .await
+            .ok()?;
         chunk.await.ok()
     }
 
@@ -416,13 +493,33 @@ mod tests {
         );
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_client_waits_for_a_long_verification_and_learns_why_it_failed() {
+        let slots = Arc::new(Semaphore::new(1));
+        let (requests, encoded) = backup(&slots);
+
+        // A thread that hangs must not keep its client waiting.
+        let mut waiting = std::pin::pin!(request(&requests, 0));
+        assert!(timeout(SILENCE_MAX, &mut waiting).await.is_err());
+        encoded.send(chunk("", false)).await.unwrap();
+        let waiting = waiting.await.unwrap().unwrap();
+        assert!(waiting.bytes.is_empty() && !waiting.end);
+
+        encoded.send(Err("a torn page".into())).await.unwrap();
+        for _ in 0..2 {
+            let problem = request(&requests, 0).await.unwrap().unwrap_err();
+            assert!(problem.text.ends_with("a torn page"), "{problem}");
+        }
+        assert_eq!(slots.available_permits(), 1);
+    }
+
     #[test]
     fn only_the_newest_complete_backups_keep_their_chunks() {
         let mut open = OpenBackups::default();
         open.by_id
             .extend((1..=7).map(|id| (id, mpsc::channel(1).0)));
 
-        (2..=7).for_each(|id| open.on_complete(id));
+        (2..=7).for_each(|id| open.on_end(id));
 
         assert_eq!(Vec::from_iter(open.by_id.into_keys()), [1, 4, 5, 6, 7]);
     }
