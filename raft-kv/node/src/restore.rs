@@ -42,7 +42,7 @@ pub enum RestoreError {
 /// [`NodeConfig::cluster`] with the same backup, and then start the nodes with the same settings.
 ///
 /// The new cluster counts its terms from 1, and a second restore repeats the log indexes of the
-/// first. Neither is a fencing token across a restore.
+/// first. Only a [fencing token](crate::Leadership::fencing_token) keeps rising, by the clock.
 ///
 /// The directory must not exist, or be empty. It is complete and durable when this returns. After a
 /// crash, the node refuses to start with the incomplete directory.

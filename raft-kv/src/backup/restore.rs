@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::SystemTime;
 
 use raft_core::{Incarnation, NodeId};
 use raft_kv_store::backup::{Backup, BackupError, JumpTooFar, Summary};
-use raft_kv_store::restore_time::{incarnation_at, revision_of};
 use raft_log::OsFiles;
 use raft_node_disk::{DirectoryError, NotRestored, draw_incarnation, log_options, restore_with};
+use raft_node_machine::creation_time;
 use raft_node_replica::bootstrap::{InitialMembersError, check_initial_members};
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
 
@@ -140,8 +139,8 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     let store = backup.state.store();
     let is_closed = store.is_some_and(|store| store.rules().is_closed());
 
-    let incarnation = incarnation_at(SystemTime::now(), draw_incarnation());
-    let time = revision_of(incarnation);
+    let incarnation = draw_incarnation();
+    let time = creation_time::of_directory(incarnation);
     if let Some(store) = store
         && store.revision() >= time
         && options.revision_jump.is_none()

@@ -31,7 +31,7 @@ mod lessor;
 mod losses;
 mod machine;
 mod query;
-pub mod restore_time;
+mod read_back;
 mod snapshot;
 #[cfg(doc)]
 pub mod snapshot_format;
@@ -74,6 +74,7 @@ pub use lessor::CLOCK_STEP_MS;
 pub use losses::{Losses, LostKeys, puts_in};
 pub use machine::{StoreSessions, decode_reply, with_sessions};
 pub use query::{SORTED_MAX, answer};
+pub use read_back::verified_backup;
 pub use snapshot::{
     KeyRun, SNAPSHOT_TRAILER_MAGIC, STORE_SNAPSHOT_ITEM_BYTES_MAX, STORE_SNAPSHOT_VERSION,
     StoreSnapshotError, StoreSnapshotPosition, ValuesInFile,

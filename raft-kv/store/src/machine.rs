@@ -5,7 +5,9 @@ use std::io;
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 use raft_kv_api::wire;
-use raft_kv_api::{Command, CommandReply, Operation, PARTS_MAX, Reply, SetClusterVersion};
+use raft_kv_api::{
+    Command, CommandReply, Operation, PARTS_MAX, Reply, Revision, SetClusterVersion,
+};
 use raft_node_machine::backup_file::JumpTooFar;
 use raft_node_machine::{
     ApplyError, EntryReply, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
@@ -136,6 +138,12 @@ impl StateMachine for Store {
 }
 
 impl Store {
+    /// Raises the revision of a restored store to at least this one, and discards the history.
+    pub fn skip_to(&mut self, revision: Revision) {
+        self.revision = self.revision.max(revision);
+        self.discard_history();
+    }
+
     /// Loads the keys of the operations that are applied next into the processor's caches.
     pub fn prefetch<'a>(&self, operations: impl Iterator<Item = &'a [u8]>) {
         let keys: Vec<&[u8]> = operations.filter_map(wire::key_put).collect();

@@ -15,9 +15,9 @@ use std::{io, iter, mem};
 use bytes::Bytes;
 use raft_core::{Entry, Index, LogId, Payload, Term};
 use raft_kv_api::Revision;
-use raft_kv_store::Store;
+use raft_kv_store::{Store, verified_backup};
 use raft_node_disk::is_full;
-use raft_node_machine::{EntryReply, Sessions, StateSnapshot};
+use raft_node_machine::{EntryReply, Sessions, StateSnapshot, creation_time};
 use raft_node_protocol::FileKind;
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire::operation_in;
@@ -405,7 +405,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         // history files to wait for.
         if context.recorded_snapshot().is_none() {
             let store = self.machine.store_mut();
-            store.advance_to_restore_time(&request.head.initial_membership);
+            store.skip_to(creation_time::of_cluster(&request.head.initial_membership));
             store.keep_history();
             return context.write_snapshot(request, self.machine.store_image());
         }
@@ -518,6 +518,6 @@ where
     }
 
     fn backup(&self, _: LogId) -> StateSnapshot {
-        self.machine.borrow().backup()
+        verified_backup(self.machine.borrow())
     }
 }

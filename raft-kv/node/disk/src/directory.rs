@@ -3,12 +3,14 @@
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::ErrorKind;
 use std::path::Path;
+use std::time::SystemTime;
 
 use raft_core::{Boot, Incarnation, LogId, MemberId, NodeId};
 use raft_log::{
     Files, Log, OpenError, Options, Reader, Recovery, SnapshotReader, TrimmedTail, peek_identity,
     peek_identity_with,
 };
+use raft_node_machine::creation_time::incarnation_at;
 use raft_node_protocol::StateKind;
 use raft_node_replica::wire::{self, DirectoryIdentity};
 use raft_node_replica::{Backend, FormedDisk, FoundDamage};
@@ -367,5 +369,5 @@ pub fn is_new(dir: &Path) -> Result<bool, DirectoryError> {
 pub fn draw_incarnation() -> Incarnation {
     // The keys of a `RandomState` come from the operating system.
     let random = RandomState::new().build_hasher().finish();
-    Incarnation(random.max(1))
+    incarnation_at(SystemTime::now(), random)
 }

@@ -9,6 +9,7 @@
 //! - [`backup_file`]: reads, writes and verifies backups.
 
 pub mod backup_file;
+pub mod creation_time;
 pub mod hash;
 mod hosted;
 mod read_back;

@@ -9,7 +9,7 @@ use crate::monitoring::status::ClusterView;
 ///
 /// A leader that is partitioned or paused learns of its successor only later, so two nodes may
 /// believe for a while that they lead. Send the leader's commands through a handle from
-/// `as_leader`, and give the term to other systems as a fencing token.
+/// `as_leader`, and give the [fencing token](Self::fencing_token) to other systems.
 #[derive(Clone, Debug)]
 pub struct Leadership {
     term: Term,
@@ -39,6 +39,13 @@ impl Leadership {
     #[must_use]
     pub fn term(&self) -> Term {
         self.term
+    }
+
+    /// A number that is higher for each later leader, also in a restored or a new cluster, whose
+    /// terms begin at 1 again. For that, most nodes need a correct clock when they are set up.
+    #[must_use]
+    pub fn fencing_token(&self) -> u64 {
+        self.view.borrow().created_at.saturating_add(self.term.0)
     }
 
     /// Waits until the node no longer leads in this term, or is told to stop.

@@ -8,6 +8,7 @@
 
 mod nodes;
 
+mod backups;
 mod cluster;
 mod hostile;
 mod migrations;

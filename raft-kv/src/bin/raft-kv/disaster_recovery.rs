@@ -43,7 +43,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
         let hint = match &error {
             RestoreError::Backup(error) => advice::for_backup(error).map(str::to_owned),
             RestoreError::Clock { .. } => {
-                Some("set the clock, or see --revision-jump in `raft-kv restore --help`".into())
+                Some("set the clock; or add `--revision-jump 1000000000000`, and double it for each further restore".into())
             }
             _ => None,
         };
@@ -79,14 +79,17 @@ fn restored_text(
         Some(revision) if restored.is_from_clock => writeln!(
             out,
             "revisions continue from about {revision}, by the clock; they are new if the clock is right, \
-             and no other restore of this cluster runs from now on"
+             and you start no directories of an earlier restore"
         )?,
         Some(revision) => writeln!(
             out,
             "revisions continue from {revision}, ahead of the clock; a later restore needs a larger \
              --revision-jump, or it repeats revisions and fencing tokens"
         )?,
-        None => {}
+        None => writeln!(
+            out,
+            "terms begin at 1 again; the fencing tokens of leaders are new if the clock is right"
+        )?,
     }
     writeln!(
         out,

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::StoreSnapshotError;
 use super::fields::FieldReader;
 use crate::item::{Item, ItemId};
+use crate::keys::Keys;
 use crate::large_value::{ValueAddress, ValueFile};
 use crate::{ItemIds, Store};
 
@@ -22,6 +23,18 @@ pub(crate) struct KeySource {
     file: Option<ValuesInFile>,
     /// The items of a checkpoint, in the order of their ids.
     supplied: Option<Vec<Item>>,
+    /// The keys of the store that has written the snapshot.
+    original: Option<Keys>,
+}
+
+impl KeySource {
+    /// Uses the items of `original` wherever the snapshot has equal ones.
+    pub(crate) fn shared_with(original: &Store) -> Self {
+        Self {
+            original: Some(original.keys.clone()),
+            ..Self::default()
+        }
+    }
 }
 
 /// Lets a store leave values in the file that it is restored from, so that a backup may be larger
@@ -85,6 +98,8 @@ pub(super) enum ItemReader {
         /// The file, if values may stay in it, and the offset of the store in it.
         file: Option<(ValuesInFile, u64)>,
     },
+    /// The snapshot has the items, and these keys should have equal ones.
+    Shared(Keys),
     Supplied {
         keys: std::vec::IntoIter<Item>,
         /// The items that only the history has.
@@ -95,6 +110,10 @@ pub(super) enum ItemReader {
 impl ItemReader {
     /// Call it before anything of the store is read.
     pub(super) fn new(source: KeySource) -> Self {
+        if let Some(original) = source.original {
+            return Self::Shared(original);
+        }
+
         let with_start = |file: ValuesInFile| {
             let start = file.position.load(Ordering::Relaxed);
             (file, start)
@@ -137,6 +156,13 @@ impl ItemReader {
     pub(super) fn key(&mut self, from: &mut FieldReader<'_>) -> Result<Item, StoreSnapshotError> {
         match self {
             Self::Inline { file } => Ok(placed(from.item()?, file, from)),
+            Self::Shared(original) => {
+                let read = from.item()?;
+                match original.item(read.key()) {
+                    Some(item) if item.hash() == read.hash() => Ok(item.clone()),
+                    _ => Ok(read),
+                }
+            }
             Self::Supplied { keys, .. } => {
                 if keys.len().is_multiple_of(PREFETCHED) {
                     Item::prefetch(keys.as_slice().iter().take(PREFETCHED));
@@ -154,6 +180,7 @@ impl ItemReader {
     ) -> Result<Item, StoreSnapshotError> {
         match self {
             Self::Inline { file } => Ok(placed(from.record(key)?, file, from)),
+            Self::Shared(_) => from.record(key),
             Self::Supplied { past, .. } => {
                 let item = past.remove(&from.id()?);
                 item.ok_or_else(|| from.malformed("its item is missing"))

@@ -297,7 +297,9 @@ impl SessionTable {
         }
     }
 
-    pub(super) fn settings(&self) -> SessionSettings {
+    /// The limits of the sessions.
+    #[must_use]
+    pub fn settings(&self) -> SessionSettings {
         self.settings
     }
 

@@ -296,6 +296,15 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.start_core(core, initial_membership);
     }
 
+    /// The first membership of the cluster, once this node knows it.
+    #[must_use]
+    pub fn initial_membership(&self) -> Option<&Membership> {
+        let Phase::Formed(member) = &self.local.phase else {
+            return None;
+        };
+        member.initial_membership.as_ref()
+    }
+
     /// The head of a backup of the present state. None until the node has applied an entry of its
     /// cluster.
     #[must_use]

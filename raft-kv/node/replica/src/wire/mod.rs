@@ -68,7 +68,7 @@ pub struct Fallback {
 pub struct DirectoryIdentity {
     /// The node.
     pub node: NodeId,
-    /// The incarnation, a random number that was drawn when the directory was created.
+    /// The incarnation, which was drawn when the directory was created.
     pub incarnation: Incarnation,
     /// Whether the directory was created from a backup. Then the cluster must start with the state
     /// of that backup.

@@ -21,6 +21,8 @@ pub struct ClusterView {
     pub is_leader: bool,
     /// The newest term that this node knows.
     pub term: Term,
+    /// On the leader: the [creation time](raft_node_machine::creation_time) of the cluster.
+    pub(crate) created_at: u64,
     /// The addresses of the members, from the last committed membership.
     pub members: BTreeMap<NodeId, String>,
     /// The version of commands and state that is in force.

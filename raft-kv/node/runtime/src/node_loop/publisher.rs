@@ -1,6 +1,7 @@
 //! Shows the program that runs a node what the node loop knows.
 
 use raft_core::{Index, RoleName};
+use raft_node_machine::creation_time;
 use raft_node_replica::{Backend, Replica};
 use tokio::sync::watch;
 
@@ -37,6 +38,9 @@ impl Publisher {
             view.is_leader = is_leader;
             view.term = now.term;
             view.version = version;
+            if is_leader && let Some(members) = replica.initial_membership() {
+                view.created_at = creation_time::of_cluster(members);
+            }
             true
         });
 
