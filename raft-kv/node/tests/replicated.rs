@@ -575,6 +575,7 @@ async fn a_backup_becomes_another_cluster() {
     let mut other = Cluster::new(1);
     other.restore(backup).unwrap();
     let restored = other.start(1, Replicated::<v1::Bank>::start).await.unwrap();
+    assert_eq!(restored.watch_cluster().borrow().members.len(), 1);
     assert_eq!(restored.apply(v1::deposit(1)).await, Ok(8));
 }
 

@@ -5,6 +5,7 @@ use raft_log::writer::OwnedBatch;
 
 use super::Replica;
 use crate::parts::Outbox;
+use crate::parts::announcer::announce_members;
 use crate::parts::local_node::Phase;
 use crate::wire::{self, Fallback, Metadata};
 use crate::{Action, Backend, Notice, convert};
@@ -78,6 +79,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             member.durable = true;
             let cluster = self.local.identity.cluster;
             self.actions.notify(Notice::Formed { cluster });
+
+            // A restored cluster has no entry for its first membership, so it applies none.
+            if let Some(first) = member.core.snapshot_at(self.local.applied) {
+                let at = first.membership_at.index;
+                announce_members(at, &first.membership, &mut self.actions);
+            }
         }
     }
 }
