@@ -51,10 +51,7 @@ impl StateMachine for Counter {
     }
 
     fn release(&self) -> Release {
-        Release {
-            name: format!("{}.0", self.version_max),
-            version_max: self.version_max,
-        }
+        Release::new(format!("{}.0", self.version_max), self.version_max)
     }
 
     fn version(&self) -> u16 {

@@ -168,12 +168,13 @@ async fn no_argument_causes_a_panic() {
 
 #[tokio::test]
 async fn an_extreme_setting_is_refused_or_works() {
-    let settings: [fn(&mut NodeConfig, u64); 10] = [
+    let settings: [fn(&mut NodeConfig, u64); 11] = [
         |config, n| config.request_timeout = Duration::from_secs(n),
         |config, n| config.election_timeout = Duration::from_secs(n),
         |config, n| config.heartbeat = Duration::from_secs(n),
         |config, n| config.replace_after = Duration::from_secs(n),
         |config, n| config.check_interval = Duration::from_secs(n),
+        |config, n| config.compare_interval = Duration::from_secs(n),
         |config, n| config.snapshot_every = n,
         |config, n| config.snapshot_bytes = n as usize,
         |config, n| config.snapshot_tail = n,

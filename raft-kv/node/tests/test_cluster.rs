@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::nodes::{Count, counters};
 
-/// The next version of the counter. It applies the old commands, but cannot read the old state.
+/// Later versions of the counter. Each converts only the one before it.
 #[derive(Default, Serialize, Deserialize)]
-struct Unconverted(u64);
+struct Later<const V: u16>(u64);
 
-impl State for Unconverted {
+impl<const V: u16> State for Later<V> {
     type Command = u64;
     type Output = u64;
-    const VERSION: u16 = 2;
+    const VERSION: u16 = V;
 
     fn apply(&mut self, add: u64) -> u64 {
         self.0 += add;
@@ -21,7 +21,11 @@ impl State for Unconverted {
     }
 
     fn convert(old: &OldState<'_>) -> Result<Self, StateError> {
-        Err(old.unknown())
+        if old.version + 1 == V {
+            old.decode()
+        } else {
+            Err(old.unknown())
+        }
     }
 }
 
@@ -30,7 +34,7 @@ async fn a_restart_reads_a_snapshot_even_after_one_command() {
     let (mut cluster, nodes) = counters(3).await;
     nodes[0].apply(1).await.unwrap();
 
-    let refused = cluster.restart(3, Replicated::<Unconverted>::start).await;
+    let refused = cluster.restart(3, Replicated::<Later<3>>::start).await;
     assert!(
         matches!(refused, Err(ClusterError::Start(_))),
         "{refused:?}"
@@ -45,11 +49,30 @@ async fn a_node_that_was_down_meets_a_snapshot_too() {
     let (mut cluster, _nodes) = counters(3).await;
     cluster.stop(3).await;
 
-    let refused = cluster.restart(3, Replicated::<Unconverted>::start).await;
+    let refused = cluster.restart(3, Replicated::<Later<3>>::start).await;
     assert!(
         matches!(refused, Err(ClusterError::Start(_))),
         "{refused:?}"
     );
+}
+
+#[tokio::test]
+async fn a_check_passes_within_an_upgrade_and_the_next_one_may_follow_at_once() {
+    let (mut cluster, nodes) = counters(3).await;
+    nodes[0].apply(7).await.unwrap();
+
+    cluster
+        .restart(3, Replicated::<Later<2>>::start)
+        .await
+        .unwrap();
+    cluster.check().await.unwrap();
+
+    cluster
+        .start_all(Replicated::<Later<2>>::start)
+        .await
+        .unwrap();
+    let nodes = cluster.start_all(Replicated::<Later<3>>::start).await;
+    assert_eq!(nodes.unwrap()[0].apply(1).await, Ok(8));
 }
 
 /// After its first command, it cannot be encoded.

@@ -94,10 +94,7 @@ impl StateMachine for Store {
     }
 
     fn release(&self) -> Release {
-        Release {
-            name: RELEASE.to_owned(),
-            version_max: self.version_max,
-        }
+        Release::new(RELEASE, self.version_max)
     }
 
     fn version(&self) -> u16 {

@@ -22,6 +22,7 @@ pub const RELEASE_BYTES_MAX: usize = 64;
 
 /// The release of a node. Nodes exchange it when they connect.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Release {
     /// The name, for users.
     pub name: String,
@@ -30,6 +31,15 @@ pub struct Release {
 }
 
 impl Release {
+    /// A release that supports the cluster versions up to `version_max`.
+    #[must_use]
+    pub fn new(name: impl Into<String>, version_max: u16) -> Self {
+        Self {
+            name: name.into(),
+            version_max,
+        }
+    }
+
     /// The release of a node that did not send any. Every release supports cluster version 1.
     #[must_use]
     pub fn unknown() -> Self {

@@ -73,7 +73,7 @@ pub enum ClusterError {
         why: String,
     },
     /// The nodes have different states.
-    #[error("the nodes differ, so `apply` is not deterministic: {0:?}")]
+    #[error("the nodes differ, so `apply` is not deterministic: {}", describe(.0))]
     Different(Box<Comparison>),
     /// Not all running nodes could be compared. Contains the reason.
     #[error("the nodes could not be compared: {0}")]
@@ -84,6 +84,13 @@ pub enum ClusterError {
 }
 
 raft_node_protocol::debug_like_display!(ClusterError);
+
+fn describe(difference: &Comparison) -> String {
+    match difference.reported.first() {
+        Some(problem) => problem.to_string(),
+        None => format!("their states differ after entry {}", difference.at),
+    }
+}
 
 /// Settings. They take effect at the next start of a node.
 impl Cluster {

@@ -194,10 +194,7 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
     }
 
     fn release() -> Release {
-        Release {
-            name: format!("counters {VERSION}"),
-            version_max: VERSION,
-        }
+        Release::new(format!("counters {VERSION}"), VERSION)
     }
 }
 

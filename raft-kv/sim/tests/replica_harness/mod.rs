@@ -64,10 +64,7 @@ impl StateMachine for Tally {
 
     fn release(&self) -> Release {
         let version_max = self.1.max(1);
-        Release {
-            name: format!("{version_max}.0"),
-            version_max,
-        }
+        Release::new(format!("{version_max}.0"), version_max)
     }
 
     fn version(&self) -> u16 {

@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::LogId;
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{RELEASE, Release};
 use raft_node_protocol::wire::Encoded;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -159,10 +159,7 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn release(&self) -> Release {
-        Release {
-            version_max: T::VERSION,
-            ..Release::default()
-        }
+        Release::new(RELEASE, T::VERSION)
     }
 
     fn version(&self) -> u16 {

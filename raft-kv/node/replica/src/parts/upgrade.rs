@@ -314,10 +314,7 @@ mod tests {
     use crate::parts::testing::{Actions, Cluster, Probe, TIMEOUT, member, notices};
 
     fn release(version_max: u16) -> Release {
-        Release {
-            name: format!("r{version_max}"),
-            version_max,
-        }
+        Release::new(format!("r{version_max}"), version_max)
     }
 
     /// The part of a leader that supports version 2, and has heard this of nodes 2 and 3.

@@ -174,9 +174,6 @@ pub fn decode_node_info(bytes: Bytes) -> Result<(Release, String), DecodeError> 
     let length = usize::from(reader.u16()?);
     let address = String::from_utf8_lossy(&reader.take(length)?).into_owned();
 
-    let release = Release {
-        name: release::clip(&name).to_owned(),
-        version_max,
-    };
+    let release = Release::new(release::clip(&name), version_max);
     Ok((release, address))
 }

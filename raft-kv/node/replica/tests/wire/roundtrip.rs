@@ -262,10 +262,7 @@ fn the_context_of_a_member_begins_with_its_address() {
 /// An older release must understand the handshake of a newer one.
 #[test]
 fn the_release_of_a_newer_node_can_be_read() {
-    let release = Release {
-        name: "1.2.0".into(),
-        version_max: 513,
-    };
+    let release = Release::new("1.2.0", 513);
     let bytes = wire::encode_node_info(&release, "b:2");
     assert_eq!(hex(&bytes), "01010205312e322e300300623a32");
     let mut later = bytes.to_vec();
@@ -292,10 +289,7 @@ fn the_release_of_a_newer_node_can_be_read() {
         );
     }
     // The name is written to this node's log and to terminals.
-    let loud = Release {
-        name: format!("a\x1b[31m{}", "é".repeat(100)),
-        version_max: 1,
-    };
+    let loud = Release::new(format!("a\x1b[31m{}", "é".repeat(100)), 1);
     let (read, _) = wire::decode_node_info(wire::encode_node_info(&loud, "")).unwrap();
     assert!(
         read.name.starts_with("a[31m") && read.name.len() <= 64,
