@@ -10,6 +10,7 @@ mod nodes;
 
 #[cfg(feature = "database")]
 mod database;
+mod divergence;
 mod lifecycle;
 mod one_port;
 mod replicated;

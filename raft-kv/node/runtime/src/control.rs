@@ -11,7 +11,7 @@ use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{
     AppError, FileCheck, MemberStatus, Never, NodeStatus, Opaque, Protocol, RequestError,
 };
-use raft_node_replica::Exit;
+use raft_node_replica::{Divergence, Exit};
 use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 
@@ -281,6 +281,14 @@ impl<P: Protocol> NodeControl<P> {
             Ok(reply) => Ok(reply),
             Err(error) => Err(self.fail_command(error.into()).await),
         }
+    }
+
+    /// Waits until this node finds that its outputs or its state differ from those of another
+    /// member. The node goes on working. Returns none if it ends without a difference.
+    pub async fn diverged(&self) -> Option<Divergence> {
+        let mut view = self.watch_cluster();
+        let view = view.wait_for(|view| view.divergence.is_some()).await.ok()?;
+        view.divergence.clone()
     }
 
     /// Compares the states of all members after the same log entry. They differ only if `apply` is

@@ -122,6 +122,10 @@ async fn a_comparison_finds_content_that_differs() {
 
     cluster.start(1).await;
     cluster.assert_counts().await;
+    // A restart makes the members compare their content. Neither of two is a majority.
+    let divergence = soon(cluster.node(0).control().diverged()).await.unwrap();
+    assert!(!divergence.has_different_outputs && !divergence.is_outvoted);
+
     let compared = cluster.node(0).compare_states().await.unwrap();
     assert!(!compared.is_equal(), "{compared:?}");
 }

@@ -123,3 +123,17 @@ async fn a_leader_is_replaced_while_a_command_blocks_all_nodes() {
     cluster.count += 1;
     cluster.assert_equal().await;
 }
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_comparison_behind_a_slow_command_does_not_pass_on_old_hashes() {
+    let cluster = Cluster::new(3).started().await;
+    cluster.assert_equal().await;
+
+    let _gates: Vec<_> = cluster.faults.iter().map(|it| it.close_gate()).collect();
+    let node = cluster.node(0).timeout(2 * ELECTION_TIMEOUT);
+    node.propose("n").await.unwrap_err();
+
+    let error = node.compare_states().await.unwrap_err().to_string();
+    assert!(error.contains("could not be compared"), "{error}");
+}

@@ -6,13 +6,14 @@ use serde::de::DeserializeOwned;
 use super::State;
 use super::encoding::{Subject, decode, encode};
 use super::machine::OldState;
+use crate::hash::hash_value;
 
 /// Checks that two nodes would have the same state after these commands. Call it in a test, with
 /// commands that reach all code in [`State::apply`].
 ///
-/// It applies the commands to two copies of the state, and compares their outputs and their encoded
+/// It applies the commands to two copies of the state, and compares their outputs and their
 /// states after each command. One copy is encoded and decoded each time, like a node that restarts.
-/// So this finds clocks, random numbers, a `HashMap` with several keys, and fields with
+/// So this finds clocks, random numbers, uses of the order of a `HashMap`, and fields with
 /// `#[serde(skip)]`.
 ///
 /// ```
@@ -38,7 +39,7 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
         let command = to_bytes(Subject::Command, &command);
         let apply = |state: &mut T| {
             let output = state.apply(from_bytes(Subject::Command, &command));
-            to_bytes(Subject::Output, &output)
+            to_hash(Subject::Output, &output)
         };
 
         let outputs = [apply(&mut running), apply(&mut restarted)];
@@ -50,8 +51,8 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
 
         let state = to_bytes(Subject::State, &running);
         assert!(
-            state == to_bytes(Subject::State, &restarted),
-            "two nodes have different states after command {number}: use a BTreeMap instead of a HashMap, and no clock or random numbers"
+            to_hash(Subject::State, &running) == to_hash(Subject::State, &restarted),
+            "two nodes have different states after command {number}: `apply` must not use the order of a HashMap, a clock or random numbers"
         );
 
         // Only this copy passes through its encoding, so a field that the encoding loses makes the
@@ -83,7 +84,7 @@ pub fn assert_convertible<Old: State, New: State>(
         };
         let converted = New::convert(&old).unwrap_or_else(|error| panic!("{error}"));
         assert!(
-            to_bytes(Subject::State, &converted) == to_bytes(Subject::State, new),
+            to_hash(Subject::State, &converted) == to_hash(Subject::State, new),
             "after {number} commands, `convert` returns another state than the new program has"
         );
     };
@@ -94,11 +95,11 @@ pub fn assert_convertible<Old: State, New: State>(
         let command = to_bytes(Subject::Command, &command);
         assert_readable::<Old, New>(&from_bytes(Subject::Command, &command), number);
 
-        let before = to_bytes(
+        let before = to_hash(
             Subject::Output,
             &old.apply(from_bytes(Subject::Command, &command)),
         );
-        let after = to_bytes(
+        let after = to_hash(
             Subject::Output,
             &new.apply(from_bytes(Subject::Command, &command)),
         );
@@ -124,6 +125,12 @@ fn assert_readable<Old: State, New: State>(command: &New::Command, number: u64) 
 
 fn to_bytes<V: Serialize>(what: Subject, value: &V) -> Vec<u8> {
     encode(what, value).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// What members compare. A node encodes the value too.
+fn to_hash<V: Serialize>(what: Subject, value: &V) -> u64 {
+    to_bytes(what, value);
+    hash_value(value).expect("the value could be encoded")
 }
 
 fn from_bytes<V: Serialize + DeserializeOwned>(what: Subject, bytes: &[u8]) -> V {
@@ -174,9 +181,27 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "use a BTreeMap instead of a HashMap")]
-    fn a_hash_map_is_found() {
+    fn a_hash_map_whose_order_is_not_used_passes() {
         assert_deterministic::<Unordered>(words());
+    }
+
+    #[test]
+    #[should_panic(expected = "must not use the order of a HashMap")]
+    fn a_use_of_that_order_is_found() {
+        #[derive(Default, Serialize, Deserialize)]
+        struct Listed(HashMap<String, u64>, Vec<String>);
+
+        impl State for Listed {
+            type Command = String;
+            type Output = ();
+
+            fn apply(&mut self, word: String) {
+                self.0.insert(word, 1);
+                self.1 = self.0.keys().cloned().collect();
+            }
+        }
+
+        assert_deterministic::<Listed>(words());
     }
 
     #[test]

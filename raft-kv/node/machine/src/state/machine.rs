@@ -1,6 +1,7 @@
 //! Encodes commands, outputs and snapshots of a [`State`], and keeps track of its version.
 
 use std::cmp::Ordering;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -13,6 +14,7 @@ use serde::de::DeserializeOwned;
 
 use super::State;
 use super::encoding::{Subject, decode, encode};
+use crate::hash::{ItemHash, Kind, hash_shape, hash_value};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
 /// The last byte of a command for the state.
@@ -35,6 +37,9 @@ pub struct Machine<T> {
     state: T,
     /// The version in force. It rises when all members support the next one.
     version: u16,
+    /// The hash of the last output.
+    output_hash: u64,
+    hash_format: OnceLock<u64>,
 }
 
 /// A state that an older version of the program has written. See [`State::convert`].
@@ -100,6 +105,19 @@ impl<T: State> Machine<T> {
         }
     }
 
+    /// Encodes an output, and notes its hash.
+    fn encode_output(&mut self, output: &T::Output) -> Vec<u8> {
+        match encode(Subject::Output, output) {
+            Ok(encoded) => {
+                // Only now is it known that the output is not nested too deeply.
+                self.output_hash = hash_value(output).unwrap_or_default();
+                encoded
+            }
+            // This concerns only the caller. It must not stop the cluster.
+            Err(error) => [&[NO_OUTPUT], error.0.as_bytes()].concat(),
+        }
+    }
+
     /// Decodes the output of a command.
     ///
     /// # Errors
@@ -117,6 +135,8 @@ impl<T: State> Default for Machine<T> {
         Self {
             state: T::default(),
             version: 1,
+            output_hash: 0,
+            hash_format: OnceLock::new(),
         }
     }
 }
@@ -139,11 +159,12 @@ impl<T: State> StateMachine for Machine<T> {
     fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
         let failed = |error| ApplyError(format!("{error}; {TYPE_CHANGED}"));
 
+        self.output_hash = 0;
         match command.split_last() {
             Some((&COMMAND, command)) => {
                 let command = decode(Subject::Command, command).map_err(failed)?;
                 let output = self.state.apply(command);
-                Ok(encode_output(&output).into())
+                Ok(self.encode_output(&output).into())
             }
             Some((&RAISE, &[low, high])) => {
                 let version = u16::from_le_bytes([low, high]);
@@ -169,6 +190,25 @@ impl<T: State> StateMachine for Machine<T> {
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {
         let [low, high] = version.to_le_bytes();
         (version > self.version).then(|| Bytes::copy_from_slice(&[low, high, RAISE]))
+    }
+
+    fn content_hash(&self) -> Option<u64> {
+        hash_value(&self.state)
+    }
+
+    fn output_hash(&self) -> Option<u64> {
+        Some(self.output_hash)
+    }
+
+    /// Some edits of the types need no new version, but change the hashes.
+    fn hash_format(&self) -> u64 {
+        *self.hash_format.get_or_init(|| {
+            ItemHash::new(Kind::WHOLE)
+                .word(T::VERSION.into())
+                .word(hash_shape::<T>())
+                .word(hash_shape::<T::Output>())
+                .finish()
+        })
     }
 
     fn defers_snapshots(&self) -> bool {
@@ -228,12 +268,6 @@ impl<T: State> StateMachine for Machine<T> {
         self.version = in_force;
         Ok(())
     }
-}
-
-/// An output that cannot be encoded concerns only its caller. It must not stop the cluster.
-fn encode_output(output: &impl Serialize) -> Vec<u8> {
-    encode(Subject::Output, output)
-        .unwrap_or_else(|error| [&[NO_OUTPUT], error.0.as_bytes()].concat())
 }
 
 fn read_version(from: &mut dyn io::Read) -> io::Result<u16> {

@@ -6,7 +6,7 @@ use raft_core::{NodeId, PeerStatus, RoleName, Status, Term};
 use raft_log::Counters;
 use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeRole, NodeStatus, Problem};
 use raft_node_replica::ticks::millis;
-use raft_node_replica::{Backend, Replica, convert, standbys};
+use raft_node_replica::{Backend, Divergence, Replica, convert, standbys};
 
 /// What a node knows of its cluster. See
 /// [`NodeControl::watch_cluster`](crate::NodeControl::watch_cluster).
@@ -27,6 +27,8 @@ pub struct ClusterView {
     pub members: BTreeMap<NodeId, String>,
     /// The version of commands and state that is in force.
     pub version: u16,
+    /// How this node differs from other members, if it does.
+    pub divergence: Option<Divergence>,
 }
 
 /// The state of the node for a status report.

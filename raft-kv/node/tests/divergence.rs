@@ -1,0 +1,216 @@
+//! Members report different outputs and states by themselves, and nothing else.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use raft_node::testing::Cluster;
+use raft_node::{NodeId, ProblemKind, Replicated, State};
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::nodes::{found, soon};
+
+/// Three nodes that compare their states as often as they can.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new(3).without_snapshots();
+    cluster.configure(|config| config.compare_interval = Duration::ZERO);
+    cluster
+}
+
+/// With `IS_ODD`, both commands have another result.
+#[derive(Default, Serialize, Deserialize)]
+struct Queue<const IS_ODD: bool>(Vec<u8>);
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Push(u8),
+    Ask,
+}
+
+impl<const IS_ODD: bool> State for Queue<IS_ODD> {
+    type Command = Command;
+    type Output = bool;
+
+    fn apply(&mut self, command: Command) -> bool {
+        match command {
+            Command::Push(job) if IS_ODD => self.0.insert(0, job),
+            Command::Push(job) => self.0.push(job),
+            Command::Ask => return IS_ODD,
+        }
+        false
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_leader_with_another_output_is_named_and_gives_way() {
+    let mut cluster = Cluster::new(3).without_snapshots();
+    let nodes = cluster
+        .start_all(Replicated::<Queue<false>>::start)
+        .await
+        .unwrap();
+    let odd = cluster
+        .restart(3, Replicated::<Queue<true>>::start)
+        .await
+        .unwrap();
+    found(async || {
+        odd.control()
+            .transfer_leadership(Some(NodeId(3)))
+            .await
+            .ok()?;
+        odd.watch_cluster().borrow().is_leader.then_some(())
+    })
+    .await;
+
+    let before = odd.status().await.unwrap().applied;
+    odd.apply(Command::Ask).await.unwrap();
+
+    let divergence = soon(nodes[0].control().diverged()).await.unwrap();
+    assert_eq!(divergence.members, [NodeId(3)]);
+    assert!(divergence.has_different_outputs && !divergence.is_outvoted);
+    assert!(*divergence.entries.start() > before, "{divergence}");
+    soon(odd.watch_cluster().wait_for(|view| !view.is_leader))
+        .await
+        .unwrap();
+
+    let compared = nodes[0].compare_states().await.unwrap();
+    assert!(compared.has_equal_states() && !compared.is_equal());
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_reordered_list_is_reported_until_the_member_is_corrected() {
+    let mut cluster = cluster();
+    let nodes = cluster
+        .start_all(Replicated::<Queue<false>>::start)
+        .await
+        .unwrap();
+    let odd = cluster
+        .restart(3, Replicated::<Queue<true>>::start)
+        .await
+        .unwrap();
+
+    odd.apply(Command::Push(1)).await.unwrap();
+    odd.apply(Command::Push(2)).await.unwrap();
+    let divergence = soon(nodes[0].control().diverged()).await.unwrap();
+    assert!(!divergence.has_different_outputs);
+
+    let _corrected = cluster
+        .restart(3, Replicated::<Queue<false>>::start)
+        .await
+        .unwrap();
+    soon(
+        nodes[0]
+            .watch_cluster()
+            .wait_for(|view| view.divergence.is_none()),
+    )
+    .await
+    .unwrap();
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Groups {
+    groups: HashMap<u8, HashSet<u8>>,
+}
+
+impl State for Groups {
+    type Command = u8;
+    type Output = Self;
+
+    fn apply(&mut self, count: u8) -> Self {
+        self.groups
+            .extend((0..count).map(|it| (it, (0..it).collect())));
+        self.clone()
+    }
+}
+
+/// The next release has another field, in its state and in its output, and the same version.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct CountedGroups {
+    groups: HashMap<u8, HashSet<u8>>,
+    #[serde(default)]
+    count: u8,
+}
+
+impl State for CountedGroups {
+    type Command = u8;
+    type Output = Self;
+
+    fn apply(&mut self, count: u8) -> Self {
+        self.groups
+            .extend((0..count).map(|it| (it, (0..it).collect())));
+        self.count = count;
+        self.clone()
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn hash_maps_and_a_new_field_raise_no_alarm() {
+    let mut cluster = cluster();
+    let old = cluster
+        .start_all(Replicated::<Groups>::start)
+        .await
+        .unwrap();
+    old[0].apply(10).await.unwrap();
+    cluster.compare().await.unwrap();
+
+    let mut new = Vec::new();
+    for id in 1..=2 {
+        new.push(
+            cluster
+                .restart(id, Replicated::<CountedGroups>::start)
+                .await
+                .unwrap(),
+        );
+        let error = new[0].compare_states().await.unwrap_err().to_string();
+        assert!(error.contains("different versions or types"), "{error}");
+        assert_eq!(old[2].watch_cluster().borrow().divergence, None);
+    }
+
+    new.push(
+        cluster
+            .restart(3, Replicated::<CountedGroups>::start)
+            .await
+            .unwrap(),
+    );
+    cluster.compare().await.unwrap();
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct HiddenSet(#[serde(serialize_with = "as_list")] HashSet<u8>);
+
+fn as_list<S: Serializer>(set: &HashSet<u8>, out: S) -> Result<S::Ok, S::Error> {
+    Vec::from_iter(set).serialize(out)
+}
+
+impl State for HiddenSet {
+    type Command = u8;
+    type Output = ();
+
+    fn apply(&mut self, count: u8) {
+        self.0.extend(0..count);
+    }
+}
+
+#[tokio::test]
+async fn a_state_without_a_stable_order_is_said_to_be_not_comparable() {
+    let mut cluster = cluster();
+    let nodes = cluster
+        .start_all(Replicated::<HiddenSet>::start)
+        .await
+        .unwrap();
+    nodes[0].apply(20).await.unwrap();
+
+    found(async || {
+        nodes[0]
+            .status()
+            .await
+            .ok()?
+            .problem(&ProblemKind::NotComparable)
+            .cloned()
+    })
+    .await;
+    let error = nodes[0].compare_states().await.unwrap_err().to_string();
+    assert!(error.contains("HashSet"), "{error}");
+    assert_eq!(nodes[0].watch_cluster().borrow().divergence, None);
+}
