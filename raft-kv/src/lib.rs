@@ -36,7 +36,7 @@ pub use raft_core::{NodeId, Term};
 pub use raft_kv_client as client;
 pub use raft_kv_client::api;
 pub use raft_kv_service::StoreConfigError;
-pub use raft_node_replica::{Exit, Fatal, ReplicaError};
+pub use raft_node_replica::{Divergence, Exit, Fatal, ReplicaError};
 pub use raft_node_runtime::monitoring::LogTail;
 pub use raft_node_runtime::{
     AddressError, ClusterView, NodeConfig, NodeConfigError, StartError as NodeStartError,

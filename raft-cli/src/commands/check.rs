@@ -67,7 +67,7 @@ const DIFFERENCE_HINT: &str = "stop writing, and keep a copy of all data directo
 
 /// The failure, unless all members were compared and are equal.
 fn failure(compared: &Comparison) -> Option<Failure> {
-    if !compared.is_equal() {
+    if compared.has_difference() {
         return Some(Failure::new(Exit::Unhealthy, differences(compared)).hint(DIFFERENCE_HINT));
     }
     if compared.not_compared == 0 {

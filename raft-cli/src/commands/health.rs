@@ -10,7 +10,7 @@ use raft_kv_command_line::advice;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::status::{in_words, no_answer, overview};
+use super::status::{no_answer, overview};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
 use crate::values::duration;
@@ -42,7 +42,7 @@ pub(crate) struct HealthArgs {
 struct Report {
     health: Health,
     /// Problems of single members that make the cluster unhealthy: certificates that expire within a
-    /// week, different data and, with `--all`, all other problems.
+    /// week and, with `--all`, all other problems.
     problems: Vec<String>,
     /// Without `--all`: problems of single members of a cluster that works.
     warnings: Vec<String>,
@@ -108,9 +108,9 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
     if committed.is_none() {
         warnings.extend(overview.disk_faults());
     }
+    warnings.extend(overview.comparison_gaps());
 
     let mut problems: Vec<String> = overview.expiring_certificates().collect();
-    problems.extend(overview.different_data().map(|it| in_words(&overview, it)));
     if let Some(committed) = committed {
         // Stays the same in later checks, because new entries would move the goal.
         *committed = committed.or(overview.leader().map(|leader| leader.commit));

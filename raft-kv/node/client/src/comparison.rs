@@ -27,7 +27,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct Comparison {
     /// The index of the entry.
     pub at: u64,
-    /// The hash of each member that has answered, by id.
+    /// The hash of each member that has answered, by id. Empty if the states could not be compared,
+    /// but a member reports a difference.
     pub hashes: Vec<(u64, u64)>,
     /// The number of members that have not answered.
     pub not_compared: usize,
@@ -53,10 +54,10 @@ pub enum ComparisonError<E: AppError = Never> {
     NotStarted(AdminError<E>),
     /// The hashes differ, but so do the programs that have computed them.
     #[error(
-        "the members run different versions or types of the state, which cannot be compared until the upgrade is complete"
+        "the members run different versions or types of the state, which cannot be compared until all run the same program"
     )]
     DifferentVersions,
-    /// Equal states of this program have different hashes.
+    /// A member cannot hash its state.
     #[error("{0}")]
     NotComparable(String),
 }
@@ -69,10 +70,16 @@ impl<E: AppError> fmt::Debug for ComparisonError<E> {
 }
 
 impl Comparison {
-    /// Whether the members that have answered have equal states, and report no difference.
+    /// Whether all members were compared, and none differs.
     #[must_use]
     pub fn is_equal(&self) -> bool {
-        self.has_equal_states() && self.reported.is_empty()
+        !self.has_difference() && self.not_compared == 0
+    }
+
+    /// Whether the members that have answered have different states, or report a difference.
+    #[must_use]
+    pub fn has_difference(&self) -> bool {
+        !self.has_equal_states() || !self.reported.is_empty()
     }
 
     /// Whether all hashes are the same.
@@ -92,10 +99,35 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// See [`ComparisonError`].
     pub async fn compare_states(&self) -> Result<Comparison, ComparisonError<P::Error>> {
         let deadline = self.deadline();
-        let soon = || self.until(deadline.min(Instant::now() + RESPONSE_TIMEOUT));
+        let overview = self.overview_before(deadline).await;
 
         // Without members that answer, waiting for a leader would only hide the reason.
-        check_comparable(&soon().overview().await)?;
+        let compared = match check_answers(&overview) {
+            Ok(()) => self.compare_new_hashes(deadline).await,
+            Err(error) => Err(error),
+        };
+
+        // A known difference matters more than a failed attempt to find another one.
+        let reported: Vec<Problem> = overview.different_data().collect();
+        if compared.is_err() && !reported.is_empty() {
+            return Ok(Comparison {
+                not_compared: overview.members.len(),
+                reported,
+                ..Comparison::default()
+            });
+        }
+        compared
+    }
+
+    async fn overview_before(&self, deadline: Instant) -> Overview<P::Error> {
+        let deadline = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
+        self.until(deadline).overview().await
+    }
+
+    async fn compare_new_hashes(
+        &self,
+        deadline: Instant,
+    ) -> Result<Comparison, ComparisonError<P::Error>> {
         let asked_at = self.ask_for_hashes(deadline).await?;
 
         let mut hash_time = HASH_TIME;
@@ -103,7 +135,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let mut result = Err(ComparisonError::NoCommonEntry);
         // The members apply the entry at different times.
         loop {
-            let overview = soon().overview().await;
+            let overview = self.overview_before(deadline).await;
             // The deadline may have cut off some answers.
             if Instant::now() >= deadline {
                 return result;
@@ -113,7 +145,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             match compare(&overview, asked_at)? {
                 // These hashes may end the reported difference, when the members exchange them.
                 Some(compared)
-                    if compared.has_equal_states() && !compared.is_equal() && !is_late =>
+                    if compared.has_equal_states() && compared.has_difference() && !is_late =>
                 {
                     result = Ok(compared);
                 }
@@ -146,6 +178,24 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 }
 
 impl<E: AppError> Overview<E> {
+    /// Why members do not compare each other at present, a line each.
+    pub fn comparison_gaps(&self) -> Vec<String> {
+        let mut gaps = Vec::new();
+        for status in statuses_to_compare(self) {
+            let id = status.id;
+            if let Some(problem) = status.problem(&ProblemKind::NotComparable) {
+                gaps.push(format!("node {id}: {problem}"));
+            }
+            if self
+                .leader()
+                .is_some_and(|it| it.hash_format != status.hash_format)
+            {
+                gaps.push(format!("node {id} is not compared with the leader, whose program has another version, other types or another build"));
+            }
+        }
+        gaps
+    }
+
     /// The differences that the members have found between each other.
     pub fn different_data(&self) -> impl Iterator<Item = Problem> {
         statuses_to_compare(self).into_iter().filter_map(|status| {
@@ -156,14 +206,9 @@ impl<E: AppError> Overview<E> {
     }
 }
 
-/// Fails if waiting for hashes would not help.
-fn check_comparable<E: AppError>(overview: &Overview<E>) -> Result<(), ComparisonError<E>> {
+/// Fails unless enough members have answered.
+fn check_answers<E: AppError>(overview: &Overview<E>) -> Result<(), ComparisonError<E>> {
     let statuses = statuses_to_compare(overview);
-    let mut all = statuses.iter();
-    if let Some(problem) = all.find_map(|status| status.problem(&ProblemKind::NotComparable)) {
-        return Err(ComparisonError::NotComparable(problem.text.clone()));
-    }
-
     match statuses.as_slice() {
         [] => Err(ComparisonError::NoAnswer(overview.clone())),
         // A cluster of one node has nothing to compare, but that is no error.
@@ -178,8 +223,12 @@ fn compare<E: AppError>(
     overview: &Overview<E>,
     asked_at: u64,
 ) -> Result<Option<Comparison>, ComparisonError<E>> {
-    check_comparable(overview)?;
+    check_answers(overview)?;
     let statuses = statuses_to_compare(overview);
+    let mut asked = statuses.iter().filter(|status| status.applied >= asked_at);
+    if let Some(problem) = asked.find_map(|status| status.problem(&ProblemKind::NotComparable)) {
+        return Err(ComparisonError::NotComparable(problem.text.clone()));
+    }
     let Some((at, hashes)) = newest_common(&statuses).filter(|(at, _)| *at >= asked_at) else {
         return Ok(None);
     };
@@ -304,7 +353,7 @@ mod tests {
         assert_eq!(compared(&nodes, 6), Ok(None));
 
         let fresh = compared(&nodes, 5).unwrap().unwrap();
-        assert!(fresh.is_equal());
+        assert!(!fresh.has_difference() && !fresh.is_equal());
         assert_eq!(fresh.not_compared, 1);
     }
 

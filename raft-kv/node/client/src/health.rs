@@ -27,7 +27,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// Whether the cluster serves requests.
+    /// Whether the cluster serves requests, and its members agree.
     #[must_use]
     pub fn works(&self) -> bool {
         self.failures.is_empty()
@@ -90,6 +90,7 @@ impl<E: AppError> Overview<E> {
         }
         failures.extend(self.full_disks());
         failures.extend(self.alarms());
+        failures.extend(self.different_data().map(|problem| problem.to_string()));
 
         Health {
             leader,

@@ -67,12 +67,8 @@ impl<M: StateMachine, F: Files> BackendWorker<MemoryBackend<M>, F> for MemoryFil
     ) -> Option<WorkerResult<MemoryBackend<M>>> {
         let at = scan.index();
         let scanned = catch_panic(|| scan.run(is_cancelled));
-        if let Err(error) = &scanned
-            && !is_cancelled()
-        {
-            tracing::warn!(%error, "cannot hash the state for a comparison");
-        }
-        Some(WorkerResult::Backend((at, scanned.ok())))
+        let scanned = scanned.map_err(|error| error.to_string());
+        Some(WorkerResult::Backend((at, scanned)))
     }
 
     fn write_snapshot(
@@ -81,7 +77,7 @@ impl<M: StateMachine, F: Files> BackendWorker<MemoryBackend<M>, F> for MemoryFil
         SnapshotRequest { head, .. }: &SnapshotRequest,
         image: StateSnapshot,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<FinishedSnapshot, TakeError<(Index, Option<Scanned>)>> {
+    ) -> Result<FinishedSnapshot, TakeError<(Index, Result<Scanned, String>)>> {
         let draft = write_draft(snapshots, head.snapshot.last, is_cancelled, |out| {
             out.write_all(&encode_snapshot_head(head))?;
             // The state machine may be a user's code. Its panic must not end this thread.

@@ -142,7 +142,7 @@ pub enum ProblemKind {
     BackupNeedsMajority,
     /// A request is possible only if all nodes take nothing but TLS.
     NeedsTlsEverywhere,
-    /// Equal states of this program have different hashes, so members cannot compare them.
+    /// The node cannot hash its state, so the members cannot compare it.
     NotComparable,
 }
 

@@ -28,8 +28,8 @@ pub use params::Params;
 #[cfg(feature = "testing")]
 pub use raft_node::testing;
 pub use raft_node::{
-    self, ClusterView, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeId, StartError,
-    Term, restore,
+    self, ClusterView, Divergence, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeId,
+    StartError, Term, restore,
 };
 pub use rusqlite;
 pub use statement::{Column, Executed, ReturnedRow, Statement};

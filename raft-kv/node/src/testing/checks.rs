@@ -45,7 +45,7 @@ impl Cluster {
             }
 
             match leader.compare_states().await {
-                Ok(compared) if !compared.has_equal_states() || !compared.reported.is_empty() => {
+                Ok(compared) if compared.has_difference() => {
                     return Err(ClusterError::Different(Box::new(compared)));
                 }
                 Ok(compared) if compared.hashes.len() == self.running.len() => return Ok(()),

@@ -112,22 +112,16 @@ async fn a_comparison_finds_content_that_differs() {
     let mut cluster = Cluster::new(2).started().await;
     cluster.stop(1).await;
 
-    let db = redb::Database::open(cluster.database_file(1)).unwrap();
-    let transaction = db.begin_write().unwrap();
-    let mut counts = transaction.open_table(example::COUNTS).unwrap();
-    counts.insert(&b"stray"[..], 1).unwrap();
-    drop(counts);
-    transaction.commit().unwrap();
-    drop(db);
+    add_stray_count(&cluster, 1);
 
     cluster.start(1).await;
     cluster.assert_counts().await;
-    // A restart makes the members compare their content. Neither of two is a majority.
+    let compared = cluster.node(0).compare_states().await.unwrap();
+    assert!(!compared.has_equal_states(), "{compared:?}");
+
+    // Neither of two is a majority.
     let divergence = soon(cluster.node(0).control().diverged()).await.unwrap();
     assert!(!divergence.has_different_outputs && !divergence.is_outvoted);
-
-    let compared = cluster.node(0).compare_states().await.unwrap();
-    assert!(!compared.is_equal(), "{compared:?}");
 }
 
 #[tokio::test]
@@ -146,4 +140,51 @@ async fn extreme_commands_get_errors_also_as_leader() {
         cluster.count += 1;
         assert_eq!(node.read(count).await.unwrap(), cluster.count);
     }
+}
+
+/// Edits the database of a node that is stopped.
+fn add_stray_count(cluster: &Cluster, node: usize) {
+    let db = redb::Database::open(cluster.database_file(node)).unwrap();
+    let transaction = db.begin_write().unwrap();
+    let mut counts = transaction.open_table(example::COUNTS).unwrap();
+    counts.insert(&b"stray"[..], 1).unwrap();
+    drop(counts);
+    transaction.commit().unwrap();
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_database_that_is_outvoted_is_not_copied() {
+    let mut cluster = Cluster::new(3).started().await;
+    cluster.stop(1).await;
+    add_stray_count(&cluster, 1);
+    cluster.start(1).await;
+    cluster.assert_counts().await;
+
+    cluster.node(0).propose("stray").await.unwrap();
+    let mut view = cluster.node(1).watch_cluster();
+    soon(view.wait_for(|it| {
+        !it.is_leader
+            && it
+                .divergence
+                .as_ref()
+                .is_some_and(|it| it.is_outvoted && it.has_different_outputs)
+    }))
+    .await
+    .unwrap();
+
+    // The other follower would ask this one first.
+    let leader = cluster.leader().await;
+    let follower = 2 - leader;
+    cluster.stop(follower).await;
+    std::fs::remove_dir_all(cluster.database_file(follower).parent().unwrap()).unwrap();
+    for _ in 0..30 {
+        cluster.increment(leader).await;
+    }
+    cluster.start(follower).await;
+    cluster.assert_counts().await;
+
+    let hashes = cluster.node(0).compare_states().await.unwrap().hashes;
+    assert_eq!(hashes[0].1, hashes[2].1);
+    assert_ne!(hashes[0].1, hashes[1].1);
 }

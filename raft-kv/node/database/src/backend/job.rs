@@ -64,7 +64,7 @@ pub(crate) enum Done {
     },
     Synced(Result<Index, Failure>),
     Opened(Result<Position, Failure>),
-    Hashed(Index, Option<Scanned>),
+    Hashed(Index, Result<Scanned, String>),
     Offered(Option<Arc<Offered>>),
     Step(Result<StepDone, Failure>),
 }

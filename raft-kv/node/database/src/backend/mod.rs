@@ -433,8 +433,8 @@ impl Backend for DatabaseBackend {
             garbage_since: None,
             snapshot_interval_factor: 1,
             state_hash: None,
-            // Only the version in force decides what a command does, so all releases are compared.
-            hash_format: 0,
+            // Another version may scan in another way.
+            hash_format: self.host.release.version_max.into(),
             defers_snapshots: false,
         }
     }

@@ -110,14 +110,13 @@ impl<F: Files> DatabaseWorker<F> {
         Ok(opened)
     }
 
-    fn hash_content(&self, scan: PendingScan, is_cancelled: &dyn Fn() -> bool) -> Option<Scanned> {
-        match self.data.host.finish_scan(scan, is_cancelled) {
-            Ok(scanned) => Some(scanned),
-            Err(Failure { why: error, .. }) => {
-                warn!(error, "cannot hash the database for a comparison");
-                None
-            }
-        }
+    fn hash_content(
+        &self,
+        scan: PendingScan,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Scanned, String> {
+        let scanned = self.data.host.finish_scan(scan, is_cancelled);
+        scanned.map_err(|failure| failure.why)
     }
 
     fn offer(&self, is_cancelled: &dyn Fn() -> bool) -> Option<Arc<Offered>> {

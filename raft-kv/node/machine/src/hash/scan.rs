@@ -3,6 +3,7 @@
 //! The thread restores a snapshot several times, and hashes each copy. If these hashes differ, the
 //! state has no stable order, and a difference between members would mean nothing.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::{fmt, io};
 
 use raft_core::{Index, LogId};
@@ -38,9 +39,11 @@ pub struct StateScan<M> {
 impl<M: StateMachine> StateScan<M> {
     /// Takes the state of a machine whose last entry is `at`.
     pub fn new(machine: &M, at: LogId) -> Self {
+        // A panic here would end all members at the same entry, so it is left to the thread.
+        let snapshot = catch_unwind(AssertUnwindSafe(|| machine.snapshot()));
         Self {
             at,
-            snapshot: machine.snapshot(),
+            snapshot: snapshot.unwrap_or_else(|panic| StateSnapshot::new(|_| resume_unwind(panic))),
             empty: machine.empty(),
         }
     }
@@ -63,9 +66,12 @@ impl<M: StateMachine> StateScan<M> {
         };
         self.snapshot.write_to(&mut written)?;
 
+        let of_bytes = written.checksum.finish();
         let hash = match written.kept {
-            Some(snapshot) => hash_of_copies(&self.empty, self.at, &snapshot)?,
-            None => Some(written.checksum.finish()),
+            Some(snapshot) if written.keeps_all => hash_of_copies(&self.empty, self.at, &snapshot)?,
+            // The copies would hide what a faulty `restore` loses.
+            Some(snapshot) => hash_of_copies(&self.empty, self.at, &snapshot)?.and(Some(of_bytes)),
+            None => Some(of_bytes),
         };
         Ok(Scanned {
             hash,

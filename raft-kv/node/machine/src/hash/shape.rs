@@ -4,12 +4,17 @@
 //! serde describes a type only while it decodes one. So a [`Tracer`] leads `Deserialize` along a
 //! path to one part of the type, and then fails with a description of that part. It cannot look
 //! into types that serde decodes through a buffer: those with `tag`, `untagged` or `flatten`.
+//! Any edit could hide there, so such a type has a shape of its own in each build of the program.
 
-use std::any::type_name;
+use std::any::{TypeId, type_name};
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::iter;
+use std::fs::File;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::io::{self, Read};
 use std::panic::catch_unwind;
+use std::sync::LazyLock;
+use std::{env, iter};
 
 use serde::de::value::{MapDeserializer, StrDeserializer, U32Deserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
@@ -19,7 +24,7 @@ use super::value::{is_unordered, pair, text};
 
 /// The hash of the shape. It depends neither on the names of types, nor on the order of fields and
 /// variants.
-pub(crate) fn hash_shape<T: DeserializeOwned>() -> u64 {
+pub(crate) fn hash_shape<T: DeserializeOwned + 'static>() -> u64 {
     let mut shape = BTreeSet::new();
     let mut visited = BTreeSet::new();
     let mut paths = vec![Vec::new()];
@@ -31,7 +36,7 @@ pub(crate) fn hash_shape<T: DeserializeOwned>() -> u64 {
         };
         // The program's code may not expect a sample.
         let Ok(Some(Stop::At(part))) = catch_unwind(|| T::deserialize(tracer).err()) else {
-            continue;
+            return hash_identity::<T>();
         };
 
         shape.insert(pair(part.field, part.kind as u64));
@@ -41,6 +46,23 @@ pub(crate) fn hash_shape<T: DeserializeOwned>() -> u64 {
         }
     }
     shape.into_iter().fold(0, pair)
+}
+
+/// Identifies a type in this build of the program.
+fn hash_identity<T: 'static>() -> u64 {
+    static EXECUTABLE: LazyLock<u64> = LazyLock::new(|| hash_executable().unwrap_or_default());
+
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    hasher.hash_one((*EXECUTABLE, TypeId::of::<T>()))
+}
+
+/// The start of the file has the linker's id of the build, and the sizes of all segments.
+fn hash_executable() -> io::Result<u64> {
+    let mut start = Vec::new();
+    File::open(env::current_exe()?)?
+        .take(64 << 10)
+        .read_to_end(&mut start)?;
+    Ok(text(start))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +88,12 @@ struct Part {
 
 #[derive(Clone, Copy, Debug)]
 enum PartKind {
-    Plain,
+    Unit,
+    Bool,
+    Integer,
+    Text,
+    Json,
+    Float64,
     /// Wider floats round differently.
     Float32,
     Optional,
@@ -121,20 +148,41 @@ impl<'a> Tracer<'a> {
     }
 }
 
+macro_rules! scalars {
+    ($kind:ident: $($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
+            Err(self.stop::<V>(PartKind::$kind, 0))
+        }
+    )*};
+}
+
 impl<'de> Deserializer<'de> for Tracer<'_> {
     type Error = Stop;
 
-    forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f64 char str string bytes byte_buf unit
-        unit_struct identifier ignored_any
-    }
+    scalars!(Unit: deserialize_unit deserialize_ignored_any);
+    scalars!(Bool: deserialize_bool);
+    scalars!(Integer: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64);
+    scalars!(Integer: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64);
+    scalars!(Integer: deserialize_i128 deserialize_u128);
+    scalars!(Float32: deserialize_f32);
+    scalars!(Float64: deserialize_f64);
+    scalars!(Text: deserialize_char deserialize_str deserialize_string deserialize_identifier);
+    scalars!(Text: deserialize_bytes deserialize_byte_buf);
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
-        Err(self.stop::<V>(PartKind::Plain, 0))
+        // Nobody edits these types.
+        if type_name::<V::Value>().starts_with("serde_json::") {
+            return Err(self.stop::<V>(PartKind::Json, 0));
+        }
+        Err(Stop::Refused)
     }
 
-    fn deserialize_f32<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
-        Err(self.stop::<V>(PartKind::Float32, 0))
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: Name,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        self.deserialize_unit(visitor)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
@@ -202,7 +250,7 @@ impl<'de> de::VariantAccess<'de> for Tracer<'_> {
     type Error = Stop;
 
     fn unit_variant(self) -> Result<(), Stop> {
-        Err(self.stop::<()>(PartKind::Plain, 0))
+        Err(self.stop::<()>(PartKind::Unit, 0))
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Stop> {

@@ -55,6 +55,9 @@ fn different_values_have_different_hashes() {
     differ(vec![0], vec![0, 0]);
     differ(vec![vec![1], vec![]], vec![vec![], vec![1]]);
     differ(None, Some(0));
+    differ(Some(None), Some(Some(0)));
+    assert_ne!(hash_value(&true), hash_value(&1));
+    assert_ne!(hash_value(&""), hash_value(&0));
     differ(Ok(0), Err(0));
     differ(HashSet::from([1, 4]), HashSet::from([2, 3]));
     differ(HashMap::from([(1, 0)]), HashMap::new());
@@ -99,6 +102,23 @@ fn edits_that_may_change_hashes_change_the_shape() {
     assert_ne!(hash_shape::<Vec<u8>>(), hash_shape::<HashSet<u8>>());
     assert_ne!(hash_shape::<u8>(), hash_shape::<Option<u8>>());
     assert_ne!(hash_shape::<f32>(), hash_shape::<f64>());
+    assert_ne!(hash_shape::<()>(), hash_shape::<u8>());
+}
+
+#[test]
+fn an_edit_that_cannot_be_traced_changes_the_shape_too() {
+    #[derive(Serialize, Deserialize)]
+    struct Flat<T> {
+        #[serde(flatten)]
+        inner: T,
+    }
+
+    assert_eq!(hash_shape::<Flat<Old>>(), hash_shape::<Flat<Old>>());
+    assert_ne!(hash_shape::<Flat<Old>>(), hash_shape::<Flat<Extended>>());
+    assert_ne!(
+        hash_shape::<(IpAddr, Old)>(),
+        hash_shape::<(IpAddr, Extended)>()
+    );
 }
 
 #[test]

@@ -11,14 +11,15 @@ use serde::ser::{self, Serialize, Serializer};
 
 use super::{ItemHash, Kind};
 
-/// The hash of zero, `false`, `None`, and of everything that is empty.
-const EMPTY: u64 = 0;
-
-const NUMBER: Kind = Kind(16);
-const FLOAT: Kind = Kind(17);
-const TEXT: Kind = Kind(18);
-const PAIR: Kind = Kind(19);
-const SOME: Kind = Kind(20);
+// The empty value of a kind has its number as the hash, such as 2 for `false`.
+const NOTHING: u64 = 0;
+const INTEGER: u64 = 1;
+const BOOL: u64 = 2;
+const FLOAT: u64 = 3;
+const TEXT: u64 = 4;
+const LIST: u64 = 5;
+const MAP: u64 = 6;
+const EMPTY_MAX: u64 = MAP;
 
 /// The hash of a value. None if its `Serialize` fails.
 pub fn hash_value(value: &impl Serialize) -> Option<u64> {
@@ -33,6 +34,11 @@ pub(super) fn is_unordered<T>() -> bool {
     const TYPES: [&str; 4] = ["::HashSet", "::HashMap", "::BTreeSet", "::BinaryHeap"];
     const MODULES: [&str; 2] = ["std::collections::hash::", "hashbrown::"];
 
+    // The compiler decides the usual case.
+    if type_name::<T>().starts_with("&alloc::vec::Vec<") {
+        return false;
+    }
+
     let paths = type_name::<T>().split('<');
     let mut paths = paths.map(|path| path.trim_start_matches('&'));
     // An adapter has the order of its first parameter.
@@ -45,23 +51,23 @@ pub(super) fn is_unordered<T>() -> bool {
 
 #[inline]
 pub(super) fn pair(first: u64, second: u64) -> u64 {
-    ItemHash::new(PAIR).word(first).word(second).finish()
+    ItemHash::new(Kind::WHOLE).word(first).word(second).finish()
 }
 
 #[inline]
 pub(super) fn text(text: impl AsRef<[u8]>) -> u64 {
     match text.as_ref() {
-        [] => EMPTY,
-        bytes => ItemHash::new(TEXT).bytes(bytes).finish(),
+        [] => TEXT,
+        bytes => ItemHash::new(Kind(TEXT)).bytes(bytes).finish(),
     }
 }
 
 #[inline]
-fn number(kind: Kind, bits: u128) -> u64 {
+fn number(kind: u64, bits: u128) -> u64 {
     if bits == 0 {
-        return EMPTY;
+        return kind;
     }
-    let low = ItemHash::new(kind).word(bits as u64);
+    let low = ItemHash::new(Kind(kind)).word(bits as u64);
     low.word((bits >> 64) as u64).finish()
 }
 
@@ -91,10 +97,14 @@ impl Serializer for Hasher {
 
     integers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
     integers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
-    integers!(serialize_bool: bool, serialize_i128: i128);
+    integers!(serialize_i128: i128);
+
+    fn serialize_bool(self, value: bool) -> Hashed {
+        Ok(number(BOOL, value.into()))
+    }
 
     fn serialize_u128(self, value: u128) -> Hashed {
-        Ok(number(NUMBER, value))
+        Ok(number(INTEGER, value))
     }
 
     fn serialize_f32(self, value: f32) -> Hashed {
@@ -124,22 +134,22 @@ impl Serializer for Hasher {
     }
 
     fn serialize_none(self) -> Hashed {
-        Ok(EMPTY)
+        Ok(NOTHING)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
         Ok(match value.serialize(self)? {
-            EMPTY => ItemHash::new(SOME).finish(),
+            empty @ ..=EMPTY_MAX => pair(NOTHING, empty),
             hash => hash,
         })
     }
 
     fn serialize_unit(self) -> Hashed {
-        Ok(EMPTY)
+        Ok(NOTHING)
     }
 
     fn serialize_unit_struct(self, _: Name) -> Hashed {
-        Ok(EMPTY)
+        Ok(NOTHING)
     }
 
     fn serialize_unit_variant(self, _: Name, _: u32, variant: Name) -> Hashed {
@@ -161,15 +171,15 @@ impl Serializer for Hasher {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts, Error> {
-        Ok(Parts(EMPTY))
+        Ok(Parts(LIST))
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Parts, Error> {
-        Ok(Parts(EMPTY))
+        Ok(Parts(LIST))
     }
 
     fn serialize_tuple_struct(self, _: Name, _: usize) -> Result<Parts, Error> {
-        Ok(Parts(EMPTY))
+        Ok(Parts(LIST))
     }
 
     fn serialize_tuple_variant(
@@ -182,16 +192,15 @@ impl Serializer for Hasher {
         Ok(Parts(text(variant)))
     }
 
-    fn serialize_map(self, length: Option<usize>) -> Result<Entries, Error> {
+    fn serialize_map(self, _: Option<usize>) -> Result<Entries, Error> {
         Ok(Entries {
-            parts: Parts(EMPTY),
-            key: EMPTY,
-            are_fields: length.is_none(),
+            parts: Parts(MAP),
+            key: NOTHING,
         })
     }
 
     fn serialize_struct(self, _: Name, _: usize) -> Result<Parts, Error> {
-        Ok(Parts(EMPTY))
+        Ok(Parts(LIST))
     }
 
     fn serialize_struct_variant(
@@ -206,11 +215,11 @@ impl Serializer for Hasher {
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Hashed {
         let is_unordered = is_unordered::<I>();
-        let mut parts = Parts(EMPTY);
+        let mut parts = Parts(LIST);
         for item in items {
             let item = item.serialize(Self)?;
             if is_unordered {
-                parts.insert(EMPTY, item);
+                parts.insert(NOTHING, item);
             } else {
                 parts.push(item);
             }
@@ -234,7 +243,7 @@ impl Parts {
     }
 
     fn insert_field(&mut self, name: u64, value: u64) {
-        if value != EMPTY {
+        if value > EMPTY_MAX {
             self.insert(name, value);
         }
     }
@@ -271,8 +280,6 @@ parts!(SerializeStructVariant, serialize_field, insert_field, name);
 struct Entries {
     parts: Parts,
     key: u64,
-    /// serde writes a struct with a flattened field as a map of unknown length.
-    are_fields: bool,
 }
 
 impl ser::SerializeMap for Entries {
@@ -286,11 +293,7 @@ impl ser::SerializeMap for Entries {
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         let value = value.serialize(Hasher)?;
-        if self.are_fields {
-            self.parts.insert_field(self.key, value);
-        } else {
-            self.parts.insert(self.key, value);
-        }
+        self.parts.insert(self.key, value);
         Ok(())
     }
 

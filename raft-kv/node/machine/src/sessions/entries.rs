@@ -63,7 +63,7 @@ impl SessionTable {
     /// outputs.
     #[must_use]
     pub fn hash_without_replies(&self, state: u64) -> u64 {
-        whole_hash(self.applied, self.hash.value(), state)
+        whole_hash(self.applied, self.session_hash.value(), state)
     }
 
     /// Passes an entry that changes no session.

@@ -269,7 +269,7 @@ pub struct SessionTable {
     users: Users,
     reply_bytes: u64,
     /// Of the sessions without their replies.
-    pub(super) hash: HashSum,
+    pub(super) session_hash: HashSum,
     reply_hash: HashSum,
 }
 
@@ -292,7 +292,7 @@ impl SessionTable {
             map: BTreeMap::new(),
             users: Users::default(),
             reply_bytes: 0,
-            hash: HashSum::default(),
+            session_hash: HashSum::default(),
             reply_hash: HashSum::default(),
         }
     }
@@ -319,7 +319,11 @@ impl SessionTable {
             .word(self.settings.outstanding_max)
             .word(self.settings.session_reply_bytes_max)
             .word(self.settings.reply_bytes_max)
-            .word(self.hash.value().wrapping_add(self.reply_hash.value()))
+            .word(
+                self.session_hash
+                    .value()
+                    .wrapping_add(self.reply_hash.value()),
+            )
             .finish()
     }
 
@@ -331,7 +335,7 @@ impl SessionTable {
     }
 
     fn insert(&mut self, session: Session) {
-        self.hash.add(session.hash());
+        self.session_hash.add(session.hash());
         self.reply_bytes += session.reply_bytes;
         self.users.add(&session);
         self.map.insert(session.id, Arc::new(session));
@@ -352,7 +356,7 @@ impl SessionTable {
         };
 
         // The fields that change below are part of the hash.
-        self.hash.remove(session.hash());
+        self.session_hash.remove(session.hash());
         if session.owner.is_empty() && !user.is_empty() {
             self.users.remove(session);
             session.owner = Bytes::copy_from_slice(user);
@@ -390,7 +394,7 @@ impl SessionTable {
         }
 
         let verdict = session.judge(numbers.sequence, self.settings.outstanding_max);
-        self.hash.add(session.hash());
+        self.session_hash.add(session.hash());
         verdict
     }
 
@@ -468,7 +472,7 @@ impl SessionTable {
 
         self.users.remove(&session);
         self.reply_bytes -= session.reply_bytes;
-        self.hash.remove(session.hash());
+        self.session_hash.remove(session.hash());
         for kept in &session.replies {
             self.reply_hash.remove(kept.hash);
         }
@@ -693,7 +697,7 @@ impl SessionTable {
             reply_bytes += bytes;
         }
 
-        assert_eq!(self.hash, hash);
+        assert_eq!(self.session_hash, hash);
         assert_eq!(self.reply_hash, reply_hash);
         assert_eq!(self.reply_bytes, reply_bytes);
 

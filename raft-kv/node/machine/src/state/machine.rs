@@ -1,7 +1,6 @@
 //! Encodes commands, outputs and snapshots of a [`State`], and keeps track of its version.
 
 use std::cmp::Ordering;
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -39,7 +38,7 @@ pub struct Machine<T> {
     version: u16,
     /// The hash of the last output.
     output_hash: u64,
-    hash_format: OnceLock<u64>,
+    hash_format: u64,
 }
 
 /// A state that an older version of the program has written. See [`State::convert`].
@@ -82,6 +81,15 @@ impl OldState<'_> {
 }
 
 impl<T: State> Machine<T> {
+    fn new(hash_format: u64) -> Self {
+        Self {
+            state: T::default(),
+            version: 1,
+            output_hash: 0,
+            hash_format,
+        }
+    }
+
     /// The state.
     pub fn state(&self) -> &T {
         &self.state
@@ -132,12 +140,12 @@ impl<T: State> Machine<T> {
 
 impl<T: State> Default for Machine<T> {
     fn default() -> Self {
-        Self {
-            state: T::default(),
-            version: 1,
-            output_hash: 0,
-            hash_format: OnceLock::new(),
-        }
+        // Some edits of the types need no new version, but change the hashes.
+        let format = ItemHash::new(Kind::WHOLE)
+            .word(T::VERSION.into())
+            .word(hash_shape::<T>())
+            .word(hash_shape::<T::Output>());
+        Self::new(format.finish())
     }
 }
 
@@ -200,15 +208,8 @@ impl<T: State> StateMachine for Machine<T> {
         Some(self.output_hash)
     }
 
-    /// Some edits of the types need no new version, but change the hashes.
     fn hash_format(&self) -> u64 {
-        *self.hash_format.get_or_init(|| {
-            ItemHash::new(Kind::WHOLE)
-                .word(T::VERSION.into())
-                .word(hash_shape::<T>())
-                .word(hash_shape::<T::Output>())
-                .finish()
-        })
+        self.hash_format
     }
 
     fn defers_snapshots(&self) -> bool {
@@ -238,7 +239,7 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn empty(&self) -> Self {
-        Self::default()
+        Self::new(self.hash_format)
     }
 
     fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {

@@ -279,3 +279,20 @@ pub fn decode_response<P: Protocol>(body: Bytes) -> Result<Response<P>, DecodeEr
         kind => Err(DecodeError::UnknownKind { what, kind }),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_for_hashes_is_recognized_without_decoding() {
+        let mut of_admin = Command::<crate::Custom>::hash_state();
+        of_admin.principal = "admin".into();
+        assert!(asks_for_hash(&encode_command(&of_admin)));
+        assert!(asks_for_hash(&hash_command()));
+
+        let register = Command::<crate::Custom>::register_session();
+        assert!(!asks_for_hash(&encode_command(&register)));
+        assert!(!asks_for_hash(&own_command(1, &hash_command())));
+    }
+}

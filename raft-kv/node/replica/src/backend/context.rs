@@ -214,7 +214,7 @@ impl<B: Backend> Context<'_, B> {
 
     /// Lets a thread hash the whole state. Pass its result to [`end_scan`](Self::end_scan).
     pub fn start_scan(&mut self, job: B::Job) {
-        self.local.hashes.scans_running += 1;
+        self.local.hashes.begin_scan();
         self.start_job(Lane::StateRead, job);
     }
 
@@ -223,8 +223,8 @@ impl<B: Backend> Context<'_, B> {
         self.local.hashes.scans_running
     }
 
-    /// Passes the result for the state after the entry `at`. None if the scan has failed.
-    pub fn end_scan(&mut self, at: Index, scanned: Option<Scanned>) {
+    /// Passes the result for the state after the entry `at`, or why there is none.
+    pub fn end_scan(&mut self, at: Index, scanned: Result<Scanned, String>) {
         self.local.hashes.end_scan(at, scanned);
     }
 }

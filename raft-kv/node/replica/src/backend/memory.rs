@@ -34,7 +34,7 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
     type Image = StateSnapshot;
     type State = M;
     type Job = StateScan<M>;
-    type JobResult = (Index, Option<Scanned>);
+    type JobResult = (Index, Result<Scanned, String>);
     type Object = Infallible;
     type FileList = ();
 

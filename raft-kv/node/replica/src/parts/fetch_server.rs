@@ -115,6 +115,10 @@ fn object_to_read<B: Backend>(
 ) -> Option<ObjectToRead<B::Object>> {
     let raft = local.raft()?;
     let Some(object) = Object::with_name(name) else {
+        // A copy would replace the data of a member that agrees with the majority.
+        if local.is_outvoted && raft.leader() != Some(local.me().node) {
+            return Some(ObjectToRead::Unknown);
+        }
         return backend.object(name);
     };
 

@@ -28,7 +28,8 @@ impl Publisher {
                 && view.leader_address.as_deref() == address
                 && view.is_leader == is_leader
                 && view.term == now.term
-                && view.version == version && view.divergence.as_ref() == replica.divergence();
+                && view.version == version
+                && view.divergence.as_ref() == replica.divergence();
             if is_same {
                 return false;
             }
@@ -38,7 +39,7 @@ impl Publisher {
             view.is_leader = is_leader;
             view.term = now.term;
             view.version = version;
-view.divergence = replica.divergence().cloned();
+            view.divergence = replica.divergence().cloned();
             if is_leader && let Some(members) = replica.initial_membership() {
                 view.created_at = creation_time::of_cluster(members);
             }

@@ -29,7 +29,7 @@ pub(crate) struct OwnHashes {
     /// The size of the state at the last scan.
     pub(super) state_bytes: u64,
     /// Whether a scan has found that equal states have different hashes.
-    pub(super) is_unstable: bool,
+    is_unstable: bool,
 }
 
 /// The hashes of the entries that this node has applied to one state, without a gap.
@@ -45,6 +45,7 @@ struct Run {
     requested_states: Recent,
     /// The entry of the last scan, even if that has failed.
     scanned: Index,
+    failure: Option<String>,
 }
 
 impl OwnHashes {
@@ -86,7 +87,22 @@ impl OwnHashes {
         );
     }
 
-    pub(crate) fn end_scan(&mut self, at: Index, scanned: Option<Scanned>) {
+    pub(crate) fn begin_scan(&mut self) {
+        self.scans_running += 1;
+        self.run.failure = None;
+    }
+
+    /// Why the last scan has given no hash, if so.
+    pub(super) fn why_no_hash(&self) -> Option<&str> {
+        if self.is_unstable {
+            return Some(
+                "its copies are written in different orders; sort what comes from a HashSet or a HashMap",
+            );
+        }
+        self.run.failure.as_deref()
+    }
+
+    pub(crate) fn end_scan(&mut self, at: Index, scanned: Result<Scanned, String>) {
         self.scans_running -= 1;
         self.scans_ended += 1;
         // The state was replaced meanwhile.
@@ -95,9 +111,14 @@ impl OwnHashes {
         }
 
         self.run.scanned = at;
-        let Some(Scanned { hash, bytes }) = scanned else {
-            return;
+        let Scanned { hash, bytes } = match scanned {
+            Ok(scanned) => scanned,
+            Err(why) => {
+                self.run.failure = Some(why);
+                return;
+            }
         };
+
         self.state_bytes = bytes;
         match hash {
             // A later scan of an unstable state may succeed by chance.

@@ -28,6 +28,8 @@ use crate::{Backend, BackendReport};
 pub use divergence::Divergence;
 use pair::Pair;
 
+/// Limits the time between reports, if the election timeout is long.
+const REPORT_PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Scans read at most this much on average, unless the next one would take over a day to come.
 const SCAN_BYTES_PER_SECOND: u64 = 128 << 10;
 const SCAN_PAUSE_MAX: Duration = Duration::from_hours(24);
@@ -74,11 +76,9 @@ impl Comparisons {
         if let Some(divergence) = &self.divergence {
             problems.push(ProblemKind::DifferentData.with_text(divergence.to_string()));
         }
-        if local.hashes.is_unstable {
-            problems.push(ProblemKind::NotComparable.with_text(
-                "the state cannot be compared with other members, because its copies are written \
-                 in different orders; sort what the program takes from a HashSet or a HashMap",
-            ));
+        if let Some(why) = local.hashes.why_no_hash() {
+            let text = format!("the state cannot be compared with other members: {why}");
+            problems.push(ProblemKind::NotComparable.with_text(text));
         }
         problems
     }
@@ -98,7 +98,7 @@ impl Comparisons {
         if local.ticks < self.report_at_ticks || local.raft().is_none() {
             return;
         }
-        self.report_at_ticks = local.ticks + local.timeouts(1);
+        self.report_at_ticks = local.ticks + local.timeouts(1).min(ticks_in(REPORT_PAUSE_MAX));
 
         let backend = backend.report();
         self.update_members(local);
@@ -136,6 +136,13 @@ impl Comparisons {
             _ => None,
         };
         peer.pair.compare(&own, report);
+
+        // Only the sender knows whether it still has a majority against this node.
+        if let (Some(known), Some(reported)) = (&mut peer.pair.difference, report.difference)
+            && known.outvoted == Some(local.me().node.0)
+        {
+            known.outvoted = reported.outvoted;
+        }
         self.judge(local);
     }
 
@@ -177,9 +184,11 @@ impl Comparisons {
         for (member, mut difference) in self.differences().collect::<Vec<_>>() {
             if self.has_majority(difference, local) {
                 difference.outvoted = Some(member.node.0);
-                let peer = self.peers.get_mut(&member).expect("it was just listed");
-                peer.pair.difference = Some(difference);
+            } else if difference.outvoted == Some(member.node.0) && !self.may_have_majority(local) {
+                difference.outvoted = None;
             }
+            let peer = self.peers.get_mut(&member).expect("it was just listed");
+            peer.pair.difference = Some(difference);
             is_outvoted |= difference.outvoted == Some(local.me().node.0);
         }
 
@@ -216,6 +225,15 @@ impl Comparisons {
         agreeing.len() > voters.len() / 2
     }
 
+    /// Whether a majority of the voters is not known to differ from this node.
+    fn may_have_majority(&self, local: &LocalNode) -> bool {
+        let voters = local.core().membership().voters();
+        let differing = self
+            .differences()
+            .filter(|(member, _)| voters.contains(&member.node));
+        voters.len() - differing.count() > voters.len() / 2
+    }
+
     fn is_scan_due(&self, local: &LocalNode) -> bool {
         let Some(interval) = local.config.compare_ticks else {
             return false;
@@ -231,16 +249,21 @@ impl Comparisons {
         local.role() == RoleName::Leader && local.hashes.scans_running == 0 && local.ticks >= due_at
     }
 
-    /// Whether the state has changed since the last scan, or a member has missed that one.
+    /// Whether the state has changed since the last scan, or a member has missed that one. Even
+    /// an idle state is scanned daily, because its hardware may change it.
     fn needs_scan(&self, local: &LocalNode) -> bool {
         let is_uncompared = |peer: &Peer| {
             // A member that is down causes at most one scan.
             let is_present = peer.applied.is_some_and(|at| at >= local.hashes.scanned());
             is_present && peer.pair.states_compared < local.applied.0
         };
-        // A leader with other types than all its followers lets them compare each other.
-        let has_changed = !self.peers.is_empty() && local.applied > local.hashes.scanned();
-        !local.hashes.is_unstable && (has_changed || self.peers.values().any(is_uncompared))
+        let was_missed =
+            local.hashes.why_no_hash().is_none() && self.peers.values().any(is_uncompared);
+
+        let idle_ticks = local.ticks - self.scanned_at_ticks.unwrap_or(0);
+        local.applied > local.hashes.scanned()
+            || was_missed
+            || idle_ticks >= ticks_in(SCAN_PAUSE_MAX)
     }
 }
 

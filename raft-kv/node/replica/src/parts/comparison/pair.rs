@@ -20,6 +20,8 @@ pub(super) struct Pair {
 
 #[derive(Clone, Copy, Debug)]
 struct Offset {
+    /// The outputs are compared after this entry, and up to `index`.
+    since: u64,
     index: u64,
     value: u64,
 }
@@ -57,7 +59,12 @@ impl Pair {
                 }
                 _ => {}
             }
-            self.outputs = Some(Offset { index, value });
+            let since = self.outputs.map_or(index, |known| known.since);
+            self.outputs = Some(Offset {
+                since,
+                index,
+                value,
+            });
         }
     }
 
@@ -91,6 +98,9 @@ impl Pair {
         if new.first_seen < known.first_seen {
             known.after = new.after;
             known.first_seen = new.first_seen;
+        } else if known.outputs_in == Some(self.runs) && new.outputs_in.is_none() {
+            // The states may have differed before any output did.
+            known.after = known.after.min(new.after);
         }
         known.last_seen = known.last_seen.max(new.last_seen);
         known.outvoted = known.outvoted.or(new.outvoted);
@@ -108,11 +118,13 @@ impl Pair {
 
     /// Whether this member agrees with this node, where a third one differs from it.
     pub(super) fn is_witness(&self, third: Difference) -> bool {
-        let compared = match (third.outputs_in, self.outputs) {
-            (Some(_), Some(outputs)) => outputs.index,
-            _ => self.states_equal,
+        let has_compared = match (third.outputs_in, self.outputs) {
+            (Some(_), Some(outputs)) => {
+                outputs.since < third.first_seen && outputs.index >= third.first_seen
+            }
+            _ => self.states_equal >= third.first_seen,
         };
-        self.difference.is_none() && compared >= third.first_seen
+        self.difference.is_none() && has_compared
     }
 }
 

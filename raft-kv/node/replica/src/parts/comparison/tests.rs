@@ -39,8 +39,8 @@ impl Members {
                 hash: Some(state),
                 bytes: 1 << 30,
             };
-            local.hashes.scans_running += 1;
-            local.hashes.end_scan(local.applied, Some(scanned));
+            local.hashes.begin_scan();
+            local.hashes.end_scan(local.applied, Ok(scanned));
         }
         self.exchange();
     }
@@ -145,6 +145,32 @@ fn without_an_agreeing_majority_no_member_is_outvoted() {
     members.apply(1, [1, 2, 3]);
     members.exchange();
     assert_eq!(members.verdicts(), ["differs"; 3]);
+}
+
+#[test]
+fn a_majority_that_splits_outvotes_nobody_any_more() {
+    let mut members = Members::new();
+    members.scan([8, 8, 9]);
+    members.scan([7, 8, 9]);
+    assert_eq!(members.verdicts(), ["differs"; 3]);
+}
+
+#[test]
+fn a_member_that_has_not_seen_an_output_is_no_witness_of_it() {
+    let mut members = Members::new();
+    members.apply(1, [1, 2, 1]);
+    members.restart(2);
+    assert_eq!(members.verdicts(), ["differs", "differs", "equal"]);
+}
+
+#[test]
+fn a_state_may_have_differed_before_the_first_different_output() {
+    let mut members = Members::new();
+    members.scan([7, 7, 7]);
+    members.apply(5, [1, 1, 1]);
+    members.apply(1, [1, 1, 2]);
+    members.scan([8, 8, 9]);
+    assert_eq!(members.entries(0), 2..=7);
 }
 
 #[test]
