@@ -1,6 +1,7 @@
 //! The client library against a fake cluster, with real sockets and scripted faults.
 
 mod coordination;
+mod range;
 mod watch;
 
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! Reads of keys.
 
+use std::cmp::Ordering;
 use std::fmt;
 
 use bytes::Bytes;
@@ -127,6 +128,40 @@ impl Query {
         let within = |revision, min, max| min <= revision && (max == 0 || revision <= max);
         within(created, self.min_create_revision, self.max_create_revision)
             && within(modified, self.min_mod_revision, self.max_mod_revision)
+    }
+
+    /// Turns all keys of the range, in ascending order, into the reply to this query.
+    pub fn sort_and_limit(&self, found: &mut QueryReply) {
+        let kvs = &mut found.kvs;
+        // The sort is stable, so equal fields keep the order of the keys.
+        kvs.sort_by(|a, b| {
+            if self.reverse {
+                order(b, a, self.sort_by)
+            } else {
+                order(a, b, self.sort_by)
+            }
+        });
+
+        found.more = self.limit != 0 && kvs.len() as u64 > self.limit;
+        if found.more {
+            kvs.truncate(usize::try_from(self.limit).unwrap_or(usize::MAX));
+        }
+        // The values were only needed for sorting.
+        if self.keys_only {
+            for kv in kvs {
+                kv.value = Bytes::new();
+            }
+        }
+    }
+}
+
+fn order(a: &KeyValue, b: &KeyValue, field: SortBy) -> Ordering {
+    match field {
+        SortBy::Key => a.key.cmp(&b.key),
+        SortBy::CreateRevision => a.create_revision.cmp(&b.create_revision),
+        SortBy::ModRevision => a.mod_revision.cmp(&b.mod_revision),
+        SortBy::Version => a.version.cmp(&b.version),
+        SortBy::Value => a.value.cmp(&b.value),
     }
 }
 

@@ -39,15 +39,21 @@ pub(crate) async fn follow(
         settings.send_replace(all.collect());
         let watching = client.watch(keys.clone());
         let mut watching = watching.from(listed.header.revision + 1).await?;
+        let mut events = Vec::new();
         loop {
             let update = tokio::select! {
                 update = watching.next() => update,
                 () = settings.closed() => return Ok(()),
             };
             match update {
-                // Apply all changes of an update at once, so that readers see no intermediate
-                // state.
-                Ok(update) => settings.send_modify(|settings| apply(settings, update.events)),
+                Ok(update) => {
+                    // Apply all changes of a revision at once, so that readers see no intermediate
+                    // state. A large one has several updates.
+                    events.extend(update.events);
+                    if update.complete {
+                        settings.send_modify(|settings| apply(settings, events.drain(..)));
+                    }
+                }
                 // Some changes are no longer available, so read all settings again.
                 Err(WatchError::Compacted { .. }) => continue 'read_again,
                 Err(other) => return Err(other.into()),
@@ -56,7 +62,7 @@ pub(crate) async fn follow(
     }
 }
 
-fn apply(settings: &mut Settings, events: Vec<Event>) {
+fn apply(settings: &mut Settings, events: impl Iterator<Item = Event>) {
     for event in events {
         match event {
             Event::Put { kv, .. } => {

@@ -127,7 +127,7 @@ impl Client {
     /// Deletes the first keys of a large range, and returns their number.
     async fn delete_first_part(&self, keys: &KeyRange) -> Result<u64, WriteError> {
         let found = self.range(keys.clone()).keys_only().limit(PART_KEYS);
-        let found = found.await.map_err(|error| match error {
+        let (found, _) = found.first_page().await.map_err(|error| match error {
             ReadError::Refused(error) => WriteError::Refused(WriteRefusal::Request(error)),
             ReadError::Revision(error) => WriteError::Refused(WriteRefusal::Request(error.into())),
             ReadError::Unavailable(failure) => WriteError::NotApplied(failure),

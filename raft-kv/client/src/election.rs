@@ -11,10 +11,9 @@ use futures_core::Stream;
 use super::Client;
 use super::lock::Acquire;
 use super::lock_queue;
-use super::read::read;
 use super::steps::Steps;
 use super::watch::{Watch, WatchError};
-use crate::api::{Event, KeyValue, Query};
+use crate::api::{Event, KeyValue};
 
 /// The leaders of an election, one after the other. See [`Client::observe`].
 #[derive(Debug)]
@@ -104,35 +103,14 @@ impl Election {
         }
     }
 
-    /// Reads the queue at one revision, in parts if it is long, and watches it from there.
+    /// Reads the queue at one revision, and watches it from there.
     async fn read(&mut self) -> Result<(), WatchError> {
-        // A failed call may have read a part.
-        self.queue.clear();
-        let mut query = Query {
-            // As many keys as fit into one reply.
-            limit: 0,
-            ..lock_queue::holder_query(&self.name)
-        };
-
-        loop {
-            let (header, found) = read(&self.client, query.clone(), false).await?;
-            // All parts must show the same state.
-            if query.revision == 0 {
-                query.revision = header.revision;
-            }
-
-            // Each client enters the queue at a revision of its own.
-            let last = found.kvs.last().map_or(0, |kv| kv.create_revision);
-            query.min_create_revision = last + 1;
-            let keys = found.kvs.into_iter().map(|kv| (kv.key.clone(), kv));
-            self.queue.extend(keys);
-            if !found.more {
-                break;
-            }
-        }
+        let listed = self.client.range(lock_queue::keys(&self.name)).await?;
+        let keys = listed.kvs.into_iter().map(|kv| (kv.key.clone(), kv));
+        self.queue = keys.collect();
 
         let watch = self.client.watch(lock_queue::keys(&self.name));
-        self.watch = Some(watch.from(query.revision.saturating_add(1)).await?);
+        self.watch = Some(watch.from(listed.header.revision.saturating_add(1)).await?);
         Ok(())
     }
 }

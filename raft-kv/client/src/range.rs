@@ -1,9 +1,12 @@
 //! Reads a range of keys.
+//!
+//! A reply has at most 1 MiB. So a long range takes several, which all read the revision of the
+//! first one.
 
 use super::Client;
 use super::read::{ReadError, read};
 use super::write::into_future;
-use crate::api::{Header, KeyRange, KeyValue, Query, QueryReply, Revision, SortBy};
+use crate::api::{Header, KeyRange, KeyValue, Query, QueryReply, Revision, RevisionError, SortBy};
 
 /// The result of reading a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,10 +16,22 @@ pub struct Listed {
     pub kvs: Vec<KeyValue>,
     /// The number of keys in the range, whatever the limit.
     pub count: u64,
-    /// Whether a limit left out keys.
+    /// Whether keys were left out, because of [`Range::limit`] or [`Range::first_page`].
     pub more: bool,
     /// The state of the answering node, with the revision of its store.
     pub header: Header,
+}
+
+impl Listed {
+    fn new(header: Header, reply: QueryReply) -> Listed {
+        let QueryReply { kvs, count, more } = reply;
+        Listed {
+            kvs,
+            count,
+            more,
+            header,
+        }
+    }
 }
 
 /// A request to read a range of keys; `.await` sends it. See [`Client::range`].
@@ -28,7 +43,7 @@ pub struct Range {
 }
 
 impl Range {
-    /// Limits the number of keys; 0 for as many as fit into one reply.
+    /// Limits the number of keys; 0 for no limit.
     pub fn limit(mut self, keys: u64) -> Range {
         self.query.limit = keys;
         self
@@ -85,26 +100,135 @@ impl Range {
         self
     }
 
-    /// Sends the request.
+    /// Reads all keys up to the limit, at one revision. The client's timeout is for all of them.
     ///
     /// # Errors
     /// See [`ReadError`].
-    pub async fn send(self) -> Result<Listed, ReadError> {
-        let (header, reply) = read(&self.client, self.query, self.stale).await?;
-        let QueryReply { kvs, count, more } = reply;
-        Ok(Listed {
-            kvs,
-            count,
-            more,
-            header,
-        })
+    pub async fn send(mut self) -> Result<Listed, ReadError> {
+        self.client = self.client.until(self.client.deadline());
+        loop {
+            match self.read_all().await {
+                // A compaction has overtaken the read, and the caller wants no particular revision.
+                Err(ReadError::Revision(RevisionError::Compacted { .. }))
+                    if self.query.revision == 0 => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// Reads only about 1 MiB, for a range that may not fit into memory. Also returns the request
+    /// for the remaining keys at the same revision, if there are any. With
+    /// [`sort_by`](Range::sort_by), the first page has all keys.
+    ///
+    /// ```no_run
+    /// # use raft_kv_client::{Client, ReadError, api::KeyRange};
+    /// # async fn example(client: Client) -> Result<(), ReadError> {
+    /// let mut next = Some(client.range(KeyRange::Prefix("todo/".into())));
+    /// while let Some(range) = next {
+    ///     let (page, rest) = range.first_page().await?;
+    ///     println!("{:?}", page.kvs);
+    ///     next = rest;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub async fn first_page(self) -> Result<(Listed, Option<Range>), ReadError> {
+        if self.query.sort_by != SortBy::Key {
+            return Ok((self.send().await?, None));
+        }
+
+        let (header, page) = read(&self.client, self.query.clone(), self.stale).await?;
+        let rest = rest_of(&self.query, &page, header.revision);
+        let rest = rest.map(|query| Range { query, ..self });
+        Ok((Listed::new(header, page), rest))
+    }
+
+    async fn read_all(&self) -> Result<Listed, ReadError> {
+        let (header, found) = match self.query.sort_by {
+            SortBy::Key => self.read_in_key_order().await?,
+            _ => self.read_sorted().await?,
+        };
+        Ok(Listed::new(header, found))
+    }
+
+    /// Returns the header of the first reply, so that a watch can continue after its revision.
+    async fn read_in_key_order(&self) -> Result<(Header, QueryReply), ReadError> {
+        let query = &self.query;
+        let (header, mut found) = read(&self.client, query.clone(), self.stale).await?;
+        while let Some(rest) = rest_of(query, &found, header.revision) {
+            let (_, mut page) = read(&self.client, rest, self.stale).await?;
+            found.kvs.append(&mut page.kvs);
+            found.more = page.more;
+        }
+        Ok((header, found))
+    }
+
+    async fn read_sorted(&self) -> Result<(Header, QueryReply), ReadError> {
+        let query = &self.query;
+        let (header, found) = read(&self.client, query.clone(), self.stale).await?;
+        if !found.more || found.kvs.len() as u64 == query.limit {
+            return Ok((header, found));
+        }
+
+        // A node can continue a list only in key order, so this client has to sort.
+        let unsorted = Query {
+            sort_by: SortBy::Key,
+            reverse: false,
+            limit: 0,
+            keys_only: query.keys_only && query.sort_by != SortBy::Value,
+            ..query.clone()
+        };
+        let (header, mut found) = read(&self.client, unsorted.clone(), self.stale).await?;
+        let mut rest = rest_of(&unsorted, &found, header.revision);
+
+        // With a limit, keep only the best keys so far. One more shows whether any are left out.
+        let best = Query {
+            limit: query.limit.saturating_add(1),
+            keys_only: false,
+            ..query.clone()
+        };
+        while let Some(next) = rest {
+            let (_, mut page) = read(&self.client, next, self.stale).await?;
+            rest = rest_of(&unsorted, &page, header.revision);
+            found.kvs.append(&mut page.kvs);
+            if query.limit != 0 {
+                best.sort_and_limit(&mut found);
+            }
+        }
+
+        query.sort_and_limit(&mut found);
+        Ok((header, found))
     }
 }
 
 into_future!(Range::send -> Listed, ReadError);
 
+/// The query for the keys after a page in key order, which was read while the store was at the
+/// revision `newest`. None if the page completes the query.
+fn rest_of(query: &Query, page: &QueryReply, newest: Revision) -> Option<Query> {
+    let last = page.kvs.last()?;
+    let received = page.kvs.len() as u64;
+    if !page.more || received == query.limit {
+        return None;
+    }
+
+    Some(Query {
+        keys: query.keys.after(&last.key, query.reverse),
+        limit: query.limit.saturating_sub(received),
+        revision: if query.revision == 0 {
+            newest
+        } else {
+            query.revision
+        },
+        ..query.clone()
+    })
+}
+
 impl Client {
-    /// Reads a range of keys.
+    /// Reads all keys of a range, at one revision.
     pub fn range(&self, keys: KeyRange) -> Range {
         Range {
             client: self.clone(),

@@ -33,6 +33,9 @@ pub struct Transacted {
 /// transaction: see [`Step::Transaction`]. If no step writes, it is a linearizable read, which adds
 /// nothing to the log.
 ///
+/// No step returns only a part of its keys. If the results exceed one reply (1 MiB), nothing is
+/// changed, and the error is [`ReplyTooLarge`](api::Refusal::ReplyTooLarge).
+///
 /// ```no_run
 /// use raft_kv_client::api::StepReply;
 /// use raft_kv_client::Client;

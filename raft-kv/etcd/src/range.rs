@@ -4,7 +4,6 @@
 //! gRPC sends the length of a message first. So the parts of a very large answer are read twice:
 //! to measure them, and to send them. The answer is never in memory as a whole.
 
-use std::cmp::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -493,7 +492,7 @@ pub(crate) async fn read_all(
 
     let (header, mut found) = parts.answer(kvs);
     if sorts {
-        sort(&mut found, query);
+        query.sort_and_limit(&mut found);
     }
     Ok((header, found))
 }
@@ -515,40 +514,6 @@ async fn by_store(
         }
         Ok(_) | Err(ReadError::Refused(RequestError::Invalid(_))) => Ok(None),
         Err(error) => Err(error.into()),
-    }
-}
-
-/// Sorts keys by the field of a query, and applies its limit.
-fn sort(found: &mut QueryReply, query: &Query) {
-    let kvs = &mut found.kvs;
-    // The sort is stable, so equal fields keep the order of the keys.
-    kvs.sort_by(|a, b| {
-        if query.reverse {
-            order(b, a, query.sort_by)
-        } else {
-            order(a, b, query.sort_by)
-        }
-    });
-
-    found.more = query.limit != 0 && kvs.len() as u64 > query.limit;
-    if found.more {
-        kvs.truncate(usize::try_from(query.limit).unwrap_or(usize::MAX));
-    }
-    // They were only needed for sorting.
-    if query.keys_only {
-        for kv in kvs {
-            kv.value = Bytes::new();
-        }
-    }
-}
-
-fn order(a: &KeyValue, b: &KeyValue, field: SortBy) -> Ordering {
-    match field {
-        SortBy::Key => a.key.cmp(&b.key),
-        SortBy::CreateRevision => a.create_revision.cmp(&b.create_revision),
-        SortBy::ModRevision => a.mod_revision.cmp(&b.mod_revision),
-        SortBy::Version => a.version.cmp(&b.version),
-        SortBy::Value => a.value.cmp(&b.value),
     }
 }
 
