@@ -534,3 +534,28 @@ async fn a_running_node_replaces_files_that_were_deleted() {
         assert_eq!(client.get("other").await.unwrap().kv.unwrap().value, "last");
     }
 }
+
+#[cfg(all(feature = "tls", feature = "http"))]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
+async fn the_status_in_json_names_a_lost_key_only_while_access_is_open() {
+    let (mut nodes, _) = filled(1).await;
+    nodes.stop_all().await;
+    let ca = xtask_fixtures::certificates::Authority::new(&nodes.home.path().join("certs"));
+    let mut config = loading(nodes.config(1));
+    config.node.tls_dir = Some(ca.node(1));
+    damage(&config.node.data_dir, 0);
+    let address = nodes.run(config).await;
+
+    let certificates = ca.user("admin");
+    let status = || crate::tabs::rights::curl(&address, "/status.json", &certificates, None);
+    until(async || status().contains(&key(0))).await;
+
+    let options = crate::nodes::patient().tls_dir(&certificates);
+    let admin = Client::connect([&address], options).unwrap();
+    crate::access::change(&admin, |access| access.closed = true).await;
+
+    until(async || status().contains("a value is damaged")).await;
+    assert!(!status().contains(&key(0)));
+    nodes.stop_all().await;
+}

@@ -181,6 +181,19 @@ async fn the_history_goes_back_to_the_creation_or_the_compaction() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_key_has_its_history() {
+    let store = Store::with_keys(["k"]).await;
+    store.client.delete("k").await.unwrap();
+
+    for _ in 0..4 {
+        let page = store.page("/keys?key=k");
+        assert_eq!(rows(&page), "3 deleted 2 1 v 1 B");
+        assert!(store.page(&link(&page, "2").unwrap()).contains("\nv</pre>"));
+        store.client.put("other", "").await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_value_that_was_written_before_the_compaction_can_be_opened() {
     let store = Store::with_keys(["k"]).await;
     store.client.put("other", "1").await.unwrap();
@@ -304,7 +317,7 @@ async fn other_sites_get_no_data() {
 }
 
 #[cfg(feature = "tls")]
-mod rights {
+pub(crate) mod rights {
     use std::path::Path;
     use std::process::Command;
 
@@ -317,7 +330,12 @@ mod rights {
 
     /// Asks with the certificate in a directory, or else with a token. Follows redirections.
     /// Returns the page with its status at the end.
-    fn curl(address: &str, path: &str, certificates: &Path, token: Option<&Token>) -> String {
+    pub(crate) fn curl(
+        address: &str,
+        path: &str,
+        certificates: &Path,
+        token: Option<&Token>,
+    ) -> String {
         let port = address.rsplit_once(':').unwrap().1;
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--location", "--max-time", "30"]);
@@ -373,6 +391,7 @@ mod rights {
         let as_web = |path: &str| curl(address, path, &certificates, Some(&token));
         let is_limited = |page: String| page.ends_with("200") && tree(&page) == "app/ 2 shared/ 2";
         until(async || is_limited(as_web("/keys"))).await;
+        assert!(as_web("/keys?key=app/db/secret").ends_with("403"));
         change(&admin, |access| access.closed = true).await;
 
         // A node without a leader shows nothing, and a busy machine can cause an election.
@@ -402,7 +421,7 @@ mod rights {
         let locks = shown("/locks", &certificates, Some(&token)).await;
         assert!(rows(&locks).starts_with("shared/lock ● holds it"));
 
-        // The store itself refuses, whether or not the key exists.
+        // A key is refused, whether or not it exists.
         for key in ["app/db/secret", "app/db/secret&revision=2", "app/db/none"] {
             until(async || {
                 let page = as_web(&format!("/keys?key={key}"));

@@ -21,7 +21,10 @@ pub(super) async fn draw(reader: &Reader, version: &Version) -> Result<String, E
 
     let kv = match reader.get(key, version.revision).await {
         Ok(Some(kv)) => kv,
-        Ok(None) => return Ok(heading + &missing(version)),
+        Ok(None) => {
+            let history = history(reader, version, None).await?;
+            return Ok(heading + &missing(version) + &history);
+        }
         Err(error @ (Error::Compacted { .. } | Error::Refused(_))) => {
             let error = error.html();
             return Ok(format!(r#"{heading}{error}<p class="hint">{current}</p>"#));
@@ -37,10 +40,8 @@ pub(super) async fn draw(reader: &Reader, version: &Version) -> Result<String, E
     };
     let facts = facts(&kv);
     let value = show::value(key, &kv.value);
-    let history = history(reader, version, kv.mod_revision).await?;
-    Ok(format!(
-        "{heading}{facts}{past}{value}<h3>History</h3>{history}"
-    ))
+    let history = history(reader, version, Some(kv.mod_revision)).await?;
+    Ok(format!("{heading}{facts}{past}{value}{history}"))
 }
 
 fn missing(version: &Version) -> String {
@@ -48,10 +49,7 @@ fn missing(version: &Version) -> String {
         0 => "This key does not exist.".to_owned(),
         revision => format!("This key did not exist at revision {revision}."),
     };
-    let command = show::command_for("history", &version.key);
-    format!(
-        r#"<p class="facts">{words}</p><p class="hint">To see whether it was deleted: {command}</p>"#
-    )
+    format!(r#"<p class="facts">{words}</p>"#)
 }
 
 fn facts(kv: &KeyValue) -> String {
@@ -70,7 +68,11 @@ fn facts(kv: &KeyValue) -> String {
 }
 
 /// Draws the versions, newest first. `shown` is the revision that wrote the value on the page.
-async fn history(reader: &Reader, version: &Version, shown: Revision) -> Result<String, Error> {
+async fn history(
+    reader: &Reader,
+    version: &Version,
+    shown: Option<Revision>,
+) -> Result<String, Error> {
     let mut rows = String::new();
     let mut older = Some(version.history);
     let mut end = String::new();
@@ -86,7 +88,19 @@ async fn history(reader: &Reader, version: &Version, shown: Revision) -> Result<
                     end = format!("To see whether it existed before: {command}");
                 }
             }
-            Ok(None) => end = "The key was deleted.".into(),
+            Ok(None) => {
+                if revision == 0
+                    && let Some(deleted) = reader.deletion(&version.key).await?
+                {
+                    rows += &format!(
+                        "<tr><td>{deleted}</td><td></td><td><i>deleted</i></td><td></td></tr>\n"
+                    );
+                    older = Some(deleted - 1);
+                } else {
+                    let command = show::command_for("history", &version.key);
+                    end = format!("To see whether it was deleted earlier: {command}");
+                }
+            }
             Err(error @ (Error::Compacted { .. } | Error::Refused(_))) => {
                 end = show::line(error.to_string().as_bytes());
             }
@@ -108,14 +122,18 @@ async fn history(reader: &Reader, version: &Version, shown: Revision) -> Result<
         links.push(starting_at(older).link("Older versions"));
     }
 
-    let table = show::table("history", &["Revision", "Version", "Value", "Size"], &rows);
+    let mut table = String::new();
+    if !rows.is_empty() {
+        table += "<h3>History</h3>";
+        table += &show::table("history", &["Revision", "Version", "Value", "Size"], &rows);
+    }
     Ok(format!(
         r#"{table}<p class="pager">{}{end}</p>"#,
         links.concat()
     ))
 }
 
-fn row(version: &Version, kv: &KeyValue, read_at: Revision, shown: Revision) -> String {
+fn row(version: &Version, kv: &KeyValue, read_at: Revision, shown: Option<Revision>) -> String {
     let revision = kv.mod_revision;
     // The revision that wrote the value may be compacted.
     let target = View::Key(Version {
@@ -123,7 +141,11 @@ fn row(version: &Version, kv: &KeyValue, read_at: Revision, shown: Revision) -> 
         ..version.clone()
     });
     let link = target.link(&revision.to_string());
-    let class = if revision == shown { "shown" } else { "other" };
+    let class = if Some(revision) == shown {
+        "shown"
+    } else {
+        "other"
+    };
 
     format!(
         "<tr class=\"{class}\"><td>{link}</td><td>{}</td><td>{}</td><td>{}</td></tr>\n",

@@ -1,7 +1,7 @@
 //! The tabs of the status page that show the data: keys, and locks.
 //!
 //! They are a client of their node like any other, and act for the visitor. So the store checks
-//! each read, and the tabs have no rules about access. They only read, and only from this node.
+//! each read. They only read, and only from this node.
 //!
 //! Each request does a bounded amount of work, and links to the rest. All HTML is made here, so the
 //! tabs work without JavaScript. Every key and every value goes through [`show`].

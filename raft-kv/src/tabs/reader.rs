@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{
-    Header, KeyRange, KeyValue, KvError, NodeStatus, Query, QueryReply, RequestError, Revision,
-    RevisionError,
+    Condition, Denied, DeniedAction, Header, KeyRange, KeyValue, KvError, NodeStatus, Query,
+    QueryReply, RequestError, Revision, RevisionError, Transaction,
 };
 use raft_kv_client::{Cause, Client, EndpointState, Options, ReadError, raw};
 use raft_kv_service::KvService;
@@ -45,7 +45,7 @@ pub(super) fn connector(port: &HttpPort<KvService>) -> Box<Connect> {
         let readable = readable(&rules, &visitor.user);
 
         let mut options = Options::default();
-        options.machine.user = visitor.user.into();
+        options.machine.user = visitor.user.clone().into();
         options.token = visitor.token;
         let node = clients.local_node(&options);
         let client = raw::in_process(node, clients.transport(), [&clients.address], options);
@@ -53,6 +53,7 @@ pub(super) fn connector(port: &HttpPort<KvService>) -> Box<Connect> {
 
         Ok(Reader {
             client: client.until(deadline),
+            user: visitor.user,
             readable,
         })
     })
@@ -138,6 +139,7 @@ pub(super) struct Chunk {
 /// Reads with the rights of a visitor.
 pub(super) struct Reader {
     client: Client,
+    user: String,
     readable: Vec<Span>,
 }
 
@@ -160,7 +162,43 @@ impl Reader {
     }
 
     pub(super) async fn query(&self, query: Query) -> Result<QueryReply, Error> {
+        self.check_readable(&query.keys)?;
         Ok(self.read(query).await?.1)
+    }
+
+    /// The revision that deleted a missing key, if it is among the changes in memory. A search of
+    /// the history on disk could take too long.
+    pub(super) async fn deletion(&self, key: &Bytes) -> Result<Option<Revision>, Error> {
+        // A binary search for the first revision since which the key is known to be unchanged.
+        let mut low: Revision = 2;
+        let mut high = self.revision().await?;
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.is_unchanged_since(key, middle).await? {
+                high = middle;
+            } else {
+                low = middle + 1;
+            }
+        }
+
+        match self.get(key, low - 1).await {
+            Ok(Some(_)) => Ok(Some(low)),
+            Ok(None) | Err(Error::Compacted { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn is_unchanged_since(&self, key: &Bytes, revision: Revision) -> Result<bool, Error> {
+        let transaction = Transaction {
+            conditions: vec![Condition::unchanged_since(
+                KeyRange::Key(key.clone()),
+                revision,
+            )],
+            ..Transaction::default()
+        };
+        let (_, reply) = raw::read_first(&self.client, transaction, false).await?;
+        let reply = reply.map_err(|refusal| Error::Refused(refusal.to_string()))?;
+        Ok(reply.succeeded)
     }
 
     /// A key right after a revision; 0 for the newest.
@@ -258,6 +296,25 @@ impl Reader {
         };
         let rest = rest.filter(|rest| self.first_readable(rest).is_some());
         Ok(Chunk { kvs, rest })
+    }
+
+    /// Fails unless the visitor's grants cover all keys. While access is open, the store would not.
+    fn check_readable(&self, keys: &KeyRange) -> Result<(), Error> {
+        let mut rest = keys.bounds().map(|(from, to)| Span { from, to });
+        while let Some(span) = rest {
+            let Some(part) = self
+                .first_readable(&span)
+                .filter(|part| part.from == span.from)
+            else {
+                let denied = Denied {
+                    user: self.user.clone(),
+                    action: DeniedAction::Read(Box::new(keys.clone())),
+                };
+                return Err(Error::Denied(denied.to_string()));
+            };
+            rest = span.after(&part);
+        }
+        Ok(())
     }
 
     fn first_readable(&self, span: &Span) -> Option<Span> {

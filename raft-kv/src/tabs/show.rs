@@ -32,11 +32,21 @@ pub(super) fn line(bytes: &[u8]) -> String {
     text(&visible)
 }
 
+/// Like [`line()`], for the end of a key. Spaces would be invisible there.
+pub(super) fn name(bytes: &[u8]) -> String {
+    let html = line(bytes);
+    let visible = html.trim_end_matches(' ');
+    visible.to_owned() + &r"\x20".repeat(html.len() - visible.len())
+}
+
 /// The start of a key or a value, on one line. Its letters cannot reorder the text around it.
 pub(super) fn short(bytes: &[u8]) -> String {
     let start = start_of(bytes, SHORT_BYTES_MAX);
-    let more = if start.len() < bytes.len() { "…" } else { "" };
-    format!("<bdi>{}{more}</bdi>", line(start))
+    if start.len() < bytes.len() {
+        format!("<bdi>{}…</bdi>", line(start))
+    } else {
+        format!("<bdi>{}</bdi>", name(bytes))
+    }
 }
 
 /// The start of a value, for a row of a table.
@@ -188,6 +198,7 @@ mod tests {
         assert_eq!(line("a\u{202e}b".as_bytes()), r"a\xe2\x80\xaeb");
         assert_eq!(line("a\u{a0}ü".as_bytes()), r"a\xc2\xa0ü");
         assert_eq!(lines("<\n\tb\r\n"), "&lt;\n\tb\\x0d\n");
+        assert_eq!(short(b"a b  "), r"<bdi>a b\x20\x20</bdi>");
         assert!(hex_dump(b"\0<").ends_with("  ·&lt;\n"));
     }
 

@@ -51,7 +51,7 @@ pub(super) fn heading(path: &Bytes) -> String {
     }
 
     let mut folder = parent(path);
-    let mut html = show::line(&path.slice(folder.len()..));
+    let mut html = show::name(&path.slice(folder.len()..));
     for _ in 0..LEVELS_MAX {
         if folder.is_empty() {
             break;

@@ -49,6 +49,7 @@ impl Entries {
         let entry = json!({
             "index": index, "term": term, "text": text(line), "label": label,
             "deletes": line["operation"] == "delete",
+            "session": matches!(name(line), "register_session" | "end_session"),
             "at": at.filter(|_| label.is_some() && !is_own),
         });
         self.kept.insert((index, term), (number, entry));

@@ -292,9 +292,11 @@ fn next_steps(cluster: &LocalCluster, has_etcd: bool, folder: &str) -> String {
         String::new()
     };
 
+    let first = endpoints.first().expect("a cluster has a node");
     format!(
         "In another terminal:\n  {program} {named}put hello world\n  {program} {named}get hello\n{etcdctl}\
          Here: `status` shows the nodes, `kill 1` ends one, `help` lists all commands. Ctrl-C stops the cluster.\n\
+         Keys and their history: http://{first}/keys\n\
          Logs: {folder}/n*.log"
     )
 }

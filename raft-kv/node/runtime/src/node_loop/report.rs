@@ -19,7 +19,7 @@ use crate::service::{ProtocolOf, Service, Viewer};
 const UNHEARD_TIMEOUTS: u64 = 3;
 
 /// The number of newest entries whose terms `/status.json` shows.
-const RECENT_ENTRIES: u64 = 16;
+const RECENT_ENTRIES: u64 = 32;
 
 impl<S: Service> NodeLoop<S> {
     /// Updates the report after the clock has moved on by `elapsed` ticks.

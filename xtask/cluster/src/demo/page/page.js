@@ -381,10 +381,14 @@ function runLesson() {
 const HEIGHT = 340;
 const RADIUS = 39;
 /** The most entries of a log that are shown. The status of a node has the terms of that many. */
-const COLUMNS_MAX = 16;
-/** The least width of the box of an entry with a key, and of another one. It includes the gap. */
-const KEY_BOX_PX = 88;
+const COLUMNS_MAX = 32;
+/** The least width of the box of an entry without a key, and of one for a session. It includes the gap. */
 const PLAIN_BOX_PX = 34;
+const SESSION_BOX_PX = 8;
+const GAP_PX = 4;
+/** The most letters of a key in a box, and the width of each. */
+const LETTERS_MAX = 10;
+const LETTER_PX = 7.5;
 /** The width of a digit in the index above a box. */
 const DIGIT_PX = 10;
 /** What was drawn for each node, by its id. */
@@ -452,16 +456,28 @@ function drawRow(id, place) {
 
 const stateOf = node => (node.state === "running" ? node.role : node.state);
 
-/** The newest indexes that fit, each with its width. An index with a key in any log is wider. */
+/** The end of a label. Keys in one folder differ only there. */
+function shortLabel(entry) {
+  const letters = [...(entry?.label ?? "")];
+  return (letters.length > LETTERS_MAX ? ["…", ...letters.slice(1 - LETTERS_MAX)] : letters).join("");
+}
+
+/** The width of an index, which is that of its widest entry in any log. */
+function columnWidth(index, plain) {
+  const known = all().map(node => entryAt(index, termAt(node, index))).filter(Boolean);
+  if (known.length && known.every(entry => entry.session)) return SESSION_BOX_PX;
+  return Math.max(plain, ...known.map(entry => PLAIN_BOX_PX + shortLabel(entry).length * LETTER_PX));
+}
+
+/** The newest indexes that fit, each with its width. */
 function chooseColumns() {
   const last = Math.max(1, ...all().map(node => node.last));
   const plain = Math.max(PLAIN_BOX_PX, String(last).length * DIGIT_PX);
-  const hasKey = index => all().some(node => entryAt(index, termAt(node, index))?.label);
   const columns = [];
   let free = byId("indexes").clientWidth;
 
   for (let index = last; index > 0 && columns.length < COLUMNS_MAX; index--) {
-    const width = hasKey(index) ? KEY_BOX_PX : plain;
+    const width = columnWidth(index, plain);
     if (width > free && columns.length) return columns;
     columns.unshift({ index, width });
     free -= width;
@@ -478,10 +494,10 @@ function chooseColumns() {
 function draw() {
   if (drawn.size !== nodes.size || all().some(node => !drawn.has(node.id))) layOut();
   const columns = chooseColumns();
-  byId("logs").style.setProperty("--columns", columns.map(({ width }) => `minmax(0, ${width}fr)`).join(" "));
+  byId("logs").style.setProperty("--columns", columns.map(({ width }) => `minmax(0, ${width - GAP_PX}fr)`).join(" "));
   [...byId("indexes").children].forEach((cell, at) => {
     cell.hidden = !columns[at];
-    write(cell, String(columns[at]?.index ?? ""));
+    write(cell, columns[at]?.width > SESSION_BOX_PX ? String(columns[at].index) : "");
   });
   for (const node of all()) {
     const place = drawn.get(node.id);
@@ -508,8 +524,8 @@ function drawEntry(box, node, index) {
   const marks = term === undefined ? "none" : `${termClass(term)}${index <= node.commit ? " committed" : ""}`;
   set(box, "class", `entry ${marks}${entry?.deletes ? " deletes" : ""}`);
   set(box, "title", entry ? `Entry ${index}: ${entry.text}` : "");
-  write(box.firstChild, String(term ?? ""));
-  write(box.lastChild, entry?.label ?? "");
+  write(box.firstChild, entry?.session ? "" : String(term ?? ""));
+  write(box.lastChild, shortLabel(entry));
 }
 
 function drawEntries(node, place, columns) {
@@ -661,6 +677,7 @@ function drawStatus(html) {
   // The nodes have the style sheet, too. Before one has answered, there is nothing to load.
   if (!byId("status-style").href) byId("status-style").href = "status.css";
   byId("status-link").href = `http://${node.address}/`;
+  byId("keys-link").href = `http://${node.address}/keys`;
   write(byId("status-link"), `node ${node.id}`);
   byId("status-block").replaceChildren(...[...main.childNodes].map(copyOf));
 }
