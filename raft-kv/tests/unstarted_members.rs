@@ -258,3 +258,16 @@ async fn repeated_commands_change_nothing() {
     assert_eq!((after.term, after.last), (before.term, before.last));
     nodes.stop_all().await;
 }
+
+#[tokio::test]
+async fn a_running_member_is_not_called_unreachable_because_of_a_wrong_address() {
+    let (nodes, client) = Nodes::working(1).await;
+    let wrong = format!("127.0.0.1:{}", port());
+
+    let why = crate::nodes::refusal(&client, add(1, &wrong, false)).await;
+
+    assert!(
+        why.contains(&format!("runs at {}", nodes.cluster[&1])),
+        "{why}"
+    );
+}

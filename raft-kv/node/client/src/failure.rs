@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-use raft_node_protocol::{AppError, LeaderHint, Never, NodeStatus, RequestError};
+use raft_node_protocol::{
+    AppError, LeaderHint, Never, NodeStatus, Problem, ProblemKind, RequestError,
+};
 
 /// Why a request has no reply, and the state of each endpoint.
 ///
@@ -104,14 +106,24 @@ impl<E: AppError> From<&NodeStatus> for EndpointState<E> {
         if status.is_leader() {
             Self::Leads
         } else if status.is_forming() {
-            // The first problem says what the node waits for.
-            let kind = status.problems.first().map(|first| first.kind.clone());
-            let why = kind.unwrap_or_default().with_text(status.problems_text());
-            Self::Error(RequestError::NotFormed(Box::new(why)))
+            Self::Error(RequestError::NotFormed(Box::new(why_not_formed(
+                status.clone(),
+            ))))
         } else {
             Self::Follows(status.leader.clone())
         }
     }
+}
+
+/// All problems of a node without a cluster, as one. The first says what the node waits for.
+fn why_not_formed(mut status: NodeStatus) -> Problem {
+    let mut kind = ProblemKind::default();
+    if let Some(first) = status.problems.first_mut() {
+        kind = first.kind.clone();
+        // As with any refusal, the caller adds the advice for this kind.
+        first.advice = None;
+    }
+    kind.with_text(status.problems_text())
 }
 
 impl<E: AppError> fmt::Display for EndpointState<E> {
@@ -163,3 +175,19 @@ impl<E: AppError> fmt::Display for Failure<E> {
 }
 
 impl<E: AppError> std::error::Error for Failure<E> {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_a_cluster_leaves_the_advice_to_the_caller() {
+        let problem = ProblemKind::InitialMembersDiffer.with_text("the lists differ");
+        let mut advised = problem.clone();
+        advised.advice = Some("compare them".into());
+        let mut status = NodeStatus::default();
+        status.problems.push(advised);
+
+        assert_eq!(why_not_formed(status), problem);
+    }
+}

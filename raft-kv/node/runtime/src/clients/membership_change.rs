@@ -80,6 +80,10 @@ impl MemberCommand {
         let now = &status.membership;
         let answers = |node| answers(status, node, unreachable_after_ticks);
 
+        // A member that has just stopped was heard a moment ago, but is no longer connected.
+        let me = status.identity.member.node;
+        let runs = |node| node == me || answers(node) && is_connected(node);
+
         match self {
             Self::Add {
                 node,
@@ -106,6 +110,9 @@ impl MemberCommand {
                 why_silent,
             } => {
                 let node = id.map_or_else(|| id_for(now, address), Ok)?;
+                if runs(node) {
+                    check_same_address(now, node, address)?;
+                }
                 add_unstarted(now, node, address, *role, why_silent)
             }
             Self::Promote { id } => promote(now, *id),
@@ -117,12 +124,7 @@ impl MemberCommand {
                 }
                 Ok(change)
             }
-            Self::Remove { id, force } => {
-                // A voter that has just stopped was heard a moment ago, but cannot help to commit.
-                let me = status.identity.member.node;
-                let runs = |node| node == me || answers(node) && is_connected(node);
-                remove(now, *id, *force, runs)
-            }
+            Self::Remove { id, force } => remove(now, *id, *force, runs),
             Self::SetStandby { id, standby } => set_standby(now, *id, *standby),
             Self::Pause { pause_ms } if *pause_ms > PAUSE_MS_MAX => {
                 refuse("a pause lasts at most 24h; pause again before it ends".into())
@@ -260,6 +262,19 @@ fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotApplied> {
             ProblemKind::MustJoin,
             "no higher id is left; start the node first",
         ),
+    }
+}
+
+/// Refuses to add a running member again, at another address where no node answers.
+fn check_same_address(now: &Membership, node: NodeId, address: &str) -> Result<(), NotApplied> {
+    match now.member(node).map(address_of) {
+        Some(at) if at != address => conflict(
+            ProblemKind::Other,
+            &format!(
+                "node {node} is a member already, and runs at {at}; no node answers at {address}; give a new node another id"
+            ),
+        ),
+        _ => Ok(()),
     }
 }
 
