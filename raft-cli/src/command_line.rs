@@ -45,7 +45,8 @@ pub(crate) enum Command {
     ///
     /// Type one command per line, without `raft-cli`. Quotes work as in a Unix shell, but a JSON
     /// object or array is one word, and keeps its quotes. Lines that start with # are ignored. An
-    /// error does not end the shell. --timeout applies to each line.
+    /// error does not end the shell, except for an unclosed quote in a pipe.
+    /// --timeout applies to each line.
     ///
     /// With a pipe, the exit status is that of the first command that failed, or 0. At a prompt
     /// there is a history, and Tab completes commands and keys. Ctrl-C stops a command; `exit` or

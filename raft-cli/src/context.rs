@@ -12,14 +12,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::access::Token;
+use raft_kv_client::api::KeyRange;
 use raft_kv_client::{Client, ConnectError, Options};
+use raft_kv_command_line::quoting::quote;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::cluster_options::ClusterOptions;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{Format, Output, quote};
+use crate::output::{Format, Output};
 use crate::system::{self, StopSignals};
-use crate::values::duration;
+use crate::values::{duration, prefix_option};
 
 /// The nodes of `cargo xtask cluster`.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
@@ -91,6 +94,27 @@ pub(crate) struct Global {
         default_value = "text"
     )]
     pub(crate) output: Format,
+}
+
+impl Global {
+    /// Includes those from variables, because a variable may have been set for only one command.
+    fn cluster_options(&self) -> ClusterOptions {
+        let mut options = ClusterOptions::default();
+        let endpoints = self.endpoints.join(",");
+        if endpoints != DEFAULT_ENDPOINTS || std::env::var_os("RAFT_ENDPOINTS").is_some() {
+            options.push("--endpoints", endpoints);
+        }
+        if let Some(dir) = &self.tls_dir {
+            options.push("--tls-dir", dir);
+        }
+        if let Some(file) = &self.token_file {
+            options.push("--token-file", file);
+        }
+        if let Some(command) = &self.tunnel {
+            options.push("--tunnel", command);
+        }
+        options
+    }
 }
 
 /// Parses one item of a list. Spaces after the commas are ignored.
@@ -174,7 +198,8 @@ fn read_token(path: &Path) -> Result<Token, Failure> {
 }
 
 impl Context {
-    pub(crate) fn new(global: Global, client: Client, output: Output) -> Context {
+    pub(crate) fn new(global: Global, client: Client, mut output: Output) -> Context {
+        output.cluster_options = global.cluster_options();
         Context {
             client,
             deadline: Instant::now() + global.timeout,
@@ -233,29 +258,23 @@ impl Context {
         variables
     }
 
-    /// A command for the user to paste. It names the cluster even if a variable has chosen it,
-    /// because the variable may have been set for only one command.
-    pub(crate) fn command_line(&self, arguments: &str) -> String {
-        if self.is_shell {
-            return arguments.to_owned();
-        }
-
-        let global = &self.global;
-        let endpoints = Some(global.endpoints.join(",")).filter(|list| list != DEFAULT_ENDPOINTS);
-        let options = [
-            ("--endpoints", endpoints.map(quote)),
-            ("--tls-dir", global.tls_dir.as_ref().map(quote)),
-            ("--token-file", global.token_file.as_ref().map(quote)),
-            ("--tunnel", global.tunnel.as_ref().map(quote)),
-        ];
-
-        let mut line = format!("raft-cli {arguments}");
-        for (option, value) in options {
-            if let Some(value) = value {
-                line += &format!(" {option} {value}");
+    /// A command for the user to paste: `history`, `revert` or `watch`.
+    pub(crate) fn command_line(&self, name: &str, keys: &KeyRange, options: &str) -> String {
+        let options = self.output.cluster_options.append_to(options);
+        let start = keys.start();
+        let key = quote(system::os_string(start.to_vec()));
+        let arguments = match keys {
+            KeyRange::Key(_) if start.starts_with(b"-") => format!("{options} -- {key}"),
+            KeyRange::Key(_) => format!("{key} {options}"),
+            KeyRange::Range(_, Some(end)) => {
+                format!("{key} {} {options}", quote(system::os_string(end.to_vec())))
             }
-        }
-        line
+            _ if start.is_empty() => format!("--all {options}"),
+            _ => format!("{} {options}", prefix_option(start)),
+        };
+
+        let program = if self.is_shell { "" } else { "raft-cli " };
+        format!("{program}{name} {arguments}")
     }
 
     /// Restarts the time limit of `--timeout`.
@@ -304,11 +323,21 @@ impl Context {
         if path == "-" {
             return self.read_input("give a FILE");
         }
+        self.check_input(Path::new(path))?;
 
         let name = path.display().to_string();
         let file = File::open(path);
         let file = file.map_err(|error| Failure::usage(format!("cannot open {name}: {error}")))?;
         read_all(file, &name)
+    }
+
+    /// Fails if reading this file would swallow the next commands of the shell.
+    pub(crate) fn check_input(&self, path: &Path) -> Outcome {
+        if self.is_shell && (path == Path::new("-") || system::is_stdin(path)) {
+            let message = "the shell reads its commands from standard input; give a FILE";
+            return Err(Failure::usage(message));
+        }
+        Ok(())
     }
 
     /// Reads standard input. In the shell, the error says what to do `instead`.

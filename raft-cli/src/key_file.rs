@@ -104,11 +104,8 @@ pub(crate) fn read(
     path: &Path,
     accept: impl FnMut(Record) -> Outcome,
 ) -> Result<Option<Bytes>, Failure> {
+    context.check_input(path)?;
     if path == Path::new("-") {
-        if context.is_shell {
-            let message = "the shell reads its commands from standard input; give a FILE";
-            return Err(Failure::usage(message));
-        }
         if io::stdin().is_terminal() {
             let failure = Failure::usage("there are no keys to read");
             return Err(failure.hint("name a file that `export` wrote, or use a pipe"));
@@ -375,8 +372,15 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
                 "format" => fields.format = map.next_value()?,
                 "version" => fields.version = map.next_value()?,
                 "prefix" => fields.prefix = map.next_value()?,
+                "key" if fields.key.is_some() => return Err(de::Error::duplicate_field("key")),
                 "key" => fields.key = map.next_value()?,
+                "value" if fields.value.is_some() => {
+                    return Err(de::Error::duplicate_field("value"));
+                }
                 "value" => fields.value = map.next_value()?,
+                "lease" if fields.lease.is_some() => {
+                    return Err(de::Error::duplicate_field("lease"));
+                }
                 "lease" => fields.lease = map.next_value()?,
                 "count" => fields.count = map.next_value()?,
                 "end" => fields.is_trailer = map.next_value()?,

@@ -14,9 +14,11 @@
 //! - `values` parses arguments that several commands have.
 //! - `failure` has the exit statuses and error messages.
 //! - `output` is standard output, as text or as JSON.
+//! - `cluster_options` completes the commands in advice.
 //! - `system` is what depends on the operating system.
 //! - `progress` draws progress bars.
 
+mod cluster_options;
 mod command_line;
 mod commands;
 mod confirm;
@@ -133,8 +135,7 @@ fn run(runtime: &Runtime, context: &mut Context, command: Command) -> Result<u8,
         }
         Command::Shared(command) => {
             runtime.block_on(command.run(context))?;
-            // Show the output before the session is closed, which can take a moment.
-            context.output.flush()?;
+
             Ok(0)
         }
         Command::Shell => shell::run(runtime, context),

@@ -1,34 +1,29 @@
 //! Reads and writes more keys than fit into one reply, or into one branch of a transaction.
 
 use raft_kv_client::Range;
-use raft_kv_client::api::{KeyRange, KeyValue, STEPS_MAX, Step, Transaction};
+use raft_kv_client::api::{KeyValue, STEPS_MAX, Step, Transaction};
 
 use crate::failure::Failure;
 
-/// The keys of a range that are not read yet.
+/// The keys of a range that are not read yet. All pages are from one revision.
 pub(crate) struct Pages {
     /// None after the last page.
-    rest: Option<KeyRange>,
+    rest: Option<Range>,
 }
 
 impl Pages {
-    pub(crate) fn new(keys: KeyRange) -> Pages {
-        Pages { rest: Some(keys) }
+    pub(crate) fn new(range: Range) -> Pages {
+        Pages { rest: Some(range) }
     }
 
-    /// Reads the next keys in byte order, with the request that `request` makes for the rest of the
-    /// range. Returns None after the last page.
-    pub(crate) async fn next(
-        &mut self,
-        request: impl FnOnce(KeyRange) -> Range,
-    ) -> Result<Option<Vec<KeyValue>>, Failure> {
-        let Some(rest) = self.rest.take() else {
+    /// Reads the next keys. Returns None after the last page.
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Failure> {
+        let Some(range) = self.rest.take() else {
             return Ok(None);
         };
 
-        let page = request(rest.clone()).await?;
-        let last = page.kvs.last().filter(|_| page.more);
-        self.rest = last.map(|last| rest.after(&last.key, false));
+        let (page, rest) = range.first_page().await?;
+        self.rest = rest;
         Ok(Some(page.kvs))
     }
 }

@@ -4,7 +4,6 @@
 //! Otherwise, a key could hide lines or type commands. A pipe or a file gets the exact bytes.
 
 use std::borrow::Cow;
-use std::ffi::OsStr;
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use std::time::Duration;
@@ -15,6 +14,7 @@ use raft_kv_api::{KeyValue, escape, escape_json};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::cluster_options::ClusterOptions;
 use crate::system;
 use crate::values::format_lease_id;
 
@@ -34,6 +34,8 @@ pub(crate) struct Output {
     format: Format,
     is_terminal: bool,
     out: BufWriter<Stdout>,
+    /// What the commands in advice need. The shell needs none.
+    pub(crate) cluster_options: ClusterOptions,
 }
 
 impl Output {
@@ -42,6 +44,7 @@ impl Output {
             format,
             is_terminal: io::stdout().is_terminal(),
             out: BufWriter::with_capacity(64 << 10, io::stdout()),
+            cluster_options: ClusterOptions::default(),
         }
     }
 
@@ -51,6 +54,11 @@ impl Output {
 
     pub(crate) fn is_terminal(&self) -> bool {
         self.is_terminal
+    }
+
+    /// Prepares a line for printing that may advise commands.
+    pub(crate) fn advice(&self, text: &str) -> String {
+        printable(&self.cluster_options.complete(text))
     }
 
     /// Writes bytes unchanged, also to a terminal.
@@ -143,18 +151,6 @@ pub(crate) fn printable(text: &str) -> String {
 /// Tells the user something on standard error. If that fails, the command still succeeds.
 pub(crate) fn note(text: impl fmt::Display) {
     let _ = writeln!(io::stderr(), "note: {}", printable(&text.to_string()));
-}
-
-/// Quotes a word of a command that users may copy into their shell. It also quotes what only some
-/// shells expand, such as braces.
-pub(crate) fn quote(word: impl AsRef<OsStr>) -> String {
-    let word = word.as_ref().to_string_lossy();
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        word.into_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
 }
 
 /// The start of a long value, with an ellipsis.
@@ -266,18 +262,6 @@ mod tests {
                 "version": 2, "lease": "1f"
             })
         );
-    }
-
-    #[test]
-    fn the_shell_reads_a_quoted_word_as_it_was() {
-        assert_eq!(quote("r:/app-1/"), "r:/app-1/");
-        for word in ["", "a b", "w:/{a,b}", "$HOME", "it's", "~", "a*"] {
-            let script = format!("printf %s {}", quote(word));
-            let shown = std::process::Command::new("bash")
-                .args(["-c", &script])
-                .output();
-            assert_eq!(shown.unwrap().stdout, word.as_bytes(), "{script}");
-        }
     }
 
     #[test]

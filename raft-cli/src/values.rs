@@ -8,9 +8,11 @@ use bytes::Bytes;
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use raft_kv_client::api::{KeyRange, LeaseId, Revision, TTL_MS_MAX, TTL_MS_MIN, Token};
+use raft_kv_command_line::quoting::{option, quote};
 
 use crate::failure::Failure;
-use crate::output::{DisplayKey, note, quote};
+use crate::output::{DisplayKey, note};
+use crate::system;
 
 /// Parses a key or the name of a lock. It must not be empty, because that is usually a mistake: the
 /// variable of a script is not set.
@@ -166,19 +168,23 @@ pub(crate) fn note_no_match(keys: &KeyRange) {
     }
 }
 
-/// The arguments that select the keys of a prefix in `history`, `diff` and `revert`.
-pub(crate) fn prefix_arguments(prefix: &str) -> String {
-    if prefix.is_empty() {
-        "--all".to_owned()
-    } else {
-        format!("--prefix {}", quote(prefix))
-    }
+/// The option that selects the keys of a prefix.
+pub(crate) fn prefix_option(prefix: &[u8]) -> String {
+    option("--prefix", system::os_string(prefix.to_vec()))
 }
 
 /// Tells how to select the keys of a prefix.
-pub(crate) fn prefix_hint(prefix: &str) -> String {
-    let prefix = quote(prefix);
-    format!("for all keys that start with {prefix}, use --prefix {prefix}")
+pub(crate) fn prefix_hint(prefix: impl AsRef<[u8]>) -> String {
+    let option = prefix_option(prefix.as_ref());
+    let prefix = quote(system::os_string(prefix.as_ref().to_vec()));
+    format!("for all keys that start with {prefix}, use {option}")
+}
+
+/// Whether the command line ends with `--`. Usually, the variable with a command is not set then.
+pub(crate) fn ends_with_separator() -> bool {
+    std::env::args_os()
+        .next_back()
+        .is_some_and(|last| last == "--")
 }
 
 #[cfg(test)]

@@ -127,15 +127,21 @@ fn a_refusal_names_the_command_that_allows_it() {
     assert_eq!(refused.json()[0]["error"]["code"], "refused");
     assert_eq!(
         refused.err,
-        "error: user web may not write \"/secret/a b\"\n\
-         hint: an admin can allow it: raft-cli user allow web 'w:/secret/a b'\n"
+        format!(
+            "error: user web may not write \"/secret/a b\"\n\
+         hint: an admin can allow it: raft-cli user allow web 'w:/secret/a b' --endpoints {}\n",
+            world.endpoints()
+        )
     );
     // The key `*` is not the pattern for all keys.
     let refused = world.cli(&["put", "*", "1"]);
     assert_eq!(
         refused.err,
-        "error: user web may not write \"\\x2a\"\n\
-         hint: an admin can allow it: raft-cli user allow web 'w:\\x2a'\n"
+        format!(
+            "error: user web may not write \"\\x2a\"\n\
+         hint: an admin can allow it: raft-cli user allow web 'w:\\x2a' --endpoints {}\n",
+            world.endpoints()
+        )
     );
     world.cluster.set_user("admin");
     world.cli(&["user", "allow", "web", r"w:\x2a"]).exits(0);

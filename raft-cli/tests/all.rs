@@ -10,11 +10,13 @@
 mod common;
 
 mod access;
+mod advice;
 mod bench;
 #[cfg(feature = "tls")]
 mod certs;
 mod commands;
 mod coordination;
+mod dropped_input;
 mod export;
 mod keys;
 mod lock;

@@ -531,7 +531,7 @@ get a
 get missing
 put
 nonsense
-put \"unclosed
+put a > b
 cas a wrong x
 put a -
 get a

@@ -28,7 +28,7 @@ fn after_a_mistake() -> World {
 }
 
 /// Puts the keys `app/00000` and so on, with values of this size. Returns the last revision.
-fn fill(world: &World, count: usize, value_bytes: usize) -> u64 {
+pub(crate) fn fill(world: &World, count: usize, value_bytes: usize) -> u64 {
     let put = |number| {
         Step::Put(Put::new(
             format!("app/{number:05}"),
@@ -180,7 +180,10 @@ fn revert_restores_the_keys_at_one_revision_and_can_be_undone() {
 
     let reverted = cli(&world, "revert --prefix app/ --to 4 --yes");
     reverted.exits(0).says("this also undoes later writes");
-    let result = "OK 9; to undo this revert, use --to 8\n";
+    let result = format!(
+        "OK 9; to undo this revert: raft-cli revert --prefix app/ --to 8 --endpoints {}\n",
+        world.endpoints()
+    );
     assert_eq!(reverted.out, format!("{preview}{result}"));
     cli(&world, "range --prefix app/").ok("app/a\t1\napp/b\t2\napp/same\t3\n");
     cli(&world, "get other").ok("6\n");
@@ -263,7 +266,7 @@ fn wrong_selections_are_refused() {
 }
 
 #[test]
-fn revert_skips_keys_that_have_or_had_a_lease() {
+fn revert_skips_keys_that_could_be_locks() {
     let world = World::new(1);
     run_all(
         &world,
@@ -283,16 +286,55 @@ fn revert_skips_keys_that_have_or_had_a_lease() {
     let reverted = cli(&world, "-o json revert --prefix app/ --to 5 --yes").json();
     let skipped = reverted.iter().filter(|line| line["type"] == "skip");
     let skipped: Vec<_> = skipped.map(|line| &line["key"]).collect();
-    assert_eq!(
-        skipped,
-        [
-            "app/held",
-            "app/leased-now",
-            "app/plain-now",
-            "app/released"
-        ]
+    assert_eq!(skipped, ["app/held", "app/plain-now", "app/released"]);
+    cli(&world, "diff --all --from 10").ok("change\tapp/leased-now\t2\t1\ncreate\tapp/plain\t1\n");
+
+    cli(&world, "revert --prefix app/ --to 5 --yes").exits(0);
+
+    // A key that was created again may be a lock, whatever it was before.
+    run_all(&world, &["delete app/plain", "put app/plain 2 --ttl 1h"]);
+    cli(&world, "revert app/plain --to 5 --yes")
+        .exits(9)
+        .says("nothing was reverted");
+}
+
+#[test]
+fn revert_takes_back_a_mistaken_lease() {
+    let world = World::new(1);
+    run_all(&world, &["put a 1", "put a 1 --ttl 1h"]);
+
+    let reverted = cli(&world, "revert a --to 2 --yes");
+
+    assert!(
+        reverted
+            .exits(0)
+            .says("cannot undo")
+            .out
+            .ends_with("OK 4\n")
     );
-    cli(&world, "diff --all --from 10").ok("create\tapp/plain\t1\n");
+    assert!(cli(&world, "-o json get a").json()[0]["lease"].is_null());
+}
+
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn a_change_that_exceeds_the_history_warns_and_promises_no_way_back() {
+    let record = |number| format!(r#"{{"key":"app/{number:05}","value":""}}"#);
+    let records: String = (0..18).map(record).collect();
+
+    for line in [
+        "revert --all --to 1 --yes",
+        "import --overwrite",
+        "delete --all",
+    ] {
+        let world = World::new(1);
+        let before = fill(&world, 18, 1_000_000);
+
+        let ran = world.run(&mut world.command(&words(line)), &records);
+
+        ran.exits(0).says("too large for the history");
+        assert!(!ran.out.contains("revert"), "{line}");
+        cli(&world, &format!("get app/00000 --rev {before}")).fails(8);
+    }
 }
 
 /// A revert that is held up in its preview, because the test does not read its long output.

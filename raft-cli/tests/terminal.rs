@@ -9,6 +9,7 @@ use xtask_process::Process;
 
 use crate::common::{WAIT_TIMEOUT, World, wait_until};
 use crate::keys::world;
+use crate::past::fill;
 
 /// A `raft-cli` at a terminal.
 struct Terminal {
@@ -29,6 +30,7 @@ impl Terminal {
         script
             .args(["--quiet", "--return", "--command", &line, "/dev/null"])
             .env("RAFT_ENDPOINTS", world.endpoints())
+            .env("RAFT_TIMEOUT", "60s")
             .env("TERM", "xterm")
             .env("XDG_STATE_HOME", home.path())
             .stdin(Stdio::piped())
@@ -102,4 +104,67 @@ fn tab_completes_a_key_up_to_each_slash() {
     terminal.shows("raft> ").types("get b\t");
     terminal.shows("billing/").types("\t");
     terminal.shows("secret").types("\r").shows("3\r\n");
+}
+
+#[test]
+#[ignore = "needs script"]
+fn a_yes_is_only_for_the_keys_that_were_counted() {
+    let world = world();
+    let mut terminal = Terminal::start(&world, "delete --prefix app/");
+    terminal.shows("Delete 2 keys? [y/N]");
+
+    world.cli(&["put", "app/c", "1"]).exits(0);
+
+    assert_eq!(terminal.types("y\r").shows("was created").status(), 4);
+    world.cli(&["range", "--count"]).ok("4\n");
+}
+
+#[test]
+#[ignore = "needs script"]
+fn a_yes_does_not_replace_the_lock() {
+    let world = world();
+    for (token, status, shown) in [(3, 4, "does not hold a lock"), (4, 0, "app/b\t2")] {
+        let line = format!("delete --prefix app/ --prev --if-lock billing/secret:{token}");
+        let mut terminal = Terminal::start(&world, &line);
+        terminal.shows("[y/N]").types("y\r");
+        assert_eq!(terminal.shows(shown).status(), status);
+    }
+}
+
+#[test]
+#[ignore = "needs script"]
+fn a_huge_deletion_warns_before_its_question_and_takes_several_steps() {
+    let world = World::new(1);
+    fill(&world, 100_002, 1);
+
+    let mut terminal = Terminal::start(&world, "delete --prefix app/");
+    terminal.shows("too large for the history").shows("[y/N]");
+
+    assert_eq!(terminal.types("y\r").shows("100002\r\n").status(), 0);
+    world.cli(&["ls"]).ok("");
+}
+
+#[test]
+#[ignore = "needs script"]
+fn the_prompt_runs_all_lines_that_are_typed_ahead_or_pasted() {
+    let world = World::new(1);
+    let mut terminal = Terminal::start(&world, "shell");
+    terminal
+        .shows("raft> ")
+        .types("put a 1\rput b 2\r")
+        .shows("OK 3");
+
+    let pasted = "\x1b[200~put c 3 # first\rput d 4\x1b[201~\r";
+    terminal.shows("raft> ").types(pasted).shows("OK 5");
+}
+
+#[test]
+#[ignore = "needs script"]
+fn history_takes_a_new_lease_for_a_mistake_but_not_its_removal() {
+    let world = World::new(1);
+    world
+        .shell(&[], "put a 1\nput a 2 --ttl 1h\nput a 3")
+        .exits(0);
+
+    Terminal::start(&world, "history a").shows("raft-cli revert a --to 2");
 }

@@ -71,3 +71,30 @@ fn a_key_with_a_hyphen_is_no_command() {
     let watched = world.cli(&words("watch --rev 1 --count 1 -- -a"));
     watched.ok("2\tput\t-a\t1\n");
 }
+
+#[test]
+fn a_watch_continues_within_a_revision() {
+    let world = World::new(1);
+    crate::past::fill(&world, 2, 1);
+    world.cli(&words("put a 1")).exits(0);
+
+    let failed = watch(&world, "3", "[ $RAFT_WATCH_KEY = app/00000 ]");
+    failed.fails(1).says("--rev 2 --skip 1 --count 2");
+
+    let continued = world.cli(&words("watch --prefix a --count 2 --rev 2 --skip 1"));
+    continued.ok("2\tput\tapp/00001\tv\n3\tput\ta\t1\n");
+}
+
+#[test]
+fn a_watch_can_start_with_the_current_value() {
+    let world = World::new(1);
+    world.shell(&[], "put a 1\nput a 2\n").exits(0);
+
+    // The command changes the key before the watch itself has started.
+    let mut watch = world.command(&words("watch a --initial --count 2 -- sh -c"));
+    watch.args([
+        r#"cat; "$0" put a 3 >/dev/null"#,
+        env!("CARGO_BIN_EXE_raft-cli"),
+    ]);
+    run(&mut watch, "").ok("23");
+}

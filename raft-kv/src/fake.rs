@@ -569,6 +569,9 @@ impl FakeState {
         status.election_timeout_ms = 1_000;
         status.members = self.addresses.iter().map(member).collect();
         status.set_counts(self.store.key_count() as u64, 0, 0);
+        if let Some(counts) = &mut status.store {
+            counts.undo_bytes_max = self.store.settings().history_bytes_max;
+        }
         status
     }
 }

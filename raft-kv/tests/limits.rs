@@ -430,3 +430,36 @@ async fn backups_are_limited_and_independent() {
     fast.backup_chunk(0, 0).await.unwrap();
     nodes.stop_all().await;
 }
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_revision_outlasts_as_many_changes_as_the_status_says() {
+    for (history_max, mebibytes) in [(0, 15), (40 << 20, 39)] {
+        let mut nodes = Nodes::new(1);
+        let mut config = nodes.config(1);
+        config.history_max = history_max;
+        let address = nodes.run(config).await;
+        let client = nodes.client();
+        // Random bytes, because the files are compressed.
+        let put = || {
+            let mut value = vec![0; (1 << 19) - 300];
+            fastrand::fill(&mut value);
+            client.put("k", value)
+        };
+        let revision = put().await.unwrap().revision;
+        let status = client.status(&address).await.unwrap();
+        assert_eq!(status.store.unwrap().undo_bytes_max, mebibytes << 20);
+
+        // Each change has an old and a new value.
+        for _ in 0..mebibytes {
+            put().await.unwrap();
+        }
+        client.get("k").at(revision).await.unwrap();
+
+        for _ in 0..20 {
+            put().await.unwrap();
+        }
+        until(async || client.get("k").at(revision).await.is_err()).await;
+        nodes.stop_all().await;
+    }
+}

@@ -63,7 +63,8 @@ pub(super) async fn cas(context: &mut Context, args: CasArgs) -> Outcome {
         && current.key == key
         && !context.output.is_json()
     {
-        context.output.value(&current.value)?;
+        // A closed output must not hide that the condition is false.
+        let _ = context.output.value(&current.value);
     }
     Err(conditions.failure(&key, error))
 }

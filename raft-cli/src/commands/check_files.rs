@@ -223,7 +223,7 @@ fn print(context: &mut Context, nodes: &[Checked], args: &FileArgs) -> Outcome {
         }
     }
     if args.no_wait && !args.last {
-        output.line("`raft-cli check --files --last` shows the result")?;
+        output.line(output.advice("`raft-cli check --files --last` shows the result"))?;
     }
     failure.map_or(Ok(()), Err)
 }

@@ -43,11 +43,11 @@ pub(crate) struct ElectArgs {
     #[arg(required_unless_present = "observe", allow_negative_numbers = true)]
     value: Option<OsString>,
     /// Print the current leader and each new one: token and value, or - if there is none
-    #[arg(long, conflicts_with_all = ["value", "try_once", "wait", "command"])]
+    #[arg(long, conflicts_with_all = ["value", "ttl", "try_once", "wait", "command"])]
     pub(crate) observe: bool,
     /// Print only the current leader; exit with status 3 if there is none
     #[arg(long, requires = "observe", conflicts_with = "value")]
-    once: bool,
+    pub(super) once: bool,
     #[command(flatten)]
     hold: HoldArgs,
 }
@@ -74,13 +74,14 @@ pub(super) async fn observe(context: &mut Context, args: ElectArgs) -> Outcome {
     let mut leader = observer.next().await?;
     loop {
         print_leader(context, leader.as_ref())?;
-        context.output.flush()?;
+
         if args.once && leader.is_none() {
             return Err(Failure::new(Exit::NotFound, "this election has no leader").answered());
         }
         if args.once {
             return Ok(());
         }
+        context.output.flush()?;
 
         let next = async {
             loop {

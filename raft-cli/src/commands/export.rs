@@ -63,9 +63,8 @@ pub(super) async fn export(context: &mut Context, args: ExportArgs) -> Outcome {
     };
 
     let mut count = 0;
-    let mut pages = Pages::new(keys.clone());
-    let request = |rest| request(&client, rest, revision, args.stale);
-    while let Some(page) = pages.next(request).await.map_err(incomplete)? {
+    let mut pages = Pages::new(request(&client, keys.clone(), revision, args.stale));
+    while let Some(page) = pages.next().await.map_err(incomplete)? {
         for kv in &page {
             context.output.raw(key_file::record_line(kv).as_bytes())?;
         }

@@ -39,6 +39,9 @@ pub(crate) struct GetArgs {
 }
 
 pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
+    if args.no_newline && context.output.is_json() {
+        return Err(Failure::usage("--no-newline has no effect on JSON"));
+    }
     if let Some(prefix) = args.prefix {
         let keys = KeyRange::Prefix(prefix.into_encoded_bytes().into());
         list(context, keys, &ListOptions::values(args.rev, args.stale)).await?;

@@ -9,14 +9,15 @@ use std::ffi::{OsStr, OsString};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raft_kv_api::{KeyRange, KeyValue, SortBy, counted, escape};
-use raft_kv_client::raw::lock_queue;
+use raft_kv_api::{KeyRange, KeyValue, Query, counted, escape};
+use raft_kv_client::raw::{self, lock_queue};
+use raft_kv_command_line::quoting::{option, quote};
 use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::many_keys::Pages;
-use crate::output::{DisplayKey, bytes_json, note, quote, shortened, table};
+use crate::output::{DisplayKey, bytes_json, note, shortened, table};
 use crate::values::{format_lease_id, name};
 
 /// The most queues that are read at the same time.
@@ -115,10 +116,8 @@ fn note_other_keys(name: &OsStr, queue: &Queue) {
 }
 
 fn suggest_prefix(name: &OsStr) {
-    let name = quote(name);
-    note(format_args!(
-        "NAME is one lock; for several, use --prefix {name}"
-    ));
+    let prefix = option("--prefix", name);
+    note(format_args!("NAME is one lock; for several, use {prefix}"));
 }
 
 /// The names of the locks that start with a prefix.
@@ -126,8 +125,8 @@ async fn find_names(context: &Context, prefix: Bytes) -> Result<BTreeSet<Bytes>,
     let client = context.patient_client();
     let mut names = BTreeSet::new();
 
-    let mut pages = Pages::new(KeyRange::Prefix(prefix.clone()));
-    while let Some(page) = pages.next(|rest| client.range(rest).keys_only()).await? {
+    let mut pages = Pages::new(client.range(KeyRange::Prefix(prefix.clone())).keys_only());
+    while let Some(page) = pages.next().await? {
         let found = page.iter().filter_map(lock_queue::name);
         // The keys of the lock `jobs` start with `jobs/`, but its name does not.
         let found = found.filter(|name| name.starts_with(&prefix));
@@ -138,9 +137,12 @@ async fn find_names(context: &Context, prefix: Bytes) -> Result<BTreeSet<Bytes>,
 
 /// Reads the clients of a lock. None if it is free.
 async fn read_queue(context: &Context, name: Bytes) -> Result<Option<Queue>, Failure> {
-    let request = context.patient_client().range(lock_queue::keys(&name));
-    let request = request.sort_by(SortBy::CreateRevision);
-    let listed = request.limit(QUEUE_SHOWN_MAX).await?;
+    // One reply is enough, because it counts the clients that it leaves out.
+    let query = Query {
+        limit: QUEUE_SHOWN_MAX,
+        ..lock_queue::holder_query(&name)
+    };
+    let (_, listed) = raw::read(&context.patient_client(), query, false).await?;
 
     let mut clients = listed.kvs.into_iter();
     Ok(clients.next().map(|holder| Queue {

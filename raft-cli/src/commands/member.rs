@@ -12,7 +12,7 @@ use super::leader::wait_for_leader;
 use super::status::{in_words, overview, replacements};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{add, printable, table};
+use crate::output::{add, table};
 use crate::values::duration;
 
 /// How long `member add` waits for a node that may have been started just before.
@@ -174,7 +174,10 @@ async fn list(context: &mut Context, changed: Option<bool>) -> Outcome {
 
 /// Prints lines below the table of members.
 fn print_notes(context: &mut Context, notes: impl IntoIterator<Item = String>) -> Outcome {
-    let notes: Vec<String> = notes.into_iter().map(|note| printable(&note)).collect();
+    let notes: Vec<String> = notes
+        .into_iter()
+        .map(|note| context.output.advice(&note))
+        .collect();
     if !notes.is_empty() && !context.output.is_json() {
         context.output.text(format!("\n{}\n", notes.join("\n")))?;
     }

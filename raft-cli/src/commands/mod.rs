@@ -86,7 +86,8 @@ impl ShellCommand {
         match self {
             ShellCommand::Status(args) => args.watch,
             ShellCommand::Lease(LeaseCommand::KeepAlive { repeat, .. }) => *repeat,
-            ShellCommand::Watch(_) | ShellCommand::Elect(_) => true,
+            ShellCommand::Elect(args) => !args.once,
+            ShellCommand::Watch(_) => true,
             _ => false,
         }
     }
@@ -111,7 +112,32 @@ impl ShellCommand {
         }
     }
 
+    /// What is lost if nobody reads the output. None if the reader only misses what it does not want.
+    fn loss_without_reader(&self) -> Option<&'static str> {
+        match self {
+            ShellCommand::Lease(LeaseCommand::KeepAlive { repeat: true, .. }) => {
+                Some("the lease is no longer renewed")
+            }
+            ShellCommand::Lease(LeaseCommand::Grant { .. }) => Some("the id of the lease is lost"),
+            ShellCommand::User(user::UserCommand::Token { revoke: None, .. }) => {
+                Some("the new token is lost")
+            }
+            ShellCommand::Watch(args) if args.has_command() => Some("the command no longer runs"),
+            _ => None,
+        }
+    }
+
     pub(crate) async fn run(self, context: &mut Context) -> Outcome {
+        let loss = self.loss_without_reader();
+        let outcome = self.execute_while_read(context).await;
+
+        match (outcome.and_then(|()| Ok(context.output.flush()?)), loss) {
+            (Err(failure), Some(loss)) => Err(failure.if_output_closed(loss)),
+            (outcome, _) => outcome,
+        }
+    }
+
+    async fn execute_while_read(self, context: &mut Context) -> Outcome {
         if !self.is_endless() {
             return self.execute(context).await;
         }

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
+use raft_kv_client::Range;
 use raft_kv_client::api::{KeyRange, KeyValue};
-use raft_kv_client::{Listed, ReadError};
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -15,8 +15,8 @@ use crate::values::{key_range, no_match_hint, prefix_hint, revision};
 
 /// List keys and values
 ///
-/// Print one line per key: the key, a tab and the value, in byte order. A long list is read in
-/// parts; each part is consistent, but writes may happen in between.
+/// Print one line per key: the key, a tab and the value, in byte order. All keys are from one
+/// revision, even if clients write meanwhile.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -114,7 +114,7 @@ pub(super) async fn list(
     if let Some(hint) = no_match_hint(&keys) {
         note(hint);
     } else if let KeyRange::Key(key) = &keys {
-        let hint = prefix_hint(&String::from_utf8_lossy(key));
+        let hint = prefix_hint(key);
         note(format_args!("there is no key {}; {hint}", DisplayKey(key)));
     }
     Ok(0)
@@ -123,24 +123,16 @@ pub(super) async fn list(
 /// Prints a range, and returns the number of its keys. One reply may not have space for all.
 async fn print_parts(
     context: &mut Context,
-    mut rest: KeyRange,
+    keys: KeyRange,
     options: &ListOptions,
 ) -> Result<u64, Failure> {
-    let mut limit = options.limit;
+    let (mut part, mut rest) = request(context, options, keys).first_page().await?;
+    // The first part has the number of all keys.
+    let count = part.count;
+    let revision = part.header.revision;
+
     let mut listed: Vec<Value> = Vec::new();
-    let mut count = None;
-    let mut revision = 0;
-    let more = loop {
-        // Each request gets the full time, because the output may go to a slow reader such as a
-        // pager.
-        context.restart_deadline();
-        let part = request(context, options, rest.clone(), limit).await?;
-
-        // The first answer has the number of all keys.
-        count.get_or_insert(part.count);
-        // With --stale, another node may answer, whose data is older.
-        revision = revision.max(part.header.revision);
-
+    loop {
         for kv in &part.kvs {
             if context.output.is_json() {
                 listed.push(listed_json(kv, options.keys_only));
@@ -151,19 +143,12 @@ async fn print_parts(
             }
         }
 
-        // --limit applies to all parts together.
-        limit = limit.map(|limit| limit.saturating_sub(part.kvs.len() as u64));
-        match part.kvs.last() {
-            Some(last) if part.more && limit != Some(0) => {
-                rest = rest.after(&last.key, options.reverse);
-            }
-            _ => break part.more,
-        }
-    };
+        let Some(range) = rest else { break };
+        (part, rest) = range.first_page().await?;
+    }
 
-    let count = count.unwrap_or(0);
     if context.output.is_json() {
-        let more = more && !options.count;
+        let more = part.more && !options.count;
         let answer = json!({ "kvs": listed, "count": count, "more": more, "revision": revision });
         context.output.json(&answer)?;
     } else if options.count {
@@ -172,14 +157,10 @@ async fn print_parts(
     Ok(count)
 }
 
-/// Requests the next part of a list.
-async fn request(
-    context: &Context,
-    options: &ListOptions,
-    keys: KeyRange,
-    limit: Option<u64>,
-) -> Result<Listed, ReadError> {
-    let mut range = context.client().range(keys).limit(limit.unwrap_or(0));
+fn request(context: &Context, options: &ListOptions, keys: KeyRange) -> Range {
+    // Each part gets the full time, because the output may go to a slow reader such as a pager.
+    let client = context.patient_client();
+    let mut range = client.range(keys).limit(options.limit.unwrap_or(0));
     if let Some(revision) = options.rev {
         range = range.at(revision);
     }
@@ -195,7 +176,7 @@ async fn request(
     if options.stale {
         range = range.stale();
     }
-    range.await
+    range
 }
 
 fn listed_json(kv: &KeyValue, keys_only: bool) -> Value {

@@ -108,7 +108,7 @@ pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome
                 if let Some((user, _)) = users.find(|(_, user)| user.roles.contains(&name)) {
                     let message = format!("user {user} has the role {name}");
                     return Err(Failure::new(Exit::Refused, message).hint(format!(
-                        "take it away first: raft-cli user deny {user} --role {name}"
+                        "take it away first: `raft-cli user deny {user} --role {name}`"
                     )));
                 }
 

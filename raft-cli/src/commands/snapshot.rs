@@ -71,6 +71,7 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
             }
         }
         SnapshotCommand::Verify { file } => {
+            context.check_input(&file)?;
             let backup = blocking(move || Backup::read(&file)).await?;
             print(context, &backup?.summary())
         }

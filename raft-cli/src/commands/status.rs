@@ -10,6 +10,7 @@ use raft_node_client::{Column, member_cell, member_row};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
+use crate::cluster_options::ClusterOptions;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome, no_answer_hint};
 use crate::output::{column_widths, printable, table};
@@ -65,9 +66,8 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
                 // Move the cursor to the top left corner, and clear the screen.
                 output.raw(b"\x1b[H\x1b[2J")?;
             }
-            output.text(render(&overview, args.wide))?;
+            output.text(render(&overview, args.wide, &output.cluster_options))?;
         }
-        output.flush()?;
 
         if !args.watch {
             // One answer is enough, because it shows what is wrong with the others.
@@ -77,6 +77,8 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
             }
             return Ok(());
         }
+        output.flush()?;
+
         // Waiting for this cluster is of no use any more.
         if let Some(cause) = context.client().reason_to_stop() {
             return Err(Failure::unavailable(&cause.into()).answered());
@@ -136,7 +138,7 @@ fn overview_json(overview: &Overview) -> Value {
 }
 
 /// A table of the members, and the problems below it. Unless `wide`, it fits [`WIDTH`].
-fn render(overview: &Overview, wide: bool) -> String {
+fn render(overview: &Overview, wide: bool, options: &ClusterOptions) -> String {
     let columns = if wide {
         &Column::ALL[..]
     } else {
@@ -162,7 +164,7 @@ fn render(overview: &Overview, wide: bool) -> String {
         text.push('\n');
     }
     for note in notes {
-        let note = printable(&note);
+        let note = printable(&options.complete(&note));
         text.push_str(&if wide { note } else { wrap(&note) });
         text.push('\n');
     }
@@ -317,7 +319,7 @@ mod tests {
     #[test]
     fn problems_are_listed_below_the_table() {
         assert_eq!(
-            render(&example(), false),
+            render(&example(), false, &ClusterOptions::default()),
             "ID  ADDRESS  ROLE         TERM  APPLIED  LAG\n \
              1  n1:1     leader          3       88    2\n \
              2  n2:1     unreachable     -        -    -\n \
@@ -337,7 +339,11 @@ mod tests {
             leader.set_counts(1200, 0, 0);
             leader.state_bytes = state_bytes;
             leader.state_max = state_max;
-            render(&overview, false).lines().nth(5).unwrap().to_owned()
+            render(&overview, false, &ClusterOptions::default())
+                .lines()
+                .nth(5)
+                .unwrap()
+                .to_owned()
         };
         let limited = "1200 keys, 512.0 MiB of 2.0 GiB (25 % full)";
         assert_eq!(shown(512 << 20, 2 << 30), limited);
@@ -347,7 +353,7 @@ mod tests {
 
     #[test]
     fn wide_shows_all_columns() {
-        let text = render(&example(), true);
+        let text = render(&example(), true, &ClusterOptions::default());
         let (table, _) = text.split_once("\n\n").unwrap();
         assert_eq!(
             table,
@@ -408,7 +414,7 @@ mod tests {
 
     #[test]
     fn seven_members_with_long_names_fit_80_columns() {
-        let text = render(&large(), false);
+        let text = render(&large(), false, &ClusterOptions::default());
         assert!(
             text.lines().all(|line| line.chars().count() <= 80),
             "{text}"
@@ -424,7 +430,7 @@ mod tests {
              node 6: cannot reach nodes 1, 2, 3, 4, 5, 7: connection accepted, but no answer\n  \
              within 200ms\n"
         );
-        let wide = render(&large(), true);
+        let wide = render(&large(), true, &ClusterOptions::default());
         assert!(wide.contains("cluster.local:7101  follower"), "{wide}");
         assert!(wide.contains("no answer within 200ms\n"), "{wide}");
     }
@@ -442,6 +448,9 @@ mod tests {
         let mut overview = example();
         overview.members[1].address = "\x1b[31m:1".into();
         overview.members[1].status = Err(EndpointState::Lost("\x07".into()));
-        assert!(!render(&overview, false).contains(|c: char| c.is_control() && c != '\n'));
+        assert!(
+            !render(&overview, false, &ClusterOptions::default())
+                .contains(|c: char| c.is_control() && c != '\n')
+        );
     }
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::api::{Event, KeyRange};
 use raft_kv_client::{Client, ReadError};
+use raft_kv_command_line::quoting::quote;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -16,7 +17,7 @@ use super::watch_command;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::output::{DisplayKey, add, bytes_json, kv_json, note};
-use crate::values::{key_range, note_no_match, revision};
+use crate::values::{ends_with_separator, key_range, note_no_match, revision};
 
 /// Limits on the time between two checks whether the cluster answers. Within them, it is --timeout.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -57,6 +58,12 @@ pub(crate) struct WatchArgs {
     /// Start at this revision [default: now]
     #[arg(long, value_name = "REVISION", value_parser = revision)]
     rev: Option<u64>,
+    /// Leave out the first N changes of the revision --rev
+    #[arg(long, value_name = "N", requires = "rev", conflicts_with = "initial")]
+    skip: Option<u64>,
+    /// Start with a put for each key that exists now
+    #[arg(long, conflicts_with = "rev")]
+    initial: bool,
     /// Exit after N changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
@@ -69,6 +76,42 @@ pub(crate) struct WatchArgs {
 }
 
 impl WatchArgs {
+    /// A key that starts with a hyphen can only come after `--`. No program has such a name.
+    fn is_key_in_command(&self) -> bool {
+        let has_keys = self.key.is_some() || self.prefix.is_some() || self.all;
+        let first = self.command.first();
+        !has_keys && first.is_some_and(|word| word.as_encoded_bytes().starts_with(b"-"))
+    }
+
+    pub(super) fn has_command(&self) -> bool {
+        self.command.len() > usize::from(self.is_key_in_command())
+    }
+
+    /// Adds to the failure of COMMAND how to watch from `start` on, for the `remaining` changes.
+    fn with_continuation(
+        &self,
+        failure: Failure,
+        context: &Context,
+        keys: &KeyRange,
+        mut start: String,
+        remaining: u64,
+    ) -> Failure {
+        if self.command.is_empty() {
+            return failure;
+        }
+
+        if self.count.is_some() {
+            start += &format!(" --count {remaining}");
+        }
+        let mut words = vec![context.command_line("watch", keys, &start)];
+        // Such a key has the separator before it.
+        if !matches!(keys, KeyRange::Key(key) if key.starts_with(b"-")) {
+            words.push("--".into());
+        }
+        words.extend(self.command.iter().map(quote));
+        failure.hint(format!("to continue: {}", words.join(" ")))
+    }
+
     /// Takes the keys to watch out of the arguments.
     fn take_keys(&mut self) -> Result<KeyRange, Failure> {
         let bytes = |key: OsString| Bytes::from(key.into_encoded_bytes());
@@ -79,10 +122,7 @@ impl WatchArgs {
             return Ok(KeyRange::Prefix(bytes(prefix)));
         }
 
-        // A key that starts with a hyphen can only come after `--`. No program has such a name.
-        let first = self.command.first();
-        if self.key.is_none() && first.is_some_and(|word| word.as_encoded_bytes().starts_with(b"-"))
-        {
+        if self.is_key_in_command() {
             self.key = Some(self.command.remove(0));
         }
 
@@ -102,18 +142,8 @@ impl WatchArgs {
 
 pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome {
     let keys = args.take_keys()?;
+    check_command(context, &args)?;
     check_previous(context, args.prev)?;
-    // The lines of the shell may come from another program, which must not start programs here.
-    if context.is_shell && !args.command.is_empty() {
-        return Err(Failure::usage(
-            "the shell cannot run a command; run `raft-cli watch`",
-        ));
-    }
-
-    // The first change may come days later, when nobody sees the error.
-    if let Some(program) = args.command.first() {
-        watch_command::check_exists(program)?;
-    }
 
     // A watch of the wrong keys is silent, so the user would wait in vain.
     note_no_match(&keys);
@@ -128,7 +158,43 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
         ));
     }
 
-    let mut watch = context.client().watch(keys);
+    let mut remaining = args.count.unwrap_or(u64::MAX);
+    let mut unread = None;
+    if args.initial {
+        unread = Some(context.patient_client().range(keys.clone()));
+    }
+    while let Some(range) = unread {
+        let (page, rest) = range.first_page().await?;
+        unread = rest;
+        // All pages show the revision of the first.
+        args.rev.get_or_insert(page.header.revision + 1);
+
+        for kv in page.kvs {
+            let revision = kv.mod_revision;
+            let event = Event::Put { kv, previous: None };
+            if let Err(failure) = deliver(context, &args, revision, &event).await {
+                return Err(
+                    failure.hint("run the same command again; it starts with the first key")
+                );
+            }
+            remaining -= 1;
+            if remaining == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    follow(context, &args, keys, remaining).await
+}
+
+/// Delivers the next `remaining` changes.
+async fn follow(
+    context: &mut Context,
+    args: &WatchArgs,
+    keys: KeyRange,
+    mut remaining: u64,
+) -> Outcome {
+    let mut watch = context.patient_client().watch(keys.clone());
     if let Some(revision) = args.rev {
         watch = watch.from(revision);
     }
@@ -137,30 +203,67 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
     }
     let mut watch = watch.await?;
 
-    let mut remaining = args.count;
     let mut outages = OutageReporter::new(context);
+    // Counts the changes of one revision, which may come in several updates.
+    let mut done = 0;
     loop {
-        let update = outages.report_until(watch.next()).await?;
-        for event in &update.events {
-            // One update can have more changes than --count.
-            if remaining == Some(0) {
-                break;
-            }
-            remaining = remaining.map(|remaining| remaining - 1);
-
-            if let Some((program, arguments)) = args.command.split_first() {
-                watch_command::run(context, program, arguments, update.revision, event).await?;
-            } else {
-                print_event(context, update.revision, event, args.prev)?;
-            }
-        }
-
         // A program that reads from a pipe must see each change at once.
         context.output.flush()?;
-        if remaining == Some(0) {
-            return Ok(());
+        let update = outages.report_until(watch.next()).await?;
+        let revision = update.revision;
+
+        for event in &update.events {
+            let is_skipped = args.rev == Some(revision) && done < args.skip.unwrap_or(0);
+            if !is_skipped {
+                if let Err(failure) = deliver(context, args, revision, event).await {
+                    let start = format!("--rev {revision} --skip {done}");
+                    return Err(args.with_continuation(failure, context, &keys, start, remaining));
+                }
+                remaining -= 1;
+            }
+            if remaining == 0 {
+                return Ok(());
+            }
+            done += 1;
+        }
+        if update.complete {
+            done = 0;
         }
     }
+}
+
+/// Runs the command for a change, or prints it.
+async fn deliver(context: &mut Context, args: &WatchArgs, revision: u64, event: &Event) -> Outcome {
+    match args.command.split_first() {
+        Some((program, arguments)) => {
+            watch_command::run(context, program, arguments, revision, event).await
+        }
+        None => print_event(context, revision, event, args.prev),
+    }
+}
+
+fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
+    let Some(program) = args.command.first() else {
+        if ends_with_separator() {
+            return Err(Failure::usage("there is no command after `--`")
+                .hint("check that your variable is set"));
+        }
+        return Ok(());
+    };
+
+    // The lines of the shell may come from another program, which must not start programs here.
+    if context.is_shell {
+        return Err(Failure::usage(
+            "the shell cannot run a command; run `raft-cli watch`",
+        ));
+    }
+    if args.prev {
+        return Err(Failure::usage(
+            "a command does not get the previous value; leave out --prev",
+        ));
+    }
+    // The first change may come days later, when nobody sees the error.
+    watch_command::check_exists(program)
 }
 
 /// Fails if --prev would have no effect.

@@ -11,11 +11,12 @@ use std::{env, thread};
 
 use bytes::Bytes;
 use raft_kv_api::{Event, Revision, escape};
+use raft_kv_command_line::quoting::quote;
 use tokio::task::spawn_blocking;
 
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{DisplayKey, quote};
+use crate::output::DisplayKey;
 use crate::system;
 
 /// Fails if there is no such program, or, for a plain name, none in the folders of PATH.
@@ -68,8 +69,8 @@ pub(super) async fn run(
         Ok(status) => format!("{program} failed for the {kind} of {key} ({status})"),
         Err(error) => format!("cannot run {program}: {error}"),
     };
-    let hint = format!("to continue with this change, watch again with --rev {revision}");
-    Err(Failure::new(Exit::Other, message).hint(hint))
+
+    Err(Failure::new(Exit::Other, message))
 }
 
 fn run_with_input(mut command: Command, input: Bytes) -> io::Result<ExitStatus> {

@@ -5,10 +5,11 @@ use raft_kv_client::api::{
 };
 use raft_kv_client::{AdminError, ConnectError, ReadError, WatchError, WriteError, WriteRefusal};
 use raft_kv_command_line::advice;
+use raft_kv_command_line::quoting::quote;
 use serde_json::{Value, json};
 
 use super::{Exit, Failure};
-use crate::output::{DisplayKey, kv_json, quote};
+use crate::output::{DisplayKey, kv_json};
 
 /// What to do if a node does not know who asks.
 pub(super) const PROOF_HINT: &str =
@@ -19,13 +20,16 @@ impl Failure {
     pub(crate) fn refused(error: &RequestError) -> Failure {
         let failure = Failure::new(Exit::Refused, error.to_string());
         match error {
-            RequestError::App(KvError::Forbidden(denied)) => failure.hint(denied_hint(denied)),
-            RequestError::UnknownUser(user) => failure.hint(denied_hint(&Denied {
-                user: user.clone(),
-                action: DeniedAction::Anything,
-            })),
+            RequestError::App(KvError::Forbidden(denied)) => with_denied_hint(failure, denied),
+            RequestError::UnknownUser(user) => with_denied_hint(
+                failure,
+                &Denied {
+                    user: user.clone(),
+                    action: DeniedAction::Anything,
+                },
+            ),
             RequestError::Unauthenticated => failure.hint(PROOF_HINT),
-            RequestError::App(KvError::ShareUsed { user, .. }) => failure.hint(format!(
+            RequestError::App(KvError::ShareUsed { user, .. }) => failure.hint_for_admin(format!(
                 "an admin can set a limit in percent of --state-max: raft-cli user limit {user} 60"
             )),
             RequestError::StateFull => {
@@ -157,7 +161,7 @@ pub(crate) fn refused_write(refusal: &WriteRefusal) -> Failure {
             Failure::refused(&RequestError::App(KvError::Forbidden(denied.clone())))
         }
         WriteRefusal::Store(error @ Refusal::TooManyDeleted) => {
-            Failure::new(Exit::Refused, error.to_string()).hint("use `raft-cli delete --prefix`")
+            Failure::new(Exit::Refused, error.to_string()).hint("`delete --prefix` has no such limit without --prev and --if-lock")
         }
         WriteRefusal::Store(Refusal::Alarm(_)) => Failure {
             hint: advice::STORE.advice(&ProblemKind::AlarmRaised).map(Into::into),
@@ -167,23 +171,25 @@ pub(crate) fn refused_write(refusal: &WriteRefusal) -> Failure {
     }
 }
 
-/// The command with which an admin can allow a request.
-fn denied_hint(denied: &Denied) -> String {
+/// Adds the command with which an admin can allow a request.
+fn with_denied_hint(failure: Failure, denied: &Denied) -> Failure {
     let user = &denied.user;
     let grant = match &denied.action {
         DeniedAction::Read(keys) => format!("r:{keys}"),
         DeniedAction::Write(keys) => format!("w:{keys}"),
         DeniedAction::Anything if !user.is_empty() => {
-            return format!(
+            return failure.hint_for_admin(format!(
                 "an admin can add the user, unless it was removed: raft-cli user add {user}"
-            );
+            ));
         }
-        _ => return "use --tls-dir with the certificate of the user admin".to_owned(),
+        _ => return failure.hint("use --tls-dir with the certificate of the user admin"),
     };
 
     // A key can contain characters that the shell would interpret.
     let grant = quote(grant);
-    format!("an admin can allow it: raft-cli user allow {user} {grant}")
+    failure.hint_for_admin(format!(
+        "an admin can allow it: raft-cli user allow {user} {grant}"
+    ))
 }
 
 #[cfg(test)]
@@ -218,10 +224,11 @@ mod tests {
     #[test]
     fn a_refused_read_names_the_command_that_allows_it() {
         let hint = |keys| {
-            denied_hint(&Denied {
+            let denied = Denied {
                 user: "web".into(),
                 action: DeniedAction::Read(Box::new(keys)),
-            })
+            };
+            with_denied_hint(Failure::usage(""), &denied).hint.unwrap()
         };
         let allow = "an admin can allow it: raft-cli user allow web";
         let app = KeyRange::Prefix(Bytes::from_static(b"/app/"));

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 pub(crate) use self::client_errors::refused_write;
 pub(crate) use self::conditions::Conditions;
 pub(crate) use self::unavailable::{FORMING_HINT, no_answer_hint};
-use crate::output::{Output, add, printable};
+use crate::output::{Output, add};
 
 /// The exit statuses that `raft-cli --help` lists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,6 +56,8 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// One thing to do or to type.
     pub(crate) hint: Option<Cow<'static, str>>,
+    /// Whether the hint ends with a command for an admin, who has other credentials.
+    is_for_admin: bool,
     /// Another field of the error in JSON.
     detail: Option<(&'static str, Value)>,
     /// Whether standard output already has the result in JSON, so that it needs no error object.
@@ -73,6 +75,7 @@ impl Failure {
             exit,
             message: message.into(),
             hint: None,
+            is_for_admin: false,
             detail: None,
             is_answered: false,
             written: 0,
@@ -85,7 +88,15 @@ impl Failure {
 
     pub(crate) fn hint(mut self, hint: impl Into<Cow<'static, str>>) -> Failure {
         self.hint = Some(hint.into());
+        self.is_for_admin = false;
         self
+    }
+
+    fn hint_for_admin(self, hint: String) -> Failure {
+        Failure {
+            is_for_admin: true,
+            ..self.hint(hint)
+        }
     }
 
     /// Names the line of the piped input that failed.
@@ -116,6 +127,15 @@ impl Failure {
         self.exit == Exit::Done
     }
 
+    /// Makes a closed output an error, for a command that leaves work undone because of it.
+    pub(crate) fn if_output_closed(self, consequence: &str) -> Failure {
+        if !self.is_broken_pipe() {
+            return self;
+        }
+        Failure::new(Exit::Other, format!("the output was closed; {consequence}"))
+            .hint("send the output to a file")
+    }
+
     /// Prints the failure on standard error and, with `-o json`, on standard output too.
     pub(crate) fn print(&self, output: &mut Output) -> io::Result<()> {
         let printed = if output.is_json() && !self.is_answered {
@@ -129,9 +149,14 @@ impl Failure {
 
         // If standard error cannot be written, there is no other place to report that.
         let mut stderr = io::stderr().lock();
-        let _ = writeln!(stderr, "error: {}", printable(&self.message));
+        let _ = writeln!(stderr, "error: {}", output.advice(&self.message));
         if let Some(hint) = &self.hint {
-            let _ = writeln!(stderr, "hint: {}", printable(hint));
+            let hint = if self.is_for_admin {
+                &output.cluster_options.append_address_to(hint)
+            } else {
+                &**hint
+            };
+            let _ = writeln!(stderr, "hint: {}", output.advice(hint));
         }
         printed
     }

@@ -158,7 +158,7 @@ async fn key_candidates(client: &Client, prefix: &str) -> Result<Vec<String>, Re
 
     while candidates.len() < CANDIDATES_MAX {
         let request = client.range(rest.clone()).keys_only();
-        let part = request.limit(CANDIDATES_MAX as u64).await?;
+        let (part, _) = request.limit(CANDIDATES_MAX as u64).first_page().await?;
         let keys = part.kvs.iter();
         candidates.extend(keys.filter_map(|kv| candidate(&kv.key, prefix)));
         candidates.dedup();

@@ -3,7 +3,6 @@
 mod completion;
 mod words;
 
-use std::ffi::OsString;
 use std::io::{self, BufRead, IsTerminal};
 use std::path::PathBuf;
 
@@ -13,10 +12,12 @@ use rustyline::{CompletionType, Config, Editor};
 use tokio::runtime::Runtime;
 
 use self::completion::Completions;
+use crate::cluster_options::ClusterOptions;
 use crate::command_line::{ShellLine, parse_line, usage_failure};
 use crate::commands::ShellCommand;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::output::note;
 use crate::system;
 
 const PROMPT: &str = "raft> ";
@@ -33,8 +34,10 @@ enum Next {
 /// Runs commands until the input ends or the user leaves. Returns the exit status.
 pub(crate) fn run(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
     context.is_shell = true;
+    context.output.cluster_options = ClusterOptions::default();
     if io::stdin().is_terminal() {
-        prompt(runtime, context).map(|()| 0)
+        prompt(runtime, context).map_err(|failure| failure.if_output_closed("the shell ends"))?;
+        Ok(0)
     } else {
         pipe(runtime, context)
     }
@@ -45,26 +48,29 @@ pub(crate) fn run(runtime: &Runtime, context: &mut Context) -> Result<u8, Failur
 fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
     let mut first_failed = None;
     let mut number = 0_u64;
+    let mut is_output_closed = false;
     let mut input = io::stdin().lock();
     let mut line = Vec::new();
 
-    loop {
-        line.clear();
-        let unreadable =
-            |error| Failure::new(Exit::Other, format!("cannot read standard input: {error}"));
-        // Limited, because a line without an end would fill the memory.
-        let mut limited = io::Read::take(&mut input, LINE_BYTES_MAX as u64);
-        if limited.read_until(b'\n', &mut line).map_err(unreadable)? == 0 {
-            break;
-        }
+    while read_line(&mut input, &mut line, number + 1)? {
         number += 1;
-        if line.len() >= LINE_BYTES_MAX {
-            // The shell ends, because the rest of the line must not run as a command.
-            let message = format!("it is longer than {LINE_BYTES_MAX} bytes");
-            return Err(Failure::new(Exit::Other, message).in_line(number));
+        if is_output_closed && !matches!(line.trim_ascii(), [] | [b'#', ..]) {
+            let message = "the output was closed; this line and all after it were not run";
+            let failure = Failure::new(first_failed.unwrap_or(Exit::Other), message);
+            return Err(failure.in_line(number).hint("send the output to a file"));
         }
 
-        let outcome = match std::str::from_utf8(&line) {
+        let text = str::from_utf8(&line).map(|line| line.trim_end_matches(['\r', '\n']));
+        if text.is_ok_and(words::is_unfinished) {
+            // The next lines may be the rest of a value, and must not run as commands.
+            let message = "unclosed quotation mark or final backslash; no later line was run";
+            let failure = Failure::new(first_failed.unwrap_or(Exit::Usage), message);
+            return Err(failure
+                .in_line(number)
+                .hint("use @FILE for a value with several lines"));
+        }
+
+        let outcome = match text {
             Ok(line) => run_line(runtime, context, line),
             Err(_) => Err(Failure::usage(
                 "it is not UTF-8; use @FILE for binary values",
@@ -74,18 +80,36 @@ fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
         if let Err(failure) = &outcome
             && !failure.is_broken_pipe()
         {
-            first_failed.get_or_insert(failure.exit as u8);
+            first_failed.get_or_insert(failure.exit);
         }
 
         match report(context, outcome) {
             Ok(Next::Continue) => {}
             Ok(Next::Exit) => break,
-            // Nobody reads the output any more. Return the status of the commands until now.
-            Err(failure) if failure.is_broken_pipe() => break,
+            // That is an error only if another command follows.
+            Err(failure) if failure.is_broken_pipe() => is_output_closed = true,
             Err(failure) => return Err(failure),
         }
     }
-    Ok(first_failed.unwrap_or(0))
+    Ok(first_failed.unwrap_or(Exit::Done) as u8)
+}
+
+/// Reads the line with this number. Returns false at the end of the input.
+fn read_line(input: &mut impl BufRead, line: &mut Vec<u8>, number: u64) -> Result<bool, Failure> {
+    let unreadable =
+        |error| Failure::new(Exit::Other, format!("cannot read standard input: {error}"));
+
+    line.clear();
+    // Limited, because a line without an end would fill the memory.
+    let mut limited = io::Read::take(input, LINE_BYTES_MAX as u64);
+    limited.read_until(b'\n', line).map_err(unreadable)?;
+
+    if line.len() >= LINE_BYTES_MAX {
+        // The shell ends, because the rest of the line must not run as a command.
+        let message = format!("it is longer than {LINE_BYTES_MAX} bytes");
+        return Err(Failure::new(Exit::Other, message).in_line(number));
+    }
+    Ok(!line.is_empty())
 }
 
 fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
@@ -112,8 +136,7 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
             Ok(line) => {
                 // The shell also works without a history.
                 let _ = editor.add_history_entry(&line);
-                let outcome = run_line(runtime, context, &line);
-                if let Next::Exit = report(context, outcome)? {
+                if let Next::Exit = run_typed(runtime, context, &line)? {
                     break;
                 }
             }
@@ -128,6 +151,24 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
         let _ = editor.save_history(history);
     }
     Ok(())
+}
+
+/// Runs what the user has entered at the prompt. Pasted text can have several commands.
+fn run_typed(runtime: &Runtime, context: &mut Context, mut text: &str) -> Result<Next, Failure> {
+    while !text.is_empty() {
+        let (line, rest) = words::first_command(text);
+        let outcome = run_line(runtime, context, line);
+        let has_failed = outcome.is_err();
+        if let Next::Exit = report(context, outcome)? {
+            return Ok(Next::Exit);
+        }
+        if has_failed && !rest.trim().is_empty() {
+            note("the rest of the pasted text was not run");
+            break;
+        }
+        text = rest;
+    }
+    Ok(Next::Continue)
 }
 
 /// Prints the failure of a line. The shell continues, unless standard output is closed.
@@ -146,18 +187,13 @@ fn report(context: &mut Context, outcome: Result<Next, Failure>) -> Result<Next,
 }
 
 fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next, Failure> {
-    let line = line.trim();
-    if line.is_empty() || line.starts_with('#') {
-        return Ok(Next::Continue);
-    }
-
     let mut words = words::split(line)?;
     // Hints name whole commands, which the user may paste.
     if words.first().is_some_and(|word| word == "raft-cli") {
         words.remove(0);
     }
 
-    match words.first().map(String::as_str) {
+    match words.first().map(|word| word.to_string_lossy()).as_deref() {
         None => return Ok(Next::Continue),
         Some("exit" | "quit") if words.len() == 1 => return Ok(Next::Exit),
         // The parser would only say that there is no such command.
@@ -169,7 +205,6 @@ fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next
         Some(_) => {}
     }
 
-    let words: Vec<OsString> = words.into_iter().map(OsString::from).collect();
     match parse_line(&words) {
         Ok(ShellLine { command }) => {
             // Each line has the full time.
@@ -223,6 +258,8 @@ fn history_file() -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+
     use super::*;
 
     #[test]

@@ -3,18 +3,22 @@
 //! Quotes work as in a Unix shell, with one exception: a JSON object or array is one word, and
 //! keeps its quotes. So `put j {"a": 1}` stores what the user has typed.
 
+use std::ffi::OsString;
+
+use raft_kv_api::unescape;
 use serde::de::IgnoredAny;
 
 use crate::failure::Failure;
+use crate::system;
 
 /// The characters between words.
 const SPACES: [char; 3] = [' ', '\t', '\n'];
 
 /// Words that mean something in other shells. Here, they would become keys or values.
-const OPERATORS: [&str; 5] = ["|", ">", ">>", "<", "&&"];
+const OPERATORS: [&str; 8] = ["|", ">", ">>", "<", "&&", "||", "&", ";"];
 
 /// The words of a line, up to a comment.
-pub(super) fn split(line: &str) -> Result<Vec<String>, Failure> {
+pub(super) fn split(line: &str) -> Result<Vec<OsString>, Failure> {
     let mut words = Vec::new();
     for typed in typed_words(line) {
         if typed.starts_with('#') {
@@ -24,9 +28,66 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, Failure> {
             let failure = Failure::usage(format!("this shell has no operator {typed}"));
             return Err(failure.hint("run the command outside of it, or put a value in quotes"));
         }
-        words.push(unquote(typed)?);
+        if ends_with_escape(typed) {
+            return Err(Failure::usage("a command cannot continue on the next line"));
+        }
+        words.push(unquote_bytes(typed)?);
     }
     Ok(words)
+}
+
+/// Whether a line ends within a word, so that the next line may be the rest of a value.
+pub(super) fn is_unfinished(line: &str) -> bool {
+    let last = typed_words(first_command(line).0)
+        .last()
+        .unwrap_or_default();
+    json_length(last).is_none() && (ends_with_escape(last) || shell_words::split(last).is_err())
+}
+
+fn ends_with_escape(typed: &str) -> bool {
+    let backslashes = typed.len() - typed.trim_end_matches('\\').len();
+    backslashes % 2 == 1
+}
+
+/// Divides a text into its first command and the lines after it. A word may have line breaks.
+pub(super) fn first_command(text: &str) -> (&str, &str) {
+    let mut rest = text.trim_start_matches([' ', '\t']);
+    while !rest.starts_with(['\n', '#'])
+        && let Some(word) = typed_words(rest).next()
+    {
+        rest = rest.split_at(word.len()).1.trim_start_matches([' ', '\t']);
+    }
+
+    let (command, _) = text.split_at(text.len() - rest.len());
+    (
+        command,
+        rest.split_once('\n').map_or("", |(_, after)| after),
+    )
+}
+
+/// Like [`unquote`], but also reads `$'\xNN'`, which hints use for bytes that are no text.
+fn unquote_bytes(typed: &str) -> Result<OsString, Failure> {
+    let (option, value) = typed.split_at(value_start(typed));
+    let Some(quoted) = value.strip_prefix("$'") else {
+        return Ok(unquote(typed)?.into());
+    };
+
+    match quoted.strip_suffix('\'') {
+        Some(text) if !text.replace("\\x", "").contains(['\\', '\'']) => Ok(system::os_string(
+            [option.as_bytes(), &unescape(text.as_bytes())].concat(),
+        )),
+        _ => Err(Failure::usage(
+            r"$'…' must be a whole word, with only escapes of the form \xNN",
+        )),
+    }
+}
+
+/// Where the value in a word starts: at 0, or after `--option=`.
+fn value_start(word: &str) -> usize {
+    match word.split_once('=') {
+        Some((option, _)) if option.starts_with("--") => option.len() + 1,
+        _ => 0,
+    }
 }
 
 /// The words of a line as they were typed, with their quotes.
@@ -89,10 +150,7 @@ fn json_length(text: &str) -> Option<usize> {
 /// Where the first word has the opening bracket of JSON: at its start, or after `--option=`.
 fn json_start(text: &str) -> Option<usize> {
     let word = text.split(SPACES).next()?;
-    let start = match word.split_once('=') {
-        Some((option, _)) if option.starts_with("--") => option.len() + 1,
-        _ => 0,
-    };
+    let start = value_start(word);
     word.get(start..)?.starts_with(['{', '[']).then_some(start)
 }
 
@@ -134,8 +192,31 @@ mod tests {
             r#"put j '{"a":1,}' {\"a\":1} {a} [::1]:80"#,
             "put\ta#b  c # it's a comment",
         ] {
-            assert_eq!(split(line).unwrap(), shell_words::split(line).unwrap());
+            let expected = shell_words::split(line).unwrap();
+            let expected: Vec<OsString> = expected.into_iter().map(Into::into).collect();
+            assert_eq!(split(line).unwrap(), expected);
         }
         assert!(split("put a 'b c").is_err());
+    }
+
+    #[test]
+    fn pasted_text_is_divided_between_its_commands() {
+        assert_eq!(first_command("ls # it's\nls a"), ("ls ", "ls a"));
+        assert_eq!(
+            first_command("put 'a\nb' [\n1]\nls"),
+            ("put 'a\nb' [\n1]", "ls")
+        );
+        assert_eq!(first_command("\nls"), ("", "ls"));
+    }
+
+    #[test]
+    fn an_escape_is_understood_or_refused() {
+        assert_eq!(
+            split(r"$'a\x09' --prefix=$'-\x27'").unwrap(),
+            ["a\t", "--prefix=-'"]
+        );
+        for line in [r"put a $'\n'", r"put a $'b'c", r"put a \"] {
+            assert!(split(line).is_err(), "{line}");
+        }
     }
 }

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, io, thread};
 
@@ -49,7 +49,7 @@ pub(crate) fn is_executable(file: &Metadata) -> bool {
 
 /// Creates a directory and its missing parents. Only their owner can open them.
 #[cfg(feature = "tls")]
-pub(crate) fn create_private_dir(dir: &std::path::Path) -> io::Result<()> {
+pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
 
     std::fs::DirBuilder::new()
@@ -60,7 +60,7 @@ pub(crate) fn create_private_dir(dir: &std::path::Path) -> io::Result<()> {
 
 /// Creates a file that does not exist yet.
 #[cfg(feature = "tls")]
-pub(crate) fn create_file(path: &std::path::Path, mode: u32) -> io::Result<std::fs::File> {
+pub(crate) fn create_file(path: &Path, mode: u32) -> io::Result<std::fs::File> {
     use std::os::unix::fs::OpenOptionsExt;
 
     std::fs::File::options()
@@ -68,6 +68,12 @@ pub(crate) fn create_file(path: &std::path::Path, mode: u32) -> io::Result<std::
         .create_new(true)
         .mode(mode)
         .open(path)
+}
+
+/// Whether a path is another name for standard input.
+pub(crate) fn is_stdin(path: &Path) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    identity(path).is_some_and(|file| Some(file) == identity(Path::new("/dev/stdin")))
 }
 
 /// Whether somebody may still read standard output. Always true for a file.

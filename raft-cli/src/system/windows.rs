@@ -25,6 +25,11 @@ pub(crate) fn os_string(bytes: Vec<u8>) -> OsString {
     String::from_utf8_lossy(&bytes).into_owned().into()
 }
 
+/// No path names a redirected standard input.
+pub(crate) fn is_stdin(_: &std::path::Path) -> bool {
+    false
+}
+
 pub(crate) fn host_name() -> String {
     env::var("COMPUTERNAME").unwrap_or_else(|_| "unknown".into())
 }

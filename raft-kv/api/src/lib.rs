@@ -48,7 +48,7 @@ pub use raft_node_protocol::{
     FileCheck, FileKind, Freshness, Header, LeaderHint, MemberAddresses, MemberStatus, NodeRole,
     NodeStatus, PAUSE_MS_MAX, Problem, ProblemKind, Protocol, QuotaUse, Readability, SessionId,
     SessionReply, StoreCounts, bytes_text, counted, days_until, escape, escape_json, expires_in,
-    host_of, release, state_percent,
+    host_of, release, state_percent, unescape,
 };
 pub use range_set::RangeSet;
 pub use status::KvStatus;

@@ -5,6 +5,7 @@
 pub mod advice;
 pub mod documentation;
 pub mod environment;
+pub mod quoting;
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

@@ -268,6 +268,9 @@ where
     ) {
         let store = backend.store();
         status::add_store(node, store, self.state_max, self.watch_streams.count());
+        if let Some(counts) = &mut node.store {
+            counts.undo_bytes_max = backend.history().undo_bytes_max(store);
+        }
         if let Some(viewer) = viewer {
             status::hide_secrets(node, store.rules(), viewer.user, viewer.has_caught_up);
         }

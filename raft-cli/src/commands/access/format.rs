@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::fmt;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use raft_kv_client::access::TokenHash;
 use raft_kv_client::api::{Access, AccessToken, KeyGrant, Rights, Role, User};
-use serde::{Deserialize, Serialize};
+use serde::de::{self, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 /// Parses a grant in an argument.
@@ -44,7 +46,9 @@ pub(in crate::commands) fn format_limit(percent: Option<u8>) -> String {
 struct JsonAccess {
     /// None in a file that does not change it.
     closed: Option<bool>,
+    #[serde(deserialize_with = "unique_names")]
     users: BTreeMap<String, JsonUser>,
+    #[serde(deserialize_with = "unique_names")]
     roles: BTreeMap<String, JsonRole>,
     removed: BTreeSet<String>,
     /// Only in the output of `access show`, as are the requests that would be refused.
@@ -83,6 +87,33 @@ struct JsonToken {
     expires: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     password_salt: Option<String>,
+}
+
+/// Reads users or roles. Of two with the same name, a plain map would drop the first.
+fn unique_names<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    json: D,
+) -> Result<BTreeMap<String, T>, D::Error> {
+    json.deserialize_map(UniqueNames(BTreeMap::new()))
+}
+
+struct UniqueNames<T>(BTreeMap<String, T>);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for UniqueNames<T> {
+    type Value = BTreeMap<String, T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<M: MapAccess<'de>>(mut self, mut map: M) -> Result<Self::Value, M::Error> {
+        while let Some(name) = map.next_key::<String>()? {
+            if self.0.contains_key(&name) {
+                return Err(de::Error::custom(format!("duplicate name {name:?}")));
+            }
+            self.0.insert(name, map.next_value()?);
+        }
+        Ok(self.0)
+    }
 }
 
 /// Parses the grants of a user or a role.

@@ -110,6 +110,10 @@ impl Connection for BenchClient {
 }
 
 pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
+    if args.all_nodes && matches!(args.op, OpArg::Put) {
+        return Err(Failure::usage("--all-nodes is only for reads").hint("add --op get"));
+    }
+
     // Another run at the same time needs other keys.
     let run = fastrand::u32(..);
     let prefix: Arc<str> = format!("bench/{run:08x}/").into();

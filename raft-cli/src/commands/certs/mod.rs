@@ -86,7 +86,7 @@ pub(crate) enum CertsCommand {
     /// several files have it.
     Show {
         /// Files or directories [default: that of --dir]
-        #[arg(value_name = "PATH")]
+        #[arg(value_name = "PATH", conflicts_with = "dir")]
         paths: Vec<PathBuf>,
         #[command(flatten)]
         directory: Directory,
@@ -131,8 +131,9 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
                 paths.push(directory.dir);
             }
             let found = show::find(&paths)?;
-            show::print(&found, output)?;
-            return show::warn(&found);
+            // A closed output must not hide that a certificate expires.
+            let printed = show::print(&found, output);
+            return show::warn(&found).and(printed);
         }
     };
 

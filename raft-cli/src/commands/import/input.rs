@@ -8,6 +8,7 @@ use bytes::Bytes;
 use raft_kv_client::api::Put;
 
 use super::batch::{self, Pair};
+use crate::commands::past::undo::history_bytes;
 use crate::failure::{Failure, Outcome};
 use crate::spool::{Spool, SpoolReader};
 
@@ -29,6 +30,7 @@ struct KeySummary {
     bytes: u64,
     /// Whether each key is greater than the one before, as in an export.
     is_ascending: bool,
+    history_bytes: u64,
 }
 
 impl InputBuilder {
@@ -39,6 +41,7 @@ impl InputBuilder {
                 count: 0,
                 bytes: 0,
                 is_ascending: true,
+                history_bytes: 0,
             },
             last_key: Bytes::new(),
         }
@@ -46,6 +49,7 @@ impl InputBuilder {
 
     pub(super) fn push(&mut self, key: Bytes, value: Bytes) -> Outcome {
         self.keys.count += 1;
+        self.keys.history_bytes += history_bytes(key.len(), value.len());
         self.keys.bytes += key.len() as u64;
         self.keys.is_ascending &= key > self.last_key;
         self.last_key = key.clone();
@@ -71,6 +75,11 @@ impl Input {
     /// The number of keys.
     pub(super) fn count(&self) -> u64 {
         self.keys.count
+    }
+
+    /// What all keys and values would add to the history.
+    pub(super) fn history_bytes(&self) -> u64 {
+        self.keys.history_bytes
     }
 
     /// Starts to read from the first key.

@@ -17,13 +17,14 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{self, FuturesUnordered};
 use raft_kv_api::{KeyRange, Revision, counted};
 use raft_kv_client::Client;
 use serde_json::{Value, json};
 
 use self::batch::{Pair, State};
 use self::input::{Input, InputBuilder};
+use super::past::undo::{Capacity, history_bytes, is_compacted};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::key_file;
@@ -31,6 +32,8 @@ use crate::output::{DisplayKey, note};
 use crate::progress;
 use crate::values::{note_no_match, optional_prefix};
 
+/// The most old values that are read at the same time.
+const READS_MAX: usize = 32;
 const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing keeps them";
 
 /// Write the keys and values of a file from `export`
@@ -98,9 +101,15 @@ pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
     } else {
         None
     };
+    let mut is_undoable = false;
+    if args.overwrite {
+        let capacity = Capacity::read(context).await?;
+        is_undoable = capacity.fits_or_warn(measure(&client, &mut input, &capacity).await?);
+    }
+
     let counts = match previewed {
         Some(counts) if args.dry_run || counts.unchanged == counts.total() => counts,
-        _ => write(context, &mut input, on_conflict).await?,
+        _ => write(context, &mut input, on_conflict, is_undoable).await?,
     };
 
     let text = counts.text(leased, args.dry_run);
@@ -174,6 +183,42 @@ async fn preview(
     }
 }
 
+/// What --overwrite would add to the history, just exactly enough to compare it with the capacity.
+async fn measure(client: &Client, input: &mut Input, capacity: &Capacity) -> Result<u64, Failure> {
+    let bound = input.history_bytes() + capacity.upper_bound(input.count());
+    if bound <= capacity.bytes {
+        return Ok(bound);
+    }
+
+    let mut bytes = 0;
+    let mut batches = input.batches()?;
+    while bytes <= capacity.bytes
+        && let Some(pairs) = batches.next_batch()?
+    {
+        let mut reads = Vec::new();
+        for (pair, state) in pairs.iter().zip(batch::compare(client, &pairs).await?) {
+            if state != State::Same {
+                bytes += history_bytes(pair.key.len(), pair.value.len());
+            }
+            if state == State::Different {
+                reads.push(client.get(pair.key.clone()).send());
+            }
+        }
+
+        let mut replaced = stream::iter(reads).buffer_unordered(READS_MAX);
+        while let Some(found) = replaced.next().await {
+            bytes += match found {
+                Ok(found) => found
+                    .kv
+                    .map_or(0, |kv| history_bytes(kv.key.len(), kv.value.len())),
+                // The import may be meant to replace a damaged value.
+                Err(_) => capacity.upper_bound(1),
+            };
+        }
+    }
+    Ok(bytes)
+}
+
 /// The failure of an import that has found `count` conflicts before it wrote anything.
 fn conflicts(first_key: &[u8], count: u64) -> Failure {
     let key = DisplayKey(first_key);
@@ -191,6 +236,7 @@ async fn write(
     context: &Context,
     input: &mut Input,
     on_conflict: OnConflict,
+    is_undoable: bool,
 ) -> Result<Counts, Failure> {
     let client = context.patient_client();
     let total = input.count();
@@ -214,7 +260,14 @@ async fn write(
         Ok(())
     };
 
-    match context.interrupt.or_stop(write_batches).await {
+    let written = context.interrupt.or_stop(write_batches).await;
+
+    if let Some(revision) = counts.revision_before
+        && (!is_undoable || is_compacted(context, revision).await)
+    {
+        counts.revision_before = None;
+    }
+    match written {
         Ok(()) => Ok(counts),
         Err(failure) => Err(stopped(failure, &counts, total)),
     }

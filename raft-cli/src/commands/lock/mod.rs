@@ -22,7 +22,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure, refused_write};
 use crate::output::{Output, add, bytes_json};
 use crate::system;
-use crate::values::{duration, format_lease_id, name, ttl};
+use crate::values::{duration, ends_with_separator, format_lease_id, name, ttl};
 
 /// Exit statuses in addition to those of the command. `env`, `nice` and `timeout` use the same.
 const NOT_ACQUIRED: u8 = 124;
@@ -118,8 +118,7 @@ impl Request {
         }
 
         // Without this check, a script whose variable is not set would hold the lock forever.
-        let last_argument = std::env::args_os().next_back();
-        if !has_command && last_argument.is_some_and(|last| last == "--") {
+        if !has_command && ends_with_separator() {
             return Err(Failure::usage("there is no command after `--`")
                 .hint("check that your variable is set; to hold the lock without a command, leave out `--`"));
         }
@@ -204,7 +203,7 @@ impl Request {
         // Without its token, the lock is of no use.
         if let Err(error) = self.print(&mut context.output, &lock) {
             lock.release().await?;
-            return Err(error.into());
+            return Err(Failure::from(error).if_output_closed("the lock is released"));
         }
 
         tokio::select! {

@@ -1,7 +1,6 @@
 //! Finds and prints the differences between two states of the same keys.
 //!
-//! Both states are read in the order of their keys, so only one reply of each is in memory. A key
-//! of a state is given as the [`Put`] that would create it, with its value and its lease.
+//! Both states are read in the order of their keys, so only one reply of each is in memory.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -29,42 +28,41 @@ impl State {
     /// The keys right after a revision. `client` needs a time limit for each request.
     pub(super) fn at(client: &Client, keys: &KeyRange, revision: Revision) -> State {
         State::Stored(StoredKeys {
-            client: client.clone(),
-            revision,
             received: VecDeque::new(),
-            pages: Pages::new(keys.clone()),
+            pages: Pages::new(client.range(keys.clone()).at(revision)),
         })
     }
 
-    async fn next(&mut self) -> Result<Option<Put>, Failure> {
+    async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
         match self {
             State::Stored(keys) => keys.next().await,
-            State::Spooled(keys) => keys.read(),
+            State::Spooled(keys) => Ok(keys.read()?.map(|put| KeyValue {
+                key: put.key,
+                value: put.value,
+                create_revision: 0,
+                mod_revision: 0,
+                version: 0,
+                lease: 0,
+            })),
         }
     }
 }
 
 /// Reads keys from the cluster, all at the same revision.
 pub(super) struct StoredKeys {
-    client: Client,
-    revision: Revision,
     received: VecDeque<KeyValue>,
     pages: Pages,
 }
 
 impl StoredKeys {
-    async fn next(&mut self) -> Result<Option<Put>, Failure> {
-        let request = |rest| self.client.range(rest).at(self.revision);
+    async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
         if self.received.is_empty()
-            && let Some(page) = self.pages.next(request).await?
+            && let Some(page) = self.pages.next().await?
         {
             self.received = page.into();
         }
 
-        Ok(self.received.pop_front().map(|kv| Put {
-            lease: kv.lease,
-            ..Put::new(kv.key, kv.value)
-        }))
+        Ok(self.received.pop_front())
     }
 }
 
@@ -73,8 +71,8 @@ pub(super) struct Comparison {
     old: State,
     new: State,
     /// The keys that are read, but not compared yet.
-    next_old: Option<Put>,
-    next_new: Option<Put>,
+    next_old: Option<KeyValue>,
+    next_new: Option<KeyValue>,
 }
 
 impl Comparison {
@@ -107,12 +105,16 @@ impl Comparison {
             // The state with the higher key lacks the lower one, and waits.
             let old = self.next_old.take_if(|_| order.is_le());
             let new = self.next_new.take_if(|_| order.is_ge());
-            if old != new {
+            let both = old.as_ref().zip(new.as_ref());
+            if both.is_none_or(|(old, new)| old.value != new.value || old.lease != new.lease) {
                 return Ok(Some(Difference {
                     key,
-                    has_lease: old.iter().chain(&new).any(|put| put.lease != 0),
-                    old: old.map(|put| put.value),
-                    new: new.map(|put| put.value),
+                    has_stayed: both
+                        .is_some_and(|(old, new)| old.create_revision == new.create_revision),
+                    old_has_lease: old.as_ref().is_some_and(|kv| kv.lease != 0),
+                    new_has_lease: new.as_ref().is_some_and(|kv| kv.lease != 0),
+                    old: old.map(|kv| kv.value),
+                    new: new.map(|kv| kv.value),
                 }));
             }
         }
@@ -126,8 +128,10 @@ pub(super) struct Difference {
     pub(super) old: Option<Bytes>,
     /// The same for the new state.
     pub(super) new: Option<Bytes>,
-    /// Whether the key is bound to a lease in either state.
-    pub(super) has_lease: bool,
+    /// Whether the key exists in both states, and was not deleted in between.
+    pub(super) has_stayed: bool,
+    pub(super) old_has_lease: bool,
+    pub(super) new_has_lease: bool,
 }
 
 /// How much of the values to print.

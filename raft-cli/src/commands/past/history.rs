@@ -21,10 +21,10 @@ use crate::values::revision;
 /// How often to look for the oldest revision. It moves on while a busy node discards history.
 const START_ATTEMPTS_MAX: u32 = 10;
 
-/// List the past changes of keys, to find out when something happened
+/// List the past changes of keys, each with its revision
 ///
 /// Print one line per change, oldest first: the revision, `put` or `delete`, the key and the value.
-/// A revision is the number of a change. The store records no time of day. A terminal shows only
+/// A revision is the number of a change. Only the audit log has times of day. A terminal shows only
 /// the start of a long value; `get KEY --rev REVISION` prints all of it.
 ///
 /// The history goes back to the last compaction. To undo revision 17 and all later ones, use
@@ -126,9 +126,11 @@ async fn start(
     let keys = args.selection.keys();
     let mut first = args.from.unwrap_or(1);
     let mut attempts = 1;
+    // The advice at a terminal depends on the previous leases.
+    let with_previous = args.prev || context.output.is_terminal();
 
     loop {
-        let mut replay = Replay::start(&client, &keys, first, last, args.prev).await?;
+        let mut replay = Replay::start(&client, &keys, first, last, with_previous).await?;
         match replay.next().await {
             Ok(update) => return Ok((replay, first, update)),
             // Only this error tells the oldest revision.
@@ -148,7 +150,9 @@ fn failure(error: WatchError) -> Failure {
         return error.into();
     };
 
-    let mut failure = Failure::from(error).hint(format!("use --from {oldest} or a later revision"));
+    let mut failure = Failure::from(error).hint(format!(
+        "use --from {oldest} or a later revision, and no earlier --to"
+    ));
     failure.message = format!("the history before revision {oldest} is compacted");
     failure
 }

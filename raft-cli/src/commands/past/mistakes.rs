@@ -1,11 +1,12 @@
 //! Guesses which revisions the reader of a history wants to undo, and names the commands for that.
 //! Without help, people give `revert` the revision of the mistake instead of the one before it.
 //!
-//! Keys with leases do not count. They come and go by themselves, and `revert` skips them.
+//! Keys that had a lease, or were created with one, do not count, because `revert` skips them.
 
 use raft_kv_client::api::{Event, Revision};
 
 use super::selection::Selection;
+use super::undo::revert_command;
 use crate::context::Context;
 use crate::output::note;
 
@@ -21,7 +22,7 @@ pub(super) struct Mistakes {
 impl Mistakes {
     pub(super) fn add(&mut self, revision: Revision, event: &Event) {
         let is_deletion = match event {
-            Event::Put { kv, .. } if kv.lease == 0 => false,
+            Event::Put { kv, previous } if previous.as_ref().unwrap_or(kv).lease == 0 => false,
             Event::Deleted { previous } if previous.lease == 0 => true,
             _ => return,
         };
@@ -52,8 +53,7 @@ impl Mistakes {
     pub(super) fn note_reverts(&self, context: &Context, selection: &Selection, first: Revision) {
         for (revision, what) in self.candidates() {
             if revision > first {
-                let revert =
-                    context.command_line(&format!("revert {selection} --to {}", revision - 1));
+                let revert = revert_command(context, &selection.keys(), revision - 1);
                 note(format!(
                     "to undo {what} {revision} and all after it: {revert}"
                 ));

@@ -6,6 +6,8 @@
 //! - `replay` reads the changes between two revisions.
 //! - `comparison` finds the differences between two states.
 //! - `mistakes` guesses which revisions the user wants to undo.
+//! - `undo` finds out whether a change can be undone, also for `delete` and `import`.
+//! - `writer` writes only what a preview has shown, also for `delete`.
 
 mod comparison;
 pub(super) mod diff;
@@ -14,6 +16,8 @@ mod mistakes;
 mod replay;
 pub(super) mod revert;
 mod selection;
+pub(super) mod undo;
+pub(super) mod writer;
 
 use raft_kv_client::api::{KeyRange, Revision, RevisionError};
 use raft_kv_client::{Client, ReadError};

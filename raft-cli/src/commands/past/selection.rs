@@ -1,14 +1,12 @@
 //! The keys that a command is about: one key, a prefix, or all.
 
 use std::ffi::OsString;
-use std::fmt;
 
 use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::api::KeyRange;
 
-use crate::output::quote;
-use crate::values::{name, note_no_match, prefix_arguments};
+use crate::values::{name, note_no_match};
 
 #[derive(Args, Debug)]
 #[group(required = true, multiple = false)]
@@ -41,18 +39,5 @@ impl Selection {
     /// Says what to type instead, after a command has found nothing.
     pub(super) fn note_no_match(&self) {
         note_no_match(&self.keys());
-    }
-}
-
-/// Formats the arguments that select the same keys in another command.
-impl fmt::Display for Selection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (&self.key, &self.prefix) {
-            (Some(key), _) => f.write_str(&quote(key)),
-            (None, prefix) => {
-                let prefix = prefix.as_deref().unwrap_or_default().to_string_lossy();
-                f.write_str(&prefix_arguments(&prefix))
-            }
-        }
     }
 }

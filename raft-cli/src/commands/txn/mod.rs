@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use raft_kv_client::api::{LeaseId, Put, Step, StepReply};
 use raft_kv_client::{Lease, Transacted};
+use raft_kv_command_line::quoting::quote;
 use serde_json::{Value, json};
 
 use super::lease::{add_lease, grant_for_write, revoke_unused, write_failed};
@@ -68,7 +69,13 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
     // Otherwise, the error would be about a missing file with a strange name.
     if file.as_encoded_bytes().starts_with(b"{") {
         let message = "the transaction is read from a file or standard input, not from an argument";
-        return Err(Failure::usage(message).hint("type: echo '{…}' | raft-cli txn"));
+        let hint = if context.is_shell {
+            "save it in a file, and name that".to_owned()
+        } else {
+            let txn = context.output.cluster_options.append_to("raft-cli txn");
+            format!("type: printf %s {} | {txn}", quote(&file))
+        };
+        return Err(Failure::usage(message).hint(hint));
     }
 
     let text = context.read_file(&file)?;

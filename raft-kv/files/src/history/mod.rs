@@ -168,6 +168,18 @@ impl Keeper {
         self.config.bytes_max.min(lowered)
     }
 
+    /// How many bytes of changes can follow before the newest revision may be discarded. It is in
+    /// whole MiB, so that it does not reveal the length of a secret.
+    pub fn undo_bytes_max(&self, store: &Store) -> u64 {
+        let limit = self.bytes_max().max(store.settings().history_bytes_max);
+
+        // A revision is discarded together with its own changes, and with the rest of its file.
+        let newest = store.revision();
+        let own_bytes = store.history().size(newest, newest + 1);
+        let left = limit.saturating_sub(own_bytes.max(self.config.file_bytes));
+        left - left % (1 << 20)
+    }
+
     /// Whether a leader should take no requests, so that the files catch up.
     pub fn is_behind(&self) -> bool {
         let is_recent = |since_ms| self.now_ms < since_ms + HOLD_MS_MAX;

@@ -77,6 +77,8 @@ pub struct StoreCounts {
     pub leases: u64,
     /// The number of open watches on this node.
     pub watches: u64,
+    /// How many bytes of changes can follow before this node may discard the current revision.
+    pub undo_bytes_max: u64,
 }
 
 /// The status of a node.

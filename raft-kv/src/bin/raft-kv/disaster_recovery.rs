@@ -10,6 +10,7 @@ use raft_kv::backup::{
 };
 use raft_kv_api::host_of;
 use raft_kv_command_line::advice;
+use raft_kv_command_line::quoting::{quote, quote_path};
 use raft_kv_store::backup::{BackupWriter, is_stdout};
 use serde_json::{Value, json};
 
@@ -104,6 +105,8 @@ fn restored_text(
     } else {
         " --tls-dir DIR"
     };
+    let address = quote(address);
+    let dir = quote_path(&options.data_dir);
     let start = format!("raft-kv serve --id {id} --listen {address} --data-dir {dir}{tls}");
     match options.cluster.len() {
         1 => writeln!(out, "next, start it: {start}"),

@@ -12,6 +12,7 @@ use raft_kv::backup::BackupError;
 use raft_kv::backup::etcd::{EtcdLogin, EtcdOptions, MoveError, Moved, from_etcd, to_etcd};
 use raft_kv_api::{bytes_text, counted};
 use raft_kv_command_line::advice;
+use raft_kv_command_line::quoting::quote_path;
 use raft_kv_store::backup::{BackupWriter, is_stdout};
 
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal};
@@ -198,7 +199,7 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
         let size = bytes_text(moved.state_bytes);
         text += &format!("the data takes {size}: start the nodes with a --state-max well above\n");
     }
-    let file = out.display();
+    let file = quote_path(&out);
     text += &format!(
         "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster\n"
     );

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use raft_core::MemberId;
 use raft_kv::backup::{Candidate, LostKeys, Obstacle, OlderState, Recovered, Summary, Unapplied};
 use raft_kv_api::{KeyRange, counted};
+use raft_kv_command_line::quoting::quote_path;
 use serde_json::{Value, json};
 
 use crate::flags::RecoverFlags;
@@ -45,7 +46,7 @@ pub(crate) fn text(
     verdict(out, recovered)?;
 
     summary(out, &recovered.backup)?;
-    let file = flags.out.display();
+    let file = quote_path(&flags.out);
     writeln!(
         out,
         "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster"

@@ -5,21 +5,22 @@
 //! nobody else has changed the keys since the revision of the preview.
 
 mod plan;
-mod writer;
 
 use clap::Args;
 use indicatif::ProgressBar;
-use raft_kv_client::api::Revision;
+use raft_kv_client::api::{Revision, Step};
 use serde_json::json;
 
-use self::plan::{Counts, Plan, Transactions};
-use self::writer::Writer;
+use self::plan::{Counts, Plan, Transactions, is_skipped};
 use super::comparison::{Comparison, Difference, State, Values};
 use super::selection::Selection;
+use super::undo::{Capacity, is_compacted, revert_command};
+use super::writer::Writer;
 use super::{check_exists, newest_revision};
 use crate::confirm::{can_ask, confirm};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::many_keys::grouped;
 use crate::output::{Output, note};
 use crate::progress;
 use crate::values::revision;
@@ -31,11 +32,12 @@ const LISTED_MAX: u64 = 10;
 ///
 /// Create the keys that were deleted since, restore changed values, and delete keys that are new.
 /// Find the revision of the mistake with `history`, and give the one before it to --to. A revert is
-/// an ordinary write, so it can be undone too.
+/// an ordinary write, so it can be undone too, unless it is too large for the history.
 ///
 /// Show the changes first, and ask. If somebody changes the keys after this preview, exit with
-/// status 4. If the revision is compacted, exit with status 8. Skip keys that have a lease, now or
-/// at that revision, so that no lock comes back or is taken away.
+/// status 4. If the revision is compacted, exit with status 8. Skip keys that had a lease at that
+/// revision, and new keys with a lease, so that no lock comes back or is taken away. If KEY is
+/// such a key, exit with status 9.
 ///
 /// Up to 10,000 changed keys and 1.5 MiB are written atomically. More take several transactions,
 /// and the preview says so. If these are interrupted, revert to the same revision again.
@@ -77,19 +79,33 @@ pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
     let previewed = newest_revision(&client, &keys).await?;
     check_exists(args.to.max(args.if_unchanged_since.unwrap_or(0)), previewed)?;
 
-    let mut writer = Writer::new(client, keys, args.if_unchanged_since.unwrap_or(previewed));
+    let mut writer = Writer::new(
+        client,
+        keys.clone(),
+        args.if_unchanged_since.unwrap_or(previewed),
+    );
     let checked = writer.check_unchanged_until(previewed).await;
     checked.map_err(nothing_changed)?;
 
     let plan = preview(context, &args, previewed).await;
     let plan = plan.map_err(|failure| preview_failure(failure, &args))?;
     let counts = plan.counts();
-    explain(&args, counts, previewed);
-    if counts.written() == 0 && counts.skipped == 0 {
-        explain_no_difference(context, &args, previewed).await?;
+    explain(context, &args, counts, previewed);
+    let mut summary = Summary {
+        is_undoable: true,
+        counts,
+        previewed,
+        is_dry_run: args.dry_run,
+    };
+    if counts.written() == 0 {
+        return report_no_writes(context, &args, &summary).await;
     }
-    if args.dry_run || counts.written() == 0 {
-        return print_result(&mut context.output, &args, counts, previewed, None);
+
+    let capacity = Capacity::read(context).await?;
+    summary.is_undoable =
+        capacity.fits_or_warn(counts.history_bytes) && counts.unleased < counts.written();
+    if args.dry_run {
+        return summary.print(&mut context.output, &format!("would {counts}"), None);
     }
 
     // Otherwise, a missing right could stop the revert half way.
@@ -100,18 +116,57 @@ pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
         ask(context, &args, counts)?;
     }
 
+    carry_out(context, &args, writer, plan, summary).await
+}
+
+/// Writes the plan, and says how to go on or back.
+async fn carry_out(
+    context: &mut Context,
+    args: &RevertArgs,
+    mut writer: Writer,
+    plan: Plan,
+    mut summary: Summary,
+) -> Outcome {
     let mut transactions = plan.into_transactions()?;
-    let progress = progress_bar(counts);
-    let writes = write(&mut writer, &mut transactions, &progress);
-    let written = context.interrupt.or_stop(writes).await;
+    let progress = progress_bar(summary.counts);
+    let mut written = 0;
+    let writes = write(&mut writer, &mut transactions, &progress, &mut written);
+    let outcome = context.interrupt.or_stop(writes).await;
     progress.finish_and_clear();
-    if let Err(failure) = written {
-        let hint = continuation_hint(context, &args, previewed);
-        return Err(write_failure(failure, counts, writer.written(), hint));
+
+    summary.is_undoable &= !is_compacted(context, summary.previewed).await;
+    let undo = revert_command(context, &args.selection.keys(), summary.previewed);
+    match outcome {
+        Ok(()) => summary.print_written(&mut context.output, writer.revision(), &undo),
+        Err(failure) if written == 0 && failure.exit != Exit::Unknown => {
+            Err(nothing_changed(failure))
+        }
+        Err(failure) => {
+            if summary.is_undoable {
+                note(format!("to go back: {undo}"));
+            }
+            let hint = continuation_hint(context, args).await;
+            Err(write_failure(failure, summary.counts, written, hint))
+        }
+    }
+}
+
+async fn report_no_writes(context: &mut Context, args: &RevertArgs, summary: &Summary) -> Outcome {
+    let skipped = summary.counts.skipped;
+    if skipped > 0 && args.selection.key.is_some() {
+        return Err(Failure::new(
+            Exit::Refused,
+            "nothing was reverted: the key could be a lock",
+        ));
+    }
+    // A repeated revert of a prefix succeeds like the first, whatever locks are held there.
+    if skipped > 0 {
+        let text = format!("nothing was reverted, {skipped} skipped");
+        return summary.print(&mut context.output, &text, None);
     }
 
-    let revision = Some(writer.revision());
-    print_result(&mut context.output, &args, counts, previewed, revision)
+    explain_no_difference(context, args, summary.previewed).await?;
+    summary.print(&mut context.output, "nothing to revert", None)
 }
 
 /// Prints what would change, and returns it as a plan.
@@ -148,7 +203,7 @@ async fn preview(
 }
 
 fn print_difference(output: &mut Output, difference: &Difference, is_brief: bool) -> Outcome {
-    let (action, values) = if difference.has_lease {
+    let (action, values) = if is_skipped(difference) {
         ("skip", Values::Omitted)
     } else if is_brief {
         (difference.action(), Values::Shortened)
@@ -161,8 +216,7 @@ fn print_difference(output: &mut Output, difference: &Difference, is_brief: bool
 fn preview_failure(failure: Failure, args: &RevertArgs) -> Failure {
     // `revert --yes | head` must not report success.
     if failure.is_broken_pipe() && !args.dry_run {
-        let message = "the output was closed during the preview; nothing was changed";
-        return Failure::new(Exit::Other, message).hint("send the output to a file");
+        return failure.if_output_closed("nothing was changed");
     }
     if failure.exit == Exit::Compacted {
         return failure.hint("older values are only in backups and exports; see `import --help`");
@@ -171,10 +225,15 @@ fn preview_failure(failure: Failure, args: &RevertArgs) -> Failure {
 }
 
 /// Says what the list of the preview does not show.
-fn explain(args: &RevertArgs, counts: Counts, previewed: Revision) {
+fn explain(context: &Context, args: &RevertArgs, counts: Counts, previewed: Revision) {
     if counts.skipped > 0 {
         note(
-            "skipped keys have a lease, or had one at that revision; to keep a key from expiring, `put` it without one",
+            "skipped keys have a lease, or had one at that revision; `put` or `delete` changes them",
+        );
+    }
+    if counts.unleased > 0 {
+        note(
+            "this takes keys off their leases, and another revert cannot undo the changes of these keys",
         );
     }
     if counts.created > 0 && counts.changed + counts.deleted > 0 {
@@ -182,14 +241,14 @@ fn explain(args: &RevertArgs, counts: Counts, previewed: Revision) {
     }
     if counts.transactions > 1 {
         note(format!(
-            "this is not atomic: it takes {} transactions, and others can see the states in between; if it is interrupted, run it again to continue",
+            "this is not atomic: it takes {} transactions, and others can see the states in between",
             counts.transactions
         ));
     }
     if counts.written() > 0 && args.dry_run {
-        note(format!(
-            "to make exactly these changes, replace --dry-run by --yes --if-unchanged-since {previewed}"
-        ));
+        let options = format!("--to {} --yes --if-unchanged-since {previewed}", args.to);
+        let revert = context.command_line("revert", &args.selection.keys(), &options);
+        note(format!("to make exactly these changes: {revert}"));
     }
 }
 
@@ -208,8 +267,9 @@ async fn explain_no_difference(
             "nothing differs from revision {to}; to undo a revision, name the one before it"
         ));
     } else {
+        let history = context.command_line("history", &selection.keys(), "--summary");
         note(format!(
-            "there is no such key, now or at revision {to}; `history {selection} --summary` shows whether there ever was"
+            "there is no such key, now or at revision {to}; to see whether there ever was: {history}"
         ));
         selection.note_no_match();
     }
@@ -236,24 +296,24 @@ fn progress_bar(counts: Counts) -> ProgressBar {
     }
 }
 
+/// Writes the transactions, and counts their keys in `written`.
 async fn write(
     writer: &mut Writer,
     transactions: &mut Transactions,
     progress: &ProgressBar,
+    written: &mut u64,
 ) -> Outcome {
     while let Some(steps) = transactions.read()? {
-        writer.write(&steps).await?;
-        progress.set_position(writer.written());
+        let groups: Vec<Step> = grouped(&steps).collect();
+        writer.write(&groups).await?;
+        *written += steps.len() as u64;
+        progress.set_position(*written);
     }
     Ok(())
 }
 
 /// Adds to a failure how far the revert has come, and how to go on.
 fn write_failure(mut failure: Failure, counts: Counts, written: u64, hint: String) -> Failure {
-    if written == 0 && failure.exit != Exit::Unknown {
-        return nothing_changed(failure);
-    }
-
     // The transaction without an answer may have been applied too.
     let at_least = if failure.exit == Exit::Unknown {
         "at least "
@@ -270,11 +330,16 @@ fn write_failure(mut failure: Failure, counts: Counts, written: u64, hint: Strin
 
 /// The command has neither --yes nor --if-unchanged-since. With the first, the user would not see
 /// what others have written. The second would fail at the writes of this revert.
-fn continuation_hint(context: &Context, args: &RevertArgs, previewed: Revision) -> String {
-    let revert = context.command_line(&format!("revert {} --to {}", args.selection, args.to));
-    format!(
-        "continue with `{revert}`, or go back with --to {previewed}; both also undo what others have written since"
-    )
+async fn continuation_hint(context: &Context, args: &RevertArgs) -> String {
+    let to = args.to;
+    if is_compacted(context, to).await {
+        return format!(
+            "revision {to} has left the history; the rest is only in backups and exports"
+        );
+    }
+
+    let revert = revert_command(context, &args.selection.keys(), to);
+    format!("to continue, and also undo what others have written since: {revert}")
 }
 
 fn nothing_changed(mut failure: Failure) -> Failure {
@@ -282,29 +347,45 @@ fn nothing_changed(mut failure: Failure) -> Failure {
     failure
 }
 
-/// Prints the last line. `revision` is that of the last write, if there was one.
-fn print_result(
-    output: &mut Output,
-    args: &RevertArgs,
+/// What the last line of the output says.
+struct Summary {
     counts: Counts,
     previewed: Revision,
-    revision: Option<Revision>,
-) -> Outcome {
-    let text = match revision {
-        Some(revision) => format!("OK {revision}; to undo this revert, use --to {previewed}"),
-        None if counts.written() == 0 => "nothing to revert".to_owned(),
-        None => format!("would {counts}"),
-    };
-    let json = json!({
-        "type": "result",
-        "created": counts.created,
-        "changed": counts.changed,
-        "deleted": counts.deleted,
-        "skipped": counts.skipped,
-        "transactions": counts.transactions,
-        "dry_run": args.dry_run,
-        "preview_revision": previewed,
-        "revision": revision,
-    });
-    Ok(output.result(text, &json)?)
+    is_dry_run: bool,
+    is_undoable: bool,
+}
+
+impl Summary {
+    fn print_written(&self, output: &mut Output, revision: Revision, undo: &str) -> Outcome {
+        let mut text = format!("OK {revision}");
+        if self.counts.skipped > 0 {
+            text += &format!(", {} skipped", self.counts.skipped);
+        }
+        if self.is_undoable {
+            let except = if self.counts.unleased > 0 {
+                ", except for keys that had a lease"
+            } else {
+                ""
+            };
+            text += &format!("; to undo this revert{except}: {undo}");
+        }
+        self.print(output, &text, Some(revision))
+    }
+
+    /// `revision` is that of the last write, if there was one.
+    fn print(&self, output: &mut Output, text: &str, revision: Option<Revision>) -> Outcome {
+        let json = json!({
+            "type": "result",
+            "created": self.counts.created,
+            "changed": self.counts.changed,
+            "deleted": self.counts.deleted,
+            "skipped": self.counts.skipped,
+            "transactions": self.counts.transactions,
+            "dry_run": self.is_dry_run,
+            "undoable": self.is_undoable,
+            "preview_revision": self.previewed,
+            "revision": revision,
+        });
+        Ok(output.result(text, &json)?)
+    }
 }

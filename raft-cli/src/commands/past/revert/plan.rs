@@ -6,17 +6,21 @@
 use std::fmt;
 
 use bytes::Bytes;
-use raft_kv_client::api::{Delete, KeyRange, Put, Step};
+use raft_kv_client::api::{Delete, KeyRange, PARTS_MAX, Put, STEPS_MAX, Step};
 
 use crate::commands::past::comparison::Difference;
+use crate::commands::past::undo::history_bytes;
 use crate::failure::Failure;
 use crate::spool::{Spool, SpoolReader};
 
 /// The most keys in one transaction.
-pub(super) const KEYS_MAX: usize = 10_000;
+const KEYS_MAX: usize = 10_000;
 /// The most bytes of keys and values in one transaction, unless it has a single key. Their encoding
 /// must fit into a request of 2 MiB.
 const BYTES_MAX: usize = 3 << 19;
+
+// The largest transaction fits, with its nested transactions and its condition.
+const _: () = assert!(KEYS_MAX + KEYS_MAX.div_ceil(STEPS_MAX) < PARTS_MAX);
 
 /// The numbers of keys in a plan, and of the transactions that write them.
 #[derive(Clone, Copy, Default)]
@@ -26,6 +30,10 @@ pub(super) struct Counts {
     pub(super) deleted: u64,
     pub(super) skipped: u64,
     pub(super) transactions: u64,
+    /// The changed keys that lose a lease.
+    pub(super) unleased: u64,
+    /// What the writes add to the history.
+    pub(super) history_bytes: u64,
 }
 
 impl Counts {
@@ -50,6 +58,12 @@ impl fmt::Display for Counts {
         });
         f.write_str(&parts.collect::<Vec<_>>().join(", "))
     }
+}
+
+/// Whether a revert leaves a key alone, because it could bring a lock back or take one away. A key
+/// that has only got a lease since is no lock, unless it was created again.
+pub(super) fn is_skipped(difference: &Difference) -> bool {
+    difference.new_has_lease || (difference.old_has_lease && !difference.has_stayed)
 }
 
 /// A write of a plan, and whether it is the first of a transaction.
@@ -80,12 +94,12 @@ impl Plan {
     /// Adds the write that gives a key its new state, or skips the key. Returns the number of keys
     /// with the same action so far.
     pub(super) fn add(&mut self, difference: &Difference) -> Result<u64, Failure> {
-        if !difference.has_lease {
+        if !is_skipped(difference) {
             self.push(difference)?;
         }
 
         let count = match (&difference.old, &difference.new) {
-            _ if difference.has_lease => &mut self.counts.skipped,
+            _ if is_skipped(difference) => &mut self.counts.skipped,
             (None, _) => &mut self.counts.created,
             (_, None) => &mut self.counts.deleted,
             _ => &mut self.counts.changed,
@@ -96,6 +110,11 @@ impl Plan {
 
     fn push(&mut self, difference: &Difference) -> Result<(), Failure> {
         let key = difference.key.clone();
+        self.counts.unleased += u64::from(difference.old_has_lease);
+        for value in difference.old.iter().chain(&difference.new) {
+            self.counts.history_bytes += history_bytes(key.len(), value.len());
+        }
+
         let bytes = key.len() + difference.new.as_ref().map_or(0, Bytes::len);
         let step = match &difference.new {
             Some(value) => Step::Put(Put::new(key, value.clone())),
@@ -165,7 +184,9 @@ mod tests {
                 key: "k".into(),
                 old: None,
                 new: Some(vec![0; size].into()),
-                has_lease: false,
+                has_stayed: false,
+                old_has_lease: false,
+                new_has_lease: false,
             };
             plan.add(&difference).unwrap();
         }

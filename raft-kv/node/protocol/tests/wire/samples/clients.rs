@@ -96,7 +96,7 @@ pub(super) fn other_replies() -> Vec<Sample> {
                 08ad02130b03302e310102386e6f646520332072756e732072656c6561736520302e312e302c207768 \
                 69636820666f6c6c6f777320757020746f2076657273696f6e2031 010100017200 01020b090165010161 \
                 e8070c0d010e011101 \
-                120101022203623a3201000008011401010300010a0f10",
+                120101022203623a3201000008011401010300010a0f1013",
         ),
         (
             "not leader",
@@ -206,6 +206,7 @@ fn status() -> NodeStatus {
     counts.keys = 10;
     counts.leases = 15;
     counts.watches = 16;
+    counts.undo_bytes_max = 19;
     status.store = Some(counts);
     status.state_bytes = 3000;
     status.state_max = 2 << 30;

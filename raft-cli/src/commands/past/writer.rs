@@ -1,4 +1,4 @@
-//! Writes the transactions of a revert, but only while nobody else changes the selected keys.
+//! Writes the transactions after a preview, but only while nobody else changes the selected keys.
 //!
 //! Each transaction has one condition: no selected key was created, changed or deleted after a
 //! revision. At first that is the revision of the preview, and then that of the last transaction.
@@ -7,13 +7,11 @@
 //! in a busy cluster while a person reads the preview. A watch has the longer history on disk. If
 //! it finds no change, the writer tries again with the revision that the watch has reached.
 
-use raft_kv_client::api::{Condition, Event, KeyRange, PARTS_MAX, Revision, STEPS_MAX, Step};
+use raft_kv_client::api::{Condition, Event, KeyRange, Revision, Step, StepReply};
 use raft_kv_client::{Client, WatchError};
 
-use super::plan::KEYS_MAX;
-use crate::commands::past::replay::Replay;
+use super::replay::Replay;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::many_keys::grouped;
 use crate::output::DisplayKey;
 
 /// How often to send a transaction whose condition the store cannot decide.
@@ -21,40 +19,30 @@ const ATTEMPTS_MAX: u32 = 5;
 
 const PREVIEW_HINT: &str = "run the command again for a new preview";
 
-// The largest transaction fits, with its nested transactions and its condition.
-const _: () = assert!(KEYS_MAX + KEYS_MAX.div_ceil(STEPS_MAX) < PARTS_MAX);
-
-pub(super) struct Writer {
+pub(crate) struct Writer {
     client: Client,
     keys: KeyRange,
     /// Up to this revision, nobody else has changed the keys since the preview.
     checked: Revision,
-    /// The number of keys that were written.
-    written: u64,
 }
 
 impl Writer {
     /// `client` needs a time limit for each request, and no deadline.
-    pub(super) fn new(client: Client, keys: KeyRange, previewed: Revision) -> Writer {
+    pub(crate) fn new(client: Client, keys: KeyRange, previewed: Revision) -> Writer {
         Writer {
             client,
             keys,
             checked: previewed,
-            written: 0,
         }
     }
 
-    pub(super) fn written(&self) -> u64 {
-        self.written
-    }
-
     /// After a successful write, its revision.
-    pub(super) fn revision(&self) -> Revision {
+    pub(crate) fn revision(&self) -> Revision {
         self.checked
     }
 
     /// Fails unless the user may write all selected keys. Changes nothing.
-    pub(super) async fn check_rights(&self) -> Outcome {
+    pub(crate) async fn check_rights(&self) -> Outcome {
         // Without a condition this branch never runs, but the store checks the rights of both.
         let probe = self
             .client
@@ -65,19 +53,18 @@ impl Writer {
     }
 
     /// Executes the steps at one revision.
-    pub(super) async fn write(&mut self, steps: &[Step]) -> Outcome {
+    pub(crate) async fn write(&mut self, steps: &[Step]) -> Result<Vec<StepReply>, Failure> {
         for _ in 0..ATTEMPTS_MAX {
             let unchanged = Condition::unchanged_since(self.keys.clone(), self.checked);
             let mut transaction = self.client.transaction().only_if(unchanged);
-            for group in grouped(steps) {
-                transaction = transaction.then(group);
+            for step in steps {
+                transaction = transaction.then(step.clone());
             }
 
             let reply = transaction.await?;
             if reply.succeeded {
                 self.checked = reply.revision;
-                self.written += steps.len() as u64;
-                return Ok(());
+                return Ok(reply.steps);
             }
             self.check_unchanged_until(reply.revision).await?;
         }
@@ -87,7 +74,7 @@ impl Writer {
     }
 
     /// Fails if somebody else has changed the keys, up to a revision.
-    pub(super) async fn check_unchanged_until(&mut self, last: Revision) -> Outcome {
+    pub(crate) async fn check_unchanged_until(&mut self, last: Revision) -> Outcome {
         if last <= self.checked {
             return Ok(());
         }

@@ -1,28 +1,28 @@
 //! `delete`.
 
+mod preview;
+
 use std::ffi::OsString;
-use std::io::{self, Write};
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv_api::{DELETED_MAX, counted, escape};
-use raft_kv_client::api::KeyRange;
-use raft_kv_client::{Deleted, ReadError};
+use raft_kv_api::{KeyRange, KeyValue, Revision, counted};
 use serde_json::json;
 
+use self::preview::Preview;
+use super::past::undo::{Capacity, history_bytes};
 use super::range::{ListOptions, list};
 use crate::confirm::{can_ask, confirm};
 use crate::context::Context;
 use crate::failure::{Conditions, Failure, Outcome};
+use crate::many_keys::Pages;
 use crate::output::{DisplayKey, add, kv_json, note};
-use crate::values::{LockCondition, note_no_match, prefix_arguments};
-
-/// How many keys are shown before the question.
-const PREVIEW_KEYS: u64 = 5;
+use crate::values::{LockCondition, note_no_match};
 
 /// Delete keys, and print how many
 ///
-/// At a terminal, --prefix and --all show the first keys, and ask before they delete them.
+/// At a terminal, --prefix and --all show the first keys, and ask before they delete them. If
+/// somebody changes the keys meanwhile, exit with status 4.
 ///
 /// More than 100,000 keys are deleted in several steps, so others can see a part of them meanwhile.
 /// With --prev or --if-lock, the command fails instead, and deletes nothing.
@@ -61,6 +61,19 @@ pub(crate) struct DeleteArgs {
 }
 
 impl DeleteArgs {
+    fn conditions(&self) -> Conditions {
+        Conditions {
+            revision: self.if_rev,
+            lock: self.lock.if_lock.clone(),
+            ..Conditions::default()
+        }
+    }
+
+    /// Whether the deletion must not take several steps, however many keys there are.
+    fn is_atomic(&self) -> bool {
+        self.prev || self.if_rev.is_some() || self.lock.if_lock.is_some()
+    }
+
     /// The keys to delete. A forgotten argument or an unset variable must never select all of them.
     fn keys(&self) -> Result<KeyRange, Failure> {
         let given = self.key.as_ref().or(self.prefix.as_ref());
@@ -85,46 +98,85 @@ impl DeleteArgs {
     }
 }
 
+/// The result of one deletion, or the sum of several.
+#[derive(Default)]
+struct Deleted {
+    count: u64,
+    revision: Revision,
+    previous: Vec<KeyValue>,
+}
+
 pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     let keys = args.keys()?;
+    let is_undoable = matches!(keys, KeyRange::Prefix(_)) && fits_or_warn(context, &keys).await?;
     if args.dry_run {
         return dry_run(context, keys, args.prev).await;
     }
 
+    let mut preview = None;
     if let KeyRange::Prefix(prefix) = &keys
-        && !args.yes
         && can_ask()
     {
-        ask(context, prefix).await?;
+        preview = Preview::read(context, &keys, is_undoable).await?;
+        if preview.is_none() && !args.yes {
+            let question = format!("Delete all keys that start with {}?", DisplayKey(prefix));
+            confirm(context, &question)?;
+        }
     }
 
-    let deleted = send(context, &keys, &args).await?;
+    context.restart_deadline();
+    let deleted = match &preview {
+        Some(preview) if !args.yes => {
+            preview.ask(context)?;
+            preview.delete(context, &args).await?
+        }
+        _ => send(context, &keys, &args).await?,
+    };
+
     print_deleted(context, &deleted, args.prev)?;
 
     context.output.flush()?;
     if deleted.count == 0 {
         note_no_match(&keys);
     }
-    if can_ask()
-        && let Some(command) = undo_command(context, &keys, &deleted)
-    {
-        note(format_args!("to bring the keys back: {command}"));
+    if let Some(preview) = preview {
+        preview.note_undo(context, &deleted).await;
     }
     Ok(())
 }
 
-/// The command that undoes the deletion of a prefix. None if that took several revisions.
-fn undo_command(context: &Context, keys: &KeyRange, deleted: &Deleted) -> Option<String> {
-    let KeyRange::Prefix(prefix) = keys else {
-        return None;
-    };
-    if deleted.count == 0 || deleted.count > DELETED_MAX as u64 {
-        return None;
+/// Returns whether the history is known to have space for the deleted keys.
+async fn fits_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Failure> {
+    let capacity = Capacity::read(context).await?;
+    if capacity.upper_bound(u64::MAX) <= capacity.bytes {
+        return Ok(true);
     }
 
-    let selection = prefix_arguments(str::from_utf8(prefix).ok()?);
-    let before = deleted.revision.saturating_sub(1);
-    Some(context.command_line(&format!("revert {selection} --to {before}")))
+    match measure(context, keys, &capacity).await {
+        Ok(bytes) => Ok(capacity.fits_or_warn(bytes)),
+        // A missing right to read, or a damaged value, must not prevent the deletion.
+        Err(_) => Ok(false),
+    }
+}
+
+/// What the keys would add to the history, just exactly enough to compare it with the capacity.
+async fn measure(context: &Context, keys: &KeyRange, capacity: &Capacity) -> Result<u64, Failure> {
+    let range = || context.patient_client().range(keys.clone());
+    let bound = capacity.upper_bound(range().count_only().await?.count);
+    if bound <= capacity.bytes {
+        return Ok(bound);
+    }
+
+    let mut pages = Pages::new(range());
+    let mut bytes = 0;
+    while bytes <= capacity.bytes
+        && let Some(page) = pages.next().await?
+    {
+        for kv in page {
+            bytes += history_bytes(kv.key.len(), kv.value.len());
+        }
+    }
+    Ok(bytes)
 }
 
 async fn dry_run(context: &mut Context, keys: KeyRange, with_values: bool) -> Outcome {
@@ -140,47 +192,12 @@ async fn dry_run(context: &mut Context, keys: KeyRange, with_values: bool) -> Ou
     Ok(())
 }
 
-/// Shows the first keys of a prefix, and fails unless the user agrees to delete all of them.
-async fn ask(context: &mut Context, prefix: &Bytes) -> Outcome {
-    let request = context.client().range(KeyRange::Prefix(prefix.clone()));
-    let first = match request.keys_only().limit(PREVIEW_KEYS).await {
-        Ok(first) => first,
-        // A user may have the right to delete keys, but not to read them.
-        Err(ReadError::Refused(_)) => {
-            let question = format!("Delete all keys that start with {}?", DisplayKey(prefix));
-            return confirm(context, &question);
-        }
-        Err(error) => return Err(error.into()),
-    };
-    if first.count == 0 {
-        return Ok(());
-    }
-
-    for kv in &first.kvs {
-        writeln!(io::stderr(), "  {}", escape(&kv.key))?;
-    }
-    let others = first.count.saturating_sub(first.kvs.len() as u64);
-    if others > 0 {
-        writeln!(io::stderr(), "  and {others} more")?;
-    }
-
-    let question = format!("Delete {}?", counted(first.count, "key"));
-    confirm(context, &question)
-}
-
 async fn send(context: &Context, keys: &KeyRange, args: &DeleteArgs) -> Result<Deleted, Failure> {
     let key = args.key.clone().unwrap_or_default().into_encoded_bytes();
-    let conditions = Conditions {
-        revision: args.if_rev,
-        lock: args.lock.if_lock.clone(),
-        ..Conditions::default()
-    };
-
+    let conditions = args.conditions();
     let client = context.client();
     // One command can delete only a limited number of keys, so `delete_all` may send several.
-    // Conditions and --prev need a single one.
-    let is_atomic = args.prev || args.if_rev.is_some() || conditions.lock.is_some();
-    let deleted = if is_atomic {
+    let deleted = if args.is_atomic() {
         let mut delete = client.delete(keys.clone());
         if let Some(revision) = args.if_rev {
             delete = delete.if_revision(key.clone(), revision);
@@ -195,7 +212,13 @@ async fn send(context: &Context, keys: &KeyRange, args: &DeleteArgs) -> Result<D
     } else {
         client.delete_all(keys.clone()).await
     };
-    deleted.map_err(|error| conditions.failure(&key, error))
+
+    let deleted = deleted.map_err(|error| conditions.failure(&key, error))?;
+    Ok(Deleted {
+        count: deleted.count,
+        revision: deleted.revision,
+        previous: deleted.previous,
+    })
 }
 
 fn print_deleted(context: &mut Context, deleted: &Deleted, with_previous: bool) -> Outcome {

@@ -1,0 +1,67 @@
+//! Makes the commands in advice reach the same cluster as the command that has printed them.
+
+use std::ffi::OsStr;
+
+use raft_kv_command_line::quoting::option;
+
+/// The global options that choose the cluster and the user, each with its name.
+#[derive(Default)]
+pub(crate) struct ClusterOptions(Vec<(&'static str, String)>);
+
+impl ClusterOptions {
+    pub(crate) fn push(&mut self, name: &'static str, value: impl AsRef<OsStr>) {
+        self.0.push((name, option(name, value)));
+    }
+
+    /// Appends the options that these arguments do not have yet.
+    pub(crate) fn append_to(&self, arguments: &str) -> String {
+        let mut words = vec![arguments];
+        for (name, option) in &self.0 {
+            if !arguments.split(' ').any(|word| word == *name) {
+                words.push(option);
+            }
+        }
+        words.join(" ")
+    }
+
+    /// Appends only the options that choose the cluster, for a command of another user.
+    pub(crate) fn append_address_to(&self, command: &str) -> String {
+        let mut options = self.0.clone();
+        options.retain(|(name, _)| matches!(*name, "--endpoints" | "--tunnel"));
+        ClusterOptions(options).append_to(command)
+    }
+
+    /// Adds the options to each command of this program that a text has in backticks. Nodes write
+    /// such advice too, and cannot know how the user reaches them.
+    pub(crate) fn complete(&self, advice: &str) -> String {
+        const START: &str = "`raft-cli ";
+
+        let mut text = String::new();
+        let mut rest = advice;
+        while let Some((before, command)) = rest.split_once(START)
+            && let Some((arguments, after)) = command.split_once('`')
+        {
+            text.extend([before, START, &self.append_to(arguments), "`"]);
+            rest = after;
+        }
+        text + rest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_command_gets_the_options_that_it_lacks() {
+        let mut options = ClusterOptions::default();
+        options.push("--endpoints", "a:1");
+        options.push("--tls-dir", "my certs");
+
+        assert_eq!(
+            options.complete("`raft-cli check`, `raft-kv log`, `raft-cli --endpoints b:1 status`."),
+            "`raft-cli check --endpoints a:1 --tls-dir 'my certs'`, `raft-kv log`, \
+             `raft-cli --endpoints b:1 status --tls-dir 'my certs'`."
+        );
+    }
+}

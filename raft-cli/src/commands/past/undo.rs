@@ -1,0 +1,84 @@
+//! Finds out whether a change can be undone.
+//!
+//! The history has a limit, so a large change can push out the revision before it. Nodes discard
+//! history in the background, and a read right after the change may still succeed. So a command
+//! compares sizes before it writes, and names a way back only if the change fits.
+
+use std::time::Duration;
+
+use raft_kv_api::{KEY_BYTES_MAX, KeyRange, Revision, RevisionError, VALUE_BYTES_MAX};
+use raft_kv_client::{ReadError, raw};
+
+use crate::commands::leader::wait_for_leader;
+use crate::commands::status::overview;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::note;
+
+/// The most bytes that the history needs for a key-value, besides its key and its value.
+const OVERHEAD_BYTES: usize = 256;
+/// How long a silent member may delay the command.
+const MEMBER_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The most bytes that an old or a new key-value takes in the history. An index repeats the key.
+pub(crate) fn history_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
+    (2 * key_bytes + value_bytes + OVERHEAD_BYTES) as u64
+}
+
+/// How much the history can take before a member may discard the current revision.
+pub(crate) struct Capacity {
+    pub(crate) bytes: u64,
+    /// The size of all data. None if it is hidden from this user.
+    state_bytes: Option<u64>,
+}
+
+impl Capacity {
+    pub(crate) async fn read(context: &mut Context) -> Result<Capacity, Failure> {
+        context.restart_deadline();
+        let mut overview = overview(context, MEMBER_TIMEOUT).await;
+        if overview.leader().is_none() {
+            overview = wait_for_leader(context).await?;
+        }
+
+        let members = overview.members.iter();
+        let stores = members.filter_map(|member| member.status.as_ref().ok()?.store);
+        let state_bytes = overview.leader().map(|leader| leader.state_bytes);
+        Ok(Capacity {
+            bytes: stores.map(|store| store.undo_bytes_max).min().unwrap_or(0),
+            state_bytes: state_bytes.filter(|bytes| *bytes > 0),
+        })
+    }
+
+    /// The most [bytes](history_bytes) that a number of stored keys can have. This is usually
+    /// below the capacity, so that there is no need to read their values.
+    pub(crate) fn upper_bound(&self, count: u64) -> u64 {
+        let largest = count.saturating_mul(history_bytes(KEY_BYTES_MAX, VALUE_BYTES_MAX));
+        self.state_bytes
+            .map_or(largest, |bytes| largest.min(bytes.saturating_mul(2)))
+    }
+
+    /// Returns whether a change of this size fits.
+    pub(crate) fn fits_or_warn(&self, bytes: u64) -> bool {
+        if bytes > self.bytes {
+            note(
+                "this change may be too large for the history (--history-max); then only an export or a backup can undo it",
+            );
+        }
+        bytes <= self.bytes
+    }
+}
+
+/// Whether the cluster says that a revision is gone. Others may have compacted it meanwhile.
+pub(crate) async fn is_compacted(context: &Context, revision: Revision) -> bool {
+    let client = context.client().timeout(context.status_timeout());
+    let read = client.range(raw::NO_KEYS).at(revision).await;
+    matches!(
+        read,
+        Err(ReadError::Revision(RevisionError::Compacted { .. }))
+    )
+}
+
+/// The command that brings keys back to a revision.
+pub(crate) fn revert_command(context: &Context, keys: &KeyRange, to: Revision) -> String {
+    context.command_line("revert", keys, &format!("--to {to}"))
+}

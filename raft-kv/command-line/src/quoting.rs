@@ -1,0 +1,84 @@
+//! Words of the commands that users paste into their shell.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+/// Quotes a word. It also quotes what only some shells expand, such as braces. Bytes that a
+/// terminal cannot show get the form `$'\xNN'` of POSIX.1-2024.
+pub fn quote(word: impl AsRef<OsStr>) -> String {
+    let word = word.as_ref();
+    match word.to_str() {
+        Some(text) if !text.is_empty() && text.bytes().all(is_plain) => text.to_owned(),
+        // In advice, a backtick before our name marks a command.
+        Some(text) if !text.contains(char::is_control) && !text.contains("`raft-") => {
+            format!("'{}'", text.replace('\'', r"'\''"))
+        }
+        _ => {
+            let bytes = word.as_encoded_bytes().iter().copied();
+            format!("$'{}'", bytes.map(escape_byte).collect::<String>())
+        }
+    }
+}
+
+/// Quotes a path so that no program takes it for an option.
+#[must_use]
+pub fn quote_path(path: &Path) -> String {
+    match path.as_os_str().as_encoded_bytes() {
+        [b'-', _, ..] => quote(Path::new(".").join(path)),
+        _ => quote(path),
+    }
+}
+
+/// An option with its value, which may start with a hyphen.
+pub fn option(name: &str, value: impl AsRef<OsStr>) -> String {
+    if value.as_ref().as_encoded_bytes().starts_with(b"-") {
+        format!("{name}={}", quote(value))
+    } else {
+        format!("{name} {}", quote(value))
+    }
+}
+
+fn is_plain(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"+-./:@_".contains(&byte)
+}
+
+fn escape_byte(byte: u8) -> String {
+    if is_plain(byte) {
+        char::from(byte).into()
+    } else {
+        format!("\\x{byte:02x}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shell_reads_a_quoted_word_as_it_was() {
+        assert_eq!(quote("r:/app-1/"), "r:/app-1/");
+        for word in [
+            "",
+            "a b",
+            "w:/{a,b}",
+            "$HOME",
+            "it's",
+            "~",
+            "a*",
+            "\ta'\\ü\n",
+        ] {
+            let script = format!("printf %s {}", quote(word));
+            let shown = std::process::Command::new("bash")
+                .args(["-c", &script])
+                .output();
+            assert_eq!(shown.unwrap().stdout, word.as_bytes(), "{script}");
+        }
+    }
+
+    #[test]
+    fn no_value_looks_like_an_option() {
+        assert_eq!(option("--prefix", "-a b"), "--prefix='-a b'");
+        assert!(!quote_path(Path::new("-a")).starts_with('-'));
+        assert_eq!(quote_path(Path::new("-")), "-");
+    }
+}
