@@ -37,10 +37,10 @@ impl Raft {
         }
     }
 
-    pub(crate) fn on_log_damaged(&mut self, up_to: Index) {
-        let damaged_to = &mut self.snapshots.log_damaged_to;
-        *damaged_to = up_to.max(*damaged_to);
-        // The newest snapshot may already cover the damage.
+    pub(crate) fn on_request_compaction(&mut self, up_to: Index) {
+        let unwanted_to = &mut self.snapshots.unwanted_to;
+        *unwanted_to = up_to.max(*unwanted_to);
+        // The newest snapshot may already cover these entries.
         self.compact_log(Index::ZERO);
     }
 
@@ -90,8 +90,8 @@ impl Raft {
             }
         }
 
-        // Damaged entries help no follower, and would cost the next start its log.
-        let up_to = up_to.max(self.snapshots.log_damaged_to.min(end));
+        // Such entries help no follower, and damaged ones would cost the next start its log.
+        let up_to = up_to.max(self.snapshots.unwanted_to.min(end));
 
         // The earlier snapshot may already have allowed more than this one.
         if up_to > self.log.base().index {

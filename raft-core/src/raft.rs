@@ -403,13 +403,14 @@ impl Raft {
         self.step(|raft| raft.on_snapshot_damaged(last));
     }
 
-    /// Reports that the log's files are damaged, up to the entry `up_to` at most.
+    /// Asks to remove all entries up to `up_to` from the log, even those that the policy would
+    /// retain. Use this if their files are damaged, or if their format is obsolete.
     ///
     /// The core requests a snapshot as soon as that entry is applied, and then compacts the log up
     /// to there. Until then, answer a [`FetchJob`](crate::FetchJob) for damaged entries with none,
     /// if they are applied. This needs [`Config::snapshots`].
-    pub fn log_damaged(&mut self, up_to: Index) {
-        self.step(|raft| raft.on_log_damaged(up_to));
+    pub fn request_compaction(&mut self, up_to: Index) {
+        self.step(|raft| raft.on_request_compaction(up_to));
     }
 
     /// Multiplies the snapshot interval of the [policy](crate::SnapshotPolicy) by `factor`. 0

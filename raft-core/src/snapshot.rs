@@ -71,8 +71,8 @@ pub(crate) struct Snapshots {
     pub(crate) retry_at: u64,
     /// Whether the newest snapshot file is damaged and must be replaced.
     damaged: bool,
-    /// The log's files may be damaged up to this entry, so it has to be compacted soon.
-    pub(crate) log_damaged_to: Index,
+    /// The driver has asked to compact the log up to this entry.
+    pub(crate) unwanted_to: Index,
     pub(crate) sizes: LogSizes,
     /// Size of the entries that were applied since the newest snapshot, in bytes.
     bytes_since: usize,
@@ -205,7 +205,7 @@ impl Raft {
         let due = entries / 2 >= entries_max
             || snapshots.bytes_since / 2 >= bytes_max
             || snapshots.is_wanted
-            || (snapshots.newest.next()..=self.apply.handed).contains(&snapshots.log_damaged_to);
+            || (snapshots.newest.next()..=self.apply.handed).contains(&snapshots.unwanted_to);
 
         // A damaged file is replaced even if nothing was applied since.
         (due && entries > 0) || snapshots.damaged

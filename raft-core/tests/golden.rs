@@ -527,7 +527,7 @@ impl Script {
             }
             "log-damaged" => {
                 let up_to = count.ok_or("up to which entry?")?;
-                cluster.raft(id).log_damaged(Index(up_to as u64));
+                cluster.raft(id).request_compaction(Index(up_to as u64));
                 cluster.drain(id);
             }
             "snapshot-work" => cluster.chore(id, !fails),

@@ -45,7 +45,10 @@ impl<T: State> Replicated<T> {
     /// # Errors
     /// The node cannot start, see [`StartError`].
     pub async fn start_without_waiting(config: NodeConfig) -> Result<Self, StartError> {
-        let node = NodeHandle::start_without_waiting(config, Machine::default()).await?;
+        let machine = Machine::default();
+        machine.verify()?;
+
+        let node = NodeHandle::start_without_waiting(config, machine).await?;
         Ok(Self(node))
     }
 
@@ -59,7 +62,16 @@ impl<T: State> Replicated<T> {
             .map_err(|error| NodeError::Refused(RequestError::Invalid(error.to_string())))?;
 
         let version = T::needs(&command);
-        let output = self.0.propose_for(version, encoded).await?;
+        let output = match self.0.propose_for(version, encoded).await {
+            Err(NodeError::NotApplied(why))
+                if version > self.watch_cluster().borrow().version.max(1) =>
+            {
+                let hint = "if the old version knows this command, say so in `State::needs`";
+                return Err(NodeError::NotApplied(format!("{why}; {hint}")));
+            }
+            output => output?,
+        };
+
         Machine::<T>::decode_output(&output)
             .map_err(|error| NodeError::Unknown(format!("the command was applied, but {error}")))
     }

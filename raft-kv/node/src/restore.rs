@@ -11,7 +11,7 @@ use raft_node_disk::{
 use raft_node_machine::backup_file::{
     Backup, BackupContent, BackupError, EncodedState, JumpTooFar, Summary,
 };
-use raft_node_machine::{SessionSettings, Sessions, StateMachine, with_read_back};
+use raft_node_machine::{SessionSettings, Sessions, StateMachine, restore_all};
 use raft_node_protocol::wire::Encoded;
 use raft_node_replica::bootstrap::check_initial_members;
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
@@ -65,10 +65,11 @@ pub fn restore_checked(
     backup: impl AsRef<Path>,
     machine: impl StateMachine<Output = Encoded>,
 ) -> Result<Summary, RestoreError> {
-    let machine = Sessions::of_any(machine, SessionSettings::default());
+    let mut machine = Sessions::of_any(machine, SessionSettings::default());
     restore_if(config, backup.as_ref(), |backup| {
-        let state = with_read_back(backup.state.to_snapshot(), backup.file.last, machine);
-        state.write_to(&mut io::sink())
+        let mut state = Vec::new();
+        backup.state.to_snapshot().write_to(&mut state)?;
+        restore_all(&mut machine, backup.file.last, &state)
     })
 }
 

@@ -16,3 +16,4 @@ mod one_port;
 mod replicated;
 mod services;
 mod test_cluster;
+mod types;

@@ -149,6 +149,8 @@ pub trait StateMachine: Any + Send {
     /// Reads the state that a [`StateSnapshot`] wrote after the entry `at`. Only called on a state
     /// machine that has applied nothing. It must read exactly the bytes that were written.
     ///
+    /// The node also restores copies that it only checks. So this must change nothing but `self`.
+    ///
     /// # Errors
     /// An error of the reader, which verifies the data, or invalid content. The node then stops. It
     /// never continues with a part of the state.

@@ -77,7 +77,8 @@
 //! | the state | the version in force `u16`, the version of the state's type `u16`, and a value |
 //!
 //! The versions are little-endian. A *value* is CBOR (RFC 8949), in which all arrays and maps have
-//! an indefinite length. A type with two forms uses the human-readable one.
+//! an indefinite length. A type with two forms uses the human-readable one. Our use of tag 6 is
+//! private.
 //!
 //! | serde | CBOR |
 //! |---|---|
@@ -86,7 +87,7 @@
 //! | `None`; `()` and unit struct | null; undefined |
 //! | `Some` | its content; after tag 6 if that is null, undefined or has this tag |
 //! | newtype struct | its content |
-//! | sequence, tuple, tuple struct | array |
+//! | sequence, tuple, tuple struct | array; after tag 258 for a set or heap of the standard library |
 //! | map, struct | map; the key of a field is its name |
 //! | unit variant; other variant | its name; a map from its name to its content |
 //!

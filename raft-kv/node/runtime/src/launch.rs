@@ -8,6 +8,7 @@ use std::sync::Arc;
 use raft_core::{Identity, Index, Membership, NodeId, Raft};
 use raft_net_tcp::{BindError, Listener, Secured};
 use raft_node_disk::{BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles};
+use raft_node_machine::StateError;
 use raft_node_protocol::ProblemKind;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
@@ -521,6 +522,9 @@ pub enum StartError {
     /// The node cannot listen on its address. The message names a field of [`NodeConfig`].
     #[error("{0}; {advice}", advice = listen_advice(.0))]
     Listen(#[from] BindError),
+    /// The program's types could not read a snapshot of their initial state.
+    #[error(transparent)]
+    State(#[from] StateError),
     /// A thread cannot be started.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),

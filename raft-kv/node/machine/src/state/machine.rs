@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::State;
-use super::encoding::{Subject, decode, encode};
+use super::encoding::{Subject, decode, encode, verify};
 use crate::hash::{ItemHash, Kind, hash_shape, hash_value};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
@@ -25,6 +25,7 @@ const NO_OUTPUT: u8 = 0xff;
 
 /// The advice for a node whose types do not fit what it has to read.
 const TYPE_CHANGED: &str = "if a type was changed, start a program whose types can read this, such as the one that wrote it";
+const CONVERT: &str = "To change the state on purpose, let `State::convert` of a new `VERSION` decode the complete old type";
 
 /// The node does nothing else while it encodes a state. If that takes longer, it is logged. The
 /// shortest election timeout is a second by default.
@@ -74,7 +75,7 @@ impl OldState<'_> {
     #[must_use]
     pub fn unknown(&self) -> StateError {
         StateError(format!(
-            "this program cannot convert a state of version {}; first run a version that can on all members, until each has taken its snapshot",
+            "this program cannot convert a state of version {}; first run a version that can on all members, until that version is in force, and stop them cleanly",
             self.version
         ))
     }
@@ -95,12 +96,21 @@ impl<T: State> Machine<T> {
         &self.state
     }
 
+    /// Checks that a snapshot of this state could be read again.
+    ///
+    /// # Errors
+    /// The type of the state does not read what it writes.
+    pub fn verify(&self) -> Result<(), StateError> {
+        verify::<T>(Subject::State, &encode(Subject::State, &self.state)?)
+    }
+
     /// Encodes a command for the log.
     ///
     /// # Errors
-    /// It is nested too deeply, or its `Serialize` has failed.
+    /// It is nested too deeply, or would not be decoded as the same value.
     pub fn encode_command(command: &T::Command) -> Result<Bytes, StateError> {
         let mut encoded = encode(Subject::Command, command)?;
+        verify::<T::Command>(Subject::Command, &encoded)?;
         encoded.push(COMMAND);
         Ok(encoded.into())
     }
@@ -234,7 +244,8 @@ impl<T: State> StateMachine for Machine<T> {
             let state = state.map_err(io::Error::other)?;
             out.write_all(&in_force.to_le_bytes())?;
             out.write_all(&T::VERSION.to_le_bytes())?;
-            out.write_all(&state)
+            out.write_all(&state)?;
+            verify::<T>(Subject::State, &state).map_err(io::Error::other)
         })
     }
 
@@ -254,11 +265,14 @@ impl<T: State> StateMachine for Machine<T> {
         };
         let state = match version.cmp(&T::VERSION) {
             Ordering::Less => T::convert(&old).map_err(|error| {
-                format!("`State::convert` has failed for version {version}: {error}")
+                format!("the state of version {version} was not converted: {error}. {CONVERT}")
             }),
             Ordering::Equal => old
                 .decode()
-                .map_err(|error| format!("{error}; {TYPE_CHANGED}")),
+                .map_err(|error| format!("{error}; {TYPE_CHANGED}. {CONVERT}")),
+            Ordering::Greater if in_force < version => Err(format!(
+                "version {version} of the program has saved this state during an upgrade, and no older one can read it"
+            )),
             Ordering::Greater => Err(too_new(version, T::VERSION)),
         };
         // With this kind of error, the node reports the state of another program, and not damage.

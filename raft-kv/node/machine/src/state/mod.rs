@@ -28,7 +28,7 @@ pub use machine::{Machine, OldState, StateError};
 /// `serde_json::Value`, `flatten`, `untagged` and `skip_serializing_if` work. A node reads each
 /// snapshot and backup back. If that fails, it keeps its log, and reports the reason.
 ///
-/// A command or an output can have almost 2 MiB. Use `Bytes` for binary data, because a `Vec<u8>`
+/// A command or an output can have almost 2 MiB. Prefer `Bytes` to a `Vec<u8>`, which
 /// takes up to twice its size. A command can be nested 128 levels deep, a state or an output 256.
 ///
 /// # Changed types
@@ -40,17 +40,17 @@ pub use machine::{Machine, OldState, StateError};
 /// | --- | --- |
 /// | reorder fields or variants; add a variant | read |
 /// | add a field | read if it is an `Option`, or has `#[serde(default)]` |
-/// | rename a field or a variant | read with `#[serde(alias = "old")]`, except an internal tag |
+/// | rename a field or a variant | read with `#[serde(alias = "old")]`, but not inside `flatten`, `tag` or `untagged` |
 /// | remove a field or a variant | refused if it occurs, unless the field is `None` |
 /// | wrap a type in an `Option` or a newtype | read |
-/// | choose another integer, float or collection | read if every value fits, and is kept |
+/// | change the width of a number, or the kind of a map or set | read if every value fits |
+/// | any other type, such as a set for a list, or a float for an integer | refused |
 ///
 /// No encoding can notice a new meaning of the same data:
 ///
 /// - another unit, such as milliseconds for seconds, another default, or another effect;
 /// - swapped elements of a tuple, or untagged variants, that have the same form;
-/// - the order that a list loses when it becomes a set;
-/// - a field with `#[serde(skip)]`, which is never stored.
+/// - a field with `#[serde(skip)]` or `skip_serializing`, which is never stored.
 ///
 /// # New versions
 ///
@@ -58,7 +58,7 @@ pub use machine::{Machine, OldState, StateError};
 /// may reach nodes with the old program, which stop until they are upgraded. Follow these rules:
 ///
 /// 1. Keep the commands of the version before readable, because the log may still contain them. Say
-///    in [`needs`](Self::needs) which version brought each command.
+///    in [`needs`](Self::needs) which version brought each command, or has last changed it.
 /// 2. Change the state as you like, and let [`convert`](Self::convert) read the old form.
 /// 3. Old commands must do the same as before, and have the same outputs. Nodes convert the state
 ///    at different times, and a node without a snapshot begins with the new default. So the

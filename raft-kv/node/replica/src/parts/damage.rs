@@ -104,7 +104,7 @@ impl Damage {
     pub(crate) fn on_segments_retired(&mut self, last: Index, local: &mut LocalNode) {
         self.retire_again_at = None;
         if let Some(core) = local.raft_mut() {
-            core.log_damaged(last);
+            core.request_compaction(last);
         }
     }
 

@@ -10,6 +10,8 @@ use crate::ticks::tick_times;
 
 /// How long open requests may still be answered.
 const GRACE: Duration = Duration::from_millis(300);
+/// How much longer a node waits for the snapshot of a new version.
+pub(crate) const SNAPSHOT_GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shutdown {

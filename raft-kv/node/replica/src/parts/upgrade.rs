@@ -12,14 +12,16 @@
 //! or is truncated (paper §5.3). So once an entry of its own term is applied, a leader knows all of
 //! them.
 //!
-//! Each node takes a snapshot when the version has risen. So the next release needs to read only
+//! Each node compacts its log when the version has risen. So the next release needs to read only
 //! the state and the commands of this one.
 
 use std::collections::BTreeMap;
 
 use raft_core::{
-    Boot, ChangeStep, MemberId, Membership, MembershipChange, Outcome, ProposalId, RoleName, Status,
+    Boot, ChangeStep, Index, MemberId, Membership, MembershipChange, Outcome, ProposalId, RoleName,
+    Status,
 };
+use raft_node_protocol::Problem;
 use raft_node_protocol::release::Release;
 
 use super::local_node::Phase;
@@ -41,8 +43,9 @@ pub(crate) struct Upgrade {
     /// applied or lost.
     raising: Option<(ProposalId, u16)>,
     look_in_ticks: u32,
-    /// The version has risen, and no snapshot has begun since.
-    needs_snapshot: bool,
+    /// The applied index when this process last saw the version rise.
+    raised_at: Index,
+    has_deferred_snapshot: bool,
 }
 
 impl Upgrade {
@@ -52,7 +55,8 @@ impl Upgrade {
             heard: BTreeMap::new(),
             raising: None,
             look_in_ticks: 0,
-            needs_snapshot: false,
+            raised_at: Index::ZERO,
+            has_deferred_snapshot: false,
         }
     }
 
@@ -263,19 +267,34 @@ impl Upgrade {
         })
     }
 
-    /// Asks the core for the snapshot of a new version, unless that has begun.
-    pub(crate) fn request_snapshot(&self, local: &mut LocalNode) {
-        if self.needs_snapshot
-            && let Some(core) = local.raft_mut()
-        {
-            core.retry_snapshot();
-            core.request_snapshot();
-        }
+    /// The version has risen. Lets a snapshot replace all entries of the older one.
+    pub(crate) fn request_snapshot(&mut self, local: &mut LocalNode) {
+        self.raised_at = local.applied;
+        let core = local.core_mut();
+        core.retry_snapshot();
+        core.request_compaction(self.raised_at);
     }
 
-    /// If this snapshot fails, the core itself asks for another.
-    pub(crate) fn on_snapshot_begun(&mut self) {
-        self.needs_snapshot = false;
+    /// Whether that snapshot is still to come.
+    pub(crate) fn awaits_snapshot(&self, local: &LocalNode) -> bool {
+        let is_older = |status: Status| status.snapshot.index < self.raised_at;
+        local.config.core.snapshots.is_some() && local.status().is_some_and(is_older)
+    }
+
+    /// A snapshot was due, but has to wait for the next version.
+    pub(crate) fn on_snapshot_deferred(&mut self) {
+        self.has_deferred_snapshot = true;
+    }
+
+    /// Tells the operator about a deferred snapshot. This is no fault of the node.
+    pub(crate) fn problem(&self, in_force: u16) -> Option<Problem> {
+        let wanted = self.own.version_max;
+        if !self.has_deferred_snapshot || in_force >= wanted {
+            return None;
+        }
+        Some(Problem::other(format!(
+            "the log grows, because snapshots wait until all members support version {wanted}"
+        )))
     }
 
     /// Reports if the entries that were just applied have raised the version from `before`.
@@ -283,7 +302,6 @@ impl Upgrade {
         if version > before {
             let raised = Notice::VersionRaised { version };
             out.notify(raised);
-            self.needs_snapshot = true;
         }
 
         // An earlier leader may have raised the version as well.

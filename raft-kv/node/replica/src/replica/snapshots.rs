@@ -41,10 +41,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let garbage = self.defragmentation.on_snapshot_begun(self.local.applied);
         // This is no fault. The core asks again, at the latest when the version has risen.
         if self.backend.report().defers_snapshots {
+            self.upgrade.on_snapshot_deferred();
             return self.end_snapshot(head.snapshot.last, None);
         }
 
-        self.upgrade.on_snapshot_begun();
         self.take_snapshot(head, garbage);
     }
 
@@ -73,8 +73,6 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         self.local.is_taking_snapshot = false;
         self.end_snapshot(last, file);
-        // The version may have risen while this one was written.
-        self.upgrade.request_snapshot(&mut self.local);
     }
 
     /// Answers the request for a snapshot, whether that has begun or not.

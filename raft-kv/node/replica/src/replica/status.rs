@@ -144,6 +144,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     #[must_use]
     pub fn state_problems(&self) -> Vec<Problem> {
         let mut problems = self.backend.report().problems;
+        problems.extend(self.upgrade.problem(self.version()));
         problems.extend(self.comparisons.problems(&self.local));
         problems
     }

@@ -6,7 +6,7 @@ use raft_core::ProcessorWait;
 
 use super::Replica;
 use crate::Backend;
-use crate::parts::shutdown::Shutdown;
+use crate::parts::shutdown::{SNAPSHOT_GRACE, Shutdown};
 use crate::ticks::{tick_times, ticks_in};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
@@ -92,7 +92,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// [`Replica::advance`].
     pub fn begin_shutdown(&mut self, now: Duration) {
         if !self.is_shutting_down() {
-            self.shutdown = Some(Shutdown::begin(now, &mut self.local));
+            let mut shutdown = Shutdown::begin(now, &mut self.local);
+            if self.upgrade.awaits_snapshot(&self.local) {
+                shutdown.deadline += SNAPSHOT_GRACE;
+            }
+            self.shutdown = Some(shutdown);
         }
     }
 
@@ -107,7 +111,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// log.
     #[must_use]
     pub fn can_stop(&self, now: Duration) -> bool {
-        self.shutdown
-            .is_some_and(|it| it.can_stop(now, self.open_requests(), &self.local))
+        self.shutdown.is_some_and(|shutdown| {
+            // The next release may be unable to read anything older than this snapshot.
+            let snapshots = usize::from(self.upgrade.awaits_snapshot(&self.local));
+            shutdown.can_stop(now, self.open_requests() + snapshots, &self.local)
+        })
     }
 }

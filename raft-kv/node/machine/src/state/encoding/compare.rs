@@ -1,9 +1,10 @@
 //! Checks that a decoded value has kept all that was stored.
 //!
 //! It compares two encodings: the *stored* one, and that of the value which was *read* from it. The
-//! second may have more fields, other names for the same values, and another order.
+//! second may have more fields, and another order in its structs, maps and sets. The result never
+//! depends on that order, so it is the same on all nodes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use cbor4ii::core::marker;
 
@@ -13,9 +14,12 @@ use super::reader::{Names, Reader, Token};
 /// The bytes of a key and of its value.
 type Entry<'a> = [&'a [u8]; 2];
 
-pub(super) struct Comparer {
-    /// The enums of the unit variants that were read.
-    pub(super) enums: Vec<Names>,
+pub(super) enum Comparer {
+    /// All stored fields and names must be there again.
+    Strict,
+    /// A field that is `None` may be gone, and an alias may have become another name of the same
+    /// struct or enum. Contains the names that the decoder has met.
+    AfterEdit(BTreeSet<Names>),
 }
 
 impl Comparer {
@@ -28,130 +32,133 @@ impl Comparer {
         let mut stored = Reader(stored);
         let mut read = Reader(read);
         match (stored.token()?, read.token()?) {
+            (_, Token::Skipped) => Ok(()),
             (Token::Some, Token::Some) => self.compare(stored.0, read.0),
             (Token::List, Token::List) => self.compare_lists(&stored.values()?, &read.values()?),
+            (Token::Set, Token::Set | Token::List) => {
+                self.compare_sets(&stored.values()?, &read.values()?)
+            }
             (Token::Map, Token::Map) => {
                 self.compare_maps(stored.values()?.as_chunks().0, read.values()?.as_chunks().0)
             }
             (Token::Float(old), Token::Float(new)) if old.is_nan() && new.is_nan() => Ok(()),
-            (Token::Text(old), Token::Text(new)) if self.is_alias(old, new) => Ok(()),
+            (Token::Text(old), Token::Text(new)) if self.may_be_alias(old, new) => Ok(()),
             (old, new) if old == new => Ok(()),
             (old, new) => Err(Error::new(format!("{old} would be read as {new}"))),
         }
     }
 
-    /// An enum turns one of its names into another only if the first is an alias.
-    fn is_alias(&self, stored: &str, read: &str) -> bool {
+    /// Whether one struct or enum has both names.
+    fn may_be_alias(&self, stored: &str, read: &str) -> bool {
         let has_both = |names: &Names| names.contains(&stored) && names.contains(&read);
-        self.enums.iter().any(has_both)
+        matches!(self, Self::AfterEdit(types) if types.iter().any(has_both))
     }
 
-    /// The order may differ, because serde does not say which lists are sets.
     fn compare_lists(&self, stored: &[&[u8]], read: &[&[u8]]) -> Result<(), Error> {
-        if stored.len() != read.len() {
-            let why = format!("{} elements would be read as {}", stored.len(), read.len());
-            return Err(Error::new(why));
-        }
-        if sorted(stored) == sorted(read) {
-            return Ok(());
-        }
+        compare_lengths(stored.len(), read.len())?;
 
-        let mut first_difference = None;
-        let mut missing = Vec::new();
-        let mut added = Vec::new();
         for (position, (old, new)) in stored.iter().zip(read).enumerate() {
-            if let Err(error) = self.compare(old, new) {
-                first_difference.get_or_insert_with(|| error.at(position));
-                missing.push((position, *old));
-                added.push((position, *new));
+            match self.compare(old, new) {
+                Ok(()) => {}
+                // The sets of other crates look like lists.
+                Err(_) if sorted(stored) == sorted(read) => break,
+                Err(error) => return Err(error.at(position)),
             }
         }
+        Ok(())
+    }
 
-        // No pair is compared twice. That would double the time with each level.
-        let unmatched = find_unmatched(
-            missing,
-            added,
-            |(_, element)| weight(element),
-            |(from, old), (to, new)| from != to && self.compare(old, new).is_ok(),
-        );
-        match first_difference {
-            Some(error) if unmatched.is_some() => Err(error),
-            _ => Ok(()),
+    /// After an edit, nothing tells which element has become which. But a type reads each element
+    /// by itself, so it is enough that all their tokens are still there.
+    fn compare_sets(&self, stored: &[&[u8]], read: &[&[u8]]) -> Result<(), Error> {
+        compare_lengths(stored.len(), read.len())?;
+
+        // Backwards, so that the message has the name of a lost field, and not its number.
+        let mut kept = sorted_tokens(read)?.into_iter().rev().peekable();
+        for bytes in sorted_tokens(stored)?.into_iter().rev() {
+            while kept.next_if(|other| *other > bytes).is_some() {}
+            if kept.next_if_eq(&bytes).is_some() {
+                continue;
+            }
+
+            match Reader(bytes).token()? {
+                Token::Text(name) if self.may_be_alias(name, name) => {}
+                token => return Err(Error::new(format!("an element would lose {token}"))),
+            }
         }
+        Ok(())
     }
 
     fn compare_maps(&self, stored: &[Entry<'_>], read: &[Entry<'_>]) -> Result<(), Error> {
         let mut added: BTreeMap<_, _> = read.iter().map(|&[key, value]| (key, value)).collect();
         let mut missing = Vec::new();
         for &[key, old] in stored {
-            match added.remove(key) {
-                Some(new) => {
-                    let compared = self.compare(old, new);
-                    compared.map_err(|error| error.at(Reader(key).name()))?;
-                }
-                // A field that is `None` says the same as a missing one.
-                None if is_text(key) && old == [marker::NULL] => {}
-                None => missing.push((key, old)),
+            if let Some(new) = added.remove(key) {
+                let compared = self.compare(old, new);
+                compared.map_err(|error| error.at(Reader(key).name()))?;
+            } else {
+                missing.push([key, old]);
             }
         }
 
-        // A field with an alias has another name now, and a key may have a new field itself.
-        let unmatched = find_unmatched(
-            missing,
-            added.into_iter().collect(),
-            |(key, value)| weight(key) + weight(value),
-            |(old_key, old), (new_key, new)| {
-                let are_names = is_text(old_key) && is_text(new_key);
-                (are_names || self.compare(old_key, new_key).is_ok())
-                    && self.compare(old, new).is_ok()
-            },
-        );
-        match unmatched {
-            Some((key, _)) => Err(Error::would_be_lost().at(Reader(key).name())),
-            None => Ok(()),
+        let added: Vec<Entry<'_>> = added.into_iter().map(Into::into).collect();
+        if missing.iter().all(|[key, _]| is_text(key)) {
+            return self.find_renamed(&missing, added);
         }
+
+        // The type of the keys was edited.
+        compare_lengths(stored.len(), read.len())?;
+        self.compare_sets(missing.as_flattened(), added.as_flattened())
+    }
+
+    /// Checks that each missing field is among the added ones, under another of its names.
+    fn find_renamed(&self, missing: &[Entry<'_>], mut added: Vec<Entry<'_>>) -> Result<(), Error> {
+        for &[name, value] in missing {
+            let renamed = added.iter().position(|[new_name, new_value]| {
+                self.compare(name, new_name).is_ok() && self.compare(value, new_value).is_ok()
+            });
+
+            match (renamed, self) {
+                (Some(position), _) => _ = added.remove(position),
+                (None, Self::AfterEdit(_)) if value == [marker::NULL] => {}
+                (None, _) => return Err(Error::would_be_lost().at(Reader(name).name())),
+            }
+        }
+        Ok(())
     }
 }
 
-/// Pairs each missing item with an added one that matches it. Returns one that has no such partner.
-fn find_unmatched<T: Copy>(
-    mut missing: Vec<T>,
-    mut added: Vec<T>,
-    weight: impl Fn(&T) -> u64,
-    matches: impl Fn(T, T) -> bool,
-) -> Option<T> {
-    // In this order, the first candidate nearly always matches.
-    missing.sort_by_cached_key(&weight);
-    added.sort_by_cached_key(&weight);
-
-    let mut candidates = VecDeque::from(added);
-    for old in missing {
-        let Some(position) = candidates.iter().position(|new| matches(old, *new)) else {
-            return Some(old);
-        };
-        candidates.remove(position);
+fn compare_lengths(stored: usize, read: usize) -> Result<(), Error> {
+    if stored != read {
+        return Err(Error::new(format!(
+            "{stored} elements would be read as {read}"
+        )));
     }
-    None
-}
-
-/// A sort key that survives edits of a type: the sum of the checksums of all tokens. The order of
-/// fields has no effect, and a new field adds the same to each value.
-fn weight(value: &[u8]) -> u64 {
-    let mut sum = 0;
-    let mut reader = Reader(value);
-    let mut start = value;
-    while reader.consume(marker::BREAK) || reader.token().is_ok() {
-        let (token, rest) = start.split_at(start.len() - reader.0.len());
-        sum += u64::from(crc32c::crc32c(token));
-        start = rest;
-    }
-    sum
+    Ok(())
 }
 
 fn sorted<'a>(values: &[&'a [u8]]) -> Vec<&'a [u8]> {
     let mut values = values.to_vec();
     values.sort_unstable();
     values
+}
+
+/// The bytes of each token in these values.
+fn sorted_tokens<'a>(values: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, Error> {
+    let mut tokens = Vec::new();
+    for value in values {
+        let mut reader = Reader(value);
+        while !reader.0.is_empty() {
+            let start = reader;
+            if !reader.consume(marker::BREAK) {
+                reader.token()?;
+                tokens.push(reader.since(start));
+            }
+        }
+    }
+
+    tokens.sort_unstable();
+    Ok(tokens)
 }
 
 fn is_text(value: &[u8]) -> bool {

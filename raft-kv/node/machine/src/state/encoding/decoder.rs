@@ -1,10 +1,12 @@
 //! Maps CBOR to serde's data model.
 
-use std::ptr;
+use std::collections::BTreeSet;
 
 use cbor4ii::core::marker;
 use serde::de::value::BorrowedStrDeserializer;
-use serde::de::{self, DeserializeSeed, Deserializer, Error as _, MapAccess, Unexpected, Visitor};
+use serde::de::{
+    self, Deserialize, DeserializeSeed, Deserializer, Error as _, MapAccess, Unexpected, Visitor,
+};
 
 use super::reader::{Names, Reader, Token};
 use super::{Depth, Error, LIST, MAP, SOME};
@@ -14,7 +16,8 @@ type Result<T> = std::result::Result<T, Error>;
 pub(super) struct Decoder<'de> {
     reader: Reader<'de>,
     depth: Depth,
-    enums: Vec<Names>,
+    /// Only [`Self::names_in`] collects them.
+    names: Option<BTreeSet<Names>>,
 }
 
 impl<'de> Decoder<'de> {
@@ -22,17 +25,31 @@ impl<'de> Decoder<'de> {
         Self {
             reader: Reader(bytes),
             depth,
-            enums: Vec::new(),
+            names: None,
         }
     }
 
-    /// Checks that all bytes were read. Returns the enums of the unit variants among them.
-    #[inline]
-    pub(super) fn finish(self) -> Result<Vec<Names>> {
+    /// Decodes a value that must use all bytes.
+    pub(super) fn decode<V: Deserialize<'de>>(&mut self) -> Result<V> {
+        let value = V::deserialize(&mut *self)?;
         if !self.reader.0.is_empty() {
             return Err(Error::malformed());
         }
-        Ok(self.enums)
+        Ok(value)
+    }
+
+    /// Decodes a value, and returns only the names in its structs and enums.
+    pub(super) fn names_in<V: Deserialize<'de>>(mut self) -> Result<BTreeSet<Names>> {
+        self.names = Some(BTreeSet::new());
+        self.decode::<V>()?;
+        Ok(self.names.expect("it was set above"))
+    }
+
+    #[inline]
+    fn note(&mut self, names: Names) {
+        if let Some(all) = &mut self.names {
+            all.insert(names);
+        }
     }
 
     fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
@@ -63,23 +80,6 @@ impl<'de> Decoder<'de> {
         Ok(value)
     }
 
-    /// Reads the name of a variant without fields.
-    fn unit_variant(&mut self, variants: Names) -> Result<&'de str> {
-        let token = self.reader.token()?;
-        let Token::Text(name) = token else {
-            return Err(unexpected(token, &"an enum"));
-        };
-        // With `#[serde(other)]`, the enum itself would accept any name, and forget it.
-        if !variants.contains(&name) {
-            return Err(Error::unknown_variant(name, variants));
-        }
-
-        if !self.enums.iter().any(|known| ptr::eq(*known, variants)) {
-            self.enums.push(variants);
-        }
-        Ok(name)
-    }
-
     /// Reads a value that contains no others.
     fn simple_value<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
         match self.reader.token()? {
@@ -98,7 +98,10 @@ impl<'de> Decoder<'de> {
             Token::Float(number) => visitor.visit_f64(number),
             Token::Text(text) => visitor.visit_borrowed_str(text),
             Token::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
-            Token::Some | Token::List | Token::Map => unreachable!("the caller reads these"),
+            Token::Skipped => Err(Error::malformed()),
+            Token::Some | Token::List | Token::Set | Token::Map => {
+                unreachable!("the caller reads these")
+            }
         }
     }
 }
@@ -109,7 +112,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         if self.reader.consume(MAP) {
             self.elements(&[], |entries| visitor.visit_map(entries))
-        } else if self.reader.consume(LIST) {
+        } else if self.reader.consume(LIST) || self.reader.consume_set() {
             self.elements(&[], |elements| visitor.visit_seq(elements))
         } else if self.reader.consume(SOME) {
             self.nested(|decoder| visitor.visit_some(decoder))
@@ -120,13 +123,14 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     serde::forward_to_deserialize_any! {
         bool u8 u16 u32 u64 u128 i8 i16 i32 i64 i128 f32 f64 char str string bytes byte_buf
-        unit unit_struct seq tuple tuple_struct map identifier
+        unit unit_struct seq tuple tuple_struct map identifier ignored_any
     }
 
     fn deserialize_struct<V>(self, _: &str, fields: Names, visitor: V) -> Result<V::Value>
     where
         V: Visitor<'de>,
     {
+        self.note(fields);
         if !self.reader.consume(MAP) {
             return Err(unexpected(self.reader.token()?, &visitor));
         }
@@ -149,22 +153,20 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     where
         V: Visitor<'de>,
     {
+        self.note(variants);
         if self.reader.consume(MAP) {
             return self.elements(variants, |entry| visitor.visit_enum(entry));
         }
 
-        let name = self.unit_variant(variants)?;
+        // With `#[serde(other)]`, the enum itself would accept any name, and forget it.
+        let Some(name) = self.reader.consume_name(variants) else {
+            return Err(match self.reader.token()? {
+                Token::Text(name) => Error::unknown_variant(name, variants),
+                token => unexpected(token, &"an enum"),
+            });
+        };
         let value = visitor.visit_enum(BorrowedStrDeserializer::<Error>::new(name));
         value.map_err(|error| error.at(name))
-    }
-
-    /// A struct calls this for a field that it does not know.
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        // A field that is `None` says the same as a missing one.
-        if !self.reader.consume(marker::NULL) {
-            return Err(Error::would_be_lost());
-        }
-        visitor.visit_none()
     }
 }
 

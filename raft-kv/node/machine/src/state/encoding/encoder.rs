@@ -1,26 +1,41 @@
 //! Maps serde's data model to CBOR.
 
+use std::any::type_name;
 use std::convert::Infallible;
 
 use cbor4ii::core::enc::{Encode, Write};
 use cbor4ii::core::{marker, types};
 use serde::{Serialize, ser};
 
-use super::{Depth, Error, LIST, MAP, SOME};
+use super::{Depth, Error, LIST, MAP, SET, SKIPPED, SOME};
 
 type Result<T = ()> = std::result::Result<T, Error>;
 
 pub(super) struct Encoder {
     out: Vec<u8>,
     depth: Depth,
+    marks_skipped: bool,
 }
 
 impl Encoder {
-    pub(super) fn encode(value: &impl Serialize, capacity: usize, depth: Depth) -> Result<Vec<u8>> {
-        let out = Vec::with_capacity(capacity);
-        let mut encoder = Self { out, depth };
-        value.serialize(&mut encoder)?;
-        Ok(encoder.out)
+    #[inline]
+    pub(super) fn new(capacity: usize, depth: Depth) -> Self {
+        Self {
+            out: Vec::with_capacity(capacity),
+            depth,
+            marks_skipped: false,
+        }
+    }
+
+    /// Writes [`SKIPPED`] for the fields that `skip_serializing_if` leaves out.
+    pub(super) fn marking_skipped(mut self) -> Self {
+        self.marks_skipped = true;
+        self
+    }
+
+    pub(super) fn encode(mut self, value: &impl Serialize) -> Result<Vec<u8>> {
+        value.serialize(&mut self)?;
+        Ok(self.out)
     }
 
     fn write(&mut self, value: impl Encode) -> Result {
@@ -37,6 +52,14 @@ impl Encoder {
     fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> Result {
         self.write(name)?;
         value.serialize(self).map_err(|error| error.at(name))
+    }
+
+    fn skipped_field(&mut self, name: &str) -> Result {
+        if self.marks_skipped {
+            self.write(name)?;
+            self.out.push(SKIPPED);
+        }
+        Ok(())
     }
 
     /// Begins a [`LIST`] or a [`MAP`].
@@ -72,6 +95,15 @@ impl Write for Encoder {
         self.out.extend_from_slice(bytes);
         Ok(())
     }
+}
+
+/// Whether this collection of the standard library forgets the order of its elements. serde does
+/// not say so. The compiler reduces this to a constant.
+fn is_set<T>() -> bool {
+    let name = type_name::<T>();
+    name.starts_with("&std::collections::hash::set::")
+        || name.starts_with("&alloc::collections::btree::set::")
+        || name.starts_with("&alloc::collections::binary_heap::")
 }
 
 /// Defines the methods for the types that CBOR has too.
@@ -155,6 +187,18 @@ impl ser::Serializer for &mut Encoder {
         self.open(LIST)
     }
 
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
+        if is_set::<I>() {
+            self.out.extend_from_slice(&SET);
+        }
+
+        self.open(LIST)?;
+        for element in elements {
+            element.serialize(&mut *self)?;
+        }
+        self.close(1)
+    }
+
     fn serialize_tuple(self, _: usize) -> Result<Self> {
         self.open(LIST)
     }
@@ -212,6 +256,10 @@ impl ser::SerializeStruct for &mut Encoder {
         self.field(name, value)
     }
 
+    fn skip_field(&mut self, name: &str) -> Result {
+        self.skipped_field(name)
+    }
+
     fn end(self) -> Result {
         self.close(1)
     }
@@ -223,6 +271,10 @@ impl ser::SerializeStructVariant for &mut Encoder {
 
     fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result {
         self.field(name, value)
+    }
+
+    fn skip_field(&mut self, name: &str) -> Result {
+        self.skipped_field(name)
     }
 
     fn end(self) -> Result {

@@ -35,6 +35,12 @@ impl Error {
         Self::new("this program does not keep this field, so its value would be lost")
     }
 
+    /// Keeps only the path.
+    pub(super) fn with_reason(mut self, why: &str) -> Self {
+        why.clone_into(&mut self.0.why);
+        self
+    }
+
     /// Adds the name, key or position at which the error has happened.
     #[cold]
     pub(super) fn at(mut self, step: impl fmt::Display) -> Self {

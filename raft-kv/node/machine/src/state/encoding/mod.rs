@@ -33,6 +33,10 @@ const SOME: u8 = 0xc6;
 const LIST: u8 = 0x9f;
 /// The start of a map of indefinite length.
 const MAP: u8 = 0xbf;
+/// The CBOR tag 258, before the list of a set's elements.
+const SET: [u8; 3] = [0xd9, 0x01, 0x02];
+/// The value of a field that a type has, but does not write. It is never stored.
+const SKIPPED: u8 = 0xe0;
 
 /// Enough for most commands and outputs.
 const INITIAL_BYTES: usize = 64;
@@ -85,7 +89,8 @@ impl Depth {
 }
 
 pub(super) fn encode<V: Serialize>(subject: Subject, value: &V) -> Result<Vec<u8>, StateError> {
-    Encoder::encode(value, INITIAL_BYTES, subject.depth_max())
+    Encoder::new(INITIAL_BYTES, subject.depth_max())
+        .encode(value)
         .map_err(|error| StateError::new(format!("the {subject} cannot be encoded: {error}")))
 }
 
@@ -102,13 +107,43 @@ fn decode_without_loss<V>(stored: &[u8], depth: Depth) -> Result<V, Error>
 where
     V: Serialize + DeserializeOwned,
 {
-    let mut decoder = Decoder::new(stored, depth);
-    let value = V::deserialize(&mut decoder)?;
-    let enums = decoder.finish()?;
-
-    let read = Encoder::encode(&value, stored.len(), depth)?;
-    if read != stored {
-        Comparer { enums }.compare(stored, &read)?;
+    let value: V = Decoder::new(stored, depth).decode()?;
+    let read = Encoder::new(stored.len(), depth).encode(&value)?;
+    if read == stored || Comparer::Strict.compare(stored, &read).is_ok() {
+        return Ok(value);
     }
+
+    // Some edits only look like a loss. Telling them apart takes a second pass.
+    let names = Decoder::new(stored, depth).names_in::<V>()?;
+    let read = Encoder::new(stored.len(), depth)
+        .marking_skipped()
+        .encode(&value)?;
+    Comparer::AfterEdit(names).compare(stored, &read)?;
     Ok(value)
+}
+
+/// Checks bytes that `V` itself has written. No edit explains a difference here, so even a field
+/// that appears is a change: another default, or another variant of an untagged enum.
+pub(super) fn verify<V>(subject: Subject, written: &[u8]) -> Result<(), StateError>
+where
+    V: Serialize + DeserializeOwned,
+{
+    let depth = subject.depth_max();
+    let compare = || {
+        let value: V = Decoder::new(written, depth).decode()?;
+        let read = Encoder::new(written.len(), depth).encode(&value)?;
+        if read == written {
+            return Ok(());
+        }
+
+        Comparer::Strict.compare(written, &read)?;
+        let backwards = Comparer::Strict.compare(&read, written);
+        backwards.map_err(|error| error.with_reason("a value would appear that was not written"))
+    };
+
+    compare().map_err(|error| {
+        StateError::new(format!(
+            "the {subject} cannot be decoded as it was written: {error}"
+        ))
+    })
 }

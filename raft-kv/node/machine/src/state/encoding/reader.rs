@@ -6,7 +6,7 @@ use std::fmt;
 use cbor4ii::core::dec::{Decode, Read, Reference};
 use cbor4ii::core::{major, marker, types};
 
-use super::{Error, LIST, MAP, SOME};
+use super::{Error, LIST, MAP, SET, SKIPPED, SOME};
 
 /// The CBOR tags 2 and 3, for integers of more than 64 bits.
 const BIG_UNSIGNED: u8 = 0xc2;
@@ -28,7 +28,9 @@ pub(super) enum Token<'a> {
     Bytes(&'a [u8]),
     Some,
     List,
+    Set,
     Map,
+    Skipped,
 }
 
 /// The bytes that are not read yet.
@@ -45,6 +47,7 @@ impl<'a> Reader<'a> {
             (major::NEGATIVE, _) | (_, BIG_NEGATIVE) => Token::Negative(i128::decode(self)?),
             (_, marker::F32) => Token::Float(f32::decode(self)?.into()),
             (_, marker::F64) => Token::Float(f64::decode(self)?),
+            _ if self.consume_set() => Token::Set,
             _ => {
                 self.advance(1);
                 Token::of_byte(first)?
@@ -77,13 +80,28 @@ impl<'a> Reader<'a> {
         is_next
     }
 
+    /// Reads the start of a set, if that is next.
+    #[inline]
+    pub(super) fn consume_set(&mut self) -> bool {
+        let Some([LIST, rest @ ..]) = self.0.strip_prefix(&SET) else {
+            return false;
+        };
+        self.0 = rest;
+        true
+    }
+
+    /// The bytes that were read after an earlier position.
+    pub(super) fn since(self, start: Self) -> &'a [u8] {
+        start.0.split_at(start.0.len() - self.0.len()).0
+    }
+
     /// Returns the bytes of each value up to the end of a list or a map.
     pub(super) fn values(mut self) -> Result<Vec<&'a [u8]>, Error> {
         let mut values = Vec::new();
         while !self.consume(marker::BREAK) {
-            let start = self.0;
+            let start = self;
             self.skip_value()?;
-            values.push(start.split_at(start.len() - self.0.len()).0);
+            values.push(self.since(start));
         }
         Ok(values)
     }
@@ -92,7 +110,7 @@ impl<'a> Reader<'a> {
     fn skip_value(&mut self) -> Result<(), Error> {
         match self.token()? {
             Token::Some => self.skip_value()?,
-            Token::List | Token::Map => {
+            Token::List | Token::Set | Token::Map => {
                 while !self.consume(marker::BREAK) {
                     self.skip_value()?;
                 }
@@ -135,6 +153,7 @@ impl Token<'_> {
             marker::TRUE => Ok(Self::Bool(true)),
             SOME => Ok(Self::Some),
             LIST => Ok(Self::List),
+            SKIPPED => Ok(Self::Skipped),
             MAP => Ok(Self::Map),
             _ => Err(Error::malformed()),
         }
@@ -154,6 +173,8 @@ impl fmt::Display for Token<'_> {
             Self::Bytes(_) => f.write_str("bytes"),
             Self::Some => f.write_str("`Some`"),
             Self::List => f.write_str("a list"),
+            Self::Set => f.write_str("a set"),
+            Self::Skipped => f.write_str("nothing"),
             Self::Map => f.write_str("a struct or map"),
         }
     }

@@ -1,6 +1,6 @@
 //! The bytes and the limits. `raft-kv/node/tests/types` has the table of types and edits.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, BinaryHeap, HashSet};
 
 use proptest::prelude::*;
 use serde::Deserialize;
@@ -73,7 +73,6 @@ fn a_type_that_nests_without_reading_is_stopped() {
     assert_refused(decode::<Chain>(Subject::State, &[1]), "nested too deeply");
 }
 
-/// This would not end if a list compared a pair twice.
 #[test]
 fn a_change_in_deep_lists_is_found() {
     #[derive(Serialize, Deserialize)]
@@ -106,6 +105,56 @@ fn a_large_set_of_edited_elements_is_read() {
 
     let new: HashSet<New> = decode(Subject::State, &stored).unwrap();
     assert_eq!(new.len(), old.len());
+}
+
+#[test]
+fn the_sets_of_the_standard_library_are_marked() {
+    let set = Ok(b"\xd9\x01\x02\x9f\x01\xff".to_vec());
+    assert_eq!(encode(Subject::State, &HashSet::from([1])), set);
+    assert_eq!(encode(Subject::State, &BTreeSet::from([1])), set);
+    assert_eq!(encode(Subject::State, &BinaryHeap::from([1])), set);
+}
+
+#[test]
+fn a_value_that_would_return_as_another_is_found() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Ambiguous {
+        Set { key: u8, value: Option<u8> },
+        Get { key: u8 },
+    }
+
+    let written = encode(Subject::Command, &Ambiguous::Get { key: 1 }).unwrap();
+    let verified = verify::<Ambiguous>(Subject::Command, &written);
+    assert_refused(
+        verified,
+        "`value`: a value would appear that was not written",
+    );
+}
+
+/// A test has the same stack as the threads of a node.
+#[test]
+fn large_structs_at_the_greatest_depth_fit_on_the_stack() {
+    macro_rules! large {
+        ($($field:ident)*) => {
+            #[derive(Default, Serialize, Deserialize)]
+            struct Large { $($field: String,)* next: Option<Box<Large>> }
+        };
+    }
+    large!(a b c d e f g h i j k l m n o p q r s t);
+
+    // The struct and the option are a level each.
+    let mut value = Large::default();
+    for _ in 1..Subject::State.depth_max().0 / 2 {
+        let next = Some(Box::new(value));
+        value = Large {
+            next,
+            ..Large::default()
+        };
+    }
+
+    let written = encode(Subject::State, &value).unwrap();
+    verify::<Large>(Subject::State, &written).unwrap();
 }
 
 proptest! {
