@@ -393,7 +393,9 @@ fn delete_has_no_limit() {
     let txn = r#"{"then": [{"delete": "p/", "prefix": true}]}"#;
     let refused = world.run(command().arg("txn"), txn);
     refused.exits(9).says("at most 100,000 keys");
-    world.cli(&["delete", "--prefix", "p/"]).ok("100001\n");
+    let deleted = world.cli(&["delete", "--prefix", "p/"]);
+    deleted.exits(0).says("too large for the history");
+    assert_eq!(deleted.out, "100001\n");
     world.cli(&["range", "--count"]).ok("0\n");
 }
 

@@ -3,7 +3,7 @@
 
 use std::io::{Seek, Write};
 
-use crate::common::{World, words};
+use crate::common::{World, alone, words};
 
 /// Runs a command whose output nobody reads. Returns its exit status and standard error.
 fn without_reader(world: &World, line: &str, input: &str) -> (i32, String) {
@@ -94,4 +94,12 @@ fn the_rest_of_a_value_is_no_command() {
             .fails(2)
             .says("no later line was run");
     }
+}
+
+#[test]
+fn an_option_without_an_effect_on_json_is_refused() {
+    alone(&words("-o json get -n a")).exits(2).says("no effect");
+    alone(&words("-o json watch a --prev -- true"))
+        .exits(2)
+        .says("leave out --prev");
 }
