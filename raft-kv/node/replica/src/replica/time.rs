@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raft_core::ProcessorWait;
+use raft_node_protocol::Readability;
 
 use super::Replica;
 use crate::Backend;
@@ -46,7 +47,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.requester.tick(elapsed_ticks);
         self.log_repair.tick(local, &mut self.receiver, actions);
         self.damage.tick(local, actions);
-        self.comparisons.tick(&self.backend, local, actions);
+        // The log of a removed node may not show that, and no member would confirm its reports.
+        if self.progress.readability(local) != Readability::Removed {
+            self.comparisons.tick(&self.backend, local, actions);
+        }
 
         self.machine_clock
             .tick(elapsed_ticks, &mut self.backend, local);
