@@ -1,4 +1,5 @@
-//! A queue of jobs that are due at certain times. Every node accepts jobs, and the leader runs them.
+//! A queue of jobs that are due at certain times. Every node accepts jobs, and the leader runs
+//! them.
 //!
 //! Run `cargo run -p raft-node --example job_queue -- 1` in one terminal, and the same with 2 and 3
 //! in two others. End the one that prints jobs, and another one continues.

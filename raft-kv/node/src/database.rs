@@ -81,7 +81,8 @@ pub enum ReadError<E> {
 
 impl<D: Database> DatabaseHandle<D> {
     /// Starts this node, and waits until the cluster is [ready](Self::ready). If the future is
-    /// dropped, the node stops. See [`start_without_waiting`](Self::start_without_waiting) for `open`.
+    /// dropped, the node stops. See [`start_without_waiting`](Self::start_without_waiting) for
+    /// `open`.
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
@@ -160,8 +161,8 @@ impl<D: Database> DatabaseHandle<D> {
     /// Reads the database of this node. The read is linearizable: it sees all commands that were
     /// acknowledged on any node before this call.
     ///
-    /// `read` runs on a thread that may wait, beside the commands and up to 15 other reads. The time
-    /// limit ends when it begins. It must not keep anything of the reader. If its error is
+    /// `read` runs on a thread that may wait, beside the commands and up to 15 other reads. The
+    /// time limit ends when it begins. It must not keep anything of the reader. If its error is
     /// [`Fault::Damaged`], the node replaces the database.
     ///
     /// # Errors

@@ -35,7 +35,8 @@ pub struct NodeHandle<M> {
 
 impl<M: StateMachine<Output = Encoded>> NodeHandle<M> {
     /// Starts this node, and waits until the cluster is [ready](Self::ready). If the future is
-    /// dropped, the node stops. See [`start_without_waiting`](Self::start_without_waiting) for `machine`.
+    /// dropped, the node stops. See [`start_without_waiting`](Self::start_without_waiting) for
+    /// `machine`.
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].

@@ -91,9 +91,9 @@ fn describe_end(exit: &Exit) -> String {
 impl<P: Protocol> NodeControl<P> {
     /// Tells the node to stop. [`ended`](Self::ended) waits for the end.
     ///
-    /// From now on, its handles refuse new commands with [`NodeError::NotApplied`]. Open ones get 3 s
-    /// to finish. Then a leader transfers its leadership, and the node closes its log. A command that
-    /// is still open fails, with [`NodeError::Unknown`] if it may have reached a log. With the
+    /// From now on, its handles refuse new commands with [`NodeError::NotApplied`]. Open ones get 3
+    /// s to finish. Then a leader transfers its leadership, and the node closes its log. A command
+    /// that is still open fails, with [`NodeError::Unknown`] if it may have reached a log. With the
     /// default settings, all this takes at most 9 s.
     pub fn stop(&self) {
         self.node.lifecycle.stop();

@@ -83,8 +83,9 @@ impl Cluster {
         let client = self.client_of(id);
         wait_for("a snapshot", async {
             let nodes = self.nodes_with_version_in_force(id, leader).await?;
-            let last = leader.status().await?.last;
-            while !self.have_compacted(&nodes, last).await? {
+            // Without the next entry too, a member that is away cannot continue from the log.
+            let next = leader.status().await?.last + 1;
+            while !self.have_compacted(&nodes, next).await? {
                 // If this fails, the next round tries again.
                 let _ = client.admin(Admin::HashState).await;
                 sleep(PAUSE).await;

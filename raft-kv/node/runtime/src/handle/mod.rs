@@ -244,8 +244,8 @@ impl<S: Service> Handle<S> {
         }
     }
 
-    /// Repeats `check` whenever this node has applied entries, until it returns true. It has to read
-    /// with the given freshness, so that it sees no state from before this call.
+    /// Repeats `check` whenever this node has applied entries, until it returns true. It has to
+    /// read with the given freshness, so that it sees no state from before this call.
     pub async fn wait_until<F, E>(&self, check: impl Fn(Freshness) -> F) -> Result<(), E>
     where
         F: Future<Output = Result<bool, E>>,
