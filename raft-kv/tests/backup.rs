@@ -417,8 +417,9 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     // A damaged log is not mistaken for a shorter one.
     let segment = one.join("00000000000000000001.seg");
     let mut content = std::fs::read(&segment).unwrap();
-    let last_byte = content.iter().rposition(|&byte| byte != 0).unwrap();
-    content[last_byte] ^= 3;
+    // The last entry is the put of "b". Its key and its value each follow their length.
+    let last_put = content.windows(4).rposition(|it| it == b"\x01b\x012");
+    content[last_put.unwrap()] ^= 3;
     std::fs::write(&segment, &content).unwrap();
     let rest = recover(&[one], &home.path().join("rest.snap"), false).unwrap();
     assert!(rest.backup.last < recovered.backup.last);

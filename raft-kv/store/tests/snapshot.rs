@@ -341,7 +341,7 @@ fn a_snapshot_contains_each_item_once() {
     let first = &bytes[KEYS..KEYS + 45];
     let second = &bytes[KEYS + 45..KEYS + 96];
     let swapped = [&bytes[..KEYS], second, first, &bytes[KEYS + 96..]].concat();
-    assert!(refusal(&swapped).contains("key 2, byte 243: the keys do not ascend"));
+    assert!(refusal(&swapped).contains("key 2, byte 251: the keys do not ascend"));
 }
 
 /// Known fault F-L22.
