@@ -10,7 +10,7 @@ use raft_node::{
 };
 
 use crate::node_embedded::count;
-use crate::nodes::{WAIT_TIMEOUT, configs, stop_node};
+use crate::nodes::{WAIT_TIMEOUT, configs, soon, stop_node};
 
 const ADD: Bytes = Bytes::from_static(b"+");
 const DOUBLE: Bytes = Bytes::from_static(b"*");
@@ -122,6 +122,11 @@ async fn an_older_release_stops_on_an_upgraded_directory() {
     let node = start(&config, 2).await;
     node.propose_for(2, DOUBLE).await.unwrap();
     stop_node(&node).await;
-    let exit = start(&config, 1).await.ended().await;
-    assert!(exit.to_string().contains("a newer release wrote"), "{exit}");
+
+    // The node may have stopped before it had a snapshot of the new version.
+    let why = match NodeHandle::start_without_waiting(config, Counter::supporting(1)).await {
+        Ok(node) => soon(node.ended()).await.to_string(),
+        Err(error) => error.to_string(),
+    };
+    assert!(why.contains("a newer release wrote"), "{why}");
 }

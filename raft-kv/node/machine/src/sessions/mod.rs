@@ -338,7 +338,18 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
 
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
         self.restore_sessions(at, from)?;
-        self.machine.restore(at, from)
+        self.machine.restore(at, from)?;
+
+        // The snapshot replaces the command that raised the version, at which this node would stop.
+        let version = self.machine.version();
+        let version_max = self.machine.release().version_max;
+        if version > version_max {
+            let why = format!(
+                "a newer release wrote it in version {version}, but this one supports up to {version_max}; start that release"
+            );
+            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+        }
+        Ok(())
     }
 }
 
