@@ -162,7 +162,7 @@ fn keys_at(index: u64) -> String {
 #[test]
 #[ignore = "needs chromedriver"]
 fn the_page_shows_the_writes_of_other_clients() {
-    const HOSTILE: &str = "<img src=x onerror=alert(1)>";
+    const HOSTILE: &str = "<img src=x onerror=alert(1)><img>";
     let browser = Browser::start();
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, address) = start(&folder, &[]);
@@ -179,7 +179,11 @@ fn the_page_shows_the_writes_of_other_clients() {
     };
     let index = shown(&["put", "hello", "world"], r#"put "hello""#, "hello");
     shown(&["delete", "hello"], r#"delete "hello""#, "hello");
-    shown(&["put", HOSTILE, "1"], &format!("put {HOSTILE:?}"), HOSTILE);
+    shown(
+        &["put", HOSTILE, "1"],
+        &format!("put {HOSTILE:?}"),
+        "…(1)><img>",
+    );
 
     let file = folder.path().join("transaction");
     fs::write(&file, TRANSACTION).unwrap();
