@@ -88,7 +88,7 @@ fn a_change_in_deep_lists_is_found() {
 /// This would take many minutes if each element were compared with all others.
 #[test]
 fn a_large_set_of_edited_elements_is_read() {
-    #[derive(Serialize)]
+    #[derive(PartialEq, Eq, Hash, Serialize)]
     struct Old {
         x: u32,
         y: u32,
@@ -100,7 +100,7 @@ fn a_large_set_of_edited_elements_is_read() {
         x: u32,
     }
 
-    let old: Vec<_> = (0..20_000).map(|x| Old { x, y: x % 7 }).collect();
+    let old: HashSet<_> = (0..20_000).map(|x| Old { x, y: x % 7 }).collect();
     let stored = encode(Subject::State, &old).unwrap();
 
     let new: HashSet<New> = decode(Subject::State, &stored).unwrap();
