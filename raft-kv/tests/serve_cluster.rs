@@ -528,7 +528,7 @@ async fn a_leader_reports_that_a_new_node_cannot_reach_it() {
     let command = "`raft-cli member update 1 HOST:PORT`";
     until_it_says(client, one, |error| error.contains(command)).await;
     until_it_says(client, two, |error| error.contains("cannot reach node 1")).await;
-    raw::admin(&client, update(1, one)).await.unwrap();
+    raw::admin(client, update(1, one)).await.unwrap();
     cluster.until_both_vote().await;
     until_well(client, one).await;
     cluster.nodes.stop_all().await;

@@ -199,7 +199,7 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
         let size = bytes_text(moved.state_bytes);
         text += &format!("the data takes {size}: start the nodes with a --state-max well above\n");
     }
-    let file = quote_path(&out);
+    let file = quote_path(out);
     text += &format!(
         "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster\n"
     );

@@ -1,3 +1,5 @@
+//! Which values and types have equal hashes.
+
 use std::collections::hash_map::Keys;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;

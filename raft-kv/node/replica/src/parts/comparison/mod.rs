@@ -148,7 +148,8 @@ impl Comparisons {
 
     fn update_members(&mut self, local: &LocalNode) {
         if !local.core().membership().contains(local.me()) {
-            return self.peers.clear();
+            self.peers.clear();
+            return;
         }
 
         self.peers

@@ -1,3 +1,5 @@
+//! What a member concludes from the hashes of the others.
+
 use raft_core::ChangeStep;
 use raft_node_machine::hash::Scanned;
 
