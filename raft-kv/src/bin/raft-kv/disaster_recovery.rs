@@ -44,7 +44,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
         let hint = match &error {
             RestoreError::Backup(error) => advice::for_backup(error).map(str::to_owned),
             RestoreError::Clock { .. } => {
-                Some("set the clock; or add `--revision-jump 1000000000000`, and double it for each further restore".into())
+                Some("set the clock; or choose a --revision-jump that passes every revision used since the backup, also by earlier restores".into())
             }
             _ => None,
         };
