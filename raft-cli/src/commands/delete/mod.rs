@@ -108,7 +108,10 @@ struct Deleted {
 
 pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     let keys = args.keys()?;
-    let is_undoable = matches!(keys, KeyRange::Prefix(_)) && fits_or_warn(context, &keys).await?;
+    let is_undoable = match keys {
+        KeyRange::Prefix(_) => fits_or_warn(context, &keys).await?,
+        _ => false,
+    };
     if args.dry_run {
         return dry_run(context, keys, args.prev).await;
     }
@@ -155,7 +158,7 @@ async fn fits_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Fa
     match measure(context, keys, &capacity).await {
         Ok(bytes) => Ok(capacity.fits_or_warn(bytes)),
         // A missing right to read, or a damaged value, must not prevent the deletion.
-        Err(_) => Ok(false),
+        Err(_) => Ok(capacity.fits_or_warn(u64::MAX)),
     }
 }
 
