@@ -9,6 +9,7 @@ use raft_core::{Index, MemberId};
 use raft_node_replica::Divergence;
 use raft_node_replica::wire::HashReport;
 
+use super::Faults;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::hold;
@@ -83,7 +84,10 @@ impl<A: App> World<A> {
     /// Checks L12 in some runs, in an idle cluster that has recovered from all faults.
     pub(crate) fn check_divergence(&mut self) -> Checked {
         let is_wanted = A::HAS_SESSIONS && self.rngs.nodes.u8(0..3) == 0;
-        let Some((leader, voters)) = self.running_voters().filter(|_| is_wanted) else {
+        if !is_wanted || self.setup.faults == Faults::NONE {
+            return Ok(());
+        }
+        let Some((leader, voters)) = self.running_voters() else {
             return Ok(());
         };
 
