@@ -239,10 +239,25 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     while !note.exists() {
         sleep(Duration::from_millis(20)).await;
     }
+
+    // A clean stop stores the commit index, so keep the files as a crash would leave them.
+    let dir = nodes.config(alone).node.data_dir;
+    let crashed = dir.with_extension("crashed");
+    let mut copy = std::process::Command::new("cp");
+    assert!(
+        copy.arg("-a")
+            .args([&dir, &crashed])
+            .status()
+            .unwrap()
+            .success()
+    );
     let others = [1 + alone % 3, 1 + (alone + 1) % 3];
     for id in [alone, others[0], others[1]] {
         nodes.stop(id).await;
     }
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(&crashed, &dir).unwrap();
+
     // An operator has forgotten to change it back.
     let config = tls::hasty(tls::migrating(early(nodes.config(alone))));
     nodes.again(alone, config).await;
