@@ -66,6 +66,7 @@ pub(crate) struct Process<A: App> {
     pub(crate) told_to_stop: Option<Duration>,
     /// Whether it was the leader at that time.
     pub(crate) led_when_told: bool,
+    pub(crate) awaited_snapshot_when_told: bool,
     /// Set while the log is being closed. There are no more rounds then.
     pub(crate) is_closing: bool,
     wakes_at: Option<Time>,
@@ -114,6 +115,7 @@ impl<A: App> Process<A> {
             taken: Taken::default(),
             told_to_stop: None,
             led_when_told: false,
+            awaited_snapshot_when_told: false,
             is_closing: false,
             wakes_at: None,
             jobs: VecDeque::new(),

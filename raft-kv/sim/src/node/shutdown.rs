@@ -12,6 +12,8 @@ use crate::world::{Checked, Event, World};
 
 /// How long a node may take to answer its requests. If it leads, it may take an election timeout.
 const GRACE: Duration = Duration::from_millis(300);
+/// How much longer it may take if the snapshot of a new version is due.
+const SNAPSHOT_GRACE: Duration = Duration::from_secs(3);
 
 impl<A: App> World<A> {
     pub(crate) fn tell_to_stop(&mut self, host: usize) {
@@ -28,7 +30,10 @@ impl<A: App> World<A> {
             return;
         };
 
-        process.told_to_stop.get_or_insert(since_start);
+        if process.told_to_stop.is_none() {
+            process.told_to_stop = Some(since_start);
+            process.awaited_snapshot_when_told = process.replica.awaits_upgrade_snapshot();
+        }
         process.led_when_told = process.leads();
         process.replica.begin_shutdown(since_start);
     }
@@ -45,8 +50,13 @@ impl<A: App> World<A> {
 
         if !process.replica.can_stop(now) {
             let timeout = tick_times(process.replica.election_timeout_ticks().into());
+            let mut allowed = timeout.max(GRACE);
+            if process.awaited_snapshot_when_told {
+                allowed += SNAPSHOT_GRACE;
+            }
+
             let taken = now.saturating_sub(told_at);
-            if taken <= timeout.max(GRACE) {
+            if taken <= allowed {
                 return Ok(());
             }
 

@@ -10,8 +10,9 @@ use crate::ticks::tick_times;
 
 /// How long open requests may still be answered.
 const GRACE: Duration = Duration::from_millis(300);
-/// How much longer a node waits for the snapshot of a new version.
-pub(crate) const SNAPSHOT_GRACE: Duration = Duration::from_secs(10);
+/// How much longer a node waits for the snapshot of a new version. Part of the five seconds for
+/// a stop must remain for closing the log.
+pub(crate) const SNAPSHOT_GRACE: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shutdown {

@@ -97,11 +97,17 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     pub fn begin_shutdown(&mut self, now: Duration) {
         if !self.is_shutting_down() {
             let mut shutdown = Shutdown::begin(now, &mut self.local);
-            if self.upgrade.awaits_snapshot(&self.local) {
+            if self.awaits_upgrade_snapshot() {
                 shutdown.deadline += SNAPSHOT_GRACE;
             }
             self.shutdown = Some(shutdown);
         }
+    }
+
+    /// Whether the snapshot of a new version is still to come. A shutdown waits up to 3 s for it.
+    #[must_use]
+    pub fn awaits_upgrade_snapshot(&self) -> bool {
+        self.upgrade.awaits_snapshot(&self.local)
     }
 
     /// Whether the shutdown has begun.
@@ -117,7 +123,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     pub fn can_stop(&self, now: Duration) -> bool {
         self.shutdown.is_some_and(|shutdown| {
             // The next release may be unable to read anything older than this snapshot.
-            let snapshots = usize::from(self.upgrade.awaits_snapshot(&self.local));
+            let snapshots = usize::from(self.awaits_upgrade_snapshot());
             shutdown.can_stop(now, self.open_requests() + snapshots, &self.local)
         })
     }
