@@ -555,7 +555,7 @@ async fn the_status_in_json_names_a_lost_key_only_while_access_is_open() {
     let admin = Client::connect([&address], options).unwrap();
     crate::access::change(&admin, |access| access.closed = true).await;
 
-    until(async || status().contains("a value is damaged")).await;
+    until(async || status().contains("a value is damaged, and no node")).await;
     assert!(!status().contains(&key(0)));
     nodes.stop_all().await;
 }
