@@ -54,6 +54,21 @@ impl<A: App> World<A> {
         self.start_in(host, time / 4);
     }
 
+    /// In every fourth run with upgrades, downgrades the first node that applies the new version.
+    /// A moment later, a snapshot replaces the command that the older release must stop at.
+    pub(crate) fn downgrade_before_snapshot(&mut self, host: usize) {
+        let is_wanted = self.setup.faults.has(Fault::Upgrade) && self.setup.seed % 4 == 3;
+        if !is_wanted || self.now() >= self.setup.horizon {
+            return;
+        }
+
+        let process = self.hosts[host].process.as_ref();
+        let has_risen = process.is_some_and(|it| it.replica.awaits_upgrade_snapshot());
+        if has_risen && !self.hosts.iter().any(|it| it.downgraded) {
+            self.upgrade(host, 0, Duration::from_millis(100));
+        }
+    }
+
     /// Upgrades all nodes that still have the older release.
     pub(crate) fn upgrade_all(&mut self) {
         if !self.setup.faults.has(Fault::Upgrade) {

@@ -352,6 +352,7 @@ impl<A: App> World<A> {
 
         self.answer(host, A::after_round)?;
         self.schedule_next_round(host);
+        self.downgrade_before_snapshot(host);
         Ok(())
     }
 
