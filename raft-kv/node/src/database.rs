@@ -5,6 +5,7 @@
 //!
 //! `docs/databases.md` says what a node does with the database, and what operators should know.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::panic::resume_unwind;
@@ -22,10 +23,10 @@ use raft_node_replica::{Exit, Freshness};
 use raft_node_runtime::{AnyService, Handle, NodeConfig, NodeControl, NodeError, StartError};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use crate::Term;
 use crate::common::common_methods;
+use crate::{NodeId, Overview, Release, Term};
 
 pub use raft_log::FileHandle;
 pub use raft_node_database::{Batch, Command, Database, Fault, Image, Record, Scan};
@@ -34,6 +35,8 @@ pub use raft_node_database::{Batch, Command, Database, Fault, Image, Record, Sca
 const READS_MAX: usize = 16;
 /// The pause before a read is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
+/// How long members have for their status at first. One that is down takes all of that time.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Service = AnyService<DatabaseFiles<WatchedFiles>>;
 
@@ -112,8 +115,21 @@ impl<D: Database> DatabaseHandle<D> {
         config: NodeConfig,
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
+        Self::start_as(D::release(), config, open).await
+    }
+
+    /// Like [`start_without_waiting`](Self::start_without_waiting), for a release that depends on
+    /// the program's settings. It replaces [`Database::release`].
+    ///
+    /// # Errors
+    /// The node cannot start, see [`StartError`].
+    pub async fn start_as(
+        release: Release,
+        config: NodeConfig,
+        open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
+    ) -> Result<Self, StartError> {
         Ok(Self {
-            handle: start_any(config, Host::new(open), D::validate).await?,
+            handle: start_any(config, Host::with_release(release, open), D::validate).await?,
             reads: Arc::new(Semaphore::new(READS_MAX)),
             database: PhantomData,
         })
@@ -235,6 +251,27 @@ impl<D: Database> DatabaseHandle<D> {
         self.handle.backup_as::<EncodedState>(file).await
     }
 
+    /// The name of the release of each member that runs. A member is left out if it answers
+    /// neither this node nor the leader.
+    ///
+    /// # Errors
+    /// [`NodeError::NotApplied`] if the leader, or a member that it hears, does not answer in time.
+    pub async fn releases(&self) -> Result<BTreeMap<NodeId, String>, NodeError> {
+        let deadline = self.handle.deadline();
+        let mut timeout = STATUS_TIMEOUT;
+
+        loop {
+            let end = deadline.min(Instant::now() + timeout);
+            let handle = self.timeout(end.saturating_duration_since(Instant::now()));
+            match releases(&handle.control().overview().await?) {
+                Ok(releases) => return Ok(releases),
+                Err(why) if end == deadline => return Err(NodeError::NotApplied(why)),
+                Err(_) => sleep_until(end).await,
+            }
+            timeout += STATUS_TIMEOUT;
+        }
+    }
+
     common_methods!();
 
     fn handle(&self) -> &Handle<Service> {
@@ -269,6 +306,26 @@ impl<D: Database> DatabaseHandle<D> {
             }
             pause(deadline).await?;
         }
+    }
+}
+
+/// The error names a node whose answer is missing.
+fn releases(overview: &Overview) -> Result<BTreeMap<NodeId, String>, String> {
+    let leader = overview.leader().ok_or("no leader tells its release")?;
+
+    let mut releases = BTreeMap::new();
+    for member in &overview.members {
+        if let Ok(status) = &member.status
+            && overview.is_member(member) == Some(true)
+        {
+            releases.insert(NodeId(status.id), status.version.clone());
+        }
+    }
+
+    let mut running = leader.members.iter().filter(|member| leader.hears(member));
+    match running.find(|member| !releases.contains_key(&NodeId(member.id))) {
+        Some(member) => Err(format!("node {} does not tell its release", member.id)),
+        None => Ok(releases),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Whether a cluster works and what is wrong with its members, in words: `raft-cli` and the status
 //! page of the nodes use the same ones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft_node_protocol::{
     AccessMode, Advisor, AppError, MemberStatus, NodeStatus, Problem, ProblemKind, RequestError,
@@ -375,8 +375,31 @@ impl<E: AppError> Overview<E> {
         lines
             .chain(of_cluster.map(|problem| advisor.advise(problem).to_string()))
             .chain(held_back)
+            .chain(self.mixed_releases())
             .chain(access)
             .collect()
+    }
+
+    /// Names the release of each member, if they differ. Those of the store compute the same in
+    /// each cluster version, but those of a program may have different engines.
+    fn mixed_releases(&self) -> Option<String> {
+        let mut releases: BTreeMap<&str, Vec<&Member<E>>> = BTreeMap::new();
+        for member in &self.members {
+            if let Ok(status) = &member.status
+                && self.is_member(member) != Some(false)
+            {
+                releases.entry(&status.version).or_default().push(member);
+            }
+        }
+        if releases.len() < 2 || self.is_store() {
+            return None;
+        }
+
+        let each = releases
+            .iter()
+            .map(|(release, members)| format!("{release} on {}", names(members)));
+        let each = each.collect::<Vec<_>>().join("; ");
+        Some(format!("the members run different releases: {each}"))
     }
 
     /// Says whether replacements by standbys are paused, and why silent voters are not replaced

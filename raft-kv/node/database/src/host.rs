@@ -78,13 +78,21 @@ impl Host {
     pub fn new<D: Database>(
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
     ) -> Arc<Self> {
+        Self::with_release(D::release(), open)
+    }
+
+    /// Like [`new`](Self::new), with another release than [`Database::release`].
+    pub fn with_release<D: Database>(
+        release: Release,
+        open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
+    ) -> Arc<Self> {
         let opener = move |dir: &Path| {
             let database = call::<D, _>(|| open(dir))?;
             Ok(Box::new(database) as Box<dyn Engine>)
         };
         Arc::new(Self {
             opener: Box::new(opener),
-            release: D::release(),
+            release,
             open: Mutex::default(),
             shared: Mutex::default(),
             damage: Mutex::default(),

@@ -3,6 +3,8 @@
 //! Both are these types in postcard's encoding. Logs and databases keep them, so the order of
 //! fields and variants must never change. A new variant needs a new version of the release.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use rusqlite::types::ValueRef;
 use serde::de::DeserializeOwned;
@@ -29,7 +31,19 @@ pub(crate) enum Work {
     Migration {
         number: u32,
         script: String,
+        /// The only version of SQLite that may run it.
+        sqlite: String,
     },
+    /// Lets all later commands use these functions and collations of the program.
+    Enable(BTreeSet<ExtensionName>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ExtensionName {
+    /// In lower case.
+    pub(crate) name: String,
+    /// None for a collation.
+    pub(crate) arguments: Option<u8>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -193,16 +207,23 @@ mod tests {
             b"\0\x01\x01S\x05\0\x01\x03\x02\0\0\0\0\0\0\0\x40\x03\x01t\x04\x01u\x01\x07",
         );
 
+        let names = [None, Some(2)].map(|arguments| ExtensionName {
+            name: "n".into(),
+            arguments,
+        });
+        assert_format(Work::Enable(names.into()), b"\x02\x02\x01n\0\x01n\x01\x02");
+
         let command = Command {
             work: Work::Migration {
                 number: 2,
                 script: "M".into(),
+                sqlite: "3".into(),
             },
             now_ms: 300,
             seed: *b"0123456789abcdef",
             steps_max: 9,
         };
-        assert_format(command, b"\x01\x02\x01M\xac\x020123456789abcdef\x09");
+        assert_format(command, b"\x01\x02\x01M\x013\xac\x020123456789abcdef\x09");
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! The errors that programs see.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use raft_node::NodeError;
+use raft_node::{NodeError, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::command::Rejection;
@@ -51,6 +52,19 @@ pub enum Error {
     EditedMigration {
         /// The position of the migration in the list, from 1.
         number: u32,
+    },
+    /// A migration is new, and members have another version of SQLite than this node.
+    #[error(
+        "migration {number} needs the same version of SQLite on all members, but this node has {}, \
+         and {}; upgrade all members first, and add the migration afterwards",
+        rusqlite::version(),
+        crate::release::in_words(members)
+    )]
+    MixedVersions {
+        /// The position of the migration in the list, from 1.
+        number: u32,
+        /// The members that differ, with the names of their releases.
+        members: BTreeMap<NodeId, String>,
     },
     /// [`query_one`](crate::Sqlite::query_one) has found no row.
     #[error("the query has returned no row; if that is expected, use `query_optional`")]

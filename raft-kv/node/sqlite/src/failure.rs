@@ -85,6 +85,12 @@ impl From<rusqlite::Error> for Abort {
     }
 }
 
+impl From<Failure> for Abort {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
 impl From<Rejection> for Abort {
     fn from(rejection: Rejection) -> Self {
         Self::Rejected(rejection)

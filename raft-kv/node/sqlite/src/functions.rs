@@ -6,6 +6,7 @@
 //! No replacement is marked as deterministic. So SQLite refuses them in indexes and generated
 //! columns, where `'now'` in a row would corrupt the database.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rusqlite::functions::{Context, FunctionFlags};
@@ -15,14 +16,23 @@ use sha2::{Digest, Sha256};
 
 use crate::command::{Command, Rejection, Value};
 use crate::guard::Guard;
+use crate::math;
 use crate::params::evaluate;
 use crate::writer::VALUE_BYTES_MAX;
 
 /// Means any number of arguments.
 const ANY: i32 = -1;
 
+/// For a function that depends only on its arguments.
+pub(crate) const PURE: FunctionFlags = FunctionFlags::SQLITE_UTF8
+    .union(FunctionFlags::SQLITE_DETERMINISTIC)
+    .union(FunctionFlags::SQLITE_INNOCUOUS);
+
+/// The number of different calls with `'now'` whose results are kept.
+const KEPT_CALLS_MAX: usize = 8;
+
 /// Functions that describe one node or reach outside the database, with their number of arguments.
-const REFUSED: [(&str, i32); 13] = [
+const REFUSED: [(&str, i32); 14] = [
     ("fts3_tokenizer", 1),
     ("fts3_tokenizer", 2),
     ("fts5", 1),
@@ -33,6 +43,7 @@ const REFUSED: [(&str, i32); 13] = [
     ("sqlite_compileoption_get", 1),
     ("sqlite_compileoption_used", 1),
     ("sqlite_log", 2),
+    ("sqlite_offset", 1),
     ("sqlite_source_id", 0),
     ("sqlite_version", 0),
     ("total_changes", 0),
@@ -82,6 +93,14 @@ struct Inputs {
     now_ms: u64,
     seed: [u8; 16],
     blocks_used: u64,
+    /// SQLite calls our functions again for each row, even with constant arguments.
+    kept_calls: VecDeque<KeptCall>,
+}
+
+struct KeptCall {
+    name: &'static str,
+    arguments: Vec<Value>,
+    result: Value,
 }
 
 impl Functions {
@@ -104,6 +123,16 @@ impl Functions {
                 )))
             })?;
         }
+
+        math::install(connection)?;
+        for name in math::INEXACT {
+            functions.define(connection, name, ANY, move |this, _| {
+                Err(this.refuse(format!(
+                    "{name}() is not allowed in a write, because its last digits differ between \
+                     systems; compute it in the program, and pass it as a parameter"
+                )))
+            })?;
+        }
         Ok(functions)
     }
 
@@ -111,7 +140,7 @@ impl Functions {
         *self.inputs() = Inputs {
             now_ms: command.now_ms,
             seed: command.seed,
-            blocks_used: 0,
+            ..Inputs::default()
         };
     }
 
@@ -125,14 +154,7 @@ impl Functions {
         let this = self.clone();
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
         connection.create_scalar_function(name, arguments, flags, move |context| {
-            // SQLite would replace the code of an error that has a message. A lack of memory would
-            // then look like an error of the statement.
-            call(&this, context).map_err(|error| match error {
-                rusqlite::Error::SqliteFailure(code, _) => {
-                    rusqlite::Error::SqliteFailure(code, None)
-                }
-                error => error,
-            })
+            call(&this, context).map_err(keep_code)
         })
     }
 
@@ -160,8 +182,18 @@ impl Functions {
 
     /// Calls SQLite's function, with the time of the command for each way to say "now".
     fn time(&self, function: TimeFunction, context: &Context<'_>) -> rusqlite::Result<Value> {
-        let arguments = (0..context.len()).map(|index| Value::from(context.get_raw(index)));
-        let mut arguments: Vec<Value> = arguments.collect();
+        let given = || (0..context.len()).map(|index| Value::from(context.get_raw(index)));
+        let is_same = |call: &&KeptCall| {
+            let mut kept = call.arguments.iter().enumerate();
+            call.name == function.name
+                && kept.len() == context.len()
+                && kept.all(|(index, value)| value.as_sql() == context.get_raw(index))
+        };
+        if let Some(call) = self.inputs().kept_calls.iter().find(is_same) {
+            return Ok(call.result.clone());
+        }
+
+        let mut arguments: Vec<Value> = given().collect();
         if arguments.len() == function.time_at {
             arguments.push(Value::Text("now".into()));
         }
@@ -173,12 +205,14 @@ impl Functions {
             return Err(self.refuse(why.into()));
         }
 
+        let mut uses_now = false;
         let mut wants_subsec = false;
         let times = arguments.iter_mut().skip(function.time_at);
         for time in times.take(function.times) {
             let is_subsec = is_word(time, "subsec") || is_word(time, "subsecond");
             if is_subsec || is_word(time, "now") {
                 *time = self.now()?;
+                uses_now = true;
             }
             wants_subsec |= is_subsec;
         }
@@ -189,7 +223,18 @@ impl Functions {
         let placeholders = vec!["?"; arguments.len()].join(",");
         let arguments: Vec<&dyn ToSql> = arguments.iter().map(|it| it as &dyn ToSql).collect();
         let sql = format!("SELECT {}({placeholders})", function.builtin);
-        evaluate(&sql, &arguments)
+        let result = evaluate(&sql, &arguments)?;
+
+        if uses_now {
+            let calls = &mut self.inputs().kept_calls;
+            calls.push_front(KeptCall {
+                name: function.name,
+                arguments: given().collect(),
+                result: result.clone(),
+            });
+            calls.truncate(KEPT_CALLS_MAX);
+        }
+        Ok(result)
     }
 
     fn now(&self) -> rusqlite::Result<Value> {
@@ -245,6 +290,23 @@ impl TimeFunction {
 impl ToSql for Value {
     fn to_sql(&self, target: Assign<'_>) -> rusqlite::Result<()> {
         self.as_sql().to_sql(target)
+    }
+}
+
+/// Whether SQLite's own function of this name may give each node another result.
+pub(crate) fn is_replaced(name: &str) -> bool {
+    matches!(name, "random" | "randomblob")
+        || TIME_FUNCTIONS.iter().any(|function| function.name == name)
+        || REFUSED.iter().any(|(refused, _)| *refused == name)
+        || math::INEXACT.contains(&name)
+}
+
+/// For an error that a function returns. SQLite would replace the code of one that has a message.
+/// A lack of memory would then look like an error of the statement.
+pub(crate) fn keep_code(error: rusqlite::Error) -> rusqlite::Error {
+    match error {
+        rusqlite::Error::SqliteFailure(code, _) => rusqlite::Error::SqliteFailure(code, None),
+        error => error,
     }
 }
 

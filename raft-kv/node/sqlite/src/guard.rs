@@ -1,18 +1,18 @@
-//! Decides what the program's SQL may do, and counts its steps.
+//! Watches what the program's SQL does, and counts its steps.
 //!
-//! What the guard does not know, it refuses. It looks only at SQL that runs in
-//! [`Guard::watch`], so our own statements are free.
+//! The guard objects only to SQL that runs in [`Guard::watch`], so our own statements are free.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rusqlite::config::DbConfig;
-use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
+use rusqlite::hooks::{Action, AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, ErrorCode};
 
+use crate::authorizer::{Authorizer, SchemaChange, check_read};
 use crate::command::Rejection;
 use crate::failure::shorten;
-use crate::schema::{self, OWN_PREFIX};
+use crate::schema::OWN_PREFIX;
 
 /// SQLite reports its progress after this many steps.
 pub(crate) const STEPS_PER_REPORT: u16 = 1000;
@@ -20,15 +20,17 @@ pub(crate) const STEPS_PER_REPORT: u16 = 1000;
 /// The table in which SQLite counts for `AUTOINCREMENT`.
 pub(crate) const SEQUENCE_TABLE: &str = "sqlite_sequence";
 
-/// The pragmas that a query may use.
-const SCHEMA_PRAGMAS: [&str; 7] = [
-    "foreign_key_list",
-    "index_info",
-    "index_list",
-    "index_xinfo",
-    "table_info",
-    "table_list",
-    "table_xinfo",
+/// Tables that describe one node, or whose rows take effect only at a restart.
+const NODE_TABLES: [&str; 9] = [
+    "dbstat",
+    "sqlite_dbpage",
+    "sqlite_master",
+    "sqlite_schema",
+    "sqlite_stat1",
+    "sqlite_stat4",
+    "sqlite_stmt",
+    "sqlite_temp_master",
+    "sqlite_temp_schema",
 ];
 
 /// What a connection is for.
@@ -48,14 +50,7 @@ struct State {
     steps_left: u64,
     /// The first objection to the watched SQL. SQLite's own error would not give the reason.
     objection: Option<Rejection>,
-    schema_change: Option<SchemaChange>,
-}
-
-/// What a prepared statement does to the schema.
-#[derive(Clone)]
-pub(crate) enum SchemaChange {
-    AlterTable(String),
-    Other,
+    authorizer: Authorizer,
 }
 
 impl Guard {
@@ -118,12 +113,17 @@ impl Guard {
 
     /// The change that was prepared since the last call.
     pub(crate) fn take_schema_change(&self) -> Option<SchemaChange> {
-        self.state().schema_change.take()
+        self.state().authorizer.schema_change.take()
     }
 
     /// The change that was prepared since [`take_schema_change`](Self::take_schema_change).
     pub(crate) fn schema_change(&self) -> Option<SchemaChange> {
-        self.state().schema_change.clone()
+        self.state().authorizer.schema_change.clone()
+    }
+
+    /// `access` must run no SQL.
+    pub(crate) fn authorizer<T>(&self, access: impl FnOnce(&mut Authorizer) -> T) -> T {
+        access(&mut self.state().authorizer)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -149,117 +149,23 @@ impl State {
     }
 
     fn authorize(&mut self, role: Role, context: &AuthContext<'_>) -> Authorization {
+        self.authorizer.observe(context.action);
         if !self.is_watching {
             return Authorization::Allow;
         }
 
         let verdict = match role {
-            Role::Writer => self.check_write(context),
-            Role::Reader => check_read(context.action),
+            Role::Writer => self.authorizer.check_write(context),
+            Role::Reader => check_read(context.action).map(|()| Authorization::Allow),
         };
         match verdict {
-            Ok(()) => Authorization::Allow,
+            Ok(authorization) => authorization,
             Err(why) => {
                 self.objection.get_or_insert(Rejection::Refused(why.into()));
                 Authorization::Deny
             }
         }
     }
-
-    fn check_write(&mut self, context: &AuthContext<'_>) -> Result<(), &'static str> {
-        let is_altering = matches!(self.schema_change, Some(SchemaChange::AlterTable(_)));
-
-        match context.action {
-            // Each temporary object is inserted into the schema of `temp`.
-            AuthAction::Insert { .. } if context.database_name == Some("temp") => {
-                return Err("temporary objects are not allowed, because a restart loses them");
-            }
-            AuthAction::Function {
-                function_name: "load_extension" | "fts3_tokenizer",
-            } => return Err("extensions are not allowed"),
-            AuthAction::Select
-            | AuthAction::Recursive
-            | AuthAction::Read { .. }
-            | AuthAction::Function { .. }
-            | AuthAction::Insert { .. }
-            | AuthAction::Update { .. }
-            | AuthAction::Delete { .. }
-            | AuthAction::Reindex { .. } => {}
-
-            AuthAction::AlterTable { table_name, .. } => {
-                self.schema_change = Some(SchemaChange::AlterTable(table_name.to_owned()));
-            }
-            // SQLite checks new constraints with this.
-            AuthAction::Pragma {
-                pragma_name: "quick_check",
-                ..
-            } if is_altering => {}
-
-            AuthAction::CreateTable { .. }
-            | AuthAction::CreateIndex { .. }
-            | AuthAction::CreateTrigger { .. }
-            | AuthAction::CreateView { .. }
-            | AuthAction::DropTable { .. }
-            | AuthAction::DropIndex { .. }
-            | AuthAction::DropTrigger { .. }
-            | AuthAction::DropView { .. } => {
-                self.schema_change.get_or_insert(SchemaChange::Other);
-            }
-
-            action => return Err(why_not(action).unwrap_or("this statement is not allowed")),
-        }
-        Ok(())
-    }
-}
-
-fn check_read(action: AuthAction<'_>) -> Result<(), &'static str> {
-    match action {
-        // The name may be spelled as in the query.
-        AuthAction::Read { table_name, .. } if schema::is_private(table_name) => {
-            Err("this table belongs to the node")
-        }
-        AuthAction::Function {
-            function_name: "load_extension" | "fts3_tokenizer",
-        } => Err("extensions are not allowed"),
-        AuthAction::Select
-        | AuthAction::Recursive
-        | AuthAction::Read { .. }
-        | AuthAction::Function { .. } => Ok(()),
-        AuthAction::Pragma { pragma_name, .. }
-            if SCHEMA_PRAGMAS.contains(&pragma_name.to_ascii_lowercase().as_str()) =>
-        {
-            Ok(())
-        }
-        action => Err(why_not(action).unwrap_or("a query cannot write; use `execute`")),
-    }
-}
-
-fn why_not(action: AuthAction<'_>) -> Option<&'static str> {
-    Some(match action {
-        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => {
-            "BEGIN, COMMIT, ROLLBACK and savepoints are not allowed; each request is one \
-             transaction, see `transaction`"
-        }
-        AuthAction::Pragma { .. } => {
-            "this pragma is not allowed; only queries may use pragmas, and only those that \
-             describe the schema"
-        }
-        AuthAction::Analyze { .. } => {
-            "ANALYZE is not allowed, because nodes could then choose different plans; name an \
-             index with INDEXED BY"
-        }
-        AuthAction::CreateVtable { .. } => {
-            "virtual tables are not allowed, because their work differs between nodes"
-        }
-        // The name of a file that is no literal is unknown to rusqlite.
-        AuthAction::Attach { .. }
-        | AuthAction::Detach { .. }
-        | AuthAction::Unknown {
-            code: rusqlite::ffi::SQLITE_ATTACH,
-            ..
-        } => "ATTACH and DETACH are not allowed, because only this database is replicated",
-        _ => return None,
-    })
 }
 
 /// Refuses a write that names a table whose rows differ between nodes.
@@ -279,10 +185,7 @@ pub(crate) fn check_text(sql: &str) -> Result<(), Rejection> {
             let start = word.get(..prefix.len());
             start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
         };
-        ["sqlite_schema", "sqlite_master", "dbstat"]
-            .into_iter()
-            .any(is)
-            || [OWN_PREFIX, "pragma_"].into_iter().any(starts_with)
+        NODE_TABLES.into_iter().any(is) || [OWN_PREFIX, "pragma_"].into_iter().any(starts_with)
     };
     match words(sql).find(is_reserved) {
         None => Ok(()),
@@ -292,6 +195,26 @@ pub(crate) fn check_text(sql: &str) -> Result<(), Rejection> {
             shorten(word)
         ))),
     }
+}
+
+/// Refuses columns that SQLite has named at random. It numbers equal names from `x:1` to `x:4`, and
+/// draws all further numbers.
+pub(crate) fn check_column_names(statement: &rusqlite::Statement<'_>) -> Result<(), Rejection> {
+    let names = (0..statement.column_count()).filter_map(|index| statement.column_name(index).ok());
+    let mut exhausted = Vec::new();
+
+    for (name, number) in names.filter_map(|name| name.rsplit_once(':')) {
+        match number.parse::<u32>() {
+            Ok(4) => exhausted.push(name),
+            Ok(_) if exhausted.iter().any(|it| it.eq_ignore_ascii_case(name)) => {
+                let why = "more than five columns have the same name, so SQLite would rename them \
+                           at random; name them with AS";
+                return Err(Rejection::Refused(why.into()));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Also those in strings and comments.

@@ -1,13 +1,14 @@
 //! The handle through which a program uses its database.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, SystemTime};
 
 use raft_node::database::{DatabaseHandle, ReadError};
 use raft_node::{
-    ClusterView, Comparison, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeStatus,
-    StartError, Summary, Term,
+    ClusterView, Comparison, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeId,
+    NodeStatus, StartError, Summary, Term,
 };
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, Row};
@@ -18,10 +19,15 @@ use crate::engine::Engine;
 use crate::failure::Failure;
 use crate::params::evaluate;
 use crate::reader::{Reader, select};
-use crate::{Error, Executed, Params, Statement, schema};
+use crate::{Error, Executed, Extensions, Params, Statement, migration, release, schema};
 
 /// Takes a few seconds.
 const DEFAULT_STEPS_MAX: u32 = 100_000_000;
+
+/// How long a refused migration waits for the members to compare their states.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between attempts to enable the extensions.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A replicated SQLite database, on one of the nodes of its cluster. Clones refer to the same node,
 /// which stops when the last one is dropped.
@@ -34,6 +40,7 @@ const DEFAULT_STEPS_MAX: u32 = 100_000_000;
 #[derive(Clone, Debug)]
 pub struct Sqlite {
     node: DatabaseHandle<Engine>,
+    extensions: Extensions,
     steps_max: u32,
 }
 
@@ -48,7 +55,18 @@ impl Sqlite {
     /// # Errors
     /// The node cannot start, see [`StartError`].
     pub async fn start(config: NodeConfig) -> Result<Self, StartError> {
-        let node = Self::start_without_waiting(config).await?;
+        Self::start_with(config, Extensions::new()).await
+    }
+
+    /// Like [`start`](Self::start), with the program's own functions and collations.
+    ///
+    /// # Errors
+    /// Also if the cluster has enabled one that is missing here, or if a name is built in.
+    pub async fn start_with(
+        config: NodeConfig,
+        extensions: Extensions,
+    ) -> Result<Self, StartError> {
+        let node = Self::start_without_waiting_with(config, extensions).await?;
         node.ready().await?;
         Ok(node)
     }
@@ -60,8 +78,26 @@ impl Sqlite {
     /// # Errors
     /// The node cannot start, see [`StartError`].
     pub async fn start_without_waiting(config: NodeConfig) -> Result<Self, StartError> {
+        Self::start_without_waiting_with(config, Extensions::new()).await
+    }
+
+    /// Like [`start_without_waiting`](Self::start_without_waiting), with the program's own
+    /// functions and collations. [`ready`](Self::ready) and [`migrate`](Self::migrate) enable new
+    /// ones for writes.
+    ///
+    /// # Errors
+    /// As for [`start_with`](Self::start_with).
+    pub async fn start_without_waiting_with(
+        config: NodeConfig,
+        extensions: Extensions,
+    ) -> Result<Self, StartError> {
+        let release = release::of_node(rusqlite::version(), &extensions);
+        let for_engine = extensions.clone();
+        let open = move |dir: &Path| Engine::open_with(dir, &for_engine);
+
         Ok(Self {
-            node: DatabaseHandle::start_without_waiting(config, Engine::open).await?,
+            node: DatabaseHandle::start_as(release, config, open).await?,
+            extensions,
             steps_max: DEFAULT_STEPS_MAX,
         })
     }
@@ -72,7 +108,7 @@ impl Sqlite {
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self {
             node: self.node.timeout(timeout),
-            steps_max: self.steps_max,
+            ..self.clone()
         }
     }
 
@@ -82,8 +118,8 @@ impl Sqlite {
     #[must_use]
     pub fn step_limit(&self, steps: u32) -> Self {
         Self {
-            node: self.node.clone(),
             steps_max: steps,
+            ..self.clone()
         }
     }
 
@@ -96,7 +132,7 @@ impl Sqlite {
     pub fn as_leader(&self, term: Term) -> Self {
         Self {
             node: self.node.as_leader(term),
-            steps_max: self.steps_max,
+            ..self.clone()
         }
     }
 
@@ -145,22 +181,63 @@ impl Sqlite {
     /// can rebuild a table without deleting the rows that refer to it.
     ///
     /// # Errors
-    /// [`Error::EditedMigration`], or the error of a migration. Those before it stay applied.
+    /// [`Error::EditedMigration`], [`Error::MixedVersions`], or the error of a migration. Those
+    /// before it stay applied.
     pub async fn migrate(&self, migrations: &[&str]) -> Result<(), Error> {
         let applied = self.read(schema::migrations).await?;
-        let mut applied = applied.iter();
-
-        for (number, script) in (1..).zip(migrations) {
-            let script = script.trim().to_owned();
-            match applied.next() {
-                Some(applied) if *applied == script => {}
-                Some(_) => return Err(Error::EditedMigration { number }),
-                None => {
-                    self.propose(Work::Migration { number, script }).await?;
-                }
+        let mut migrations = (1..).zip(migrations).peekable();
+        for (applied, (number, script)) in applied.iter().zip(&mut migrations) {
+            if !migration::is_same(applied, script) {
+                return Err(Error::EditedMigration { number });
             }
         }
+
+        if let Some(&(number, _)) = migrations.peek() {
+            self.check_sqlite_versions(number).await?;
+        }
+        let holding_back = self.enable_extensions().await?;
+
+        for (number, script) in migrations {
+            let work = Work::Migration {
+                number,
+                script: script.trim().to_owned(),
+                sqlite: rusqlite::version().to_owned(),
+            };
+            match self.propose(work).await {
+                Err(Error::Sql(why)) if !holding_back.is_empty() => {
+                    return Err(Error::Sql(format!(
+                        "{why}; new functions and collations are enabled only when all members \
+                         have the same, but {}",
+                        release::in_words(&holding_back)
+                    )));
+                }
+                result => result?,
+            };
+        }
         Ok(())
+    }
+
+    async fn check_sqlite_versions(&self, number: u32) -> Result<(), Error> {
+        let checked = release::check_sqlite(number, &self.node.releases().await?);
+        if checked.is_err() {
+            // Earlier writes may have differed. The members report that themselves, also later.
+            let _ = self.timeout(COMPARISON_TIMEOUT).compare_states().await;
+        }
+        checked
+    }
+
+    /// Returns the members that hold this back, with their releases. It might stop them.
+    async fn enable_extensions(&self) -> Result<BTreeMap<NodeId, String>, Error> {
+        let names = self.extensions.names();
+        if names.is_empty() || names.is_subset(&self.read(schema::extensions).await?) {
+            return Ok(BTreeMap::new());
+        }
+
+        let others = release::with_other_extensions(&self.extensions, &self.node.releases().await?);
+        if others.is_empty() {
+            self.propose(Work::Enable(names)).await?;
+        }
+        Ok(others)
     }
 
     async fn propose(&self, work: Work) -> Result<Vec<Executed>, Error> {
@@ -320,10 +397,22 @@ impl Sqlite {
     /// that was acknowledged before. That may take as long as it takes to start the other
     /// nodes. A node that is no member waits until it is added.
     ///
+    /// Then this enables the [`Extensions`] for writes, unless a running member has other ones.
+    ///
     /// # Errors
     /// Why the node has stopped.
     pub async fn ready(&self) -> Result<(), Exit> {
-        self.node.ready().await
+        loop {
+            self.node.ready().await?;
+            match self.enable_extensions().await {
+                Err(Error::Node(NodeError::Stopped(exit))) => return Err(exit),
+                Err(Error::Node(NodeError::NotApplied(_) | NodeError::Unknown(_))) => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                // Another error, such as a full disk, must not keep the program from reading.
+                _ => return Ok(()),
+            }
+        }
     }
 
     /// Waits until this node leads, without a time limit. See [`as_leader`](Self::as_leader).

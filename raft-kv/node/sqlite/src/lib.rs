@@ -4,25 +4,33 @@
 
 // What programs use.
 mod error;
+mod extensions;
 mod handle;
 mod params;
+mod release;
 mod statement;
 
 // What the log contains.
 mod command;
 
 // What each node does with its file.
+mod authorizer;
 mod engine;
 mod failure;
+mod fts5;
 mod functions;
 mod guard;
+mod math;
+mod migration;
 mod reader;
 mod scan;
 mod schema;
+mod tokens;
 mod wal;
 mod writer;
 
 pub use error::{Constraint, Error};
+pub use extensions::Extensions;
 pub use handle::Sqlite;
 pub use params::Params;
 #[cfg(feature = "testing")]

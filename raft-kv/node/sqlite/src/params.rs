@@ -1,43 +1,95 @@
 //! Converts the parameters of a statement to values that can be sent.
 
 use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::{Connection, ToSql};
 
 use crate::Error;
 use crate::command::Value;
+use crate::tokens::tokens;
 
-/// The values for the placeholders of a statement, in their order.
+/// The values for the placeholders of a statement, in their order or by their names.
 ///
 /// Pass `()` for none, a tuple of up to 16 values such as `("Ann", 42)`, or an array or a `Vec` of
-/// one type, such as `[id]`. A value is anything with rusqlite's [`ToSql`]. Named placeholders are
-/// numbered in the order in which they first appear.
+/// one type, such as `[id]`. A value is anything with rusqlite's [`ToSql`]. The results of
+/// rusqlite's `params!` and `named_params!` convert too.
 ///
 /// ```
 /// # use raft_sqlite::Params;
-/// let params = Params::new().with("Ann").with(42).with(None::<f64>);
+/// let in_order = Params::new().with("Ann").with(42).with(None::<f64>);
+/// let by_name = Params::new().named(":name", "Ann").named(":age", 42);
 /// ```
 #[derive(Debug)]
-pub struct Params(rusqlite::Result<Vec<Value>>);
+pub struct Params {
+    values: rusqlite::Result<Vec<Value>>,
+    names: Vec<String>,
+}
 
 impl Params {
     /// No parameters.
     #[must_use]
     pub fn new() -> Self {
-        Self(Ok(Vec::new()))
+        Self {
+            values: Ok(Vec::new()),
+            names: Vec::new(),
+        }
     }
 
     /// Appends a value. If it cannot be converted, the statement fails with [`Error::Conversion`].
+    /// Named placeholders count in the order in which they first appear.
     #[must_use]
-    pub fn with(self, value: impl ToSql) -> Self {
-        Self(self.0.and_then(|mut values| {
+    pub fn with(mut self, value: impl ToSql) -> Self {
+        self.values = self.values.and_then(|mut values| {
             values.push(convert(&value)?);
             Ok(values)
-        }))
+        });
+        self
     }
 
-    pub(crate) fn into_values(self) -> Result<Vec<Value>, Error> {
-        self.0.map_err(Error::Conversion)
+    /// Adds the value for a placeholder such as `:name`, `@name` or `$name`, with that first sign.
+    /// Unless each placeholder then has exactly one named value, and each value a placeholder, the
+    /// statement fails with [`Error::Sql`].
+    #[must_use]
+    pub fn named(mut self, name: &str, value: impl ToSql) -> Self {
+        self.names.push(name.to_owned());
+        self.with(value)
+    }
+
+    /// The values in the order in which SQLite numbers the placeholders.
+    pub(crate) fn into_values(self, sql: &str) -> Result<Vec<Value>, Error> {
+        let values = self.values.map_err(Error::Conversion)?;
+        if self.names.is_empty() {
+            return Ok(values);
+        }
+        order_by_name(self.names, values, sql).map_err(Error::Sql)
+    }
+}
+
+fn order_by_name(names: Vec<String>, values: Vec<Value>, sql: &str) -> Result<Vec<Value>, String> {
+    let count = values.len();
+    let mut unused: BTreeMap<String, Value> = names.into_iter().zip(values).collect();
+    if unused.len() != count {
+        return Err("if one parameter has a name, each needs a name of its own".into());
+    }
+
+    let mut seen = BTreeSet::new();
+    let mut ordered = Vec::new();
+    for token in tokens(sql) {
+        if token.starts_with('?') {
+            return Err(format!(
+                "the parameters have names, so replace {token} by a name"
+            ));
+        }
+        if token.starts_with([':', '@', '$']) && seen.insert(token) {
+            let value = unused.remove(token);
+            ordered.push(value.ok_or_else(|| format!("no parameter has the name {token}"))?);
+        }
+    }
+
+    match unused.keys().next() {
+        Some(name) => Err(format!("the statement has no placeholder {name}")),
+        None => Ok(ordered),
     }
 }
 
@@ -62,6 +114,19 @@ impl<T: ToSql, const N: usize> From<[T; N]> for Params {
 impl<T: ToSql> From<Vec<T>> for Params {
     fn from(values: Vec<T>) -> Self {
         Self::from_iter(values)
+    }
+}
+
+impl From<&[&dyn ToSql]> for Params {
+    fn from(values: &[&dyn ToSql]) -> Self {
+        Self::from_iter(values)
+    }
+}
+
+impl From<&[(&str, &dyn ToSql)]> for Params {
+    fn from(values: &[(&str, &dyn ToSql)]) -> Self {
+        let add = |params: Self, (name, value)| params.named(name, value);
+        values.iter().copied().fold(Self::new(), add)
     }
 }
 

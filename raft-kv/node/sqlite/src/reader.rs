@@ -8,11 +8,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, Row, ffi};
 
-use crate::Error;
 use crate::command::{BoundStatement, size_of_value};
+use crate::extensions::Panics;
 use crate::failure::{Failure, rejection};
 use crate::guard::{Guard, Role};
 use crate::writer::bind;
+use crate::{Error, Extensions};
 
 /// The size of the largest value that a query computes, and of all its rows together.
 const RESULT_BYTES_MAX: i32 = 256 << 20;
@@ -20,13 +21,18 @@ const RESULT_BYTES_MAX: i32 = 256 << 20;
 /// The node limits how many reads run at a time, and so the number of connections.
 pub(crate) struct Reader {
     file: PathBuf,
-    idle: Mutex<Vec<(Connection, Guard)>>,
+    extensions: Extensions,
+    idle: Mutex<Vec<(Connection, Guard, Panics)>>,
 }
 
 impl Reader {
-    pub(crate) fn new(file: PathBuf) -> Self {
+    pub(crate) fn new(file: PathBuf, extensions: Extensions) -> Self {
         let idle = Mutex::default();
-        Self { file, idle }
+        Self {
+            file,
+            extensions,
+            idle,
+        }
     }
 
     /// Runs `read` in a transaction. The outer error concerns the node, the inner one the program.
@@ -36,13 +42,15 @@ impl Reader {
         read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Result<Result<T, Error>, Failure> {
         let idle = self.idle().pop();
-        let (connection, guard) = match idle {
+        let (connection, guard, panics) = match idle {
             Some(idle) => idle,
             None => self.connect()?,
         };
 
         connection.execute_batch("BEGIN")?;
-        let result = match guard.watch(&mut steps_max.into(), || read(&connection)) {
+        let result = guard.watch(&mut steps_max.into(), || read(&connection));
+        panics.check()?;
+        let result = match result {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(error)) => Err(explain(error)?),
             Err(objection) => Err(objection.into()),
@@ -51,18 +59,19 @@ impl Reader {
             connection.execute_batch("ROLLBACK")?;
         }
 
-        self.idle().push((connection, guard));
+        self.idle().push((connection, guard, panics));
         Ok(result)
     }
 
-    fn connect(&self) -> rusqlite::Result<(Connection, Guard)> {
+    fn connect(&self) -> rusqlite::Result<(Connection, Guard, Panics)> {
         let mut connection = open_read_only(&self.file)?;
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, RESULT_BYTES_MAX)?;
         let guard = Guard::install(&mut connection, Role::Reader)?;
-        Ok((connection, guard))
+        let panics = self.extensions.install(&connection)?;
+        Ok((connection, guard, panics))
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<(Connection, Guard)>> {
+    fn idle(&self) -> MutexGuard<'_, Vec<(Connection, Guard, Panics)>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -17,27 +17,30 @@ use rusqlite::types::ValueRef;
 
 use crate::failure::Failure;
 use crate::reader::open_read_only;
-use crate::schema;
+use crate::{Extensions, schema};
 
 /// How often the check of the structure asks whether the scan is still needed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) fn begin(file: &Path) -> Result<Scan<Failure>, Failure> {
+pub(crate) fn begin(file: &Path, extensions: &Extensions) -> Result<Scan<Failure>, Failure> {
     let mut connection = open_read_only(file)?;
+    let panics = extensions.install(&connection)?;
     // A CHECK that depends on the time may be false by now. That is no damage.
     connection.execute_batch("PRAGMA ignore_check_constraints = ON; BEGIN")?;
     // The first read fixes what the transaction sees.
     let tables = schema::content_tables(&connection)?;
 
     Ok(Scan::new(move |out| {
-        check_integrity(&mut connection, out)?;
+        let checked = check_integrity(&mut connection, out);
+        // After a panic, an index would look damaged.
+        panics.check().and(checked)?;
 
         let schema = "SELECT type, name, sql FROM sqlite_schema ORDER BY name, type";
         write_rows(&connection, schema, out)?;
         for table in tables {
             write_rows(&connection, &select_all(&connection, &table)?, out)?;
         }
-        Ok(())
+        panics.check()
     }))
 }
 

@@ -4,12 +4,16 @@
 //! contain. Otherwise, the program could take such a statement from the cache, and so avoid the
 //! authorizer.
 
+use std::collections::BTreeSet;
+
 use raft_node::database::Record;
 use rusqlite::{Connection, OptionalExtension, Result, StatementStatus};
 
+use crate::command::ExtensionName;
+
 pub(crate) const OWN_PREFIX: &str = "raft_sqlite_";
-/// The only table of ours that belongs to the content.
-const MIGRATIONS: &str = "raft_sqlite_migrations";
+/// The tables of ours that belong to the content.
+const CONTENT: [&str; 2] = ["raft_sqlite_extensions", "raft_sqlite_migrations"];
 
 const TABLES: &str = "
     BEGIN;
@@ -18,6 +22,7 @@ const TABLES: &str = "
         number INTEGER PRIMARY KEY,
         script TEXT NOT NULL
     );
+    CREATE TABLE IF NOT EXISTS raft_sqlite_extensions (name TEXT NOT NULL, arguments INTEGER);
     CREATE TABLE IF NOT EXISTS raft_sqlite_zero (id INTEGER PRIMARY KEY);
     CREATE TABLE IF NOT EXISTS raft_sqlite_probe (
         id INTEGER PRIMARY KEY,
@@ -33,7 +38,7 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
 /// Whether a table is ours, and no part of the content.
 pub(crate) fn is_private(table: &str) -> bool {
     let table = table.to_ascii_lowercase();
-    table.starts_with(OWN_PREFIX) && table != MIGRATIONS
+    table.starts_with(OWN_PREFIX) && !CONTENT.contains(&table.as_str())
 }
 
 pub(crate) fn run_cached(connection: &Connection, sql: &str) -> Result<()> {
@@ -88,6 +93,28 @@ pub(crate) fn add_migration(connection: &Connection, number: u32, script: &str) 
     Ok(())
 }
 
+// The enabled functions and collations.
+
+pub(crate) fn extensions(connection: &Connection) -> Result<BTreeSet<ExtensionName>> {
+    let mut select = connection.prepare("SELECT name, arguments FROM raft_sqlite_extensions")?;
+    let names = select.query_map([], |row| {
+        let (name, arguments) = row.try_into()?;
+        Ok(ExtensionName { name, arguments })
+    })?;
+    names.collect()
+}
+
+pub(crate) fn add_extensions(
+    connection: &Connection,
+    names: &BTreeSet<ExtensionName>,
+) -> Result<()> {
+    let insert = "INSERT INTO raft_sqlite_extensions VALUES (?, ?)";
+    for ExtensionName { name, arguments } in names.difference(&extensions(connection)?) {
+        connection.execute(insert, (name, arguments))?;
+    }
+    Ok(())
+}
+
 // The state of the connection. rusqlite has no safe functions for it.
 
 /// Sets `last_insert_rowid()` and `changes()` to 0. This writes no page, because the row exists.
@@ -118,9 +145,18 @@ pub(crate) fn may_have_deferred_keys(connection: &Connection) -> Result<bool> {
     connection.prepare(select)?.exists([])
 }
 
-/// The tables that make up the content, in the order of their names.
+pub(crate) fn virtual_tables(connection: &Connection) -> Result<Vec<String>> {
+    let select = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
+    let mut select = connection.prepare(select)?;
+    let names = select.query_map([], |row| row.get(0))?;
+    names.collect()
+}
+
+/// The tables that make up the content, in the order of their names. The content of a virtual table
+/// is in its shadow tables.
 pub(crate) fn content_tables(connection: &Connection) -> Result<Vec<String>> {
-    let select = "SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name";
+    let select =
+        "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 ORDER BY name";
     let mut select = connection.prepare(select)?;
     let names = select.query_map([], |row| row.get(0))?;
 

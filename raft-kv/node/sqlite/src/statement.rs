@@ -37,8 +37,8 @@ impl Statement {
 
     pub(crate) fn bind(self) -> Result<BoundStatement, Error> {
         Ok(BoundStatement {
+            params: self.params.into_values(&self.sql)?,
             sql: self.sql,
-            params: self.params.into_values()?,
             expected_rows: self.expected_rows,
         })
     }

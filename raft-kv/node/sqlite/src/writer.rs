@@ -13,13 +13,16 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, StatementStatus};
 
+use crate::authorizer::{SchemaChange, check_keyword};
 use crate::command::{
     BoundStatement, Command, Effect, Output, Rejection, Value, Work, decode, encode, size_of_value,
 };
+use crate::extensions::Enabled;
 use crate::failure::{Abort, Failure, shorten};
 use crate::functions::Functions;
-use crate::guard::{self, Guard, Role, SEQUENCE_TABLE, STEPS_PER_REPORT, SchemaChange};
-use crate::{Constraint, schema};
+use crate::guard::{self, Guard, Role, SEQUENCE_TABLE, STEPS_PER_REPORT};
+use crate::scan::quote;
+use crate::{Constraint, Extensions, fts5, migration, schema};
 
 /// The size of the largest value, and of the largest row.
 pub(crate) const VALUE_BYTES_MAX: i32 = 8 << 20;
@@ -36,6 +39,8 @@ pub(crate) struct Writer {
     pub(crate) connection: Connection,
     guard: Guard,
     functions: Functions,
+    extensions: Enabled,
+    pub(crate) sqlite_version: &'static str,
     may_have_deferred_keys: bool,
     /// After a change of the schema, each rollback in the same batch lets SQLite forget the schema.
     batch_has_changed_schema: bool,
@@ -50,7 +55,7 @@ struct Progress {
 
 /// Batches.
 impl Writer {
-    pub(crate) fn open(file: &Path) -> Result<Self, Failure> {
+    pub(crate) fn open(file: &Path, extensions: &Extensions) -> Result<Self, Failure> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
             | OpenFlags::SQLITE_OPEN_CREATE
             | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -73,6 +78,8 @@ impl Writer {
         schema::create(&connection)?;
 
         let mut writer = Self {
+            extensions: Enabled::new(extensions, &connection)?,
+            sqlite_version: rusqlite::version(),
             connection,
             guard,
             functions,
@@ -193,24 +200,32 @@ impl Writer {
         self.run_own("COMMIT TRANSACTION raft_sqlite_batch")
     }
 
-    fn roll_back(&mut self) -> rusqlite::Result<()> {
+    pub(crate) fn roll_back(&mut self) -> Result<(), Failure> {
         if !self.connection.is_autocommit() {
             self.connection.execute_batch("ROLLBACK")?;
         }
         self.reload_schema()
     }
 
-    fn configure(&mut self, pragmas: &str) -> rusqlite::Result<()> {
+    fn configure(&mut self, pragmas: &str) -> Result<(), Failure> {
         self.connection.execute_batch(pragmas)?;
         self.reload_schema()
     }
 
     /// Reads the schema now, so that no command has to take steps for it.
-    fn reload_schema(&mut self) -> rusqlite::Result<()> {
+    fn reload_schema(&mut self) -> Result<(), Failure> {
+        self.extensions.update(&self.connection)?;
         self.connection.flush_prepared_statement_cache();
         self.connection
             .execute_batch("PRAGMA writable_schema = RESET")?;
         self.may_have_deferred_keys = schema::may_have_deferred_keys(&self.connection)?;
+        self.guard.authorizer(|it| it.has_used_fts5 = false);
+        Ok(self.list_virtual_tables()?)
+    }
+
+    fn list_virtual_tables(&self) -> rusqlite::Result<()> {
+        let tables = schema::virtual_tables(&self.connection)?;
+        self.guard.authorizer(|it| it.virtual_tables = tables);
         Ok(())
     }
 
@@ -229,10 +244,20 @@ impl Writer {
 
         let result = match &command.work {
             Work::Transaction(statements) => self.run_transaction(statements, progress),
-            Work::Migration { number, script } => (self.run_migration(*number, script, progress))
+            Work::Migration {
+                number,
+                script,
+                sqlite,
+            } => (self.run_migration(*number, script, sqlite, progress))
                 .map(|()| Vec::new())
                 .map_err(|abort| abort.within(&format!("migration {number}"))),
+            Work::Enable(names) => {
+                progress.has_changed_schema = true;
+                schema::add_extensions(&self.connection, names)?;
+                Ok(Vec::new())
+            }
         };
+        self.extensions.panics.check()?;
         // A statement that has failed leaves its change with the guard.
         progress.has_changed_schema |= self.guard.take_schema_change().is_some();
 
@@ -247,7 +272,11 @@ impl Writer {
         }
 
         self.batch_has_changed_schema |= progress.has_changed_schema;
-        if progress.has_changed_schema || (result.is_err() && self.batch_has_changed_schema) {
+        let has_used_fts5 = self.guard.authorizer(|it| it.has_used_fts5);
+        if has_used_fts5
+            || progress.has_changed_schema
+            || (result.is_err() && self.batch_has_changed_schema)
+        {
             self.reload_schema()?;
         }
         result
@@ -266,6 +295,7 @@ impl Writer {
                 Err(abort) => return Err(abort.within(&format!("the statement at index {index}"))),
             }
         }
+        self.flush_fts5(progress)?;
 
         let may_be_violated = self.may_have_deferred_keys || progress.has_changed_schema;
         if may_be_violated && schema::has_deferred_violation(&self.connection)? {
@@ -283,6 +313,7 @@ impl Writer {
     ) -> Result<Effect, Abort> {
         guard::check_text(&statement.sql)?;
         let mut prepared = self.prepare(|| self.connection.prepare_cached(&statement.sql))?;
+        self.check_statement(&prepared, &statement.sql)?;
         let effect = self.step(&mut prepared, &statement.params, progress)?;
 
         let found = if prepared.readonly() {
@@ -310,20 +341,31 @@ impl Writer {
         &self,
         number: u32,
         script: &str,
+        sqlite: &str,
         progress: &mut Progress,
     ) -> Result<(), Abort> {
         // Several nodes may propose the same migration.
         match schema::migration(&self.connection, number)? {
-            Some(applied) if applied == script => return Ok(()),
+            Some(applied) if migration::is_same(&applied, script) => return Ok(()),
             Some(_) => return Err(Rejection::EditedMigration(number).into()),
-            None => guard::check_text(script)?,
+            None => migration::check_version(number, sqlite, self.sqlite_version)?,
         }
+        migration::check_text(script)?;
 
         // Unlike the pragma, this works in a transaction. It outdates all prepared statements.
         let foreign_keys = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
         progress.has_changed_schema = true;
         self.connection.set_db_config(foreign_keys, false)?;
+        self.guard.authorizer(|it| it.is_migrating = true);
+
         let ran = self.run_script(script, progress);
+
+        self.guard.authorizer(|it| {
+            it.is_migrating = false;
+            it.has_temporary_objects = false;
+        });
+        self.connection
+            .set_db_config(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, false)?;
         self.connection.set_db_config(foreign_keys, true)?;
         ran?;
 
@@ -334,9 +376,21 @@ impl Writer {
     fn run_script(&self, script: &str, progress: &mut Progress) -> Result<(), Abort> {
         let mut statements = rusqlite::Batch::new(&self.connection, script);
         while let Some(mut prepared) = self.prepare(|| statements.next())? {
+            let sql = prepared.expanded_sql();
+            let sql = sql.ok_or_else(|| Failure::new(Fault::Other, "SQLite is out of memory"))?;
+            if migration::skips(&sql) {
+                self.guard.take_schema_change();
+                continue;
+            }
+
+            self.check_statement(&prepared, &sql)?;
             self.step(&mut prepared, &[], progress)?;
-            let sql = prepared.expanded_sql().unwrap_or_default();
             self.finish_schema_change(&sql, progress)?;
+        }
+
+        self.flush_fts5(progress)?;
+        if self.guard.authorizer(|it| it.has_temporary_objects) {
+            migration::drop_temporary_objects(&self.connection).map_err(Abort::of_statement)?;
         }
         Ok(())
     }
@@ -364,8 +418,36 @@ impl Writer {
 impl Writer {
     fn prepare<T>(&self, prepare: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, Abort> {
         let mut steps_left = PREPARE_STEPS_MAX;
-        let prepared = self.guard.watch(&mut steps_left, prepare)?;
-        prepared.map_err(Abort::of_statement)
+        self.guard.authorizer(|it| it.is_preparing = true);
+        let prepared = self.guard.watch(&mut steps_left, prepare);
+        self.guard.authorizer(|it| it.is_preparing = false);
+        prepared?.map_err(Abort::of_statement)
+    }
+
+    /// Refuses what only the prepared statement shows.
+    fn check_statement(&self, prepared: &rusqlite::Statement<'_>, sql: &str) -> Result<(), Abort> {
+        // A cached statement that has run has passed before.
+        if prepared.get_status(StatementStatus::Run) > 0 {
+            return Ok(());
+        }
+
+        check_keyword(sql).map_err(|why| Rejection::Refused(why.into()))?;
+        guard::check_column_names(prepared)?;
+        let tables = self.guard.authorizer(|it| it.virtual_tables.clone());
+        fts5::check_hidden_columns(&self.connection, &tables, sql)
+    }
+
+    fn flush_fts5(&self, progress: &mut Progress) -> Result<(), Abort> {
+        if !self.guard.authorizer(|it| it.has_used_fts5) {
+            return Ok(());
+        }
+
+        let mut flush = self.connection.prepare(fts5::FLUSH)?;
+        let flushed = self
+            .guard
+            .watch(&mut progress.steps_left, || flush.raw_execute())?;
+        flushed.map_err(Abort::of_statement)?;
+        Ok(self.connection.execute_batch(fts5::END_FLUSH)?)
     }
 
     /// Runs a prepared statement to its end.
@@ -375,16 +457,11 @@ impl Writer {
         params: &[Value],
         progress: &mut Progress,
     ) -> Result<Effect, Abort> {
-        if statement.is_explain() != 0 {
-            let why = "EXPLAIN is not allowed in a write; use `query`";
-            return Err(Rejection::Refused(why.into()).into());
-        }
-
         // The steps of ALTER TABLE depend on the pages of the file. It reads each row only once.
         let mut unlimited = u64::MAX;
         let steps_left = match self.guard.schema_change() {
             Some(SchemaChange::AlterTable(_)) => &mut unlimited,
-            Some(SchemaChange::Other) | None => &mut progress.steps_left,
+            _ => &mut progress.steps_left,
         };
         // SQLite would continue to count from the earlier runs of a cached statement.
         statement.reset_status(StatementStatus::VmStep);
@@ -414,18 +491,31 @@ impl Writer {
         };
         progress.has_changed_schema = true;
         self.connection.flush_prepared_statement_cache();
+        self.list_virtual_tables()?;
+        // A new table of FTS5 takes part in rollbacks only after its first savepoint.
+        self.flush_fts5(progress)?;
+
+        let (SchemaChange::AlterTable(table) | SchemaChange::CreateTable(table)) = &change else {
+            return Ok(());
+        };
+        let may_compute_columns = guard::words(sql).any(|word| word.eq_ignore_ascii_case("AS"));
+        if !may_compute_columns
+            || !self
+                .connection
+                .table_exists(Some(&*table.database), &*table.name)?
+        {
+            return Ok(());
+        }
+        let select = format!("SELECT * FROM {}.{}", table.database, quote(&table.name));
+        let mut select = self
+            .connection
+            .prepare(&select)
+            .map_err(Abort::of_statement)?;
+        guard::check_column_names(&select)?;
 
         // SQLite adds a generated column without computing it. If that fails for a row, so would
         // each later scan of the database.
-        if let SchemaChange::AlterTable(table) = change
-            && guard::words(sql).any(|word| word.eq_ignore_ascii_case("AS"))
-            && self.connection.table_exists(None, table.as_str())?
-        {
-            let select = format!("SELECT * FROM {}", crate::scan::quote(&table));
-            let mut select = self
-                .connection
-                .prepare(&select)
-                .map_err(Abort::of_statement)?;
+        if matches!(change, SchemaChange::AlterTable(_)) {
             let mut rows = select.raw_query();
             while rows.next().map_err(Abort::of_statement)?.is_some() {}
         }

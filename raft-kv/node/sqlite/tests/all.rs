@@ -10,6 +10,7 @@ mod nodes;
 
 mod backups;
 mod cluster;
+mod extensions;
 mod hostile;
 mod migrations;
 mod statements;

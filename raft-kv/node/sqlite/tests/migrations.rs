@@ -49,7 +49,7 @@ async fn an_edited_or_failing_migration_changes_nothing() {
     let failing = format!("{SECOND}; DROP TABLE missing");
     let error = db.migrate(&[FIRST, &failing]).await.unwrap_err();
     assert_eq!(error.to_string(), "migration 2: no such table: missing");
-    let escaping = db.migrate(&[FIRST, &format!("{SECOND}; COMMIT")]).await;
+    let escaping = db.migrate(&[FIRST, &format!("{SECOND}; ROLLBACK")]).await;
     assert!(matches!(escaping, Err(Error::Refused(_))));
     let error = db.migrate(&[FIRST, "DELETE FROM users"]).await.unwrap_err();
     assert_eq!(error.constraint(), Some(Constraint::ForeignKey));
@@ -73,4 +73,49 @@ async fn rebuilding_a_table_keeps_the_rows_that_refer_to_it() {
 
     db.execute("DELETE FROM users", ()).await.unwrap();
     assert!(numbers(&db, "SELECT user FROM posts").await.is_empty());
+}
+
+#[tokio::test]
+async fn line_ends_do_not_make_a_migration_edited() {
+    let (_cluster, db) = single(FIRST).await;
+    let checked_out = format!("\u{feff}{}", FIRST.replace('\n', "\r\n"));
+
+    db.migrate(&[&checked_out, SECOND]).await.unwrap();
+
+    assert_eq!(numbers(&db, "SELECT id FROM users").await, [1, 2]);
+}
+
+#[tokio::test]
+async fn a_script_for_plain_sqlite_is_still_one_transaction() {
+    let (_cluster, db) = single(FIRST).await;
+    let script = "
+        PRAGMA FOREIGN_KEYS = OFF; -- See sqlite_master.
+        PRAGMA journal_mode = DELETE;
+        BEGIN IMMEDIATE;
+        CREATE TEMPORARY TABLE saved AS SELECT id + 1 FROM users;
+        INSERT INTO users SELECT * FROM saved;
+        PRAGMA foreign_key_check;
+        COMMIT;;
+        /* Tidy up. */ ANALYZE;
+        VACUUM;
+        PRAGMA foreign_keys = ON;
+    ";
+
+    for end in [
+        "ROLLBACK",
+        "VACUUM INTO 'x'",
+        "PRAGMA writable_schema = ON",
+        "SELECT '--' FROM dbstat",
+    ] {
+        let refused = db.migrate(&[FIRST, &format!("{script} {end}")]).await;
+        assert!(
+            matches!(refused, Err(Error::Refused(_))),
+            "{end}: {refused:?}"
+        );
+    }
+    db.migrate(&[FIRST, script]).await.unwrap();
+
+    assert_eq!(numbers(&db, "SELECT id FROM users").await, [1, 2]);
+    let statistics = "SELECT 1 FROM sqlite_schema WHERE name LIKE 'sqlite_stat%'";
+    assert!(numbers(&db, statistics).await.is_empty());
 }

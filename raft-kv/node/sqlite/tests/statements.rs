@@ -1,7 +1,8 @@
 //! Statements, transactions and queries.
 
+use raft_sqlite::rusqlite::named_params;
 use raft_sqlite::rusqlite::types::Value;
-use raft_sqlite::{Constraint, Error, Statement};
+use raft_sqlite::{Constraint, Error, Params, Statement};
 
 use crate::nodes::{numbers, single};
 
@@ -142,4 +143,30 @@ async fn ordinary_sql_is_allowed() {
         numbers(&db, "SELECT value FROM json_each('[5]')").await,
         [5]
     );
+}
+
+#[tokio::test]
+async fn parameters_bind_by_name() {
+    let (_cluster, db) = single("CREATE TABLE t (a$b, [:c], d)").await;
+    let insert = "INSERT INTO t (a$b, [:c], d) -- :no?
+                  VALUES (:a - @b, /* $no */ :a, 'it''s :no' || $é)";
+    let params = || Params::new().named("$é", "!").named("@b", 1);
+
+    db.execute(insert, params().named(":a", 10)).await.unwrap();
+    let select = "SELECT * FROM t WHERE \":c\" = :c";
+    let row = db.query_one(select, named_params! {":c": 10}, |row| row.try_into());
+    assert_eq!(row.await.ok(), Some((9, 10, "it's :no!".to_owned())));
+
+    let wrong = [
+        params(),
+        params().with(10),
+        params().named(":a", 1).named(":a", 2),
+        params().named(":a", 1).named(":no", 2),
+    ];
+    for params in wrong {
+        assert!(matches!(
+            db.execute(insert, params).await,
+            Err(Error::Sql(_))
+        ));
+    }
 }

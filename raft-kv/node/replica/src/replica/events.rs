@@ -350,7 +350,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Records the release of another node. Call it before passing anything else that the node has
     /// said since this boot.
     pub fn hear_release(&mut self, from: MemberId, boot: Boot, release: Release) {
+        let has_differed = self.upgrade.runs_other_release(from);
         self.upgrade.hear_release(from, boot, release, &self.local);
+
+        // Different releases may have computed different states.
+        if has_differed && !self.upgrade.runs_other_release(from) {
+            self.comparisons.scan_soon();
+        }
     }
 
     /// The entries that the log holds for a fetch; none if they were truncated meanwhile.

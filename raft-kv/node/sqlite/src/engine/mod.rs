@@ -2,7 +2,6 @@
 
 use std::path::{self, Path, PathBuf};
 
-use raft_node::Release;
 use raft_node::database::{Batch, Database, Fault, Image, Scan};
 
 use crate::command::{Command, decode, without_message};
@@ -10,7 +9,7 @@ use crate::failure::Failure;
 use crate::reader::Reader;
 use crate::wal::{Files, MAIN_FILE};
 use crate::writer::Writer;
-use crate::{scan, schema};
+use crate::{Extensions, scan, schema};
 
 #[cfg(test)]
 mod tests;
@@ -20,17 +19,19 @@ pub(crate) struct Engine {
     writer: Writer,
     files: Files,
     main_file: PathBuf,
+    extensions: Extensions,
 }
 
 impl Engine {
-    pub(crate) fn open(dir: &Path) -> Result<Self, Failure> {
+    pub(crate) fn open_with(dir: &Path, extensions: &Extensions) -> Result<Self, Failure> {
         // SQLite would take a relative path that starts with `file:` for a URI.
         let main_file = path::absolute(dir)?.join(MAIN_FILE);
-        let writer = Writer::open(&main_file)?;
+        let writer = Writer::open(&main_file, extensions)?;
         Ok(Self {
             writer,
             files: Files::open(dir)?,
             main_file,
+            extensions: extensions.clone(),
         })
     }
 }
@@ -61,11 +62,11 @@ impl Database for Engine {
     }
 
     fn scan(&mut self) -> Result<Scan<Failure>, Failure> {
-        scan::begin(&self.main_file)
+        scan::begin(&self.main_file, &self.extensions)
     }
 
     fn reader(&mut self) -> Result<Reader, Failure> {
-        Ok(Reader::new(self.main_file.clone()))
+        Ok(Reader::new(self.main_file.clone(), self.extensions.clone()))
     }
 
     fn validate(command: &[u8]) -> Result<(), String> {
@@ -77,12 +78,5 @@ impl Database for Engine {
 
     fn compared_part(output: &[u8]) -> &[u8] {
         without_message(output)
-    }
-
-    /// Operators see the version of SQLite in the status of each member.
-    fn release() -> Release {
-        let mut release = Release::default();
-        release.name = format!("{} (SQLite {})", release.name, rusqlite::version());
-        release
     }
 }

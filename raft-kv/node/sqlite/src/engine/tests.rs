@@ -14,7 +14,18 @@ use crate::Statement;
 use crate::command::{Output, Rejection, Value, Work};
 use crate::functions::error_with_code;
 
+mod extensions;
+mod fts5;
+mod functions;
+mod versions;
+
 const WAL_FILE: &str = "data.sqlite-wal";
+
+impl Engine {
+    pub(crate) fn open(dir: &Path) -> Result<Self, Failure> {
+        Self::open_with(dir, &Extensions::new())
+    }
+}
 
 fn command(sql: &str) -> Command {
     Command {
@@ -55,6 +66,56 @@ fn new_engine() -> (TempDir, Engine) {
     let dir = tempdir().unwrap();
     let engine = Engine::open(dir.path()).unwrap();
     (dir, engine)
+}
+
+fn migration(number: u32, script: &str) -> Command {
+    let work = Work::Migration {
+        number,
+        script: script.into(),
+        sqlite: rusqlite::version().into(),
+    };
+    Command {
+        work,
+        ..command("")
+    }
+}
+
+/// Applies the first command of a batch that has begun.
+fn try_command(engine: &mut Engine, command: Command) -> Result<Output, Failure> {
+    engine.writer.apply_command(command, &mut Vec::new())
+}
+
+#[track_caller]
+fn assert_refused(engine: &mut Engine, sql: &str) {
+    let output = apply(engine, [command(sql)]).remove(0);
+    assert!(
+        matches!(output, Err(Rejection::Refused(_))),
+        "{sql}: {output:?}"
+    );
+}
+
+/// Applies the commands in one batch, and each after a restart. Both must give the same.
+fn apply_in_both_ways(extensions: &Extensions, commands: &[Command]) -> Vec<Output> {
+    let open = |dir: &TempDir| Engine::open_with(dir.path(), extensions).unwrap();
+    let together = tempdir().unwrap();
+    let outputs = apply(&mut open(&together), commands.to_vec());
+
+    let alone = tempdir().unwrap();
+    for (command, output) in commands.iter().zip(&outputs) {
+        let found = apply(&mut open(&alone), [command.clone()]).remove(0);
+        assert_eq!(found, *output, "{command:?}");
+    }
+    assert!(content(&mut open(&alone)) == content(&mut open(&together)));
+    outputs
+}
+
+/// Each command comes with whether it succeeds.
+fn assert_equal_outcomes(extensions: &Extensions, script: &[(Command, bool)]) {
+    let commands: Vec<Command> = script.iter().map(|(it, _)| it.clone()).collect();
+    let outputs = apply_in_both_ways(extensions, &commands);
+    for ((command, succeeds), output) in script.iter().zip(outputs) {
+        assert_eq!(output.is_ok(), *succeeds, "{command:?}: {output:?}");
+    }
 }
 
 fn count_to(end: u32) -> String {

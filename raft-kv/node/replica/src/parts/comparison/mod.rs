@@ -45,6 +45,7 @@ pub(crate) struct Comparisons {
     scans_ended: u64,
     /// When the last scan has ended, or was proposed.
     scanned_at_ticks: Option<u64>,
+    skips_pause: bool,
 }
 
 /// Another member.
@@ -69,6 +70,11 @@ impl Comparisons {
     pub(crate) fn states_compared(&self) -> Index {
         let all = self.peers.values().map(|peer| peer.pair.states_compared);
         Index(all.max().unwrap_or(0))
+    }
+
+    /// Lets the next scan come without the usual pause.
+    pub(crate) fn scan_soon(&mut self) {
+        self.skips_pause = true;
     }
 
     pub(crate) fn problems(&self, local: &LocalNode) -> Vec<Problem> {
@@ -109,6 +115,7 @@ impl Comparisons {
             // A refused proposal is repeated with the next reports.
             let proposed = local.core_mut().propose(vec![hash_command()]);
             if proposed.is_ok() {
+                self.skips_pause = false;
                 self.scanned_at_ticks = Some(local.ticks);
             }
         }
@@ -243,6 +250,7 @@ impl Comparisons {
         let for_size = Duration::from_secs(local.hashes.state_bytes / SCAN_BYTES_PER_SECOND);
         let pause = interval.max(ticks_in(for_size.min(SCAN_PAUSE_MAX)));
         let due_at = match self.scanned_at_ticks {
+            _ if self.skips_pause => 0,
             Some(ticks) => ticks.saturating_add(pause),
             None if local.identity.boot > Boot(1) => pause.min(ticks_in(SCAN_PAUSE_AFTER_RESTART)),
             None => pause,

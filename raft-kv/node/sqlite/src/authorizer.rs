@@ -1,0 +1,263 @@
+//! Decides which actions the program's SQL may take. What it does not know, it refuses.
+
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
+
+use crate::guard::SEQUENCE_TABLE;
+use crate::{fts5, functions, migration, schema, tokens};
+
+/// The pragmas that a query may use.
+const SCHEMA_PRAGMAS: [&str; 7] = [
+    "foreign_key_list",
+    "index_info",
+    "index_list",
+    "index_xinfo",
+    "table_info",
+    "table_list",
+    "table_xinfo",
+];
+
+const NO_PRAGMA: &str = "this pragma is not allowed; only queries may use pragmas, and only those \
+    that describe the schema";
+const NO_ANALYZE: &str = "ANALYZE is not allowed, because nodes could then choose \
+    different plans; name an index with INDEXED BY";
+
+/// What the rules for writes depend on, and what they have seen.
+#[derive(Default)]
+pub(crate) struct Authorizer {
+    pub(crate) is_migrating: bool,
+    /// Otherwise, a statement runs, and SQLite asks for others that it prepares on its behalf.
+    pub(crate) is_preparing: bool,
+    pub(crate) virtual_tables: Vec<String>,
+    pub(crate) schema_change: Option<SchemaChange>,
+    /// Since the schema was reloaded.
+    pub(crate) has_used_fts5: bool,
+    /// In the present migration.
+    pub(crate) has_temporary_objects: bool,
+}
+
+/// What a prepared statement does to the schema.
+#[derive(Clone)]
+pub(crate) enum SchemaChange {
+    AlterTable(TableName),
+    CreateTable(TableName),
+    Other,
+}
+
+#[derive(Clone)]
+pub(crate) struct TableName {
+    pub(crate) database: String,
+    pub(crate) name: String,
+}
+
+type Verdict<T = ()> = Result<T, &'static str>;
+
+impl Authorizer {
+    /// Sees all actions, also those of our own statements.
+    pub(crate) fn observe(&mut self, action: AuthAction<'_>) {
+        self.has_used_fts5 |= matches!(
+            action,
+            AuthAction::CreateVtable { .. }
+                | AuthAction::Pragma {
+                    pragma_name: fts5::PRAGMA_OF_FIRST_USE,
+                    ..
+                }
+        );
+    }
+
+    pub(crate) fn check_write(&mut self, context: &AuthContext<'_>) -> Verdict<Authorization> {
+        if self.is_migrating && is_skipped(context.action) {
+            return Ok(Authorization::Ignore);
+        }
+        let database = context.database_name.unwrap_or("main");
+        if database == "temp" {
+            self.check_temporary(context.action)?;
+        }
+
+        match context.action {
+            AuthAction::Function { function_name } => self.check_function(function_name)?,
+            AuthAction::Read {
+                table_name,
+                column_name,
+            } => self.check_column(table_name, column_name)?,
+            AuthAction::Pragma { pragma_name, .. } if self.allows_pragma(pragma_name) => {}
+            action if fts5::needs(action) => {}
+            AuthAction::Select
+            | AuthAction::Recursive
+            | AuthAction::Insert { .. }
+            | AuthAction::Update { .. }
+            | AuthAction::Delete { .. }
+            | AuthAction::Reindex { .. } => {}
+            action => {
+                // The first change is that of the statement. Others follow from it.
+                let change = check_schema_change(action, database)?;
+                self.schema_change.get_or_insert(change);
+            }
+        }
+        Ok(Authorization::Allow)
+    }
+
+    fn check_temporary(&mut self, action: AuthAction<'_>) -> Verdict {
+        match action {
+            // Each temporary object is inserted into the schema of `temp`.
+            AuthAction::Insert { .. } if self.is_migrating => self.has_temporary_objects = true,
+            AuthAction::Insert { .. } => {
+                return Err(
+                    "temporary objects are allowed only within a migration, because a \
+                            restart loses them",
+                );
+            }
+            AuthAction::CreateVtable { .. } => return Err("a virtual table cannot be temporary"),
+            AuthAction::CreateTable { table_name } | AuthAction::CreateTempTable { table_name }
+                if table_name == SEQUENCE_TABLE =>
+            {
+                return Err(
+                    "a temporary table cannot have AUTOINCREMENT, because its table of \
+                            counters would stay until a restart; leave that word out",
+                );
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn check_function(&self, name: &str) -> Verdict {
+        if matches!(name, "load_extension" | "fts3_tokenizer") {
+            return Err("extensions are not allowed");
+        }
+        if fts5::is_auxiliary_function(name) {
+            return Err(fts5::ONLY_IN_QUERIES);
+        }
+
+        // SQLite compiles parts of this statement with its built-in functions instead of ours.
+        let is_altering = matches!(self.schema_change, Some(SchemaChange::AlterTable(_)));
+        if is_altering && self.is_preparing && functions::is_replaced(name) {
+            return Err(
+                "ALTER TABLE cannot add a CHECK with a function for times, for random \
+                        numbers or about the node, because each node would test the rows with its \
+                        own; create a table with this CHECK, and copy the rows",
+            );
+        }
+        Ok(())
+    }
+
+    /// Covers the statements of FTS5 itself, which [`fts5::check_hidden_columns`] does not see.
+    fn check_column(&self, table: &str, column: &str) -> Verdict {
+        let is_hidden = column == table || column == "rank";
+        if is_hidden && !self.is_preparing && self.virtual_tables.iter().any(|it| it == table) {
+            return Err(fts5::ONLY_IN_QUERIES);
+        }
+        Ok(())
+    }
+
+    fn allows_pragma(&self, name: &str) -> bool {
+        if self.is_preparing {
+            return self.is_migrating && name.eq_ignore_ascii_case("legacy_alter_table");
+        }
+        // SQLite checks the constraints of a new column with this.
+        name == "quick_check"
+    }
+}
+
+/// Refuses the kinds of writes that SQLite does not always ask about, or that it uses itself.
+pub(crate) fn check_keyword(sql: &str) -> Verdict {
+    match tokens::keyword(sql).as_str() {
+        "ANALYZE" => Err(NO_ANALYZE),
+        "EXPLAIN" => Err("EXPLAIN is not allowed in a write; use `query`"),
+        "PRAGMA" => Err(NO_PRAGMA),
+        _ => Ok(()),
+    }
+}
+
+/// Whether a migration may prepare this, for a statement that it [skips](migration::skips).
+fn is_skipped(action: AuthAction<'_>) -> bool {
+    match action {
+        AuthAction::Transaction { operation } => operation != TransactionOperation::Rollback,
+        AuthAction::Pragma { pragma_name, .. } => migration::skips_pragma(pragma_name),
+        AuthAction::Analyze { .. } => true,
+        _ => false,
+    }
+}
+
+fn check_schema_change(action: AuthAction<'_>, database: &str) -> Verdict<SchemaChange> {
+    let table = |database: &str, name: &str| TableName {
+        database: database.to_owned(),
+        name: name.to_owned(),
+    };
+
+    match action {
+        AuthAction::AlterTable {
+            database_name,
+            table_name,
+        } => Ok(SchemaChange::AlterTable(table(database_name, table_name))),
+        AuthAction::CreateTable { table_name } | AuthAction::CreateTempTable { table_name } => {
+            Ok(SchemaChange::CreateTable(table(database, table_name)))
+        }
+        AuthAction::CreateVtable { module_name, .. } => {
+            match module_name.to_ascii_lowercase().as_str() {
+                "fts5" | "fts5vocab" => Ok(SchemaChange::Other),
+                _ => Err(
+                    "virtual tables other than those of FTS5 are not allowed, because their work \
+                      depends on what each node has cached",
+                ),
+            }
+        }
+        AuthAction::CreateIndex { .. }
+        | AuthAction::CreateTrigger { .. }
+        | AuthAction::CreateView { .. }
+        | AuthAction::CreateTempIndex { .. }
+        | AuthAction::CreateTempTrigger { .. }
+        | AuthAction::CreateTempView { .. }
+        | AuthAction::DropTable { .. }
+        | AuthAction::DropIndex { .. }
+        | AuthAction::DropTrigger { .. }
+        | AuthAction::DropView { .. }
+        | AuthAction::DropTempTable { .. }
+        | AuthAction::DropTempIndex { .. }
+        | AuthAction::DropTempTrigger { .. }
+        | AuthAction::DropTempView { .. }
+        | AuthAction::DropVtable { .. } => Ok(SchemaChange::Other),
+        action => Err(why_not(action).unwrap_or("this statement is not allowed")),
+    }
+}
+
+pub(crate) fn check_read(action: AuthAction<'_>) -> Verdict {
+    match action {
+        // The name may be spelled as in the query.
+        AuthAction::Read { table_name, .. } if schema::is_private(table_name) => {
+            Err("this table belongs to the node")
+        }
+        AuthAction::Function {
+            function_name: "load_extension" | "fts3_tokenizer",
+        } => Err("extensions are not allowed"),
+        AuthAction::Select
+        | AuthAction::Recursive
+        | AuthAction::Read { .. }
+        | AuthAction::Function { .. } => Ok(()),
+        action if fts5::needs(action) => Ok(()),
+        AuthAction::Pragma { pragma_name, .. }
+            if SCHEMA_PRAGMAS.contains(&pragma_name.to_ascii_lowercase().as_str()) =>
+        {
+            Ok(())
+        }
+        action => Err(why_not(action).unwrap_or("a query cannot write; use `execute`")),
+    }
+}
+
+fn why_not(action: AuthAction<'_>) -> Option<&'static str> {
+    Some(match action {
+        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => {
+            "BEGIN, COMMIT, ROLLBACK and savepoints are not allowed; each request is one \
+             transaction, see `transaction`"
+        }
+        AuthAction::Pragma { .. } => NO_PRAGMA,
+        AuthAction::Analyze { .. } => NO_ANALYZE,
+        // The name of a file that is no literal is unknown to rusqlite.
+        AuthAction::Attach { .. }
+        | AuthAction::Detach { .. }
+        | AuthAction::Unknown {
+            code: rusqlite::ffi::SQLITE_ATTACH,
+            ..
+        } => "ATTACH and DETACH are not allowed, because only this database is replicated",
+        _ => return None,
+    })
+}

@@ -1,0 +1,100 @@
+//! The program's functions and collations, on one node.
+
+use super::*;
+
+fn extensions() -> Extensions {
+    Extensions::new()
+        .function("Twice", 1, |it| Ok(2 * it.get::<i64>(0)?))
+        .function("lie", 0, |_| {
+            Err::<i64, _>(error_with_code(ffi::SQLITE_CORRUPT))
+        })
+        .function::<i64>("crash", 0, |_| panic!("on purpose"))
+        .collation("reverse", |one, other| other.cmp(one))
+        .collation("crash", |_, _| panic!("on purpose"))
+}
+
+fn enable() -> Command {
+    Command {
+        work: Work::Enable(extensions().names()),
+        ..command("")
+    }
+}
+
+#[test]
+fn writes_have_them_from_the_command_that_enables_them() {
+    let create = "CREATE TABLE t (k COLLATE reverse PRIMARY KEY, x, y AS (twice(x)) UNIQUE) \
+                  WITHOUT ROWID";
+    let script = [
+        (command("SELECT twice(1)"), false),
+        (command("SELECT 'a' < 'b' COLLATE reverse"), false),
+        (enable(), true),
+        (command(create), true),
+        (command("INSERT INTO t VALUES ('a', 1), ('b', 2)"), true),
+        (command("INSERT OR ROLLBACK INTO t VALUES ('c', 1)"), false),
+        (command("INSERT INTO t VALUES ('c', 'no number')"), false),
+        (command("SELECT lie()"), false),
+        (enable(), true),
+        (command("SELECT * FROM t ORDER BY k"), true),
+    ];
+    assert_equal_outcomes(&extensions(), &script);
+}
+
+#[test]
+fn a_batch_that_is_repeated_begins_without_them() {
+    let dir = tempdir().unwrap();
+    let mut engine = Engine::open_with(dir.path(), &extensions()).unwrap();
+    engine.writer.begin().unwrap();
+    try_command(&mut engine, enable()).unwrap().unwrap();
+
+    engine.writer.roll_back().unwrap();
+
+    let uses = ["SELECT twice(1)", "SELECT 'a' < 'b' COLLATE reverse"];
+    assert!(
+        apply(&mut engine, uses.map(command))
+            .iter()
+            .all(Result::is_err)
+    );
+}
+
+#[test]
+fn a_panic_is_no_output() {
+    for sql in ["SELECT crash()", "SELECT 'a' < 'b' COLLATE crash"] {
+        let dir = tempdir().unwrap();
+        let mut engine = Engine::open_with(dir.path(), &extensions()).unwrap();
+        apply(&mut engine, [enable()]);
+
+        let reader = engine.reader().unwrap();
+        assert!(reader.read(1000, |it| it.prepare(sql)?.exists([])).is_err());
+        let next = reader.read(1000, |it| it.prepare("SELECT twice(1)")?.exists([]));
+        assert!(next.unwrap().unwrap());
+
+        engine.writer.begin().unwrap();
+        let failure = try_command(&mut engine, command(sql)).unwrap_err();
+        assert_eq!(failure.fault, Fault::Other);
+        assert!(failure.to_string().contains("crash"), "{failure}");
+    }
+}
+
+#[test]
+fn a_database_does_not_open_without_them_or_with_a_built_in_name() {
+    let dir = tempdir().unwrap();
+    for name in ["LOWER", "random", "ceil", "pow"] {
+        let replacing = Extensions::new().function(name, 1, |_| Ok(1));
+        assert!(Engine::open_with(dir.path(), &replacing).is_err(), "{name}");
+    }
+
+    let mut engine = Engine::open_with(dir.path(), &extensions()).unwrap();
+    apply(&mut engine, [enable()]);
+    execute(
+        &mut engine,
+        "CREATE TABLE t (x COLLATE reverse UNIQUE, y AS (twice(x)))",
+    );
+    drop(engine);
+
+    let failure = Engine::open(dir.path()).err().unwrap();
+    assert_eq!(failure.fault, Fault::Other);
+    assert!(
+        failure.to_string().contains("this program lacks"),
+        "{failure}"
+    );
+}

@@ -1,0 +1,132 @@
+//! Full-text search, with any batches and restarts.
+
+use super::*;
+
+const SCHEMA: &str = "
+    CREATE TABLE notes (id INTEGER PRIMARY KEY, body UNIQUE);
+    CREATE VIRTUAL TABLE search USING fts5(body, content=notes, content_rowid=id, prefix=2);
+    CREATE TRIGGER added AFTER INSERT ON notes BEGIN
+        INSERT INTO search (rowid, body) VALUES (new.id, new.body);
+    END;
+    CREATE TRIGGER removed AFTER DELETE ON notes BEGIN
+        INSERT INTO search (search, rowid, body) VALUES ('delete', old.id, old.body);
+    END;
+    CREATE VIRTUAL TABLE f USING fts5(x, tokenize=porter);
+    CREATE VIRTUAL TABLE bare USING fts5(x, content='', contentless_delete=1);
+    CREATE VIRTUAL TABLE terms USING fts5vocab(f, row);
+    CREATE VIEW cursors AS SELECT rowid AS id, f AS x FROM f;
+    CREATE VIRTUAL TABLE indirect USING fts5(x, content=cursors, content_rowid=id);
+    INSERT INTO f VALUES ('running dogs'), ('a cat');
+";
+
+#[test]
+fn the_index_depends_neither_on_batches_nor_on_restarts() {
+    let round = [
+        (
+            "INSERT INTO notes (body) VALUES ('one two'), ('two three')",
+            true,
+        ),
+        (
+            "INSERT INTO notes (body) VALUES ('lost'), ('one two')",
+            false,
+        ),
+        ("INSERT INTO f VALUES ('two ' || last_insert_rowid())", true),
+        ("INSERT INTO bare (x) VALUES ('')", true),
+        ("INSERT INTO bare (x) VALUES ('word')", true),
+        (
+            "INSERT OR ROLLBACK INTO notes (body) VALUES ('lost'), ('one two')",
+            false,
+        ),
+        ("UPDATE f SET x = x || ' more' WHERE f MATCH 'run'", true),
+        (
+            "UPDATE f SET x = body FROM notes WHERE f.rowid = id + 1",
+            true,
+        ),
+        ("INSERT INTO f (f, rank) VALUES ('automerge', 2)", true),
+        (
+            "DELETE FROM notes WHERE id IN (SELECT rowid FROM search('tw*'))",
+            true,
+        ),
+        ("DELETE FROM bare WHERE bare MATCH 'word'", true),
+        ("DELETE FROM f_data", false),
+        ("ALTER TABLE bare RENAME TO moved", true),
+        ("ALTER TABLE moved RENAME TO bare", true),
+        (
+            "INSERT INTO search (search, rank) VALUES ('integrity-check', 1)",
+            true,
+        ),
+    ];
+    let undone = "CREATE VIRTUAL TABLE g USING fts5(x); INSERT INTO g VALUES ('a'); SELEKT";
+
+    let mut script = vec![(migration(1, SCHEMA), true)];
+    script.extend(
+        round
+            .repeat(3)
+            .into_iter()
+            .map(|(sql, succeeds)| (command(sql), succeeds)),
+    );
+    script.push((migration(2, undone), false));
+    script.push((
+        migration(2, "INSERT INTO f VALUES ('lost'); DROP TABLE f; SELEKT"),
+        false,
+    ));
+    script.push((
+        migration(2, "INSERT INTO bare (x) VALUES ('a'); DROP TABLE bare"),
+        true,
+    ));
+    assert_equal_outcomes(&Extensions::new(), &script);
+}
+
+#[test]
+fn the_step_limit_does_not_depend_on_earlier_searches() {
+    let mut commands = vec![migration(1, SCHEMA)];
+    for rows in (5..100).step_by(5) {
+        let mut insert = command(&format!("{} INSERT INTO f SELECT i FROM n", count_to(rows)));
+        insert.steps_max = 1000;
+        commands.extend([insert.clone(), insert]);
+    }
+
+    let outputs = apply_in_both_ways(&Extensions::new(), &commands);
+
+    assert!(outputs.get(1).unwrap().is_ok());
+    assert!(matches!(outputs.last(), Some(Err(Rejection::Limit(_)))));
+}
+
+#[test]
+fn only_queries_see_what_depends_on_the_node() {
+    let (_dir, mut engine) = new_engine();
+    apply(&mut engine, [migration(1, SCHEMA)])
+        .remove(0)
+        .unwrap();
+    let queries = [
+        "SELECT f FROM f",
+        "; SELECT f FROM f WHERE f MATCH '*reads'",
+        "SELECT x FROM cursors",
+        "SELECT x FROM indirect",
+        "SELECT 1 FROM f LEFT JOIN (SELECT id AS f FROM notes ORDER BY 1 LIMIT 5) USING (f)",
+        "SELECT rank FROM f('dog')",
+        "SELECT x FROM f('dog') ORDER BY rank",
+        "SELECT highlight(f, 0, '[', ']') FROM f('dog')",
+        "SELECT term FROM terms",
+        "PRAGMA data_version",
+    ];
+
+    for sql in queries {
+        // The second one comes from the cache.
+        assert_refused(&mut engine, sql);
+        assert_refused(&mut engine, sql);
+
+        let query = |connection: &rusqlite::Connection| connection.prepare(sql)?.exists([]);
+        let found = engine.reader().unwrap().read(100_000, query).unwrap();
+        assert!(found.unwrap(), "{sql}");
+    }
+    execute(
+        &mut engine,
+        "CREATE TRIGGER leak AFTER INSERT ON notes BEGIN UPDATE f SET x = f; END",
+    );
+    assert_refused(&mut engine, "INSERT INTO notes (body) VALUES ('a')");
+    execute(
+        &mut engine,
+        "INSERT INTO f SELECT value FROM json_each('[1]')",
+    );
+}

@@ -1,0 +1,76 @@
+//! Clusters in which one member claims to have another version of SQLite.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use raft_node::database::DatabaseHandle;
+use raft_node::testing::Cluster;
+use raft_node::{NodeConfig, StartError};
+
+use super::*;
+use crate::{Error, Sqlite, release};
+
+const OLD: &str = "3.1.0";
+const MIGRATIONS: [&str; 2] = ["CREATE TABLE a (x)", "CREATE TABLE b (x)"];
+
+/// Counts how often the node opens a database.
+async fn start_old(
+    config: NodeConfig,
+    opened: &'static AtomicUsize,
+) -> Result<DatabaseHandle<Engine>, StartError> {
+    let open = |dir: &Path| {
+        opened.fetch_add(1, Ordering::Relaxed);
+        let mut engine = Engine::open(dir)?;
+        engine.writer.sqlite_version = OLD;
+        Ok(engine)
+    };
+    let release = release::of_node(OLD, &Extensions::new());
+    let node = DatabaseHandle::start_as(release, config, open).await?;
+    node.ready().await?;
+    Ok(node)
+}
+
+#[tokio::test]
+async fn a_new_migration_waits_for_the_end_of_an_upgrade() {
+    static OPENED: AtomicUsize = AtomicUsize::new(0);
+    let mut cluster = Cluster::new(3);
+    let db = cluster.start_all(Sqlite::start).await.unwrap().remove(0);
+    db.migrate(&MIGRATIONS[..1]).await.unwrap();
+    cluster.start(3, |it| start_old(it, &OPENED)).await.unwrap();
+
+    let notes = db
+        .control()
+        .overview()
+        .await
+        .unwrap()
+        .notes(Default::default());
+    assert!(
+        notes.concat().contains("(SQLite 3.1.0) on node 3"),
+        "{notes:?}"
+    );
+    db.migrate(&MIGRATIONS[..1]).await.unwrap();
+    let error = db.migrate(&MIGRATIONS).await.unwrap_err();
+    assert!(
+        matches!(error, Error::MixedVersions { number: 2, .. }),
+        "{error}"
+    );
+    assert!(error.to_string().contains("node 3 runs"), "{error}");
+    assert!(db.execute("INSERT INTO b VALUES (1)", ()).await.is_err());
+
+    cluster.start(3, Sqlite::start).await.unwrap();
+    db.migrate(&MIGRATIONS).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_member_that_was_down_fetches_the_result_of_a_migration() {
+    static OPENED: AtomicUsize = AtomicUsize::new(0);
+    let mut cluster = Cluster::new(3).without_snapshots();
+    let db = cluster.start_all(Sqlite::start).await.unwrap().remove(0);
+    cluster.stop(3).await;
+    db.migrate(&MIGRATIONS).await.unwrap();
+
+    let late = cluster.start(3, |it| start_old(it, &OPENED)).await.unwrap();
+
+    let applied = late.read(|reader| reader.read(1000, schema::migrations));
+    assert_eq!(applied.await.unwrap().unwrap(), MIGRATIONS);
+    assert!(OPENED.load(Ordering::Relaxed) > 1, "it has run them itself");
+}

@@ -1,0 +1,70 @@
+//! What members must have in common before a migration runs, or extensions are enabled.
+//!
+//! Both are in the name of a member's release, which the status shows. It is a format:
+//! `0.1.0 (SQLite 3.55.0)`, or `0.1.0 (SQLite 3.55.0, extensions 1a2b3c4d)` with the start of the
+//! SHA-256 of their encoded names.
+
+use std::collections::BTreeMap;
+
+use raft_node::database::Database;
+use raft_node::{NodeId, Release};
+use sha2::{Digest, Sha256};
+
+use crate::command::encode;
+use crate::engine::Engine;
+use crate::{Error, Extensions};
+
+const SQLITE: &str = "SQLite ";
+const EXTENSIONS: &str = "extensions ";
+
+pub(crate) fn of_node(sqlite: &str, extensions: &Extensions) -> Release {
+    let mut parts = vec![format!("{SQLITE}{sqlite}")];
+    if !extensions.names().is_empty() {
+        parts.push(format!("{EXTENSIONS}{}", fingerprint(extensions)));
+    }
+
+    let mut release = Engine::release();
+    release.name = format!("{} ({})", release.name, parts.join(", "));
+    release
+}
+
+/// Fails unless all members have the SQLite of this node.
+pub(crate) fn check_sqlite(number: u32, members: &BTreeMap<NodeId, String>) -> Result<(), Error> {
+    let members = differing(members, SQLITE, rusqlite::version());
+    if members.is_empty() {
+        return Ok(());
+    }
+    Err(Error::MixedVersions { number, members })
+}
+
+/// The members whose extensions have other names than these.
+pub(crate) fn with_other_extensions(
+    extensions: &Extensions,
+    members: &BTreeMap<NodeId, String>,
+) -> BTreeMap<NodeId, String> {
+    differing(members, EXTENSIONS, &fingerprint(extensions))
+}
+
+pub(crate) fn in_words(members: &BTreeMap<NodeId, String>) -> String {
+    let each = members
+        .iter()
+        .map(|(id, release)| format!("node {} runs {release}", id.0));
+    each.collect::<Vec<_>>().join(", ")
+}
+
+fn differing(members: &BTreeMap<NodeId, String>, key: &str, own: &str) -> BTreeMap<NodeId, String> {
+    let mut members = members.clone();
+    members.retain(|_, release| {
+        let mut parts = release.split(['(', ',', ')']);
+        parts.find_map(|part| part.trim().strip_prefix(key)) != Some(own)
+    });
+    members
+}
+
+fn fingerprint(extensions: &Extensions) -> String {
+    let hash = Sha256::digest(encode(&extensions.names()));
+    hash.iter()
+        .take(4)
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}

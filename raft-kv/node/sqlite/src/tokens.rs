@@ -1,0 +1,70 @@
+//! Splits SQL as far as needed to tell keywords and placeholders from strings and comments.
+
+/// The words, placeholders, quoted texts and single signs. A doubled quote begins a new token.
+pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        sql = skip_blanks(sql);
+        let mut letters = sql.chars();
+        let rest = match letters.next()? {
+            '\'' => after(letters.as_str(), "'"),
+            '"' => after(letters.as_str(), "\""),
+            '`' => after(letters.as_str(), "`"),
+            '[' => after(letters.as_str(), "]"),
+            '$' | ':' | '@' | '#' => after_placeholder(letters.as_str()),
+            first if is_in_word(first) || first == '?' => {
+                letters.as_str().trim_start_matches(is_in_word)
+            }
+            _ => letters.as_str(),
+        };
+
+        let (token, _) = sql.split_at(sql.len() - rest.len());
+        sql = rest;
+        Some(token)
+    })
+}
+
+/// The SQL from its first keyword on. SQLite passes over empty statements before it.
+pub(crate) fn from_keyword(mut sql: &str) -> &str {
+    while let Some(rest) = skip_blanks(sql).strip_prefix(';') {
+        sql = rest;
+    }
+    skip_blanks(sql)
+}
+
+/// The kind of a statement, in upper case.
+pub(crate) fn keyword(sql: &str) -> String {
+    let first = tokens(from_keyword(sql)).next();
+    first.unwrap_or_default().to_ascii_uppercase()
+}
+
+/// Skips white space, byte order marks and comments.
+fn skip_blanks(mut sql: &str) -> &str {
+    loop {
+        sql = sql.trim_start_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r', '\u{feff}']);
+        if let Some(comment) = sql.strip_prefix("--") {
+            sql = after(comment, "\n");
+        } else if let Some(comment) = sql.strip_prefix("/*") {
+            sql = after(comment, "*/");
+        } else {
+            return sql;
+        }
+    }
+}
+
+/// As in Tcl, a name may contain `::`, and end with anything in parentheses.
+fn after_placeholder(name: &str) -> &str {
+    let rest = name.trim_start_matches(|letter| is_in_word(letter) || letter == ':');
+    if rest.starts_with('(') {
+        after(rest, ")")
+    } else {
+        rest
+    }
+}
+
+fn after<'a>(text: &'a str, end: &str) -> &'a str {
+    text.split_once(end).map_or("", |(_, rest)| rest)
+}
+
+fn is_in_word(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || !letter.is_ascii() || letter == '_' || letter == '$'
+}

@@ -1,0 +1,66 @@
+//! The program's functions and collations in a cluster.
+
+use std::time::Duration;
+
+use raft_sqlite::testing::Cluster;
+use raft_sqlite::{Error, Extensions, NodeConfig, Sqlite, StartError};
+
+use crate::nodes::numbers;
+
+const MIGRATION: &str = "CREATE TABLE t AS SELECT twice(21) AS x";
+
+async fn start_new(config: NodeConfig) -> Result<Sqlite, StartError> {
+    let extensions = Extensions::new().function("twice", 1, |it| Ok(2 * it.get::<i64>(0)?));
+    Sqlite::start_with(config, extensions).await
+}
+
+#[tokio::test]
+async fn a_rolling_upgrade_enables_a_function_and_compares_the_states() {
+    let mut cluster = Cluster::new(3);
+    cluster.configure(|config| config.compare_interval = Duration::from_hours(24));
+    cluster.start_all(Sqlite::start).await.unwrap();
+    let db = cluster.start(1, start_new).await.unwrap();
+    cluster.start(2, start_new).await.unwrap();
+
+    assert_eq!(numbers(&db, "SELECT twice(1)").await, [2]);
+    let error = db.migrate(&[MIGRATION]).await.unwrap_err();
+    assert!(error.to_string().contains("but node 3 runs"), "{error}");
+    // After this, no restart is a reason for a scan.
+    db.compare_states().await.unwrap();
+    assert!(matches!(
+        db.execute("SELECT twice(1)", ()).await,
+        Err(Error::Sql(_))
+    ));
+    let mixed_until = db.status().await.unwrap().applied;
+
+    let last = cluster.start(3, start_new).await.unwrap();
+    db.execute(MIGRATION, ()).await.unwrap();
+    assert_eq!(numbers(&last, "SELECT x FROM t").await, [42]);
+
+    let compared = async {
+        let is_new = |&(index, _): &(u64, u64)| index > mixed_until;
+        while !db.status().await.unwrap().hashes.iter().any(is_new) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), compared)
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn a_member_that_returns_without_a_function_stops_until_it_has_it() {
+    let mut cluster = Cluster::new(3).without_snapshots();
+    cluster.start_all(Sqlite::start).await.unwrap();
+    cluster.start(1, start_new).await.unwrap();
+    let db = cluster.start(2, start_new).await.unwrap();
+    cluster.stop(3).await;
+    db.migrate(&[MIGRATION]).await.unwrap();
+
+    let old = Sqlite::start_without_waiting(cluster.config(3).clone());
+    let exit = old.await.unwrap().ended().await;
+    assert!(exit.to_string().contains("the function twice(?)"), "{exit}");
+
+    let late = cluster.start(3, start_new).await.unwrap();
+    assert_eq!(numbers(&late, "SELECT x FROM t").await, [42]);
+}
