@@ -203,7 +203,7 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
             },
         };
         // The node is still encoding or verifying. It has held the request for a while.
-        while chunk.bytes.is_empty() && !chunk.end {
+        while chunk.is_pending() {
             self.ahead.clear();
             chunk = self.fetch().await?;
         }

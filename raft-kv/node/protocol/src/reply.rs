@@ -71,3 +71,22 @@ pub struct BackupChunk {
     /// Whether this is the last chunk.
     pub end: bool,
 }
+
+impl BackupChunk {
+    /// Says that the node still works on the chunk at this offset. The client asks again.
+    #[must_use]
+    pub fn pending(id: u64, offset: u64) -> Self {
+        Self {
+            id,
+            offset,
+            bytes: Bytes::new(),
+            end: false,
+        }
+    }
+
+    /// Whether it is [`pending`](Self::pending). All other chunks have content.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        self.bytes.is_empty() && !self.end
+    }
+}

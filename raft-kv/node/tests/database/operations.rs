@@ -68,7 +68,7 @@ async fn a_new_version_comes_into_force_after_the_last_upgrade() {
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
-async fn verifying_a_backup_may_take_longer_than_the_timeout() {
+async fn verifying_backups_may_take_longer_than_the_timeout() {
     let cluster = Cluster::new(1).started().await;
     let hasty = cluster.node(0).timeout(SHORT_TIMEOUT);
     let scans_last = &cluster.faults[0].scans_last;
@@ -78,9 +78,33 @@ async fn verifying_a_backup_may_take_longer_than_the_timeout() {
         tokio::time::sleep(2 * SHORT_TIMEOUT).await;
         scans_last.store(false, Ordering::Relaxed);
     };
-    let (saved, ()) = tokio::join!(hasty.backup(cluster.nodes.path().join("backup")), end_scan);
+    let save = |name| hasty.backup(cluster.nodes.path().join(name));
+    // One of them waits for the other.
+    let (first, second, ()) = tokio::join!(save("first"), save("second"), end_scan);
 
-    saved.unwrap();
+    first.unwrap();
+    second.unwrap();
+}
+
+#[tokio::test]
+async fn a_start_removes_the_copies_that_a_crash_has_left_of_backups() {
+    let mut cluster = Cluster::new(1).started().await;
+    cluster.stop(0).await;
+    let identity = raft_log::peek_identity(&cluster.config(0).data_dir).unwrap();
+    let identity = decode_identity(identity.unwrap().into()).unwrap();
+    let temporary = format!("raft-backup.{:016x}/database", identity.incarnation.0);
+    let dirs = [
+        std::env::temp_dir().join(temporary),
+        cluster.database_dir(0).with_extension("trial"),
+    ];
+    for dir in &dirs {
+        std::fs::create_dir_all(dir).unwrap();
+        std::fs::write(dir.join("copy"), "all data").unwrap();
+    }
+
+    cluster.start(0).await;
+
+    assert!(dirs.iter().all(|dir| !dir.join("copy").exists()));
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ mod worker;
 
 use std::io::{self, Read};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use raft_core::{ClusterId, Incarnation, Index, LogId};
 use raft_log::{FileHandle, Files};
@@ -24,6 +24,7 @@ use crate::records::Position;
 use crate::{DatabaseBackend, Fault, Host};
 pub use folder::DATABASE_DIR;
 use folder::Folder;
+use trial::Trials;
 pub use worker::DatabaseWorker;
 
 /// The database in an open data directory.
@@ -31,8 +32,7 @@ pub use worker::DatabaseWorker;
 pub struct DatabaseFiles<F> {
     folder: Folder<F>,
     host: Arc<Host>,
-    /// Held while a backup is restored on trial. There is one directory for that.
-    trial: Arc<Mutex<()>>,
+    trials: Arc<Trials>,
 }
 
 impl<F: Files> DatabaseFiles<F> {
@@ -111,13 +111,13 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
     fn open(
         files: F,
         dir: &Path,
-        _: Incarnation,
+        incarnation: Incarnation,
         backend: &DatabaseBackend,
     ) -> Result<Self, raft_log::Failure> {
         Ok(Self {
             folder: Folder::new(files, dir),
             host: backend.host.clone(),
-            trial: Arc::default(),
+            trials: Arc::new(Trials::new(incarnation)),
         })
     }
 
@@ -150,7 +150,7 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
         }
 
         // A crash may have interrupted a backup.
-        self.remove_trial(&self.folder.trial);
+        self.remove_trial();
         let files = self.clone();
         backend.write_backup = Some(Arc::new(move |needed, out| files.write_backup(needed, out)));
 

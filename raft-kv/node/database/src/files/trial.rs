@@ -4,19 +4,20 @@
 //! database proves less: its cache hides damage, and its image may lack a file.
 
 use std::cell::RefCell;
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::PoisonError;
-use std::{env, fs};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, TryLockError};
+use std::time::Duration;
+use std::{env, fs, thread};
 
-use raft_core::{Index, LogId};
+use raft_core::{Incarnation, Index, LogId};
 use raft_log::{FileHandle, Files};
 use raft_node_disk::free_bytes;
 use raft_node_protocol::bytes_text;
 use tracing::warn;
 
-use super::DatabaseFiles;
+use super::{DATABASE_DIR, DatabaseFiles};
 use crate::backup::{CHUNK_BYTES, closed, write_image};
 use crate::engine::Failure;
 use crate::loan::Loan;
@@ -25,50 +26,114 @@ use crate::{Fault, Image};
 
 /// A trial leaves as much free space as it takes, but no more than this.
 const RESERVE_BYTES_MAX: u64 = 256 << 20;
+/// How often a backup that waits looks at the trial before it.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What the backups of a node share. One of them is on trial at a time.
+#[derive(Debug)]
+pub(super) struct Trials {
+    turn: Mutex<()>,
+    /// Rises while a trial makes progress.
+    steps: AtomicU64,
+    /// For [`Location::Temporary`]. Its name is the same after a crash, so the next start finds it.
+    temporary: PathBuf,
+}
+
+/// Where the copy goes.
+#[derive(Debug, PartialEq, Eq)]
+enum Location {
+    DataDirectory,
+    /// A full disk is a good reason for a backup. Then the copy goes to the temporary files.
+    Temporary,
+}
+
+impl Trials {
+    pub(super) fn new(incarnation: Incarnation) -> Self {
+        Self {
+            turn: Mutex::default(),
+            steps: AtomicU64::default(),
+            temporary: env::temp_dir().join(format!("raft-backup.{:016x}", incarnation.0)),
+        }
+    }
+
+    /// The progress of the trial before counts as that of this backup. If it hangs, both time out.
+    fn wait_for_turn(&self, out: &mut dyn Write) -> io::Result<MutexGuard<'_, ()>> {
+        loop {
+            match self.turn.try_lock() {
+                Ok(turn) => return Ok(turn),
+                Err(TryLockError::Poisoned(turn)) => return Ok(turn.into_inner()),
+                Err(TryLockError::WouldBlock) => {}
+            }
+
+            let before = self.steps.load(Ordering::Relaxed);
+            thread::sleep(POLL_INTERVAL);
+            if self.steps.load(Ordering::Relaxed) != before {
+                out.flush()?;
+            }
+        }
+    }
+}
+
+impl Location {
+    /// Chooses by the free space of both, where that is known.
+    fn choose(bytes: u64, in_data: Option<u64>, in_temporary: Option<u64>) -> io::Result<Self> {
+        let needed = bytes + bytes.min(RESERVE_BYTES_MAX);
+        if in_data.is_none_or(|free| free >= needed) {
+            return Ok(Self::DataDirectory);
+        }
+        if in_temporary.is_some_and(|free| free >= needed) {
+            return Ok(Self::Temporary);
+        }
+
+        Err(io::Error::other(format!(
+            "to verify it, the node needs {} of free space in its data directory or in {}",
+            bytes_text(needed),
+            env::temp_dir().display()
+        )))
+    }
+}
 
 impl<F: Files> DatabaseFiles<F> {
     /// Writes the state for a backup, with at least the entry `needed`, if it would restore.
     pub(super) fn write_backup(&self, needed: Index, out: &mut dyn Write) -> io::Result<()> {
-        let trial = self.trial.lock().unwrap_or_else(PoisonError::into_inner);
+        let turn = self.trials.wait_for_turn(out)?;
         out.flush()?;
         let (image, applied) = self.host.image(needed)?;
         let dir = self.trial_dir(&image)?;
 
         // A flush tells the client that the backup makes progress, and fails if it has left.
         let out = RefCell::new(out);
-        let is_cancelled = || out.borrow_mut().flush().is_err() || image.with(|_| ()).is_none();
+        let is_cancelled = || {
+            self.trials.steps.fetch_add(1, Ordering::Relaxed);
+            out.borrow_mut().flush().is_err() || image.with(|_| ()).is_none()
+        };
         let copied = self.copy_image(&image, &dir, &is_cancelled);
         let verified = copied.and_then(|hashes| {
             self.verify_copy(&dir, applied, &is_cancelled)?;
             Ok(hashes)
         });
-        self.remove_trial(&dir);
-        drop(trial);
+        self.remove_trial();
+        drop(turn);
 
         write_image(needed, &image, &verified?, out.into_inner())
     }
 
-    /// A full disk is a good reason for a backup. Then the copy goes to the temporary files.
     fn trial_dir(&self, image: &Loan<Image>) -> io::Result<PathBuf> {
         let entries = image.with(Image::entries).ok_or_else(closed)??;
-        let bytes: u64 = entries.iter().map(|entry| entry.bytes).sum();
-        let needed = bytes + bytes.min(RESERVE_BYTES_MAX);
+        let bytes = entries.iter().map(|entry| entry.bytes).sum();
+        let in_data = free_bytes(&self.folder.data_dir);
 
-        if free_bytes(&self.folder.data_dir).is_none_or(|free| free >= needed) {
-            return Ok(self.folder.trial.clone());
+        match Location::choose(bytes, in_data, free_bytes(&env::temp_dir()))? {
+            Location::DataDirectory => Ok(self.folder.trial.clone()),
+            Location::Temporary => {
+                // This fails if another user has taken the name. The inner directory is private.
+                let outer = &self.trials.temporary;
+                fs::create_dir(outer).map_err(|error| {
+                    io::Error::other(format!("cannot create {}: {error}", outer.display()))
+                })?;
+                Ok(outer.join(DATABASE_DIR))
+            }
         }
-        let temporary = env::temp_dir();
-        if free_bytes(&temporary).is_some_and(|free| free >= needed) {
-            let random = RandomState::new().hash_one(());
-            return Ok(temporary.join(format!("raft-backup.{random:016x}")));
-        }
-
-        Err(io::Error::other(format!(
-            "to verify it, the node needs {} of free space in {} or {}",
-            bytes_text(needed),
-            self.folder.data_dir.display(),
-            temporary.display()
-        )))
     }
 
     /// Returns the hash of each chunk.
@@ -138,13 +203,45 @@ impl<F: Files> DatabaseFiles<F> {
         copy.scan(is_cancelled)
     }
 
-    pub(super) fn remove_trial(&self, dir: &Path) {
-        if let Err(error) = self.folder.remove_files(dir) {
-            warn!(%error, dir = %dir.display(), "cannot remove files that are no longer needed");
+    /// Removes the copy, wherever it is.
+    pub(super) fn remove_trial(&self) {
+        let report = |dir: &Path, removed: io::Result<()>| {
+            if let Err(error) = removed {
+                warn!(%error, dir = %dir.display(), "cannot remove files that are no longer needed");
+            }
+        };
+
+        let trial = &self.folder.trial;
+        report(trial, self.folder.remove_files(trial));
+        let temporary = &self.trials.temporary;
+        if temporary.exists() {
+            report(temporary, fs::remove_dir_all(temporary));
         }
-        if dir != self.folder.trial {
-            // An empty directory that stays does no harm.
-            let _ = fs::remove_dir(dir);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_goes_where_it_leaves_a_reserve() {
+        let choose = |bytes, in_data| Location::choose(bytes, in_data, Some(2 * bytes)).unwrap();
+
+        assert_eq!(choose(100, None), Location::DataDirectory);
+        assert_eq!(choose(100, Some(200)), Location::DataDirectory);
+        assert_eq!(choose(100, Some(199)), Location::Temporary);
+        assert_eq!(
+            choose(1024 << 20, Some(1280 << 20)),
+            Location::DataDirectory
+        );
+    }
+
+    #[test]
+    fn a_backup_without_space_is_refused_and_says_what_it_needs() {
+        for in_temporary in [None, Some(199)] {
+            let error = Location::choose(100, Some(199), in_temporary).unwrap_err();
+            assert!(error.to_string().contains(&bytes_text(200)), "{error}");
         }
     }
 }

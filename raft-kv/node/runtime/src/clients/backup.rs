@@ -42,7 +42,7 @@ const CHUNK_BYTES: usize = 512 << 10;
 const CHUNKS_AHEAD: usize = 4;
 /// A backup ends after this time without a request.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// After this time, a request gets an empty chunk if the thread still makes progress. Verifying a
+/// After this time, a request gets a pending chunk if the thread still makes progress. Verifying a
 /// state may take much longer than a client waits for a silent node.
 const CHUNK_WAIT_MAX: Duration = Duration::from_millis(250);
 /// How long a node waits for a majority, before it saves its own state.
@@ -88,7 +88,7 @@ impl OpenBackups {
 #[derive(Debug)]
 struct ChunkRequest {
     offset: u64,
-    /// From when on it may get an empty chunk.
+    /// From when on it may get a pending chunk.
     deadline: Instant,
     answer: oneshot::Sender<Result<BackupChunk, Problem>>,
 }
@@ -103,11 +103,17 @@ impl ChunkRequest {
     }
 }
 
-/// An encoded chunk. `end` marks the last one of a backup. An empty one only reports progress.
+/// What the thread of a backup reports.
 #[derive(Debug)]
-struct EncodedChunk {
-    bytes: Bytes,
-    end: bool,
+enum Report {
+    /// `end` marks the last one of a backup.
+    Chunk {
+        bytes: Bytes,
+        end: bool,
+    },
+    /// The thread works, but has no chunk yet.
+    Progress,
+    Failed(String),
 }
 
 impl Default for Backups {
@@ -251,7 +257,7 @@ async fn state<S: Service>(
 /// chunk is encoded, or the backup has failed. Its argument is whether the backup is complete.
 async fn serve(
     id: u64,
-    chunks: mpsc::Receiver<Result<EncodedChunk, String>>,
+    chunks: mpsc::Receiver<Report>,
     mut requests: mpsc::Receiver<ChunkRequest>,
     on_end: impl FnOnce(bool),
 ) {
@@ -281,7 +287,7 @@ async fn serve(
 /// The chunks of a backup that its client can ask for.
 struct Window {
     id: u64,
-    chunks: mpsc::Receiver<Result<EncodedChunk, String>>,
+    chunks: mpsc::Receiver<Report>,
     /// Requests may arrive in any order, and responses may be lost.
     newest: VecDeque<BackupChunk>,
     next_offset: u64,
@@ -295,19 +301,14 @@ impl Window {
     async fn chunk_at(&mut self, offset: u64, deadline: Instant) -> Result<BackupChunk, Problem> {
         while self.next_offset <= offset && self.outcome.is_none() {
             if self.progress_at >= deadline {
-                return Ok(BackupChunk {
-                    id: self.id,
-                    offset,
-                    bytes: Bytes::new(),
-                    end: false,
-                });
+                return Ok(BackupChunk::pending(self.id, offset));
             }
 
-            let stopped = || Err("its thread has stopped".to_owned());
+            let stopped = || Report::Failed("its thread has stopped".to_owned());
             match self.chunks.recv().await.unwrap_or_else(stopped) {
-                Ok(chunk) if chunk.bytes.is_empty() => self.progress_at = Instant::now(),
-                Ok(chunk) => self.push(chunk),
-                Err(why) => {
+                Report::Progress => self.progress_at = Instant::now(),
+                Report::Chunk { bytes, end } => self.push(bytes, end),
+                Report::Failed(why) => {
                     warn!(error = why, "cannot create a backup");
                     self.outcome = Some(Err(why));
                 }
@@ -325,7 +326,7 @@ impl Window {
         })
     }
 
-    fn push(&mut self, EncodedChunk { bytes, end }: EncodedChunk) {
+    fn push(&mut self, bytes: Bytes, end: bool) {
         if self.newest.len() == BACKUP_WINDOW {
             self.newest.pop_front();
         }
@@ -345,18 +346,14 @@ impl Window {
 }
 
 /// Encodes all chunks, and stops early if the backup has ended.
-fn encode(
-    head: &SnapshotHead,
-    image: StateSnapshot,
-    encoded: mpsc::Sender<Result<EncodedChunk, String>>,
-) {
+fn encode(head: &SnapshotHead, image: StateSnapshot, encoded: mpsc::Sender<Report>) {
     let out = Chunks {
         buffer: BytesMut::with_capacity(CHUNK_BYTES),
         encoded: encoded.clone(),
     };
     if let Err(error) = try_encode(head, image, out) {
         // This fails only if the backup has ended.
-        let _ = encoded.blocking_send(Err(error.to_string()));
+        let _ = encoded.blocking_send(Report::Failed(error.to_string()));
     }
 }
 
@@ -372,7 +369,7 @@ fn try_encode(head: &SnapshotHead, image: StateSnapshot, out: Chunks) -> io::Res
 /// Splits the encoded state into chunks.
 struct Chunks {
     buffer: BytesMut,
-    encoded: mpsc::Sender<Result<EncodedChunk, String>>,
+    encoded: mpsc::Sender<Report>,
 }
 
 impl Chunks {
@@ -380,7 +377,7 @@ impl Chunks {
         let bytes = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(CHUNK_BYTES));
         let bytes = bytes.freeze();
         self.encoded
-            .blocking_send(Ok(EncodedChunk { bytes, end }))
+            .blocking_send(Report::Chunk { bytes, end })
             .map_err(|_| unread())
     }
 
@@ -412,10 +409,7 @@ impl Write for Chunks {
         }
 
         // If the queue is full, no client waits.
-        let _ = self.encoded.try_send(Ok(EncodedChunk {
-            bytes: Bytes::new(),
-            end: false,
-        }));
+        let _ = self.encoded.try_send(Report::Progress);
         Ok(())
     }
 }
@@ -425,12 +419,7 @@ mod tests {
     use super::*;
 
     /// Serves a backup. Returns the senders for requests and for encoded chunks.
-    fn backup(
-        slots: &Arc<Semaphore>,
-    ) -> (
-        mpsc::Sender<ChunkRequest>,
-        mpsc::Sender<Result<EncodedChunk, String>>,
-    ) {
+    fn backup(slots: &Arc<Semaphore>) -> (mpsc::Sender<ChunkRequest>, mpsc::Sender<Report>) {
         let (encoded, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let (sender, requests) = mpsc::channel(BACKUP_WINDOW);
         let slot = slots.clone().try_acquire_owned().unwrap();
@@ -450,9 +439,9 @@ mod tests {
         chunk.await.ok()
     }
 
-    fn chunk(bytes: &'static str, end: bool) -> Result<EncodedChunk, String> {
+    fn chunk(bytes: &'static str, end: bool) -> Report {
         let bytes = Bytes::from_static(bytes.as_bytes());
-        Ok(EncodedChunk { bytes, end })
+        Report::Chunk { bytes, end }
     }
 
     #[tokio::test(start_paused = true)]
@@ -501,11 +490,14 @@ mod tests {
         // A thread that hangs must not keep its client waiting.
         let mut waiting = std::pin::pin!(request(&requests, 0));
         assert!(timeout(SILENCE_MAX, &mut waiting).await.is_err());
-        encoded.send(chunk("", false)).await.unwrap();
+        encoded.send(Report::Progress).await.unwrap();
         let waiting = waiting.await.unwrap().unwrap();
-        assert!(waiting.bytes.is_empty() && !waiting.end);
+        assert!(waiting.is_pending());
 
-        encoded.send(Err("a torn page".into())).await.unwrap();
+        encoded
+            .send(Report::Failed("a torn page".into()))
+            .await
+            .unwrap();
         for _ in 0..2 {
             let problem = request(&requests, 0).await.unwrap().unwrap_err();
             assert!(problem.text.ends_with("a torn page"), "{problem}");
@@ -535,7 +527,7 @@ mod tests {
             out.write_all(&vec![7; bytes]).unwrap();
             out.end().unwrap();
             let mut lengths = Vec::new();
-            while let Some(Ok(EncodedChunk { bytes, end })) = chunks.blocking_recv() {
+            while let Some(Report::Chunk { bytes, end }) = chunks.blocking_recv() {
                 lengths.push(bytes.len());
                 assert_eq!(end, chunks.is_empty());
             }
