@@ -35,6 +35,9 @@ fn is_neither_served_nor_recovered(dir: &Path, kind: StateKind) {
         out.to_str().unwrap(),
     ];
     refused(&recover, 3, &[&holds]);
+    if kind == StateKind::Database {
+        refused(&recover, 3, &["raft_sqlite::Source"]);
+    }
 
     assert!(contents(dir) == before, "the directory has changed");
     assert!(!out.exists());
@@ -94,4 +97,23 @@ fn other_kinds_are_refused_without_a_snapshot_and_despite_damage() {
         is_neither_served_nor_recovered(&dir, kind);
         refused(&verify, 3, &[&kind.to_string(), "cannot check"]);
     }
+}
+
+#[test]
+fn an_sqlite_file_is_not_called_damaged() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("app.sqlite");
+    fs::write(&file, b"SQLite format 3\0".repeat(256)).unwrap();
+    let dir = home.path().join("node");
+
+    let restore = [
+        "restore",
+        file.to_str().unwrap(),
+        "--id=1",
+        "--cluster=1=127.0.0.1:1",
+        "--data-dir",
+        dir.to_str().unwrap(),
+    ];
+
+    refused(&restore, 2, &["raft_sqlite::restore"]);
 }

@@ -13,6 +13,11 @@ pub const STORE: Advisor = Advisor::new(for_store);
 /// For a cluster whose nodes may run another program.
 pub const ANY_PROGRAM: Advisor = Advisor::new(for_any_program);
 
+/// For the data directory of a database, which only its engine can read.
+pub const RECOVER_DATABASE: &str = "its own program saves it: with SQLite, call \
+    `raft_sqlite::Source::new(DIR).export(FILE)`, then `raft_sqlite::restore` with that file on each \
+    new node; for other engines, see docs/databases.md";
+
 const JOIN: &str = "--join (in your own program: `NodeConfig::joining`)";
 const RECOVER: &str = "stop all nodes and give their data directories to `raft-kv recover`";
 

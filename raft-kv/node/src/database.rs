@@ -28,7 +28,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::common::common_methods;
 use crate::{NodeId, Overview, Release, Term};
 
+pub use crate::import::{Import, unpack};
 pub use raft_log::FileHandle;
+pub use raft_node_database::DATABASE_DIR;
+pub use raft_node_database::offline::last_applied;
 pub use raft_node_database::{Batch, Command, Database, Fault, Image, Record, Scan};
 
 /// The most reads of a node that run at a time. Further ones wait.

@@ -49,6 +49,8 @@ mod common;
 #[cfg(feature = "database")]
 pub mod database;
 pub mod error;
+#[cfg(feature = "database")]
+mod import;
 #[cfg(feature = "memory")]
 mod node;
 #[cfg(feature = "memory")]

@@ -13,7 +13,7 @@ use raft_node_machine::backup_file::{
 };
 use raft_node_machine::{SessionSettings, Sessions, StateMachine, restore_all};
 use raft_node_protocol::wire::Encoded;
-use raft_node_replica::bootstrap::check_initial_members;
+use raft_node_replica::bootstrap::{NodeAddresses, check_initial_members};
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
 
 /// Why a restore failed.
@@ -78,10 +78,7 @@ fn restore_if(
     backup: &Path,
     check: impl FnOnce(&Backup<EncodedState>) -> io::Result<()>,
 ) -> Result<Summary, RestoreError> {
-    // The list comes first. The node's own address is taken from it, and may be empty.
-    let members = initial_members_of(config);
-    check_initial_members(&members, NodeId(config.id)).map_err(NodeConfigError::from)?;
-    config.validate()?;
+    let members = checked_members(config)?;
 
     let backup = Backup::<EncodedState>::read(backup)?;
     check(&backup).map_err(RestoreError::State)?;
@@ -101,4 +98,13 @@ fn restore_if(
         Err(NotRestored::Jump(error)) => Err(error.into()),
         Err(NotRestored::Directory(error)) => Err(error.into()),
     }
+}
+
+/// The members of the new cluster, if the settings are valid.
+pub(crate) fn checked_members(config: &NodeConfig) -> Result<NodeAddresses, NodeConfigError> {
+    // The list comes first. The node's own address is taken from it, and may be empty.
+    let members = initial_members_of(config);
+    check_initial_members(&members, NodeId(config.id))?;
+    config.validate()?;
+    Ok(members)
 }

@@ -15,8 +15,10 @@
 //! | | the content of each file, in that order |
 
 use std::io::{self, Read, Write};
+use std::path::Path;
 
 use raft_core::{Index, LogId};
+use raft_log::{FileHandle, Files};
 use raft_node_machine::SessionTable;
 use raft_node_protocol::StateKind;
 
@@ -36,7 +38,8 @@ pub(crate) fn write_reference(at: Index, out: &mut dyn Write) -> io::Result<()> 
 }
 
 pub(crate) fn read_reference(at: LogId, from: &mut dyn Read) -> io::Result<()> {
-    read_start(at, REFERENCE, from)
+    SessionTable::read_before_state(at.index, StateKind::Database, from)?;
+    read_form(REFERENCE, from)
 }
 
 pub(crate) fn closed() -> io::Error {
@@ -76,7 +79,13 @@ pub(crate) fn write_image(
 
 /// Reads everything of a backup that comes before the content of the files.
 pub(crate) fn read_file_list(at: LogId, from: &mut dyn Read) -> io::Result<Vec<FileEntry>> {
-    read_start(at, IMAGE, from)?;
+    SessionTable::read_before_state(at.index, StateKind::Database, from)?;
+    read_form_and_list(from)
+}
+
+/// Like [`read_file_list`], after the kind of state.
+pub(crate) fn read_form_and_list(from: &mut dyn Read) -> io::Result<Vec<FileEntry>> {
+    read_form(IMAGE, from)?;
 
     let mut length = [0; 4];
     from.read_exact(&mut length)?;
@@ -92,14 +101,32 @@ pub(crate) fn read_file_list(at: LogId, from: &mut dyn Read) -> io::Result<Vec<F
     Ok(files)
 }
 
+/// Reads the content of the listed files, and creates them in a directory.
+pub(crate) fn read_files(
+    list: Vec<FileEntry>,
+    from: &mut dyn Read,
+    files: &impl Files,
+    dir: &Path,
+) -> io::Result<()> {
+    let mut chunk = Vec::new();
+    for entry in list {
+        let file = files.create(&dir.join(&entry.name))?;
+        for (offset, length) in entry.pieces(CHUNK_BYTES) {
+            chunk.resize(length, 0);
+            from.read_exact(&mut chunk)?;
+            file.write_all_at(&chunk, offset)?;
+        }
+        file.sync_all()?;
+    }
+    Ok(())
+}
+
 fn write_start(at: Index, form: u8, out: &mut dyn Write) -> io::Result<()> {
     no_sessions(at).write_before_state(StateKind::Database, out)?;
     out.write_all(&[form])
 }
 
-fn read_start(at: LogId, form: u8, from: &mut dyn Read) -> io::Result<()> {
-    SessionTable::read_before_state(at.index, StateKind::Database, from)?;
-
+fn read_form(form: u8, from: &mut dyn Read) -> io::Result<()> {
     let mut found = [0];
     from.read_exact(&mut found)?;
     if found != [form] {

@@ -123,6 +123,19 @@ impl Host {
         Ok(Store { engine, ledger })
     }
 
+    /// Like [`load`](Self::load), for the first state of a cluster. If that was imported, it may have
+    /// no records yet.
+    pub(crate) fn adopt(&self, dir: &Path) -> Result<Store, Failure> {
+        let mut engine = (self.opener)(dir)?;
+        let records = engine.records()?;
+        let ledger = if records.is_empty() {
+            Ledger::new(self.release.version_max)
+        } else {
+            Ledger::load(records, self.release.version_max)?
+        };
+        Ok(Store { engine, ledger })
+    }
+
     /// Opens the database of the node. `cluster` is the one that its log belongs to.
     pub(crate) fn open(&self, dir: &Path, cluster: Option<ClusterId>) -> Result<Position, Failure> {
         let mut open = lock(&self.open);
@@ -399,7 +412,7 @@ fn check_cluster(position: Position, cluster: Option<ClusterId>) -> Result<(), F
     Err(Failure::other(format_args!(
         "it belongs to cluster {found}, and {of_log}; put this node's own files back, or move the \
          database away, and the node builds its own. To start a new cluster with its content, \
-         restore a backup"
+         restore or import it into an empty data directory"
     )))
 }
 

@@ -17,6 +17,7 @@
 //! | `backend` | in the node loop | decide what to apply, offer and fetch; no I/O |
 //! | `host`, `records`, `loan`, `read_access` | on threads | use the open database |
 //! | `files` | on threads | do the jobs, and replace the files of the database |
+//! | `offline` | without a node | turn the files of an engine into a state, and back |
 //! | `manifest`, `objects`, `backup` | | formats |
 
 mod backend;
@@ -30,6 +31,7 @@ mod image;
 mod loan;
 mod manifest;
 mod objects;
+pub mod offline;
 mod read_access;
 mod records;
 #[cfg(test)]

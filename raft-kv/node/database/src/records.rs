@@ -78,7 +78,9 @@ impl Ledger {
         let Some(((first_key, head), sessions)) = records.split_first() else {
             return Err(Failure::other(
                 "no node has created this database, so it is not known which commands it contains; \
-                 move it away, and the node builds its own from the log and from the other members",
+                 move it away, and the node builds its own from the log and from the other members. \
+                 To start a new cluster with its content, restore or import it into an empty data \
+                 directory",
             ));
         };
 

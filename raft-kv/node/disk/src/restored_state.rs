@@ -38,7 +38,7 @@ pub struct LoadedState {
 ///
 /// # Errors
 /// [`DirectoryError::NotNew`] if the directory is not empty, or an error of the disk.
-pub(crate) fn create<F: Files>(
+pub fn create<F: Files>(
     files: &F,
     dir: &Path,
     identity: &DirectoryIdentity,

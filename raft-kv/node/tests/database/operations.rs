@@ -1,8 +1,10 @@
 //! Backups, upgrades and comparisons.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raft_node::database::{Image, Import};
 use raft_node::{COMMAND_BYTES_MAX, NodeError, StateKind};
 use raft_node_replica::wire::decode_identity;
 
@@ -40,6 +42,21 @@ async fn a_backup_becomes_another_cluster() {
     new.increment(1).await;
     new.assert_equal().await;
     assert_eq!(new.images_made(), 0);
+}
+
+#[tokio::test]
+async fn the_files_of_a_stopped_node_become_another_cluster() {
+    let mut old = Cluster::new(1).started().await;
+    old.stop_all().await;
+    let file = std::fs::File::open(old.database_file(0)).unwrap();
+    let bytes = file.metadata().unwrap().len();
+    let image = Image::new().with_file(example::FILE, Arc::new(file), bytes);
+
+    let mut new = Cluster::new(1);
+    new.count = old.count;
+    Import::begin(new.config(0)).unwrap().finish(image).unwrap();
+
+    new.started().await.assert_counts().await;
 }
 
 #[tokio::test]

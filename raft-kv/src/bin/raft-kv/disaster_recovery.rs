@@ -12,6 +12,7 @@ use raft_kv_api::host_of;
 use raft_kv_command_line::advice;
 use raft_kv_command_line::quoting::{quote, quote_path};
 use raft_kv_store::backup::{BackupWriter, is_stdout};
+use raft_node_protocol::StateKind;
 use serde_json::{Value, json};
 
 use crate::flags::{LogFormat, RecoverFlags, RestoreFlags, with_options};
@@ -107,7 +108,11 @@ fn restored_text(
     };
     let address = quote(address);
     let dir = quote_path(&options.data_dir);
-    let start = format!("raft-kv serve --id {id} --listen {address} --data-dir {dir}{tls}");
+    // Only the store has revisions.
+    let start = match restored.revision {
+        Some(_) => format!("raft-kv serve --id {id} --listen {address} --data-dir {dir}{tls}"),
+        None => format!("your own program, as node {id} at {address} with the directory {dir}"),
+    };
     match options.cluster.len() {
         1 => writeln!(out, "next, start it: {start}"),
         _ => writeln!(
@@ -159,6 +164,13 @@ pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
         };
         match error {
             RecoverError::Inspect(error) => crate::log::not_open(error),
+            RecoverError::OtherKind {
+                stored: StateKind::Database,
+                ..
+            } => Failure {
+                hint: Some(advice::RECOVER_DATABASE.into()),
+                ..Failure::new(status, error.to_string())
+            },
             error => Failure::new(status, error.to_string()),
         }
     })?;

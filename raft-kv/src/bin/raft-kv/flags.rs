@@ -56,6 +56,9 @@ pub(crate) enum Verb {
     /// Run it before you start a damaged node again: a start erases a last write that looks
     /// incomplete, which this command may be able to correct.
     ///
+    /// This is for the key-value store. With SQLite, your own program does it: see "When a majority
+    /// is lost" in the README of raft-sqlite.
+    ///
     /// Exit status: 0 a backup was written, even if it lacks something; 2 wrong usage or only empty
     /// directories; 3 nothing can be saved, or a directory is in use or of another program; 1 other
     /// error, such as a full disk; 128+N stopped by signal N.

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft_core::{ClusterId, Incarnation, Index, LogId};
-use raft_log::{FileHandle, Files};
+use raft_log::Files;
 use raft_node_disk::{
     BackendFiles, CheckDepth, DirectoryError, LoadError, StateReader, StateSource,
 };
@@ -18,7 +18,7 @@ use raft_node_protocol::StateKind;
 use raft_node_replica::FormedDisk;
 use tracing::{info, warn};
 
-use crate::backup::{CHUNK_BYTES, read_file_list, read_reference};
+use crate::backup::{read_file_list, read_files, read_reference};
 use crate::engine::Failure;
 use crate::records::Position;
 use crate::{DatabaseBackend, Fault, Host};
@@ -80,19 +80,9 @@ impl<F: Files> DatabaseFiles<F> {
         let files = read_file_list(at, from)?;
         self.finish_replacement()?;
         folder.clear_staged()?;
+        read_files(files, from, &folder.files, &folder.staged)?;
 
-        let mut chunk = Vec::new();
-        for entry in files {
-            let file = folder.files.create(&folder.staged.join(&entry.name))?;
-            for (offset, length) in entry.pieces(CHUNK_BYTES) {
-                chunk.resize(length, 0);
-                from.read_exact(&mut chunk)?;
-                file.write_all_at(&chunk, offset)?;
-            }
-            file.sync_all()?;
-        }
-
-        let mut store = host.load(&folder.staged)?;
+        let mut store = host.adopt(&folder.staged)?;
         store.verify(&|| false)?;
         store.ledger.restart_at(at);
         store.save_ledger()?;

@@ -63,6 +63,12 @@ pub enum BackupError {
         /// The file.
         file: PathBuf,
     },
+    /// The file is a database of SQLite. Only a program with that engine can check it.
+    #[error("{}: it is an ordinary SQLite file; a program creates a cluster from it with `raft_sqlite::restore`", file.display())]
+    SqliteFile {
+        /// The file.
+        file: PathBuf,
+    },
     /// All checksums are correct, but the header or the state cannot be decoded.
     #[error("{}: all checksums are correct, but {what}; it was written by another program or a faulty release", file.display())]
     Content {
@@ -103,7 +109,10 @@ impl BackupError {
     pub fn is_misnamed(&self) -> bool {
         matches!(
             self,
-            Self::Missing { .. } | Self::NoInput { .. } | Self::Wrapped { .. }
+            Self::Missing { .. }
+                | Self::NoInput { .. }
+                | Self::Wrapped { .. }
+                | Self::SqliteFile { .. }
         )
     }
 

@@ -130,6 +130,9 @@ impl<'a> BackupInput<'a> {
         if has(ETCD.0, ETCD.1) {
             return BackupError::EtcdSnapshot { file };
         }
+        if has(0, b"SQLite format 3\0") {
+            return BackupError::SqliteFile { file };
+        }
 
         let mut wrappers = WRAPPERS.into_iter();
         match wrappers.find(|(offset, magic, ..)| has(*offset, magic)) {

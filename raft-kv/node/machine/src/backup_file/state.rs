@@ -1,7 +1,7 @@
 //! The state in a backup, which may belong to any program.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -39,12 +39,16 @@ struct OpenBackup {
     last: LogId,
 }
 
-impl OpenBackup {
+impl EncodedState {
     /// Reads the state again, and verifies it.
-    fn copy_state(&self, out: &mut dyn Write) -> io::Result<()> {
-        let input = BackupInput::of(self.file.try_clone()?, &self.path);
-        let (_, _, mut state) = read_sessions(&input, self.last).map_err(io::Error::other)?;
-        io::copy(&mut state, out).map(drop)
+    ///
+    /// # Errors
+    /// The backup has changed, or cannot be read.
+    pub fn reader(&self) -> io::Result<impl Read + use<>> {
+        let OpenBackup { file, path, last } = &*self.backup;
+        let input = BackupInput::of(file.try_clone()?, path);
+        let (_, _, state) = read_sessions(&input, *last).map_err(io::Error::other)?;
+        Ok(state)
     }
 }
 
@@ -115,7 +119,7 @@ impl BackupContent for EncodedState {
         let state = self.clone();
         StateSnapshot::new(move |out| {
             state.sessions.write_before_state(state.kind, out)?;
-            state.backup.copy_state(out)
+            io::copy(&mut state.reader()?, out).map(drop)
         })
     }
 }

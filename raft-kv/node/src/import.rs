@@ -1,0 +1,104 @@
+//! Creates a cluster from the files of an engine, and gets such files out of a backup.
+
+use std::path::Path;
+
+use raft_core::{ClusterId, Index, LogId, NodeId};
+use raft_log::OsFiles;
+use raft_node_database::{Image, offline};
+use raft_node_disk::{INDEX_JUMP, draw_incarnation, is_new, log_options, restored_state};
+use raft_node_machine::backup_file::{Backup, BackupContent, EncodedState};
+use raft_node_machine::wire::{RestoredStateHead, SnapshotFile};
+use raft_node_replica::bootstrap::NodeAddresses;
+use raft_node_replica::wire::DirectoryIdentity;
+
+use crate::restore::checked_members;
+use crate::{BackupError, DirectoryError, NodeConfig, RestoreError, StateKind, Summary};
+
+/// Like [`restore`](crate::restore), for the files of a database: those of a stopped node, or ones
+/// that no node has created.
+///
+/// It has two steps, so that a mistake in the settings shows before the program prepares its files.
+#[derive(Debug)]
+pub struct Import<'a> {
+    config: &'a NodeConfig,
+    members: NodeAddresses,
+}
+
+impl<'a> Import<'a> {
+    /// Checks the settings of a node of the new cluster. This changes nothing.
+    ///
+    /// # Errors
+    /// The settings are invalid, or the data directory is not empty.
+    pub fn begin(config: &'a NodeConfig) -> Result<Self, RestoreError> {
+        let members = checked_members(config)?;
+        if !is_new(&config.data_dir)? {
+            let dir = config.data_dir.clone();
+            return Err(DirectoryError::NotNew { dir }.into());
+        }
+        Ok(Self { config, members })
+    }
+
+    /// Creates the data directory. The first start of the node opens and scans the database in
+    /// `image`, and ends its sessions. Nodes form a cluster only if their images have the same bytes.
+    ///
+    /// The summary names no cluster and no entry, and its checksum is a part of the hash.
+    ///
+    /// # Errors
+    /// The image cannot be read, or the directory cannot be written.
+    pub fn finish(self, image: Image) -> Result<Summary, RestoreError> {
+        let dir = &self.config.data_dir;
+        let packed = offline::pack(image, Index(INDEX_JUMP)).map_err(|source| {
+            let dir = dir.clone();
+            DirectoryError::RestoredState { dir, source }
+        })?;
+
+        let source = SnapshotFile {
+            last: LogId::ZERO,
+            bytes: packed.bytes,
+            checksum: packed.hash as u32,
+        };
+        let head = RestoredStateHead {
+            source_cluster: ClusterId::UNKNOWN,
+            source,
+            initial_members: self.members,
+        };
+        let identity = DirectoryIdentity {
+            node: NodeId(self.config.id),
+            incarnation: draw_incarnation(),
+            restored: true,
+            kind: StateKind::Database,
+        };
+        let log = log_options(self.config.segment_bytes);
+        let start = (&head, INDEX_JUMP);
+        restored_state::create(&OsFiles, dir, &identity, log, start, packed.state)?;
+
+        Ok(Summary {
+            cluster: head.source_cluster,
+            last: source.last,
+            bytes: source.bytes,
+            checksum: source.checksum,
+            state_hash: packed.hash,
+        })
+    }
+}
+
+/// Writes the files of the database in a backup to an existing directory, for the engine to open.
+/// This replaces files of the same names.
+///
+/// # Errors
+/// The backup is damaged or contains no database, or the files cannot be written.
+pub fn unpack(backup: &Path, dir: &Path) -> Result<(), BackupError> {
+    let state = Backup::<EncodedState>::read(backup)?.state;
+    let file = backup.to_owned();
+    let kind = state.kind();
+    if kind != StateKind::Database {
+        return Err(BackupError::OtherKind { file, kind });
+    }
+
+    let reader = state.reader();
+    let unpacked = reader.and_then(|mut state| offline::unpack(&mut state, dir));
+    unpacked.map_err(|error| BackupError::Io {
+        file,
+        what: format!("cannot unpack it to {}: {error}", dir.display()),
+    })
+}
