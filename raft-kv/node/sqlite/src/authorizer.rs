@@ -74,7 +74,7 @@ impl Authorizer {
         }
 
         match context.action {
-            AuthAction::Function { function_name } => self.check_function(function_name)?,
+            AuthAction::Function { function_name } => check_function(function_name)?,
             AuthAction::Read {
                 table_name,
                 column_name,
@@ -120,26 +120,6 @@ impl Authorizer {
         Ok(())
     }
 
-    fn check_function(&self, name: &str) -> Verdict {
-        if matches!(name, "load_extension" | "fts3_tokenizer") {
-            return Err("extensions are not allowed");
-        }
-        if fts5::is_auxiliary_function(name) {
-            return Err(fts5::ONLY_IN_QUERIES);
-        }
-
-        // SQLite compiles parts of this statement with its built-in functions instead of ours.
-        let is_altering = matches!(self.schema_change, Some(SchemaChange::AlterTable(_)));
-        if is_altering && self.is_preparing && functions::is_replaced(name) {
-            return Err(
-                "ALTER TABLE cannot add a CHECK with a function for times, for random \
-                        numbers or about the node, because each node would test the rows with its \
-                        own; create a table with this CHECK, and copy the rows",
-            );
-        }
-        Ok(())
-    }
-
     /// Covers the statements of FTS5 itself, which [`fts5::check_hidden_columns`] does not see.
     fn check_column(&self, table: &str, column: &str) -> Verdict {
         let is_hidden = column == table || column == "rank";
@@ -158,14 +138,50 @@ impl Authorizer {
     }
 }
 
-/// Refuses the kinds of writes that SQLite does not always ask about, or that it uses itself.
+/// Refuses the writes that their actions do not tell from allowed ones.
 pub(crate) fn check_keyword(sql: &str) -> Verdict {
     match tokens::keyword(sql).as_str() {
+        "ALTER" => check_added_constraint(sql),
         "ANALYZE" => Err(NO_ANALYZE),
         "EXPLAIN" => Err("EXPLAIN is not allowed in a write; use `query`"),
         "PRAGMA" => Err(NO_PRAGMA),
         _ => Ok(()),
     }
+}
+
+/// SQLite tests the old rows for `ADD CHECK` with its built-in functions instead of ours. It does
+/// not do so for the constraints of a new column.
+fn check_added_constraint(alter_table: &str) -> Verdict {
+    let sql = alter_table.to_ascii_lowercase();
+    let tokens: Vec<&str> = tokens::tokens(&sql).collect();
+
+    let mut constraint =
+        (tokens.windows(2)).skip_while(|pair| !matches!(pair, ["add", "check" | "constraint"]));
+    let calls_replaced = constraint.any(|pair| match pair {
+        [name, "("] => functions::is_replaced(name.trim_matches(['"', '`', '[', ']'])),
+        _ => matches!(
+            pair,
+            ["current_date" | "current_time" | "current_timestamp", _]
+        ),
+    });
+    if calls_replaced {
+        return Err(
+            "ALTER TABLE cannot add a CHECK with a function for times, for random numbers \
+                    or about the node, because each node would test the rows with its own; create \
+                    a table with this CHECK, and copy the rows",
+        );
+    }
+    Ok(())
+}
+
+fn check_function(name: &str) -> Verdict {
+    if matches!(name, "load_extension" | "fts3_tokenizer") {
+        return Err("extensions are not allowed");
+    }
+    if fts5::is_auxiliary_function(name) {
+        return Err(fts5::ONLY_IN_QUERIES);
+    }
+    Ok(())
 }
 
 /// Whether a migration may prepare this, for a statement that it [skips](migration::skips).

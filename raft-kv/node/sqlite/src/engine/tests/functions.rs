@@ -5,7 +5,10 @@ use super::*;
 #[test]
 fn sqlite_never_uses_its_own_clock_or_random_numbers() {
     let (_dir, mut engine) = new_engine();
-    execute(&mut engine, "CREATE TABLE t (x CHECK (date() < '2024'))");
+    execute(
+        &mut engine,
+        "CREATE TABLE t (x DEFAULT CURRENT_DATE CHECK (date() < '2024'))",
+    );
     execute(&mut engine, "INSERT INTO t VALUES ('now')");
 
     assert_refused(
@@ -41,7 +44,8 @@ fn sqlite_never_uses_its_own_clock_or_random_numbers() {
             "unixepoch()",
             "\"DATE\"(x)",
             "CURRENT_TIME",
-            "random()",
+            "random/**/()",
+            "[time] ()",
             "total_changes()",
         ];
         for call in calls {
