@@ -15,9 +15,17 @@ const SCHEMA_PRAGMAS: [&str; 7] = [
     "table_list",
     "table_xinfo",
 ];
+/// Those that it may use without a value.
+const FILE_PRAGMAS: [&str; 5] = [
+    "application_id",
+    "freelist_count",
+    "page_count",
+    "page_size",
+    "user_version",
+];
 
 const NO_PRAGMA: &str = "this pragma is not allowed; only queries may use pragmas, and only those \
-    that describe the schema";
+    that describe the schema or the file";
 const NO_ANALYZE: &str = "ANALYZE is not allowed, because nodes could then choose \
     different plans; name an index with INDEXED BY";
 
@@ -255,6 +263,10 @@ pub(crate) fn check_read(action: AuthAction<'_>) -> Verdict {
         {
             Ok(())
         }
+        AuthAction::Pragma {
+            pragma_name,
+            pragma_value: None,
+        } if FILE_PRAGMAS.contains(&pragma_name.to_ascii_lowercase().as_str()) => Ok(()),
         action => Err(why_not(action).unwrap_or("a query cannot write; use `execute`")),
     }
 }

@@ -6,6 +6,7 @@ use std::fmt;
 use raft_node::{NodeError, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::FileError;
 use crate::command::Rejection;
 
 /// Why a request has failed. The request has changed nothing, unless the error is
@@ -75,6 +76,9 @@ pub enum Error {
     /// This node cannot read its database. Another node may be able to.
     #[error("this node cannot read its database: {0}")]
     Storage(String),
+    /// The file of an [export](crate::Sqlite::export) cannot be created.
+    #[error(transparent)]
+    File(#[from] FileError),
     /// The cluster has not answered, or has refused the request.
     #[error(transparent)]
     Node(#[from] NodeError),

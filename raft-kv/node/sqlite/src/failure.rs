@@ -125,7 +125,8 @@ fn rejection_by_sqlite(error: &ffi::Error, message: &str) -> Option<Rejection> {
         ffi::SQLITE_TOOBIG => Some(Rejection::Limit(message)),
         // The authorizer is not asked about VACUUM, but all SQL runs in a transaction.
         ffi::SQLITE_ERROR if message.starts_with("cannot VACUUM") => Some(Rejection::Refused(
-            "VACUUM is not allowed; SQLite reuses free pages, and `backup` saves a copy".into(),
+            "VACUUM is not allowed; SQLite reuses free pages, and `export` saves a compact copy"
+                .into(),
         )),
         ffi::SQLITE_ERROR | ffi::SQLITE_MISMATCH | ffi::SQLITE_RANGE => {
             Some(Rejection::Sql(message))

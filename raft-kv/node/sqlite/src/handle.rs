@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use crate::command::{Command, Output, Work, decode, encode};
 use crate::engine::Engine;
 use crate::failure::Failure;
+use crate::file::{Exported, export_cluster};
 use crate::params::evaluate;
 use crate::reader::{Reader, select};
 use crate::{Error, Executed, Extensions, Params, Statement, migration, release, schema};
@@ -143,6 +144,18 @@ impl Sqlite {
     /// See [`NodeError`]. Then there is no file.
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, Error> {
         Ok(self.node.backup(file).await?)
+    }
+
+    /// Saves the database as a new, ordinary SQLite file, without free pages and deleted rows. It
+    /// contains all writes that were acknowledged before this call. Its directory needs space for
+    /// two copies meanwhile. [`restore`](crate::restore) creates a new cluster from it.
+    ///
+    /// This needs a majority. Without one, stop the node and use a [`Source`](crate::Source).
+    ///
+    /// # Errors
+    /// [`Error::Node`] or [`Error::File`]. Then there is no file.
+    pub async fn export(&self, file: impl AsRef<Path>) -> Result<Exported, Error> {
+        export_cluster(self, self.extensions.clone(), file.as_ref().to_owned()).await
     }
 }
 

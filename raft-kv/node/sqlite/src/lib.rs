@@ -5,6 +5,7 @@
 // What programs use.
 mod error;
 mod extensions;
+mod file;
 mod handle;
 mod params;
 mod release;
@@ -31,13 +32,14 @@ mod writer;
 
 pub use error::{Constraint, Error};
 pub use extensions::Extensions;
+pub use file::{Exported, FileError, Refusal, Source, restore};
 pub use handle::Sqlite;
 pub use params::Params;
 #[cfg(feature = "testing")]
 pub use raft_node::testing;
 pub use raft_node::{
     self, ClusterView, Divergence, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeId,
-    StartError, Term, restore,
+    StartError, Summary, Term,
 };
 pub use rusqlite;
 pub use statement::{Column, Executed, ReturnedRow, Statement};

@@ -12,8 +12,9 @@ use rusqlite::{Connection, OptionalExtension, Result, StatementStatus};
 use crate::command::ExtensionName;
 
 pub(crate) const OWN_PREFIX: &str = "raft_sqlite_";
+pub(crate) const MIGRATIONS: &str = "raft_sqlite_migrations";
 /// The tables of ours that belong to the content.
-const CONTENT: [&str; 2] = ["raft_sqlite_extensions", "raft_sqlite_migrations"];
+const CONTENT: [&str; 2] = ["raft_sqlite_extensions", MIGRATIONS];
 
 const TABLES: &str = "
     BEGIN;

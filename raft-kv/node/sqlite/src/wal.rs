@@ -20,7 +20,7 @@ use crate::failure::Failure;
 pub(crate) const MAIN_FILE: &str = "data.sqlite";
 const WAL_FILE: &str = "data.sqlite-wal";
 
-const PAGE_BYTES: u64 = 4096;
+pub(crate) const PAGE_BYTES: u64 = 4096;
 const WAL_HEADER_BYTES: u64 = 32;
 /// A page with its header.
 const FRAME_BYTES: u64 = 24 + PAGE_BYTES;

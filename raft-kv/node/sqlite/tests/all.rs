@@ -11,6 +11,7 @@ mod nodes;
 mod backups;
 mod cluster;
 mod extensions;
+mod files;
 mod hostile;
 mod migrations;
 mod statements;

@@ -1,0 +1,204 @@
+//! The copy of a source, and the changes that make it a first state or an ordinary file.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use raft_node::LogId;
+use raft_node::database::last_applied;
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, Params};
+
+use super::error::{At, FileError, Refusal};
+use super::scratch::Scratch;
+use super::{Source, original, refusals, trial};
+use crate::command::Value;
+use crate::failure::rejection;
+use crate::scan::{self, quote};
+use crate::wal::PAGE_BYTES;
+use crate::{Extensions, schema};
+
+/// The copy needs no journal, because a failure discards it. The file must not choose the size of
+/// the cache.
+const SETTINGS: &str = "
+    PRAGMA synchronous = OFF;
+    PRAGMA journal_mode = OFF;
+    PRAGMA foreign_keys = OFF;
+    PRAGMA temp_store = MEMORY;
+    PRAGMA default_cache_size = 0;
+    PRAGMA cache_size = -8000;
+";
+
+pub(super) struct WorkingCopy<'a> {
+    source: &'a Source,
+    scratch: &'a Scratch,
+    file: PathBuf,
+    connection: Connection,
+    /// None unless the source is of a node.
+    pub(super) last_applied: Option<LogId>,
+}
+
+impl<'a> WorkingCopy<'a> {
+    /// Copies a source, without the tables of its node and SQLite's statistics.
+    pub(super) fn of(source: &'a Source, scratch: &'a Scratch) -> Result<Self, FileError> {
+        let path = &source.path;
+        let file = original::copy(path, scratch)?;
+        let connection = open(&file, &source.extensions).at(path)?;
+
+        // Other files have no such table.
+        let last_applied = schema::records(&connection).ok().and_then(last_applied);
+        drop_own_tables(&connection).at(path)?;
+        drop_statistics(&connection).at(path)?;
+        Ok(Self {
+            source,
+            scratch,
+            file,
+            connection,
+            last_applied,
+        })
+    }
+
+    /// Returns a file for the nodes of a new cluster.
+    pub(super) fn into_first_state(self) -> Result<PathBuf, FileError> {
+        let Source {
+            path,
+            extensions,
+            migrations,
+        } = self.source;
+        let connection = &self.connection;
+
+        use_single_quotes(connection).at(path)?;
+        let (empty, _) = self.scratch.create_file("trial.sqlite")?;
+        self.refuse(trial::of_schema(connection, &empty, extensions).at(path)?)?;
+
+        schema::create(connection).at(path)?;
+        schema::add_extensions(connection, &extensions.names()).at(path)?;
+        adopt(connection, migrations).at(path)?;
+
+        // The sizes come first, because a scan holds each row in memory.
+        self.refuse(refusals::of_sizes(connection).at(path)?)?;
+        self.verify()?;
+        self.refuse(refusals::of_keys(connection).at(path)?)?;
+        self.compact()
+    }
+
+    /// Returns a file for any program.
+    pub(super) fn into_ordinary_file(self) -> Result<PathBuf, FileError> {
+        self.verify()?;
+        merge_text_indexes(&self.connection).at(&self.source.path)?;
+        self.compact()
+    }
+
+    fn refuse(&self, refusals: Vec<Refusal>) -> Result<(), FileError> {
+        if refusals.is_empty() {
+            return Ok(());
+        }
+        let path = self.source.path.clone();
+        Err(FileError::Refused { path, refusals })
+    }
+
+    fn verify(&self) -> Result<(), FileError> {
+        let path = &self.source.path;
+        let scan = scan::begin(&self.file, &self.source.extensions).at(path)?;
+        scan.write_to(&mut io::sink()).at(path)
+    }
+
+    /// Unlike `VACUUM`, `VACUUM INTO` keeps all rowids, and needs no temporary file.
+    fn compact(self) -> Result<PathBuf, FileError> {
+        let path = &self.source.path;
+        let (compact, _) = self.scratch.create_file("compact.sqlite")?;
+        let layout = format!("PRAGMA page_size = {PAGE_BYTES}; PRAGMA auto_vacuum = NONE");
+        self.connection.execute_batch(&layout).at(path)?;
+
+        // A path need not be valid UTF-8.
+        let name = Value::Text(compact.as_os_str().as_encoded_bytes().to_vec().into());
+        self.connection
+            .execute("VACUUM INTO ?", [name.as_sql()])
+            .at(path)?;
+        Ok(compact)
+    }
+}
+
+fn open(file: &Path, extensions: &Extensions) -> rusqlite::Result<Connection> {
+    let connection = Connection::open(file)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, true)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, true)?;
+    extensions.install(&connection)?;
+    connection.execute_batch(SETTINGS)?;
+    Ok(connection)
+}
+
+/// Keeps recorded migrations, and any table of the program that only has a name like ours.
+fn drop_own_tables(connection: &Connection) -> rusqlite::Result<()> {
+    let model = Connection::open_in_memory()?;
+    schema::create(&model)?;
+
+    for table in texts(
+        &model,
+        "SELECT name FROM sqlite_schema WHERE type = 'table'",
+        [],
+    )? {
+        let columns = |of| texts(of, "SELECT name FROM pragma_table_info(?)", [&table]);
+        if columns(connection)? != columns(&model)? {
+            continue;
+        }
+        if table != schema::MIGRATIONS || schema::migrations(connection)?.is_empty() {
+            connection.execute_batch(&format!("DROP TABLE {table}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// A cluster cannot renew them, and their samples may be of deleted rows.
+fn drop_statistics(connection: &Connection) -> rusqlite::Result<()> {
+    for number in 1..=4 {
+        connection.execute_batch(&format!("DROP TABLE IF EXISTS sqlite_stat{number}"))?;
+    }
+    Ok(())
+}
+
+/// Old schemas have strings in double quotes, which a node takes for names. SQLite corrects them
+/// in the whole schema when any column is renamed. With a writable schema, it passes over views
+/// and triggers that have errors.
+fn use_single_quotes(connection: &Connection) -> rusqlite::Result<()> {
+    connection.execute_batch("CREATE TABLE raft_sqlite_quotes (a); PRAGMA writable_schema = ON")?;
+    match connection.execute_batch("ALTER TABLE raft_sqlite_quotes RENAME a TO b") {
+        // The trial names the object that is in the way.
+        Err(error) if rejection(&error).is_some() => {}
+        renamed => renamed?,
+    }
+    connection.execute_batch("PRAGMA writable_schema = RESET; DROP TABLE raft_sqlite_quotes")
+}
+
+fn adopt(connection: &Connection, migrations: &[String]) -> rusqlite::Result<()> {
+    if !schema::migrations(connection)?.is_empty() {
+        return Ok(());
+    }
+    for (number, script) in (1..).zip(migrations) {
+        schema::add_migration(connection, number, script.trim())?;
+    }
+    Ok(())
+}
+
+/// FTS5 keeps the words of deleted rows until it merges its index. Of SQLite's virtual tables, only
+/// it has such a shadow table.
+fn merge_text_indexes(connection: &Connection) -> rusqlite::Result<()> {
+    let select = "SELECT substr(name, 1, length(name) - length('_idx')) FROM pragma_table_list
+                  WHERE type = 'shadow' AND name GLOB '*_idx'";
+    for table in texts(connection, select, [])? {
+        let table = quote(&table);
+        connection.execute_batch(&format!(
+            "INSERT INTO {table} ({table}) VALUES ('optimize')"
+        ))?;
+    }
+    Ok(())
+}
+
+/// The first column of a query.
+pub(super) fn texts(
+    connection: &Connection,
+    select: &str,
+    params: impl Params,
+) -> rusqlite::Result<Vec<String>> {
+    let mut select = connection.prepare(select)?;
+    select.query_map(params, |row| row.get(0))?.collect()
+}

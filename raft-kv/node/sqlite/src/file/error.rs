@@ -1,0 +1,116 @@
+//! Why a restore or an export fails.
+
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use raft_node::RestoreError;
+use raft_node::database::Fault;
+
+use crate::failure::Failure;
+
+/// Why a restore or an export has failed. The source is unchanged.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum FileError {
+    /// The database contains something that a cluster cannot have.
+    #[error("{} cannot be replicated; change the following in a copy of it, and restore that:{}", path.display(), lines(refusals))]
+    Refused {
+        /// The source.
+        path: PathBuf,
+        /// The objects to change. The rows are checked only once the schema has passed.
+        refusals: Vec<Refusal>,
+    },
+    /// The database is damaged or incomplete.
+    #[error("{} is not intact: {why}; use another copy, or save what is left with `.recover` of sqlite3", path.display())]
+    Damaged {
+        /// The source.
+        path: PathBuf,
+        /// What is wrong.
+        why: String,
+    },
+    /// SQLite has failed for another reason.
+    #[error("cannot copy {}: {why}; that needs space for two copies, and the functions and collations of the schema in `Source::extensions`", path.display())]
+    Sqlite {
+        /// The source.
+        path: PathBuf,
+        /// SQLite's message.
+        why: String,
+    },
+    /// A program uses the source, or writes to the same target.
+    #[error("{} is in use; stop its program, and try again", .0.display())]
+    InUse(PathBuf),
+    /// The target exists, or a journal that SQLite would apply to it.
+    #[error("{} already exists; choose another name, or move it away", .0.display())]
+    Exists(PathBuf),
+    /// A file cannot be read or written.
+    #[error("{}: {source}", path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The source is neither an SQLite file nor a backup, or the data directory cannot be created.
+    #[error(transparent)]
+    Restore(Box<RestoreError>),
+}
+
+/// A table, index, view or trigger that a cluster cannot have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Refusal {
+    /// Its name.
+    pub name: String,
+    /// The reason.
+    pub why: String,
+}
+
+fn lines(refusals: &[Refusal]) -> String {
+    let line = |Refusal { name, why }: &Refusal| format!("\n- {name}: {why}");
+    refusals.iter().map(line).collect()
+}
+
+impl From<RestoreError> for FileError {
+    fn from(error: RestoreError) -> Self {
+        Self::Restore(Box::new(error))
+    }
+}
+
+/// Like `Display`, because this is what `main` and `unwrap` print.
+impl fmt::Debug for FileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// Adds the file to an error.
+pub(super) trait At<T> {
+    fn at(self, path: &Path) -> Result<T, FileError>;
+}
+
+impl<T> At<T> for io::Result<T> {
+    fn at(self, path: &Path) -> Result<T, FileError> {
+        let path = path.to_owned();
+        self.map_err(|source| FileError::Io { path, source })
+    }
+}
+
+impl<T> At<T> for Result<T, Failure> {
+    fn at(self, path: &Path) -> Result<T, FileError> {
+        self.map_err(|failure| {
+            let path = path.to_owned();
+            let why = failure.to_string();
+            if failure.fault == Fault::Damaged {
+                FileError::Damaged { path, why }
+            } else {
+                FileError::Sqlite { path, why }
+            }
+        })
+    }
+}
+
+impl<T> At<T> for rusqlite::Result<T> {
+    fn at(self, path: &Path) -> Result<T, FileError> {
+        self.map_err(Failure::from).at(path)
+    }
+}

@@ -1,0 +1,187 @@
+//! Ordinary SQLite files in, and out.
+//!
+//! Both ways take the same steps: copy the source, remove what belongs to its node, verify the
+//! copy, and compact it. SQLite opens only the copy, because even a reader changes files when it
+//! recovers a journal. The steps use neither time nor random numbers, so equal sources give equal
+//! bytes. The nodes of a new cluster compare those.
+
+mod copy;
+mod error;
+mod original;
+mod refusals;
+mod scratch;
+mod target;
+mod trial;
+
+use std::fmt;
+use std::fs::{self, File};
+use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_node::database::{Image, Import};
+use raft_node::{Exit, LogId, NodeConfig, NodeError, Summary};
+use tokio::task::{JoinError, spawn_blocking};
+
+use crate::wal::MAIN_FILE;
+use crate::{Error, Extensions, Sqlite};
+use copy::WorkingCopy;
+use error::At;
+pub use error::{FileError, Refusal};
+use scratch::Scratch;
+use target::Target;
+
+/// In the data directory. No node starts while it exists, and the error shows this name.
+const IMPORT_DIR: &str = "unfinished-restore";
+
+/// A database that no program is using: an SQLite file, a [backup](Sqlite::backup), or the data
+/// directory of a stopped node. It is only read, together with the journal or WAL beside it.
+///
+/// [`restore`](Self::restore) and [`export`](Self::export) block. They need free space for two
+/// copies where they write, and little memory.
+#[derive(Clone, Debug)]
+pub struct Source {
+    path: PathBuf,
+    extensions: Extensions,
+    migrations: Vec<String>,
+}
+
+/// What an exported file contains. Its text says which writes it may lack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Exported {
+    /// The file has the writes up to this log entry, and no later ones. Of several nodes of a
+    /// cluster, the one with the highest index has the most. None if the source is of no node.
+    pub last: Option<LogId>,
+    /// The size of the file.
+    pub bytes: u64,
+}
+
+/// Creates the data directory of one node of a new cluster from a [`Source`]. A backup is restored
+/// as it is, see [`raft_node::restore`]. For the others, see [`Source::restore`].
+///
+/// # Errors
+/// See [`FileError`].
+pub fn restore(config: &NodeConfig, source: impl AsRef<Path>) -> Result<Summary, FileError> {
+    match original::main_file(source.as_ref())? {
+        Some(_) => Source::new(source).restore(config),
+        None => Ok(raft_node::restore(config, source)?),
+    }
+}
+
+impl Source {
+    /// Names the file or the directory.
+    pub fn new(path: impl AsRef<Path>) -> Self {
+        Self {
+            path: path.as_ref().to_owned(),
+            extensions: Extensions::default(),
+            migrations: Vec::new(),
+        }
+    }
+
+    /// Passes the functions and collations of the program, if the schema uses them.
+    #[must_use]
+    pub fn extensions(self, extensions: Extensions) -> Self {
+        Self { extensions, ..self }
+    }
+
+    /// Declares the migrations that the database already has, so that [`Sqlite::migrate`] continues
+    /// after them. They are neither run nor compared with the schema.
+    ///
+    /// This has no effect on a database that has recorded its migrations in a cluster.
+    #[must_use]
+    pub fn migrations(self, applied: &[&str]) -> Self {
+        let migrations = applied.iter().map(|&script| script.to_owned()).collect();
+        Self { migrations, ..self }
+    }
+
+    /// Creates the data directory of one node of a new cluster. It must not exist, or be empty.
+    ///
+    /// Call this for every node in [`NodeConfig::cluster`], in the same program and with the same
+    /// source and settings. Otherwise, the nodes form no cluster. The cluster has a new identity, so
+    /// it refuses the members and requests of any earlier one.
+    ///
+    /// # Errors
+    /// See [`FileError`]. If the source is the reason, the data directory stays as it was.
+    pub fn restore(&self, config: &NodeConfig) -> Result<Summary, FileError> {
+        Scratch::remove_abandoned(&config.data_dir.join(IMPORT_DIR))?;
+        let import = Import::begin(config)?;
+        let scratch = Scratch::within(&config.data_dir, IMPORT_DIR)?;
+
+        let copy = WorkingCopy::of(self, &scratch)?;
+        let last = copy.last_applied.unwrap_or(LogId::ZERO);
+        let compact = copy.into_first_state()?;
+        let file = File::open(&compact).at(&compact)?;
+        let bytes = file.metadata().at(&compact)?.len();
+
+        // The data directory has to be empty again. The open file outlasts its name.
+        drop(scratch);
+        let summary = import.finish(Image::new().with_file(MAIN_FILE, Arc::new(file), bytes))?;
+        Ok(Summary { last, ..summary })
+    }
+
+    /// Saves the database as a new SQLite file, like [`Sqlite::export`].
+    ///
+    /// From a stopped node, the file has what that node had applied. It lacks all later writes,
+    /// even if they were acknowledged or are in the node's log.
+    ///
+    /// # Errors
+    /// See [`FileError`]. Then there is no file.
+    pub fn export(&self, file: impl AsRef<Path>) -> Result<Exported, FileError> {
+        let target = Target::create(file.as_ref())?;
+        finish_export(WorkingCopy::of(self, &target.scratch)?, &target)
+    }
+}
+
+/// Exports through a backup, so that the node holds no long read.
+pub(crate) async fn export_cluster(
+    db: &Sqlite,
+    extensions: Extensions,
+    file: PathBuf,
+) -> Result<Exported, Error> {
+    let target = on_thread(move || Target::create(&file)).await?;
+    let backup = target.scratch.join("backup");
+    db.backup(&backup).await?;
+
+    on_thread(move || {
+        let source = Source::new(&backup).extensions(extensions);
+        let copy = WorkingCopy::of(&source, &target.scratch)?;
+        fs::remove_file(&backup).at(&backup)?;
+        finish_export(copy, &target)
+    })
+    .await
+}
+
+fn finish_export(copy: WorkingCopy<'_>, target: &Target) -> Result<Exported, FileError> {
+    let last = copy.last_applied;
+    let bytes = target.finish(&copy.into_ordinary_file()?)?;
+    Ok(Exported { last, bytes })
+}
+
+async fn on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, FileError> + Send + 'static,
+) -> Result<T, Error> {
+    match spawn_blocking(work)
+        .await
+        .map_err(JoinError::try_into_panic)
+    {
+        Ok(result) => Ok(result?),
+        Err(Ok(panic)) => resume_unwind(panic),
+        Err(Err(_)) => Err(NodeError::Stopped(Exit::RuntimeEnded).into()),
+    }
+}
+
+impl fmt::Display for Exported {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "saved {} bytes", self.bytes)?;
+        match self.last {
+            Some(last) => write!(
+                f,
+                " with all writes up to log entry {}; the file lacks any later write, even if it \
+                 was acknowledged",
+                last.index
+            ),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Finds the files of a source, and copies them. Nothing else touches the source.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use raft_log::{Files, OsFiles};
+use raft_node::RestoreError;
+use raft_node::database::{DATABASE_DIR, unpack};
+
+use super::error::{At, FileError};
+use super::scratch::Scratch;
+use crate::wal::MAIN_FILE;
+
+/// The files of a database have the name of the main file, with these endings.
+pub(super) const SUFFIXES: [&str; 4] = ["", "-journal", "-wal", "-checkpoint"];
+/// The first bytes of a main file.
+const MAGIC: &[u8] = b"SQLite format 3\0";
+
+/// What shows that a file has changed.
+#[derive(PartialEq)]
+struct Version {
+    suffix: &'static str,
+    bytes: u64,
+    modified: SystemTime,
+}
+
+/// The main file of a source. None if it can only be a backup.
+pub(super) fn main_file(source: &Path) -> Result<Option<PathBuf>, FileError> {
+    let file = if source.join(MAIN_FILE).exists() {
+        source.join(MAIN_FILE)
+    } else if source.is_dir() {
+        source.join(DATABASE_DIR).join(MAIN_FILE)
+    } else if source.is_file() {
+        source.to_owned()
+    } else {
+        return Ok(None);
+    };
+
+    // The journal is beside the target of a link.
+    let file = file.canonicalize().at(&file)?;
+    check_stopped(&file)?;
+    if has_magic(&file).at(&file)? {
+        Ok(Some(file))
+    } else if source.is_dir() {
+        let why = "it does not start like an SQLite file".into();
+        Err(FileError::Damaged { path: file, why })
+    } else {
+        Ok(None)
+    }
+}
+
+/// Copies a source, and returns the main file of the copy.
+pub(super) fn copy(source: &Path, scratch: &Scratch) -> Result<PathBuf, FileError> {
+    match main_file(source)? {
+        Some(main) => copy_files(&main, scratch)?,
+        None => unpack(source, scratch.path()).map_err(RestoreError::from)?,
+    }
+
+    let copy = scratch.join(MAIN_FILE);
+    if !copy.exists() {
+        return Err(RestoreError::State(io::Error::other("its engine is not SQLite")).into());
+    }
+    Ok(copy)
+}
+
+fn copy_files(main: &Path, scratch: &Scratch) -> Result<(), FileError> {
+    let before = versions(main)?;
+    for Version { suffix, .. } in &before {
+        let from = with_suffix(main, suffix);
+        let mut original = File::open(&from).at(&from)?;
+        let (to, mut copy) = scratch.create_file(&format!("{MAIN_FILE}{suffix}"))?;
+        io::copy(&mut original, &mut copy).at(&to)?;
+    }
+
+    // The copy could have parts of different transactions.
+    if versions(main)? != before {
+        return Err(FileError::InUse(main.to_owned()));
+    }
+    Ok(())
+}
+
+/// Refuses the file of a running node. If that is in this process, even opening and closing the
+/// file would release SQLite's locks.
+fn check_stopped(main: &Path) -> Result<(), FileError> {
+    if main.ends_with(Path::new(DATABASE_DIR).join(MAIN_FILE))
+        && let Some(data_dir) = main.ancestors().nth(2)
+        && OsFiles.lock_read(data_dir).at(data_dir)?.is_none()
+    {
+        return Err(FileError::InUse(data_dir.to_owned()));
+    }
+    Ok(())
+}
+
+fn has_magic(file: &Path) -> io::Result<bool> {
+    let mut start = Vec::new();
+    let mut file = File::open(file)?.take(MAGIC.len() as u64);
+    file.read_to_end(&mut start)?;
+    Ok(start == MAGIC)
+}
+
+/// One for each file that exists.
+fn versions(main: &Path) -> Result<Vec<Version>, FileError> {
+    let mut versions = Vec::new();
+    for suffix in SUFFIXES {
+        let file = with_suffix(main, suffix);
+        let found = match file.metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            found => found.at(&file)?,
+        };
+        versions.push(Version {
+            suffix,
+            bytes: found.len(),
+            modified: found.modified().at(&file)?,
+        });
+    }
+    Ok(versions)
+}
+
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut path = path.as_os_str().to_owned();
+    path.push(suffix);
+    path.into()
+}

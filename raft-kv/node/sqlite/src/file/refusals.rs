@@ -1,0 +1,84 @@
+//! Finds rows that no write of a cluster could have made.
+
+use rusqlite::{Connection, OptionalExtension, Result};
+
+use super::Refusal;
+use super::copy::texts;
+use crate::failure::rejection;
+use crate::guard::SEQUENCE_TABLE;
+use crate::scan::quote;
+use crate::writer::VALUE_BYTES_MAX;
+
+/// Names the tables and indexes with a row that writes could not read. This loads no row.
+pub(super) fn of_sizes(connection: &Connection) -> Result<Vec<Refusal>> {
+    let select = "SELECT name FROM dbstat WHERE aggregate = TRUE AND mx_payload > ?";
+    let refusal = |name| Refusal {
+        name,
+        why: format!(
+            "a row is larger than {} MiB; split it",
+            VALUE_BYTES_MAX >> 20
+        ),
+    };
+    let names = texts(connection, select, [VALUE_BYTES_MAX])?;
+    Ok(names.into_iter().map(refusal).collect())
+}
+
+/// Names the tables with a rowid that is too high, or with a broken foreign key.
+pub(super) fn of_keys(connection: &Connection) -> Result<Vec<Refusal>> {
+    let select = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0";
+    let mut refusals = Vec::new();
+    for table in texts(connection, select, [])? {
+        let reasons = [
+            high_rowid(connection, &table)?,
+            broken_key(connection, &table)?,
+        ];
+        for why in reasons.into_iter().flatten() {
+            let name = table.clone();
+            refusals.push(Refusal { name, why });
+        }
+    }
+    Ok(refusals)
+}
+
+fn high_rowid(connection: &Connection, table: &str) -> Result<Option<String>> {
+    // Columns may hide the names of the rowid. A primary key without an index is another name.
+    let names = "
+        SELECT column1 FROM (VALUES ('rowid'), ('_rowid_'), ('oid')), pragma_table_list(?1)
+        WHERE NOT wr AND column1 NOT IN (SELECT lower(name) FROM pragma_table_xinfo(?1))
+        UNION ALL
+        SELECT name FROM pragma_table_info(?1)
+        WHERE pk AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk')";
+    let Some(rowid) = texts(connection, names, [table])?.pop() else {
+        return Ok(None);
+    };
+
+    let limit = if table == SEQUENCE_TABLE {
+        i64::MAX / 2
+    } else {
+        i64::MAX - 1
+    };
+    let select = format!("SELECT 1 FROM {} WHERE {} > ?", quote(table), quote(&rowid));
+    if !connection.prepare(&select)?.exists([limit])? {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "a rowid is above {limit}, so SQLite may choose later ones at random; give it a lower one"
+    )))
+}
+
+/// SQLite enforces no foreign keys unless a program asks for it. In a cluster, a broken one would
+/// fail each migration.
+fn broken_key(connection: &Connection, table: &str) -> Result<Option<String>> {
+    let select = "SELECT parent FROM pragma_foreign_key_check(?)";
+    let parent = connection.query_row(select, [table], |row| row.get::<_, String>(0));
+    match parent.optional() {
+        Ok(None) => Ok(None),
+        Ok(Some(parent)) => Ok(Some(format!(
+            "a row refers to none of {parent}; correct the rows that `PRAGMA foreign_key_check` lists"
+        ))),
+        Err(error) if rejection(&error).is_some() => Ok(Some(format!(
+            "{error}; a foreign key must refer to a primary key or a unique index"
+        ))),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,87 @@
+//! The directory for the copies of one restore or export.
+//!
+//! Its name is fixed, so that the next attempt removes what a killed one has left. A lock tells
+//! that from an attempt that still runs.
+
+use std::fs::{self, File};
+use std::path::{self, Path, PathBuf};
+
+use raft_log::{Files, OsFiles};
+
+use super::error::{At, FileError};
+
+type Lock = <OsFiles as Files>::Lock;
+
+/// Removes the directory when it is dropped.
+pub(super) struct Scratch {
+    dir: PathBuf,
+    /// The directory above it, if that was created for it.
+    new_parent: Option<PathBuf>,
+    lock: Option<Lock>,
+}
+
+impl Scratch {
+    pub(super) fn remove_abandoned(dir: &Path) -> Result<(), FileError> {
+        if !dir.exists() {
+            return Ok(());
+        }
+        let _lock = lock(dir)?;
+        fs::remove_dir_all(dir).at(dir)
+    }
+
+    pub(super) fn create(dir: &Path) -> Result<Self, FileError> {
+        // SQLite would take a relative path that starts with `file:` for a URI.
+        let dir = path::absolute(dir).at(dir)?;
+        fs::create_dir(&dir).at(&dir)?;
+        Ok(Self {
+            lock: Some(lock(&dir)?),
+            new_parent: None,
+            dir,
+        })
+    }
+
+    /// If `parent` is missing, this also creates that, for as long as the scratch directory exists.
+    pub(super) fn within(parent: &Path, name: &str) -> Result<Self, FileError> {
+        let is_new = !parent.exists();
+        OsFiles.create_dir(parent).at(parent)?;
+
+        let mut scratch = Self::create(&parent.join(name))?;
+        if is_new {
+            scratch.new_parent = Some(parent.to_owned());
+        }
+        Ok(scratch)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.dir
+    }
+
+    pub(super) fn join(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// Creates an empty file that only its owner can read. SQLite would let all users read it.
+    pub(super) fn create_file(&self, name: &str) -> Result<(PathBuf, File), FileError> {
+        let path = self.join(name);
+        let file = OsFiles.create(&path).at(&path)?;
+        Ok((path, file))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // Some file systems remove no directory with an open file.
+        drop(self.lock.take());
+
+        // If this fails, the next attempt reports it.
+        let _ = fs::remove_dir_all(&self.dir);
+        if let Some(parent) = &self.new_parent {
+            let _ = fs::remove_dir(parent);
+        }
+    }
+}
+
+fn lock(dir: &Path) -> Result<Lock, FileError> {
+    let lock = OsFiles.lock(dir).at(dir)?;
+    lock.ok_or_else(|| FileError::InUse(dir.to_owned()))
+}

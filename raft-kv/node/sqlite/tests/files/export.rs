@@ -1,0 +1,98 @@
+//! A cluster or a backup becomes an ordinary file.
+
+use std::fs;
+
+use raft_sqlite::{Error, FileError, Source};
+
+use super::{contents, restored, rows, series};
+use crate::nodes::{numbers, single};
+
+fn has_secret(bytes: &[u8]) -> bool {
+    bytes.windows(6).any(|it| it == b"secret")
+}
+
+#[tokio::test]
+async fn an_export_is_small_and_has_no_trace_of_deleted_rows() {
+    let (cluster, db) = single("CREATE TABLE t (x); CREATE VIRTUAL TABLE f USING fts5 (x)").await;
+    for sql in [
+        &format!(
+            "{} INSERT INTO t SELECT 'secret' || zeroblob(3000) FROM n",
+            series(200)
+        ),
+        "INSERT INTO f VALUES ('kept'), ('secret')",
+        "DELETE FROM f WHERE rowid = 2",
+        // The node keeps this output for retries.
+        "DELETE FROM t RETURNING substr(x, 1, 6)",
+    ] {
+        db.execute(sql, ()).await.unwrap();
+    }
+    assert!(numbers(&db, "PRAGMA freelist_count").await[0] >= 200);
+    let backup = cluster.path().join("backup");
+    db.backup(&backup).await.unwrap();
+    assert!(has_secret(&fs::read(&backup).unwrap()));
+
+    let out = tempfile::tempdir().unwrap();
+    db.export(out.path().join("live")).await.unwrap();
+    Source::new(backup)
+        .export(out.path().join("saved"))
+        .unwrap();
+
+    let files = contents(out.path());
+    assert_eq!(files.len(), 2);
+    for (file, bytes) in files {
+        assert!(bytes.len() < 50_000 && !has_secret(&bytes));
+        assert_eq!(
+            rows(&file, "PRAGMA integrity_check"),
+            rows(&file, "SELECT 'ok'")
+        );
+        assert_eq!(
+            rows(&file, "PRAGMA journal_mode"),
+            rows(&file, "SELECT 'delete'")
+        );
+
+        let (_cluster, db) = restored(&Source::new(file)).await;
+        assert!(numbers(&db, "PRAGMA page_count").await[0] < 20);
+        db.execute("INSERT INTO f VALUES ('kept')", ())
+            .await
+            .unwrap();
+        assert_eq!(numbers(&db, "SELECT rowid FROM f('kept')").await, [1, 2]);
+    }
+}
+
+#[tokio::test]
+async fn an_export_replaces_nothing_but_what_an_interrupted_one_has_left() {
+    let (cluster, db) = single("CREATE TABLE t (x)").await;
+    let out = cluster.path().join("out");
+    for name in ["out", "out-wal", "out-journal"] {
+        let other = cluster.path().join(name);
+        fs::write(&other, "other").unwrap();
+        let error = db.export(&out).await.unwrap_err();
+        assert!(
+            matches!(error, Error::File(FileError::Exists(_))),
+            "{error}"
+        );
+        fs::remove_file(other).unwrap();
+    }
+
+    let left = cluster.path().join("out.unfinished-export");
+    fs::create_dir(&left).unwrap();
+    fs::write(left.join("backup"), "half").unwrap();
+    db.export(&out).await.unwrap();
+    assert!(!left.exists());
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn only_the_owner_can_read_the_results() {
+    use std::os::unix::fs::MetadataExt;
+
+    let (cluster, db) = single("CREATE TABLE t (x)").await;
+    let out = cluster.path().join("out");
+    db.export(&out).await.unwrap();
+    let new = raft_sqlite::testing::Cluster::new(1);
+    raft_sqlite::restore(new.config(1), &out).unwrap();
+
+    for path in [&out, &new.config(1).data_dir] {
+        assert_eq!(path.metadata().unwrap().mode() & 0o077, 0);
+    }
+}

@@ -1,0 +1,59 @@
+//! Ordinary SQLite files in, and out.
+
+mod disasters;
+mod export;
+mod import;
+#[cfg(target_os = "linux")]
+mod large;
+mod refusals;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use raft_sqlite::rusqlite::Connection;
+use raft_sqlite::testing::Cluster;
+use raft_sqlite::{Source, Sqlite};
+
+/// Creates a file with plain SQLite, in the directory of a cluster.
+fn plain(cluster: &Cluster, name: &str, script: &str) -> PathBuf {
+    let file = cluster.path().join(name);
+    Connection::open(&file)
+        .unwrap()
+        .execute_batch(script)
+        .unwrap();
+    file
+}
+
+/// A cluster of one node, from this source.
+async fn restored(source: &Source) -> (Cluster, Sqlite) {
+    let mut cluster = Cluster::new(1);
+    source.restore(cluster.config(1)).unwrap();
+    let db = cluster.start(1, Sqlite::start).await.unwrap();
+    (cluster, db)
+}
+
+/// The result of a query in plain SQLite, as text.
+fn rows(file: &Path, query: &str) -> Vec<String> {
+    let connection = Connection::open(file).unwrap();
+    let mut select = connection.prepare(query).unwrap();
+    let columns = select.column_count();
+    let rows = select.query_map([], |row| {
+        let values = (0..columns).map(|column| row.get_ref(column).unwrap());
+        Ok(format!("{:?}", Vec::from_iter(values)))
+    });
+    rows.unwrap().map(Result::unwrap).collect()
+}
+
+/// The files in a directory, which has no subdirectories.
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path());
+    paths
+        .map(|it| (it.clone(), fs::read(it).unwrap()))
+        .collect()
+}
+
+/// Begins a statement with the table `n`, whose column `i` counts from 1.
+fn series(count: u64) -> String {
+    format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})")
+}
