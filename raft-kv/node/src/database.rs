@@ -33,6 +33,7 @@ pub use raft_log::FileHandle;
 pub use raft_node_database::DATABASE_DIR;
 pub use raft_node_database::offline::last_applied;
 pub use raft_node_database::{Batch, Command, Database, Fault, Image, Record, Scan};
+pub use raft_node_disk::file_system_bytes;
 
 /// The most reads of a node that run at a time. Further ones wait.
 const READS_MAX: usize = 16;

@@ -1,6 +1,7 @@
 //! The entries that a database applies in one transaction.
 
 use std::fmt;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use raft_core::{ClusterId, Entry, Index, LogId, Payload};
@@ -47,11 +48,12 @@ pub struct Record {
 /// What a batch has done so far.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
-    /// Whether the database has received the records.
+    /// Whether the database has received the last records.
     pub(crate) is_complete: bool,
     /// The entry that was passed to the database last.
     pub(crate) current: LogId,
     pub(crate) replies: Vec<(Index, EntryReply)>,
+    output_bytes: usize,
     /// Whether the batch has ended early, so that the state can be compared.
     pub(crate) compares: bool,
     /// Why this release cannot apply the entry after the batch.
@@ -68,32 +70,62 @@ impl Batch<'_> {
     /// # Errors
     /// The first error of `apply`. Then roll the transaction back.
     pub fn run<O: Into<Bytes>, E>(
-        self,
+        mut self,
         mut apply: impl FnMut(Command<'_>) -> Result<O, E>,
+    ) -> Result<Vec<Record>, E> {
+        self.run_part(|command| apply(command).map(ControlFlow::Continue))
+    }
+
+    /// Like [`run`](Self::run), but returns after an output in `Break`. Store the records, commit,
+    /// and call this in further transactions until the batch [is complete](Self::is_complete).
+    ///
+    /// # Errors
+    /// The first error of `apply`. Then roll the open transaction back.
+    pub fn run_part<O: Into<Bytes>, E>(
+        &mut self,
+        mut apply: impl FnMut(Command<'_>) -> Result<ControlFlow<O, O>, E>,
     ) -> Result<Vec<Record>, E> {
         let mut failure = None;
         let records = self.run_entries(&mut |command| {
-            let output = apply(command).map_err(|error| failure = Some(error));
-            output.ok().map(Into::into)
+            let flow = apply(command).map_err(|error| failure = Some(error)).ok()?;
+            Some(flow.map_break(Into::into).map_continue(Into::into))
         });
         failure.map_or(Ok(records), Err)
     }
 
+    /// Whether [`run_part`](Self::run_part) has returned the last records.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.outcome.is_complete
+    }
+
     /// `apply` returns none if the database has failed. Then there are no records.
-    fn run_entries(self, apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>) -> Vec<Record> {
+    fn run_entries(
+        &mut self,
+        apply: &mut dyn FnMut(Command<'_>) -> Option<ControlFlow<Bytes, Bytes>>,
+    ) -> Vec<Record> {
+        if self.is_complete() {
+            return Vec::new();
+        }
         let Self {
             ledger, outcome, ..
         } = self;
 
-        let mut output_bytes = 0;
-        for entry in self.entries {
+        for entry in &mut *self.entries {
             outcome.current = entry.id;
             let Payload::Command(payload) = &entry.payload else {
                 ledger.skip(entry.id);
                 continue;
             };
 
-            let reply = match ledger.apply(entry.id, payload, apply) {
+            let mut ends_part = false;
+            let mut apply = |command: Command<'_>| {
+                let flow = apply(command)?;
+                ends_part = flow.is_break();
+                let (ControlFlow::Break(output) | ControlFlow::Continue(output)) = flow;
+                Some(output)
+            };
+            let reply = match ledger.apply(entry.id, payload, &mut apply) {
                 Ok(Some(reply)) => reply,
                 Ok(None) => return Vec::new(),
                 // The entries before it are applied, as on a node that has received them alone.
@@ -104,13 +136,16 @@ impl Batch<'_> {
             };
 
             if let EntryReply::Machine(output) = &reply {
-                output_bytes += output.byte_count();
+                outcome.output_bytes += output.byte_count();
             }
             outcome.compares =
                 self.may_compare && reply == EntryReply::Session(SessionReply::Hashed);
             outcome.replies.push((entry.id.index, reply));
-            if outcome.compares || output_bytes >= OUTPUT_BYTES_MAX {
+            if outcome.compares || outcome.output_bytes >= OUTPUT_BYTES_MAX {
                 break;
+            }
+            if ends_part {
+                return ledger.changed_records(self.cluster);
             }
         }
 

@@ -54,7 +54,7 @@ pub use recovered::{DiskError, recovered};
 pub use repair::{NoRepair, safe_metadata};
 pub use restore::{INDEX_JUMP, NotRestored, Restored, restore_with};
 pub use restored_state::LoadedState;
-pub use space::{DiskSpace, free_bytes, space};
+pub use space::{DiskSpace, file_system_bytes, free_bytes, space};
 pub use watched_files::{Call, ThreadRole, Waits, WatchedFile, WatchedFiles};
 pub use worker::{Worker, log_result};
 

@@ -27,6 +27,12 @@ pub fn free_bytes(dir: &Path) -> Option<u64> {
     system::free_bytes(dir)
 }
 
+/// The size of the file system of a directory, if it is known.
+#[must_use]
+pub fn file_system_bytes(dir: &Path) -> Option<u64> {
+    system::file_system_bytes(dir)
+}
+
 /// Includes subdirectories, such as that of a database, but follows no links.
 fn size_of_files(dir: &Path) -> u64 {
     // Files can disappear while this runs, so errors are ignored.

@@ -22,6 +22,8 @@ pub(crate) struct Command {
     pub(crate) seed: [u8; 16],
     /// The most steps of SQLite's virtual machine, for all statements together.
     pub(crate) steps_max: u32,
+    /// The size to which the command may let the tables and indexes grow.
+    pub(crate) quota_bytes: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -222,8 +224,12 @@ mod tests {
             now_ms: 300,
             seed: *b"0123456789abcdef",
             steps_max: 9,
+            quota_bytes: 5,
         };
-        assert_format(command, b"\x01\x02\x01M\x013\xac\x020123456789abcdef\x09");
+        assert_format(
+            command,
+            b"\x01\x02\x01M\x013\xac\x020123456789abcdef\x09\x05",
+        );
     }
 
     #[test]

@@ -41,8 +41,8 @@ pub enum Error {
     /// The statement could differ between nodes, or reaches outside the database.
     #[error("{0}")]
     Refused(String),
-    /// The request takes too many [steps](crate::Sqlite::step_limit), or a value or the result is
-    /// too large.
+    /// The request takes too many [steps](crate::Sqlite::step_limit), exceeds the
+    /// [quota](crate::Sqlite::quota), or a value or the result is too large. Or a read takes too long.
     #[error("{0}")]
     Limit(String),
     /// A migration differs from the one that the database has applied.

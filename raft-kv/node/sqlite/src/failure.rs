@@ -19,6 +19,8 @@ const MESSAGE_CHARS_MAX: usize = 1000;
 #[error("{why}")]
 pub(crate) struct Failure {
     pub(crate) fault: Fault,
+    /// Whether SQLite has reported corruption, which SQL can cause too.
+    pub(crate) is_corruption: bool,
     why: String,
 }
 
@@ -32,7 +34,11 @@ pub(crate) enum Abort {
 impl Failure {
     pub(crate) fn new(fault: Fault, why: impl Into<String>) -> Self {
         let why = why.into();
-        Self { fault, why }
+        Self {
+            fault,
+            is_corruption: false,
+            why,
+        }
     }
 }
 
@@ -47,9 +53,14 @@ impl From<rusqlite::Error> for Failure {
             _ => Fault::Other,
         };
 
-        match extended {
-            Some(code) => Self::new(fault, format!("{error} (SQLite's error {code})")),
-            None => Self::new(fault, error.to_string()),
+        let why = match extended {
+            Some(code) => format!("{error} (SQLite's error {code})"),
+            None => error.to_string(),
+        };
+        Self {
+            fault,
+            is_corruption: error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt),
+            why,
         }
     }
 }

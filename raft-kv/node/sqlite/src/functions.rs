@@ -17,6 +17,7 @@ use sha2::{Digest, Sha256};
 use crate::command::{Command, Rejection, Value};
 use crate::guard::Guard;
 use crate::math;
+use crate::metered::BYTES_PER_STEP;
 use crate::params::evaluate;
 use crate::writer::VALUE_BYTES_MAX;
 
@@ -175,6 +176,8 @@ impl Functions {
             _ => 1,
         };
 
+        // Hashing is slower than copying.
+        self.guard.charge(2 * length as u64 / BYTES_PER_STEP)?;
         let mut bytes = vec![0; length];
         self.inputs().fill(&mut bytes);
         Ok(Value::Blob(bytes.into()))

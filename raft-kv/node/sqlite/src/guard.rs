@@ -3,6 +3,7 @@
 //! The guard objects only to SQL that runs in [`Guard::watch`], so our own statements are free.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use rusqlite::config::DbConfig;
 use rusqlite::hooks::{Action, AuthContext, Authorization};
@@ -12,6 +13,8 @@ use rusqlite::{Connection, ErrorCode};
 use crate::authorizer::{Authorizer, SchemaChange, check_read};
 use crate::command::Rejection;
 use crate::failure::shorten;
+use crate::functions::error_with_code;
+use crate::meter::{Meter, Shape};
 use crate::schema::OWN_PREFIX;
 
 /// SQLite reports its progress after this many steps.
@@ -47,7 +50,7 @@ pub(crate) struct Guard(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     is_watching: bool,
-    steps_left: u64,
+    meter: Meter,
     /// The first objection to the watched SQL. SQLite's own error would not give the reason.
     objection: Option<Rejection>,
     authorizer: Authorizer,
@@ -92,18 +95,47 @@ impl Guard {
     ) -> Result<rusqlite::Result<T>, Rejection> {
         let mut state = self.state();
         state.is_watching = true;
-        state.steps_left = *steps_left;
+        state.meter.steps_left = *steps_left;
         drop(state);
 
         let result = run();
 
         let mut state = self.state();
         state.is_watching = false;
-        *steps_left = state.steps_left;
+        *steps_left = state.meter.steps_left;
         match state.objection.take() {
             Some(objection) if !result.as_ref().is_err_and(is_broken) => Err(objection),
             _ => Ok(result),
         }
+    }
+
+    /// Notes the [shape](Self::shape) of the statement that `prepare` compiles.
+    pub(crate) fn observe<T>(&self, prepare: impl FnOnce() -> T) -> T {
+        self.state().meter.shape = Shape::default();
+        self.state().authorizer.is_preparing = true;
+        let prepared = prepare();
+        self.state().authorizer.is_preparing = false;
+        prepared
+    }
+
+    pub(crate) fn shape(&self) -> Shape {
+        self.state().meter.shape
+    }
+
+    pub(crate) fn set_weight(&self, weight: u64) {
+        self.state().meter.weight = weight;
+    }
+
+    pub(crate) fn set_deadline(&self, deadline: Option<Instant>) {
+        self.state().meter.deadline = deadline;
+    }
+
+    /// Takes steps for the work of a function, which has to return the error.
+    pub(crate) fn charge(&self, steps: u64) -> rusqlite::Result<()> {
+        if self.state().charge(steps) {
+            return Err(error_with_code(rusqlite::ffi::SQLITE_ERROR));
+        }
+        Ok(())
     }
 
     /// Rejects the SQL that is being watched.
@@ -134,24 +166,30 @@ impl Guard {
 impl State {
     /// Returns whether SQLite has to stop.
     fn count_steps(&mut self) -> bool {
-        if !self.is_watching {
-            return false;
-        }
-        if let Some(left) = self.steps_left.checked_sub(STEPS_PER_REPORT.into()) {
-            self.steps_left = left;
-            return false;
-        }
+        self.charge(u64::from(STEPS_PER_REPORT) * self.meter.weight)
+    }
 
-        let why = "the request takes too many steps; add an index, split the work, or raise \
-                   `step_limit`";
-        self.objection.get_or_insert(Rejection::Limit(why.into()));
-        true
+    /// Returns whether SQLite has to stop.
+    fn charge(&mut self, steps: u64) -> bool {
+        if self.is_watching
+            && let Err(objection) = self.meter.charge(steps)
+        {
+            self.objection.get_or_insert(objection);
+            return true;
+        }
+        false
     }
 
     fn authorize(&mut self, role: Role, context: &AuthContext<'_>) -> Authorization {
         self.authorizer.observe(context.action);
         if !self.is_watching {
             return Authorization::Allow;
+        }
+        if self.authorizer.is_preparing
+            && let Err(objection) = self.meter.observe(context.action)
+        {
+            self.objection.get_or_insert(objection);
+            return Authorization::Deny;
         }
 
         let verdict = match role {
@@ -222,7 +260,7 @@ pub(crate) fn words(sql: &str) -> impl Iterator<Item = &str> {
     sql.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
 }
 
-pub(crate) fn out_of_rowids() -> Rejection {
+fn out_of_rowids() -> Rejection {
     Rejection::Limit(format!("a rowid must be less than {}", i64::MAX))
 }
 

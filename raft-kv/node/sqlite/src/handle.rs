@@ -19,8 +19,8 @@ use crate::engine::Engine;
 use crate::failure::Failure;
 use crate::file::{Exported, export_cluster};
 use crate::params::evaluate;
-use crate::reader::{Reader, select};
-use crate::{Error, Executed, Extensions, Params, Statement, migration, release, schema};
+use crate::reader::{Limits, Reader, select};
+use crate::{Error, Executed, Extensions, Params, Statement, migration, quota, release, schema};
 
 /// Takes a few seconds.
 const DEFAULT_STEPS_MAX: u32 = 100_000_000;
@@ -42,7 +42,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub struct Sqlite {
     node: DatabaseHandle<Engine>,
     extensions: Extensions,
-    steps_max: u32,
+    limits: Limits,
 }
 
 /// Starting, and settings.
@@ -96,19 +96,32 @@ impl Sqlite {
         let for_engine = extensions.clone();
         let open = move |dir: &Path| Engine::open_with(dir, &for_engine);
 
-        Ok(Self {
-            node: DatabaseHandle::start_as(release, config, open).await?,
-            extensions,
+        let data_dir = config.data_dir.clone();
+        let timeout = config.request_timeout;
+        let node = DatabaseHandle::start_as(release, config, open).await?;
+        let limits = Limits {
             steps_max: DEFAULT_STEPS_MAX,
+            timeout,
+            quota_bytes: quota::default_bytes(&data_dir),
+        };
+        Ok(Self {
+            node,
+            extensions,
+            limits,
         })
     }
 
     /// Returns a handle whose requests may take this long, all attempts together. The default is
-    /// 10 s. A statement that has begun is ended only by the [step limit](Self::step_limit).
+    /// 10 s. A read that has run for this long fails with [`Error::Limit`]. A write that has begun
+    /// is ended only by the [step limit](Self::step_limit).
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self {
             node: self.node.timeout(timeout),
+            limits: Limits {
+                timeout,
+                ..self.limits
+            },
             ..self.clone()
         }
     }
@@ -116,10 +129,33 @@ impl Sqlite {
     /// Returns a handle whose requests may take this many steps of SQLite's virtual machine. They
     /// are counted in thousands, and equally on all nodes. A row takes about ten steps. The default
     /// is 100 million, which takes a few seconds. All other writes wait while a write runs.
+    ///
+    /// In a write, long values cost further steps: in functions such as `LIKE` and `replace`, and in
+    /// recursive statements.
     #[must_use]
     pub fn step_limit(&self, steps: u32) -> Self {
         Self {
-            steps_max: steps,
+            limits: Limits {
+                steps_max: steps,
+                ..self.limits
+            },
+            ..self.clone()
+        }
+    }
+
+    /// Returns a handle whose writes may let the tables and indexes grow to this number of bytes.
+    /// Beyond it, they fail with [`Error::Limit`] on all nodes. `DELETE`, `DROP` and writes that need
+    /// no further space still work.
+    ///
+    /// The default is a third of the file system that has this node's data directory. Set less if
+    /// other data shares it, or if another member has a smaller disk.
+    #[must_use]
+    pub fn quota(&self, bytes: u64) -> Self {
+        Self {
+            limits: Limits {
+                quota_bytes: bytes,
+                ..self.limits
+            },
             ..self.clone()
         }
     }
@@ -259,7 +295,8 @@ impl Sqlite {
             work,
             now_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
             seed: random_seed().map_err(Error::Conversion)?,
-            steps_max: self.steps_max,
+            steps_max: self.limits.steps_max,
+            quota_bytes: self.limits.quota_bytes,
         };
 
         let output = self.node.propose(encode(&command)).await?;
@@ -346,8 +383,8 @@ impl Sqlite {
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
-        let steps_max = self.steps_max;
-        let read = move |reader: &Reader| reader.read(steps_max, read);
+        let limits = self.limits;
+        let read = move |reader: &Reader| reader.read(limits, read);
         self.node.read(read).await.map_err(read_error)?
     }
 
@@ -363,8 +400,8 @@ impl Sqlite {
         &self,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
-        let steps_max = self.steps_max;
-        let read = move |reader: &Reader| reader.read(steps_max, read);
+        let limits = self.limits;
+        let read = move |reader: &Reader| reader.read(limits, read);
         self.node.read_local(read).await.map_err(read_error)?
     }
 
@@ -382,10 +419,10 @@ impl Sqlite {
         &self,
         condition: impl Fn(&Connection) -> rusqlite::Result<bool> + Send + Sync + 'static,
     ) -> Result<(), Error> {
-        let steps_max = self.steps_max;
+        let limits = self.limits;
         // An error of the query ends the wait too, but is no failure of the database.
         let (failed, failure) = mpsc::channel();
-        let is_over = move |reader: &Reader| match reader.read(steps_max, &condition)? {
+        let is_over = move |reader: &Reader| match reader.read(limits, &condition)? {
             Ok(is_met) => Ok(is_met),
             Err(error) => {
                 let _ = failed.send(error);

@@ -30,6 +30,14 @@ mod tokens;
 mod wal;
 mod writer;
 
+// What keeps a write from stopping all nodes.
+mod integrity;
+mod meter;
+mod metered;
+mod quota;
+mod stack;
+mod temp_files;
+
 pub use error::{Constraint, Error};
 pub use extensions::Extensions;
 pub use file::{Exported, FileError, Refusal, Source, restore};

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags, Row, ffi};
@@ -13,10 +14,19 @@ use crate::extensions::Panics;
 use crate::failure::{Failure, rejection};
 use crate::guard::{Guard, Role};
 use crate::writer::bind;
-use crate::{Error, Extensions};
+use crate::{Error, Extensions, integrity, stack};
 
 /// The size of the largest value that a query computes, and of all its rows together.
 const RESULT_BYTES_MAX: i32 = 256 << 20;
+
+/// What a request may use.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    pub(crate) steps_max: u32,
+    /// Ends only the statements of a read.
+    pub(crate) timeout: Duration,
+    pub(crate) quota_bytes: u64,
+}
 
 /// The node limits how many reads run at a time, and so the number of connections.
 pub(crate) struct Reader {
@@ -38,7 +48,15 @@ impl Reader {
     /// Runs `read` in a transaction. The outer error concerns the node, the inner one the program.
     pub(crate) fn read<T>(
         &self,
-        steps_max: u32,
+        limits: Limits,
+        read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+    ) -> Result<Result<T, Error>, Failure> {
+        stack::run(|| self.read_on_this_stack(limits, read))
+    }
+
+    fn read_on_this_stack<T>(
+        &self,
+        limits: Limits,
         read: impl FnOnce(&Connection) -> rusqlite::Result<T>,
     ) -> Result<Result<T, Error>, Failure> {
         let idle = self.idle().pop();
@@ -48,11 +66,12 @@ impl Reader {
         };
 
         connection.execute_batch("BEGIN")?;
-        let result = guard.watch(&mut steps_max.into(), || read(&connection));
+        guard.set_deadline(Instant::now().checked_add(limits.timeout));
+        let result = guard.watch(&mut limits.steps_max.into(), || read(&connection));
         panics.check()?;
         let result = match result {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) => Err(explain(error)?),
+            Ok(Err(error)) => Err(explain(&connection, error)?),
             Err(objection) => Err(objection.into()),
         };
         if !connection.is_autocommit() {
@@ -109,13 +128,21 @@ pub(crate) fn select<T>(
     Ok(mapped)
 }
 
-fn explain(error: rusqlite::Error) -> Result<Error, Failure> {
+fn explain(connection: &Connection, error: rusqlite::Error) -> Result<Error, Failure> {
     if let Some(rejection) = rejection(&error) {
         return Ok(rejection.into());
     }
 
     match error {
-        rusqlite::Error::SqliteFailure(..) => Err(error.into()),
+        rusqlite::Error::SqliteFailure(..) => {
+            // FTS5 reports each row that its content lacks, which is too common for a check.
+            let needs_check = !integrity::is_of_virtual_table(&error);
+            let failure = Failure::from(error);
+            if !failure.is_corruption || (needs_check && integrity::check(connection)?.is_empty()) {
+                return Err(failure);
+            }
+            Ok(Error::Sql(integrity::advice(&failure)))
+        }
         rusqlite::Error::QueryReturnedNoRows => Ok(Error::NoRows),
         error => Ok(Error::Conversion(error)),
     }

@@ -3,6 +3,7 @@
 //! The content is the schema and then each table, in the order of their names. Each of them is its
 //! rows in the order of their key, and a byte 0. A row is a byte 1 and its values. A value is a
 //! byte for its type, and 8 bytes for the number or for the length of the bytes that follow.
+//! Virtual generated columns are left out. The names of inconsistent tables come first, as values.
 //! Members compare hashes of this, so it must not change.
 
 use std::io::{self, Write};
@@ -17,7 +18,7 @@ use rusqlite::types::ValueRef;
 
 use crate::failure::Failure;
 use crate::reader::open_read_only;
-use crate::{Extensions, schema};
+use crate::{Extensions, integrity, schema, stack};
 
 /// How often the check of the structure asks whether the scan is still needed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,15 +26,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) fn begin(file: &Path, extensions: &Extensions) -> Result<Scan<Failure>, Failure> {
     let mut connection = open_read_only(file)?;
     let panics = extensions.install(&connection)?;
-    // A CHECK that depends on the time may be false by now. That is no damage.
-    connection.execute_batch("PRAGMA ignore_check_constraints = ON; BEGIN")?;
+    connection.execute_batch("BEGIN")?;
     // The first read fixes what the transaction sees.
     let tables = schema::content_tables(&connection)?;
 
     Ok(Scan::new(move |out| {
         let checked = check_integrity(&mut connection, out);
         // After a panic, an index would look damaged.
-        panics.check().and(checked)?;
+        let inconsistent = panics.check().and(checked)?;
+
+        // If a disk has caused that after all, this member differs from the others.
+        for table in inconsistent {
+            write_value(ValueRef::Text(table.as_bytes()), out)?;
+        }
 
         let schema = "SELECT type, name, sql FROM sqlite_schema ORDER BY name, type";
         write_rows(&connection, schema, out)?;
@@ -46,31 +51,28 @@ pub(crate) fn begin(file: &Path, extensions: &Extensions) -> Result<Scan<Failure
 
 /// This is one call of SQLite, which may take minutes. It runs on another thread, so that this one
 /// can interrupt it when the node stops.
-fn check_integrity(connection: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
+fn check_integrity(
+    connection: &mut Connection,
+    out: &mut dyn Write,
+) -> Result<Vec<String>, Failure> {
     let interrupt = connection.get_interrupt_handle();
     let (sender, receiver) = mpsc::channel();
     let check = move || {
-        let verdict = connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0));
+        let verdict = stack::run(|| integrity::check(connection));
         sender.send(verdict).ok();
     };
 
-    let verdict: String = thread::scope(|scope| {
+    thread::scope(|scope| {
         thread::Builder::new().spawn_scoped(scope, check)?;
         loop {
             match receiver.recv_timeout(POLL_INTERVAL) {
-                Ok(verdict) => return verdict.map_err(Failure::from),
+                Ok(verdict) => return verdict,
                 Err(RecvTimeoutError::Timeout) if out.flush().is_err() => interrupt.interrupt(),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(error) => return Err(Failure::new(Fault::Other, error.to_string())),
             }
         }
-    })?;
-
-    if verdict != "ok" {
-        let why = format!("SQLite's integrity check has failed: {verdict}");
-        return Err(Failure::new(Fault::Damaged, why));
-    }
-    Ok(())
+    })
 }
 
 /// The query for all rows of a table, in the order in which they are stored.
@@ -86,9 +88,15 @@ fn select_all(connection: &Connection, table: &str) -> rusqlite::Result<String> 
     })?;
     let key = key.collect::<rusqlite::Result<Vec<_>>>()?.join(", ");
 
+    // A virtual generated column may fail for a row, on all nodes.
+    let stored = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden IN (0, 3) ORDER BY cid";
+    let mut stored = connection.prepare(stored)?;
+    let stored = stored.query_map([table], |row| Ok(quote(&row.get::<_, String>(0)?)))?;
+    let stored = stored.collect::<rusqlite::Result<Vec<_>>>()?.join(", ");
+
     let name = quote(table);
     if !key.is_empty() {
-        return Ok(format!("SELECT * FROM {name} ORDER BY {key}"));
+        return Ok(format!("SELECT {stored} FROM {name} ORDER BY {key}"));
     }
 
     // Statements can see the rowid, unless columns hide all of its names.
@@ -96,10 +104,12 @@ fn select_all(connection: &Connection, table: &str) -> rusqlite::Result<String> 
     let mut column = connection.prepare(column)?;
     for rowid in ["rowid", "_rowid_", "oid"] {
         if !column.exists([table, rowid])? {
-            return Ok(format!("SELECT {rowid}, * FROM {name} ORDER BY {rowid}"));
+            return Ok(format!(
+                "SELECT {rowid}, {stored} FROM {name} ORDER BY {rowid}"
+            ));
         }
     }
-    Ok(format!("SELECT * FROM {name} NOT INDEXED"))
+    Ok(format!("SELECT {stored} FROM {name} NOT INDEXED"))
 }
 
 fn write_rows(connection: &Connection, select: &str, out: &mut dyn Write) -> Result<(), Failure> {

@@ -146,6 +146,13 @@ pub(crate) fn may_have_deferred_keys(connection: &Connection) -> Result<bool> {
     connection.prepare(select)?.exists([])
 }
 
+/// Whether a table can run out of numbers: with `AUTOINCREMENT`, or as a virtual table.
+pub(crate) fn has_counters(connection: &Connection) -> Result<bool> {
+    let select = "SELECT 1 FROM sqlite_schema
+                  WHERE type = 'table' AND (name = 'sqlite_sequence' OR rootpage = 0)";
+    connection.prepare(select)?.exists([])
+}
+
 pub(crate) fn virtual_tables(connection: &Connection) -> Result<Vec<String>> {
     let select = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage = 0";
     let mut select = connection.prepare(select)?;

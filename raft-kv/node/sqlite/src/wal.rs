@@ -6,10 +6,10 @@
 //! the WAL do not change, and an image needs no copy.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft_log::{Files as _, OsFiles};
 use raft_node::database::{Fault, Image};
@@ -28,6 +28,10 @@ const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
 const CHECKPOINT_FRAMES: u64 = 2048;
 /// How long a checkpoint waits for reads. If it did not, overlapping reads would let the WAL grow.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(50);
+/// 32 MiB. Each time that reads have let the WAL grow by this much, the writer pauses for them.
+const PAUSE_FRAMES: u64 = 4 * CHECKPOINT_FRAMES;
+/// Half of the default timeout, so that no read lets a write fail.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// Must be dropped after all connections: closing any descriptor of the main file releases the
 /// POSIX locks that SQLite holds on it.
@@ -38,6 +42,8 @@ pub(crate) struct Files {
     pin: Arc<()>,
     /// The length of the WAL when a read last blocked a checkpoint, or 0.
     blocked_at: u64,
+    /// Each scan has a clone.
+    scans: Arc<()>,
 }
 
 /// The committed frames of the WAL.
@@ -73,6 +79,7 @@ impl Files {
             wal: Arc::new(open(WAL_FILE)?),
             pin: Arc::default(),
             blocked_at: 0,
+            scans: Arc::default(),
         };
 
         // SQLite may just have created the WAL.
@@ -83,8 +90,9 @@ impl Files {
     /// Needs no checkpoint: each commit is in one of the files.
     pub(crate) fn sync(&mut self, writer: &Connection) -> Result<(), Failure> {
         // An image or a read may have ended since the last batch.
-        self.blocked_at = 0;
-        self.checkpoint_if_due(writer)?;
+        if checkpoint(writer, "NOOP")?.total >= CHECKPOINT_FRAMES {
+            self.restart_wal(writer)?;
+        }
 
         let synced = self.wal.sync_data().and_then(|()| self.main.sync_data());
         synced.map_err(|error| Failure::new(Fault::Other, format!("cannot sync: {error}")))
@@ -97,6 +105,27 @@ impl Files {
             return Ok(());
         }
 
+        let has_scans = Arc::strong_count(&self.scans) > 1;
+        let has_images = Arc::strong_count(&self.pin) > 1;
+        let has_grown = total / PAUSE_FRAMES > self.blocked_at / PAUSE_FRAMES;
+        let pauses = has_grown && !has_scans && !has_images;
+
+        // While nothing is written, the reads of older states end, and new ones block nothing once
+        // the main file is complete. One long wait would not do: new reads can keep a lock taken.
+        let deadline = Instant::now() + PAUSE_MAX;
+        self.restart_wal(writer)?;
+        while pauses && self.blocked_at > 0 && Instant::now() < deadline {
+            self.restart_wal(writer)?;
+        }
+        Ok(())
+    }
+
+    /// While the result exists, the writer does not pause for reads. A scan would outlast the pause.
+    pub(crate) fn note_scan(&self) -> Arc<()> {
+        self.scans.clone()
+    }
+
+    fn restart_wal(&mut self, writer: &Connection) -> Result<(), Failure> {
         // A WAL of the usual size is kept, because overwriting is faster than appending.
         let is_large = self.wal.metadata()?.len() > 2 * CHECKPOINT_FRAMES * FRAME_BYTES;
         self.try_checkpoint(writer, if is_large { "TRUNCATE" } else { "RESTART" })
@@ -129,11 +158,33 @@ impl Files {
         match checkpoint(writer, mode) {
             Ok(frames) if frames.was_blocked => self.blocked_at = frames.total,
             Ok(_) => self.blocked_at = 0,
-            Err(failure) if failure.fault == Fault::Full => {}
+            Err(failure) if failure.fault == Fault::Full => self.blocked_at = 0,
             Err(failure) => return Err(failure),
         }
         Ok(())
     }
+}
+
+/// Removes the frames after the last commit, which a rollback leaves in the file. Returns the highest
+/// page among them, or 0. No transaction may be open.
+pub(crate) fn trim(writer: &Connection, main_file: &Path) -> Result<u64, Failure> {
+    let path = main_file.with_file_name(WAL_FILE);
+    let mut wal = File::options().read(true).write(true).open(path)?;
+    let frames = wal.metadata()?.len().saturating_sub(WAL_HEADER_BYTES) / FRAME_BYTES;
+    let committed = checkpoint(writer, "NOOP")?.total;
+
+    let mut highest_page = 0;
+    for frame in committed..frames {
+        let mut page = [0; 4];
+        wal.seek(SeekFrom::Start(WAL_HEADER_BYTES + frame * FRAME_BYTES))?;
+        wal.read_exact(&mut page)?;
+        highest_page = highest_page.max(u32::from_be_bytes(page));
+    }
+
+    if frames > committed {
+        wal.set_len(WAL_HEADER_BYTES + committed * FRAME_BYTES)?;
+    }
+    Ok(highest_page.into())
 }
 
 /// The mode `NOOP` only counts.

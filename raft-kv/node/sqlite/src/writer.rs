@@ -1,11 +1,13 @@
 //! Applies batches of commands.
 //!
-//! A batch is one transaction, and each command a savepoint in it. The result of a command must not
+//! A batch is usually one transaction, and each command a savepoint in it. Its result must not
 //! depend on where its batch begins, or on when the node has started. So each command finds the
 //! connection as a new one would be: with the counters at 0, the schema as it is read from the
 //! file, and no cached statement that SQLite would have to prepare again.
 
-use std::path::Path;
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 
 use raft_node::database::{Batch, Fault};
 use rusqlite::config::DbConfig;
@@ -15,14 +17,18 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension, StatementStatus};
 
 use crate::authorizer::{SchemaChange, check_keyword};
 use crate::command::{
-    BoundStatement, Command, Effect, Output, Rejection, Value, Work, decode, encode, size_of_value,
+    BoundStatement, Command, Effect, Rejection, Value, Work, decode, encode, size_of_value,
 };
 use crate::extensions::Enabled;
 use crate::failure::{Abort, Failure, shorten};
 use crate::functions::Functions;
-use crate::guard::{self, Guard, Role, SEQUENCE_TABLE, STEPS_PER_REPORT};
+use crate::guard::{self, Guard, Role};
+use crate::quota::Quota;
 use crate::scan::quote;
 use crate::{Constraint, Extensions, fts5, migration, schema};
+use attempts::Attempt;
+
+mod attempts;
 
 /// The size of the largest value, and of the largest row.
 pub(crate) const VALUE_BYTES_MAX: i32 = 8 << 20;
@@ -44,12 +50,20 @@ pub(crate) struct Writer {
     may_have_deferred_keys: bool,
     /// After a change of the schema, each rollback in the same batch lets SQLite forget the schema.
     batch_has_changed_schema: bool,
+    /// Whether the transaction was rolled back, and has run its commands again.
+    has_repeated_commands: bool,
+    file: PathBuf,
+    quota: Quota,
+    attempt: Attempt,
+    /// Set by a statement that has failed only because of the settings of `attempt`.
+    next_attempt: Cell<Option<Attempt>>,
 }
 
 /// What a command may still use, and what it has done to the connection.
 struct Progress {
     steps_left: u64,
-    output_bytes_left: usize,
+    /// None in a migration, which has no result.
+    output_bytes_left: Option<usize>,
     has_changed_schema: bool,
 }
 
@@ -76,6 +90,7 @@ impl Writer {
         // The first SQL reads the schema, which may need our functions.
         crate::wal::enable(&connection)?;
         schema::create(&connection)?;
+        crate::metered::install(&connection, &guard)?;
 
         let mut writer = Self {
             extensions: Enabled::new(extensions, &connection)?,
@@ -85,12 +100,18 @@ impl Writer {
             functions,
             may_have_deferred_keys: false,
             batch_has_changed_schema: false,
+            has_repeated_commands: false,
+            file: file.to_owned(),
+            quota: Quota::default(),
+            attempt: Attempt::FIRST,
+            next_attempt: Cell::default(),
         };
         writer.reload_schema()?;
         Ok(writer)
     }
 
-    pub(crate) fn apply(&mut self, batch: Batch<'_>) -> Result<(), Failure> {
+    /// Applies the batch, or its next part, in one transaction.
+    pub(crate) fn apply(&mut self, batch: &mut Batch<'_>) -> Result<(), Failure> {
         let applied = self.apply_and_commit(batch);
         if applied.is_err() {
             self.roll_back()?;
@@ -98,101 +119,29 @@ impl Writer {
         applied
     }
 
-    fn apply_and_commit(&mut self, batch: Batch<'_>) -> Result<(), Failure> {
+    fn apply_and_commit(&mut self, batch: &mut Batch<'_>) -> Result<(), Failure> {
         self.begin()?;
 
         let mut done = Vec::new();
-        let records = batch.run(|command| {
-            let output = match decode(command.bytes) {
-                Ok(command) => self.apply_command(command, &mut done)?,
-                Err(why) => Err(Rejection::Sql(format!("the command is {why}"))),
-            };
-            Ok::<_, Failure>(encode(&output))
+        let records = batch.run_part(|command| {
+            let command = decode(command.bytes).map_err(unknown_command)?;
+            let output = self.apply_command(command, &mut done)?;
+
+            // Without a commit, each further rollback would repeat the same commands.
+            if self.has_repeated_commands {
+                return Ok(ControlFlow::Break(encode(&output)));
+            }
+            Ok::<_, Failure>(ControlFlow::Continue(encode(&output)))
         })?;
 
+        self.quota.lift(&self.connection)?;
         schema::store_records(&self.connection, records)?;
         Ok(self.commit()?)
     }
 
-    /// `done` has the commands of this batch that have succeeded.
-    pub(crate) fn apply_command(
-        &mut self,
-        command: Command,
-        done: &mut Vec<Command>,
-    ) -> Result<Output, Failure> {
-        let mut progress = Progress::new(command.steps_max.into());
-        let rejection = match self.run(&command, &mut progress) {
-            Ok(effects) => {
-                done.push(command);
-                return Ok(Ok(effects));
-            }
-            Err(Abort::Rejected(rejection)) => rejection,
-            Err(Abort::Failed(failure)) if failure.fault == Fault::Full => {
-                if !self.is_full_without_disk(&command, &progress, done)? {
-                    return Err(failure);
-                }
-                guard::out_of_rowids()
-            }
-            Err(Abort::Failed(failure)) => return Err(failure),
-        };
-
-        // An interrupt, `OR ROLLBACK` and `RAISE(ROLLBACK)` roll back the whole batch.
-        if self.connection.is_autocommit() {
-            self.redo(done)?;
-        }
-        Ok(Err(rejection))
-    }
-
-    /// SQLite also reports a full disk when `AUTOINCREMENT` has no further number. That happens on
-    /// all nodes, and waiting would not help. So this repeats the command in memory, as far as it
-    /// has come. It ends the transaction.
-    fn is_full_without_disk(
-        &mut self,
-        command: &Command,
-        progress: &Progress,
-        done: &[Command],
-    ) -> Result<bool, Failure> {
-        let has_changed_schema = progress.has_changed_schema || self.batch_has_changed_schema;
-        self.roll_back()?;
-
-        // The repetition takes as much memory as the command has taken space.
-        if !has_changed_schema && !self.connection.table_exists(None, SEQUENCE_TABLE)? {
-            return Ok(false);
-        }
-        self.configure("PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY")?;
-
-        let steps = u64::from(command.steps_max) - progress.steps_left;
-        let mut progress = Progress::new(steps + u64::from(STEPS_PER_REPORT));
-        let repeated = self.redo(done).map(|()| self.run(command, &mut progress));
-
-        self.roll_back()?;
-        self.configure("PRAGMA cache_spill = ON; PRAGMA temp_store = DEFAULT")?;
-        match repeated? {
-            Err(Abort::Failed(failure)) if failure.fault == Fault::Full => Ok(true),
-            Err(Abort::Failed(failure)) => Err(failure),
-            Ok(_) | Err(Abort::Rejected(_)) => Ok(false),
-        }
-    }
-
-    /// Begins the transaction again, and repeats what it had done.
-    fn redo(&mut self, done: &[Command]) -> Result<(), Failure> {
-        self.begin()?;
-
-        for command in done {
-            match self.run(command, &mut Progress::new(command.steps_max.into())) {
-                Ok(_) => {}
-                Err(Abort::Failed(failure)) => return Err(failure),
-                Err(Abort::Rejected(rejection)) => {
-                    let why = format!("a command has failed when it was repeated: {rejection:?}");
-                    return Err(Failure::new(Fault::Other, why));
-                }
-            }
-        }
-        Ok(())
-    }
-
     pub(crate) fn begin(&mut self) -> rusqlite::Result<()> {
         self.batch_has_changed_schema = false;
+        self.has_repeated_commands = false;
         self.run_own("BEGIN IMMEDIATE TRANSACTION raft_sqlite_batch")
     }
 
@@ -215,6 +164,7 @@ impl Writer {
     /// Reads the schema now, so that no command has to take steps for it.
     fn reload_schema(&mut self) -> Result<(), Failure> {
         self.extensions.update(&self.connection)?;
+        self.quota.note_schema_change();
         self.connection.flush_prepared_statement_cache();
         self.connection
             .execute_batch("PRAGMA writable_schema = RESET")?;
@@ -313,16 +263,23 @@ impl Writer {
     ) -> Result<Effect, Abort> {
         guard::check_text(&statement.sql)?;
         let mut prepared = self.prepare(|| self.connection.prepare_cached(&statement.sql))?;
-        self.check_statement(&prepared, &statement.sql)?;
-        let effect = self.step(&mut prepared, &statement.params, progress)?;
+        let effect = self
+            .check_statement(&prepared, &statement.sql)
+            .and_then(|()| self.step(&mut prepared, &statement.params, progress));
+        let is_query = prepared.readonly();
+        if self.guard.shape().may_be_cached() {
+            // This returns it to the cache, which may have to be emptied.
+            drop(prepared);
+        } else {
+            prepared.discard();
+        }
 
-        let found = if prepared.readonly() {
+        let effect = effect?;
+        let found = if is_query {
             effect.rows.len() as u64
         } else {
             effect.rows_affected
         };
-        // This returns it to the cache, which may have to be emptied.
-        drop(prepared);
         self.finish_schema_change(&statement.sql, progress)?;
 
         match statement.expected_rows {
@@ -374,7 +331,11 @@ impl Writer {
     }
 
     fn run_script(&self, script: &str, progress: &mut Progress) -> Result<(), Abort> {
-        let mut statements = rusqlite::Batch::new(&self.connection, script);
+        progress.output_bytes_left = None;
+
+        // Without the zero byte, SQLite would copy the rest of the script for each statement.
+        let script = format!("{script}\0");
+        let mut statements = rusqlite::Batch::new(&self.connection, &script);
         while let Some(mut prepared) = self.prepare(|| statements.next())? {
             let sql = prepared.expanded_sql();
             let sql = sql.ok_or_else(|| Failure::new(Fault::Other, "SQLite is out of memory"))?;
@@ -418,9 +379,10 @@ impl Writer {
 impl Writer {
     fn prepare<T>(&self, prepare: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, Abort> {
         let mut steps_left = PREPARE_STEPS_MAX;
-        self.guard.authorizer(|it| it.is_preparing = true);
-        let prepared = self.guard.watch(&mut steps_left, prepare);
-        self.guard.authorizer(|it| it.is_preparing = false);
+        let prepared = self
+            .guard
+            .watch(&mut steps_left, || self.guard.observe(prepare));
+        self.check_nesting()?;
         prepared?.map_err(Abort::of_statement)
     }
 
@@ -447,7 +409,8 @@ impl Writer {
             .guard
             .watch(&mut progress.steps_left, || flush.raw_execute())?;
         flushed.map_err(Abort::of_statement)?;
-        Ok(self.connection.execute_batch(fts5::END_FLUSH)?)
+        self.connection.execute_batch(fts5::END_FLUSH)?;
+        self.quota.check(&self.connection)
     }
 
     /// Runs a prepared statement to its end.
@@ -467,8 +430,11 @@ impl Writer {
         statement.reset_status(StatementStatus::VmStep);
 
         let changes_before = self.connection.total_changes();
-        let run = || collect_rows(statement, params, &mut progress.output_bytes_left);
-        let effect = self.guard.watch(steps_left, run)?;
+        let run = || match &mut progress.output_bytes_left {
+            Some(bytes_left) => collect_rows(statement, params, bytes_left),
+            None => skip_rows(statement, params).map(Some),
+        };
+        let effect = self.run_weighted(steps_left, run)?;
         let repeats = statement.get_status(StatementStatus::RePrepare);
         debug_assert_eq!(repeats, 0, "the steps of preparing again were counted");
 
@@ -476,6 +442,11 @@ impl Writer {
             let why = "the result is larger than 2 MiB; return fewer rows, or use `query`";
             return Err(Rejection::Limit(why.into()).into());
         };
+
+        if self.guard.schema_change().is_some() {
+            self.quota.note_schema_change();
+        }
+        self.quota.check(&self.connection)?;
 
         // After a statement of another kind, `changes` still describes the one before it.
         if self.connection.total_changes() != changes_before {
@@ -527,10 +498,16 @@ impl Progress {
     fn new(steps_max: u64) -> Self {
         Self {
             steps_left: steps_max,
-            output_bytes_left: OUTPUT_BYTES_MAX,
+            output_bytes_left: Some(OUTPUT_BYTES_MAX),
             has_changed_schema: false,
         }
     }
+}
+
+/// The leader has checked the command, so other members may have applied it.
+fn unknown_command(why: String) -> Failure {
+    let why = format!("the command is {why}; start the release that has written it");
+    Failure::new(Fault::Other, why)
 }
 
 /// Returns none if the effect does not fit in `bytes_left`.
@@ -571,6 +548,15 @@ fn collect_rows(
     };
     *bytes_left = left;
     Ok(Some(effect))
+}
+
+fn skip_rows(
+    statement: &mut rusqlite::Statement<'_>,
+    params: &[Value],
+) -> rusqlite::Result<Effect> {
+    let mut rows = bind(statement, params)?;
+    while rows.next()?.is_some() {}
+    Ok(Effect::default())
 }
 
 /// Unlike rusqlite, this reports how many parameters were given if there are too many.

@@ -9,6 +9,7 @@
 mod nodes;
 
 mod backups;
+mod bounds;
 mod cluster;
 mod extensions;
 mod files;

@@ -25,4 +25,8 @@ pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
     fs4::available_space(dir).ok().filter(|_| dir.is_dir())
 }
 
+pub(crate) fn file_system_bytes(dir: &Path) -> Option<u64> {
+    fs4::total_space(dir).ok().filter(|_| dir.is_dir())
+}
+
 pub(crate) fn empty_cache(_: &Path) {}

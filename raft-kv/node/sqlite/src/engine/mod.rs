@@ -7,9 +7,10 @@ use raft_node::database::{Batch, Database, Fault, Image, Scan};
 use crate::command::{Command, decode, without_message};
 use crate::failure::Failure;
 use crate::reader::Reader;
+use crate::temp_files::TempFiles;
 use crate::wal::{Files, MAIN_FILE};
 use crate::writer::Writer;
-use crate::{Extensions, scan, schema};
+use crate::{Extensions, scan, schema, stack};
 
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ mod tests;
 pub(crate) struct Engine {
     writer: Writer,
     files: Files,
+    temp_files: TempFiles,
     main_file: PathBuf,
     extensions: Extensions,
 }
@@ -26,10 +28,12 @@ impl Engine {
     pub(crate) fn open_with(dir: &Path, extensions: &Extensions) -> Result<Self, Failure> {
         // SQLite would take a relative path that starts with `file:` for a URI.
         let main_file = path::absolute(dir)?.join(MAIN_FILE);
-        let writer = Writer::open(&main_file, extensions)?;
+        let temp_files = TempFiles::register(&path::absolute(dir)?);
+        let writer = stack::run(|| Writer::open(&main_file, extensions))?;
         Ok(Self {
             writer,
             files: Files::open(dir)?,
+            temp_files,
             main_file,
             extensions: extensions.clone(),
         })
@@ -44,9 +48,15 @@ impl Database for Engine {
         error.fault
     }
 
-    fn apply(&mut self, batch: Batch<'_>) -> Result<(), Failure> {
-        self.writer.apply(batch)?;
-        self.files.checkpoint_if_due(&self.writer.connection)
+    fn apply(&mut self, mut batch: Batch<'_>) -> Result<(), Failure> {
+        self.temp_files.prefer();
+        stack::run(|| {
+            while !batch.is_complete() {
+                self.writer.apply(&mut batch)?;
+                self.files.checkpoint_if_due(&self.writer.connection)?;
+            }
+            Ok(())
+        })
     }
 
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
@@ -62,7 +72,12 @@ impl Database for Engine {
     }
 
     fn scan(&mut self) -> Result<Scan<Failure>, Failure> {
-        scan::begin(&self.main_file, &self.extensions)
+        let scan = stack::run(|| scan::begin(&self.main_file, &self.extensions))?;
+        let running = self.files.note_scan();
+        Ok(Scan::new(move |out| {
+            let _running = running;
+            stack::run(|| scan.write_to(out))
+        }))
     }
 
     fn reader(&mut self) -> Result<Reader, Failure> {

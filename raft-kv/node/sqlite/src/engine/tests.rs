@@ -13,13 +13,20 @@ use super::*;
 use crate::Statement;
 use crate::command::{Output, Rejection, Value, Work};
 use crate::functions::error_with_code;
+use crate::reader::Limits;
 
+mod bounds;
 mod extensions;
 mod fts5;
 mod functions;
 mod versions;
 
 const WAL_FILE: &str = "data.sqlite-wal";
+const LIMITS: Limits = Limits {
+    steps_max: 100_000,
+    timeout: std::time::Duration::MAX,
+    quota_bytes: u64::MAX,
+};
 
 impl Engine {
     pub(crate) fn open(dir: &Path) -> Result<Self, Failure> {
@@ -33,6 +40,7 @@ fn command(sql: &str) -> Command {
         now_ms: 1_700_000_000_123,
         seed: [7; 16],
         steps_max: 100_000,
+        quota_bytes: u64::MAX,
     }
 }
 
@@ -43,7 +51,7 @@ fn apply(engine: &mut Engine, commands: impl IntoIterator<Item = Command>) -> Ve
 
     writer.begin().unwrap();
     let apply = |command| writer.apply_command(command, &mut done).unwrap();
-    let outputs = commands.into_iter().map(apply).collect();
+    let outputs = stack::run(|| commands.into_iter().map(apply).collect());
     writer.commit().unwrap();
 
     files.checkpoint_if_due(&writer.connection).unwrap();
@@ -52,7 +60,11 @@ fn apply(engine: &mut Engine, commands: impl IntoIterator<Item = Command>) -> Ve
 
 #[track_caller]
 fn execute(engine: &mut Engine, sql: &str) -> Vec<Value> {
-    let mut effects = apply(engine, [command(sql)]).remove(0).unwrap();
+    let command = Command {
+        steps_max: u32::MAX,
+        ..command(sql)
+    };
+    let mut effects = apply(engine, [command]).remove(0).unwrap();
     effects.remove(0).rows.concat()
 }
 
@@ -322,19 +334,20 @@ fn a_full_disk_is_no_output() {
     let writer = &mut engine.writer;
 
     // Unlike the end of AUTOINCREMENT, a full disk does not recur in memory.
-    let has_failed = Cell::new(false);
-    let full_once = move |_: &mut Context<'_>| {
-        if has_failed.replace(true) {
+    let calls = Cell::new(0);
+    let full_twice = move |_: &mut Context<'_>| {
+        if calls.replace(calls.get() + 1) >= 2 {
             return Ok(1);
         }
         Err(error_with_code(ffi::SQLITE_FULL))
     };
     let connection = &writer.connection;
-    let created = connection.create_scalar_function("full_once", 0, Default::default(), full_once);
+    let created =
+        connection.create_scalar_function("full_twice", 0, Default::default(), full_twice);
     created.unwrap();
 
     writer.begin().unwrap();
-    let insert = command("INSERT INTO t VALUES (full_once())");
+    let insert = command("INSERT INTO t VALUES (full_twice())");
     let failure = writer.apply_command(insert, &mut Vec::new()).unwrap_err();
     assert_eq!(failure.fault, Fault::Full);
     assert_eq!(execute(&mut engine, "SELECT * FROM t"), []);

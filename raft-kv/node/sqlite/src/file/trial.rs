@@ -160,6 +160,7 @@ impl<'a> Trial<'a> {
             now_ms: 0,
             seed: [0; 16],
             steps_max: u32::MAX,
+            quota_bytes: u64::MAX,
         };
 
         self.writer.begin()?;

@@ -64,8 +64,12 @@ fn a_panic_is_no_output() {
         apply(&mut engine, [enable()]);
 
         let reader = engine.reader().unwrap();
-        assert!(reader.read(1000, |it| it.prepare(sql)?.exists([])).is_err());
-        let next = reader.read(1000, |it| it.prepare("SELECT twice(1)")?.exists([]));
+        assert!(
+            reader
+                .read(LIMITS, |it| it.prepare(sql)?.exists([]))
+                .is_err()
+        );
+        let next = reader.read(LIMITS, |it| it.prepare("SELECT twice(1)")?.exists([]));
         assert!(next.unwrap().unwrap());
 
         engine.writer.begin().unwrap();

@@ -117,7 +117,7 @@ fn only_queries_see_what_depends_on_the_node() {
         assert_refused(&mut engine, sql);
 
         let query = |connection: &rusqlite::Connection| connection.prepare(sql)?.exists([]);
-        let found = engine.reader().unwrap().read(100_000, query).unwrap();
+        let found = engine.reader().unwrap().read(LIMITS, query).unwrap();
         assert!(found.unwrap(), "{sql}");
     }
     execute(

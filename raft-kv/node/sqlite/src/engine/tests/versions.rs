@@ -70,7 +70,7 @@ async fn a_member_that_was_down_fetches_the_result_of_a_migration() {
 
     let late = cluster.start(3, |it| start_old(it, &OPENED)).await.unwrap();
 
-    let applied = late.read(|reader| reader.read(1000, schema::migrations));
+    let applied = late.read(|reader| reader.read(LIMITS, schema::migrations));
     assert_eq!(applied.await.unwrap().unwrap(), MIGRATIONS);
     assert!(OPENED.load(Ordering::Relaxed) > 1, "it has run them itself");
 }

@@ -1,0 +1,126 @@
+//! Tells damage of a disk from the inconsistencies that SQL can cause.
+//!
+//! SQLite calls both corruption. But an expression can have another value for a stored row than it
+//! had for the inserted one, and a program can give FTS5 other text than its table has. That happens
+//! on all nodes, so the files of another member would not help.
+
+use raft_node::database::Fault;
+use rusqlite::{Connection, ffi};
+
+use crate::failure::{Failure, rejection};
+use crate::schema;
+use crate::tokens::tokens;
+
+/// Begins what SQLite finds in pages and b-trees, which it checks first.
+const STRUCTURE_PREFIX: &str = "*** in database";
+
+/// Reads the whole database. Returns the tables that are inconsistent in a way that SQL can cause.
+/// This outdates the prepared statements of the connection.
+///
+/// # Errors
+/// [`Fault::Damaged`] for anything else that SQLite finds.
+pub(crate) fn check(connection: &Connection) -> Result<Vec<String>, Failure> {
+    // A CHECK that depends on the time may be false by now.
+    connection.execute_batch("PRAGMA ignore_check_constraints = ON")?;
+    let tables = inconsistent_tables(connection);
+    connection.execute_batch("PRAGMA ignore_check_constraints = OFF")?;
+    tables
+}
+
+/// The message for a statement that has met corruption in a database without damage.
+pub(crate) fn advice(failure: &Failure) -> String {
+    format!(
+        "{failure}; an index does not agree with its table. Run REINDEX, or the command 'rebuild' \
+         of an FTS5 table"
+    )
+}
+
+fn inconsistent_tables(connection: &Connection) -> Result<Vec<String>, Failure> {
+    let Some(first) = findings(connection, "1")?.pop() else {
+        return Ok(Vec::new());
+    };
+    if first.starts_with(STRUCTURE_PREFIX) {
+        return Err(damaged(&first));
+    }
+
+    let mut tables = schema::content_tables(connection)?;
+    tables.extend(schema::virtual_tables(connection)?);
+
+    let mut inconsistent = Vec::new();
+    for table in tables {
+        let findings = findings(connection, &crate::scan::quote(&table))?;
+        for finding in &findings {
+            if !can_sql_cause(connection, &table, finding)? {
+                return Err(damaged(finding));
+            }
+        }
+        if !findings.is_empty() {
+            inconsistent.push(table);
+        }
+    }
+
+    // Then the finding is about a table of the node.
+    if inconsistent.is_empty() {
+        return Err(damaged(&first));
+    }
+    Ok(inconsistent)
+}
+
+/// `argument` is a table, or the most findings for all tables.
+fn findings(connection: &Connection, argument: &str) -> Result<Vec<String>, Failure> {
+    let mut findings = Vec::new();
+    let mut collect = || -> rusqlite::Result<()> {
+        let mut check = connection.prepare(&format!("PRAGMA main.integrity_check({argument})"))?;
+        for finding in check.query_map([], |row| row.get::<_, String>(0))? {
+            findings.push(finding?);
+        }
+        Ok(())
+    };
+
+    match collect() {
+        Ok(()) => findings.retain(|finding| finding != "ok"),
+        // An expression has failed for a row, or FTS5 cannot read its content.
+        Err(error) if rejection(&error).is_some() || is_of_virtual_table(&error) => {
+            findings.push(error.to_string());
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(findings)
+}
+
+pub(crate) fn is_of_virtual_table(error: &rusqlite::Error) -> bool {
+    error.sqlite_extended_error_code() == Some(ffi::SQLITE_CORRUPT_VTAB)
+}
+
+fn can_sql_cause(connection: &Connection, table: &str, finding: &str) -> rusqlite::Result<bool> {
+    let virtual_sql =
+        "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ? AND rootpage = 0";
+    if let Some(row) = connection.prepare(virtual_sql)?.query([table])?.next()? {
+        // Without this option, FTS5 keeps the text itself.
+        let sql = tokens(row.get_ref(0)?.as_str()?).collect::<String>();
+        return Ok(sql.to_ascii_lowercase().contains("content="));
+    }
+
+    let generated = "SELECT 1 FROM pragma_table_xinfo(?) WHERE hidden = 2";
+    if connection.prepare(generated)?.exists([table])? {
+        return Ok(true);
+    }
+
+    let indexes = "SELECT name, partial OR -2 IN (SELECT cid FROM pragma_index_xinfo(list.name))
+                   FROM pragma_index_list(?) AS list";
+    let mut indexes = connection.prepare(indexes)?;
+    let mut has_expressions = false;
+    for index in indexes.query_map([table], |row| <(String, bool)>::try_from(row))? {
+        let (name, is_computed) = index?;
+        if !is_computed && finding.ends_with(&format!(" index {name}")) {
+            return Ok(false);
+        }
+        has_expressions |= is_computed;
+    }
+    Ok(has_expressions)
+}
+
+fn damaged(finding: &str) -> Failure {
+    let why = format!("SQLite's integrity check has failed: {finding}");
+    Failure::new(Fault::Damaged, why)
+}

@@ -1,0 +1,148 @@
+//! Charges steps for the functions that can do much work in one step of SQLite.
+//!
+//! Some take time in proportion to the product of their arguments' lengths, and others make a large
+//! value from small ones. SQLite's own function still computes each result, in an empty database.
+//! The prices decide which commands fail, so they are part of the format of commands.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rusqlite::functions::{Context, FunctionFlags};
+use rusqlite::limits::Limit;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, ffi};
+
+use crate::command::Value;
+use crate::functions::error_with_code;
+use crate::guard::Guard;
+use crate::writer::VALUE_BYTES_MAX;
+
+const STEPS_PER_CALL: u64 = 10;
+/// Reading, writing or comparing this number of bytes takes about as long as a step.
+pub(crate) const BYTES_PER_STEP: u64 = 32;
+/// Marks text as JSON, so that other functions do not quote it.
+const JSON_SUBTYPE: u32 = b'J' as u32;
+
+/// The name, the number of arguments or -1 for any, and the kind of work.
+const FUNCTIONS: [(&str, i32, Kind); 14] = [
+    ("like", 2, Kind::Pattern(b'%')),
+    ("like", 3, Kind::Pattern(b'%')),
+    ("glob", 2, Kind::Pattern(b'*')),
+    ("instr", 2, Kind::Search),
+    ("replace", 3, Kind::Search),
+    ("trim", 2, Kind::CharacterSet),
+    ("ltrim", 2, Kind::CharacterSet),
+    ("rtrim", 2, Kind::CharacterSet),
+    ("unhex", 2, Kind::CharacterSet),
+    ("json_patch", 2, Kind::Patch),
+    ("jsonb_patch", 2, Kind::Patch),
+    ("printf", -1, Kind::Linear),
+    ("format", -1, Kind::Linear),
+    ("zeroblob", 1, Kind::Linear),
+];
+
+/// What a function does beside reading its arguments and writing its result.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// Tries the pattern after this wildcard at each position of the second argument.
+    Pattern(u8),
+    /// Compares the second argument at each position of the first one, many bytes at a time.
+    Search,
+    /// Looks for each character of the first argument in the second one.
+    CharacterSet,
+    /// Looks for each key of the second argument among all others.
+    Patch,
+    Linear,
+}
+
+pub(crate) fn install(connection: &Connection, guard: &Guard) -> rusqlite::Result<()> {
+    let empty = Connection::open_in_memory()?;
+    empty.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
+    // The encoding decides which text a blob is.
+    let encoding: String = connection.query_row("PRAGMA encoding", [], |row| row.get(0))?;
+    empty.pragma_update(None, "encoding", encoding)?;
+    let empty = Arc::new(Mutex::new(empty));
+
+    for (name, arguments, kind) in FUNCTIONS {
+        let mut flags = FunctionFlags::SQLITE_UTF8
+            | FunctionFlags::SQLITE_INNOCUOUS
+            | FunctionFlags::SQLITE_DETERMINISTIC;
+        flags.set(FunctionFlags::SQLITE_RESULT_SUBTYPE, kind == Kind::Patch);
+
+        let empty = empty.clone();
+        let guard = guard.clone();
+        connection.create_scalar_function(name, arguments, flags, move |context| {
+            guard.charge(kind.steps(context))?;
+            let empty = empty.lock().unwrap_or_else(PoisonError::into_inner);
+            let result = call(&empty, name, context).map_err(keep_code)?;
+            guard.charge(length(result.as_sql()) / BYTES_PER_STEP)?;
+
+            let is_json = kind == Kind::Patch && matches!(result, Value::Text(_));
+            Ok((result, is_json.then_some(JSON_SUBTYPE)))
+        })?;
+    }
+    Ok(())
+}
+
+impl Kind {
+    /// The price of the worst case. Short patterns and sets cost nothing extra, because ordinary
+    /// texts are far from that case.
+    fn steps(self, context: &Context<'_>) -> u64 {
+        let argument = |index| context.get_raw(index);
+        let size = |index| length(argument(index));
+
+        let comparisons = match self {
+            Self::Pattern(wildcard) => {
+                let rest = bytes(argument(0)).iter().skip_while(|&&it| it != wildcard);
+                size(1) * (rest.count() as u64).saturating_sub(64)
+            }
+            Self::Search => size(0).saturating_sub(size(1)) * (size(1) / 64),
+            Self::CharacterSet => size(0) * size(1).saturating_sub(64),
+            Self::Patch => {
+                let patched = keys_max(argument(1));
+                8 * patched * (patched + keys_max(argument(0)))
+            }
+            Self::Linear => 0,
+        };
+
+        let read: u64 = (0..context.len()).map(size).sum();
+        STEPS_PER_CALL + (read + comparisons) / BYTES_PER_STEP
+    }
+}
+
+fn call(empty: &Connection, name: &str, context: &Context<'_>) -> rusqlite::Result<Value> {
+    let placeholders = vec!["?"; context.len()].join(",");
+    let mut select = empty.prepare_cached(&format!("SELECT {name}({placeholders})"))?;
+
+    let arguments = (0..context.len()).map(|index| Value::from(context.get_raw(index)));
+    select.query_row(rusqlite::params_from_iter(arguments), |row| {
+        row.get_ref(0).map(Value::from)
+    })
+}
+
+/// SQLite gives each error with a message the code `SQLITE_ERROR`. A lack of memory would then look
+/// like an error of the statement.
+fn keep_code(error: rusqlite::Error) -> rusqlite::Error {
+    match error.sqlite_extended_error_code() {
+        Some(ffi::SQLITE_ERROR) | None => error,
+        Some(code) => error_with_code(code),
+    }
+}
+
+/// At least the number of keys in JSON or JSONB.
+fn keys_max(json: ValueRef<'_>) -> u64 {
+    match json {
+        ValueRef::Text(text) => text.iter().filter(|&&byte| byte == b':').count() as u64,
+        other => length(other) / 2,
+    }
+}
+
+fn length(value: ValueRef<'_>) -> u64 {
+    bytes(value).len() as u64
+}
+
+fn bytes(value: ValueRef<'_>) -> &[u8] {
+    match value {
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes,
+        ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => &[],
+    }
+}

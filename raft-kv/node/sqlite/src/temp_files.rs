@@ -1,0 +1,92 @@
+//! Keeps SQLite's temporary files beside a database.
+//!
+//! Savepoints and sorts need such files, and may be too large for memory. SQLite has one directory
+//! for them in each process. So this lists the directories of all open databases, and SQLite uses
+//! the one that has begun a batch last. SQLite removes the files itself.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rusqlite::Connection;
+
+/// SQLite uses the first one.
+static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+/// Offers a directory for temporary files, until it is dropped.
+pub(crate) struct TempFiles(PathBuf);
+
+impl TempFiles {
+    /// `dir` is an absolute path.
+    pub(crate) fn register(dir: &Path) -> Self {
+        change(|directories| directories.push(dir.to_owned()));
+        Self(dir.to_owned())
+    }
+
+    /// Lets SQLite use this directory, so that the full disk of another node does not stop this one.
+    pub(crate) fn prefer(&self) {
+        change(|directories| {
+            let position = self.position(directories);
+            directories.swap(0, position);
+        });
+    }
+
+    fn position(&self, directories: &[PathBuf]) -> usize {
+        let position = directories.iter().position(|dir| *dir == self.0);
+        position.expect("the directory is registered")
+    }
+}
+
+impl Drop for TempFiles {
+    fn drop(&mut self) {
+        change(|directories| {
+            directories.remove(self.position(directories));
+        });
+    }
+}
+
+fn change(edit: impl FnOnce(&mut Vec<PathBuf>)) {
+    let mut directories = directories();
+    let before = directories.first().cloned();
+    edit(&mut directories);
+
+    if directories.first() != before.as_ref() {
+        // This fails if the directory has been removed. SQLite then keeps the previous one, or uses
+        // its default, and a statement that gets no file reports that.
+        let _ = tell_sqlite(directories.first().and_then(|dir| dir.to_str()));
+    }
+}
+
+fn tell_sqlite(dir: Option<&str>) -> rusqlite::Result<()> {
+    let connection = Connection::open_in_memory()?;
+    connection.pragma_update(None, "temp_store_directory", dir.unwrap_or(""))
+}
+
+fn directories() -> MutexGuard<'static, Vec<PathBuf>> {
+    DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Engine;
+
+    /// Other tests open and close databases meanwhile.
+    #[test]
+    fn temporary_files_are_always_beside_an_open_database() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let engines = dirs.each_ref().map(|dir| Engine::open(dir.path()).unwrap());
+        let connection = Connection::open_in_memory().unwrap();
+
+        for (engine, dir) in engines.into_iter().zip(&dirs) {
+            let open = directories();
+            let pragma = "PRAGMA temp_store_directory";
+            let used: String = connection.query_row(pragma, [], |row| row.get(0)).unwrap();
+            assert!(open.contains(&used.into()));
+            assert!(open.contains(&dir.path().into()));
+            drop(open);
+
+            drop(engine);
+            assert!(!directories().contains(&dir.path().into()));
+        }
+    }
+}

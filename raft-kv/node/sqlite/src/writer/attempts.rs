@@ -1,0 +1,248 @@
+//! Repeats a command until its result is the one that all nodes get.
+//!
+//! Nearly all commands need one attempt. The others need a setting that would be too expensive for
+//! all, or have met an error that either the command or this node's disk may have caused.
+
+use raft_node::database::Fault;
+use rusqlite::ErrorCode;
+use rusqlite::limits::Limit;
+
+use super::{Progress, VALUE_BYTES_MAX, Writer};
+use crate::command::{Command, Output, Rejection};
+use crate::failure::{Abort, Failure, shorten};
+use crate::guard::STEPS_PER_REPORT;
+use crate::{integrity, schema, wal};
+
+/// A recursive statement pays nothing for values up to this size. It is more than SQLite's lookaside
+/// buffers have, in which SQLite does not check lengths.
+const FREE_VALUE_BYTES: i32 = 2 << 10;
+
+/// The settings with which a command runs.
+#[derive(Clone, Copy)]
+pub(crate) struct Attempt {
+    /// The size of the largest value or row in a recursive statement.
+    value_bytes: i32,
+    /// Whether the connection has just read the schema, and so remembers nothing about views.
+    has_fresh_schema: bool,
+    /// Whether SQLite has reported a full disk for an earlier attempt.
+    follows_full: bool,
+    /// Whether it has reported corruption, and a check has found no damage.
+    follows_check: bool,
+}
+
+/// A command of the open transaction that has succeeded.
+pub(crate) struct Done {
+    command: Command,
+    attempt: Attempt,
+}
+
+impl Attempt {
+    pub(super) const FIRST: Self = Self {
+        value_bytes: FREE_VALUE_BYTES,
+        has_fresh_schema: false,
+        follows_full: false,
+        follows_check: false,
+    };
+
+    /// How often each step of a recursive statement counts.
+    fn weight(self) -> u64 {
+        match self.value_bytes {
+            FREE_VALUE_BYTES => 1,
+            bytes => u64::from(bytes.cast_unsigned()) / 1024,
+        }
+    }
+}
+
+impl Writer {
+    pub(crate) fn apply_command(
+        &mut self,
+        command: Command,
+        done: &mut Vec<Done>,
+    ) -> Result<Output, Failure> {
+        let mut attempt = Attempt::FIRST;
+        loop {
+            let output = self.try_command(&command, &mut attempt, done)?;
+
+            // An interrupt, `OR ROLLBACK` and `RAISE(ROLLBACK)` roll back the whole transaction.
+            if self.connection.is_autocommit() {
+                self.redo(done)?;
+            }
+
+            if let Some(output) = output {
+                if output.is_ok() {
+                    done.push(Done { command, attempt });
+                }
+                return Ok(output);
+            }
+        }
+    }
+
+    /// Returns none after it has changed `attempt` to the next one. It may end the transaction.
+    fn try_command(
+        &mut self,
+        command: &Command,
+        attempt: &mut Attempt,
+        done: &[Done],
+    ) -> Result<Option<Output>, Failure> {
+        if attempt.follows_full {
+            self.quota.limit_content(&self.connection, command)?;
+        } else {
+            self.quota.limit(&self.connection, command)?;
+        }
+
+        let mut progress = Progress::new(command.steps_max.into());
+        self.set_attempt(*attempt)?;
+        let failure = match (self.run(command, &mut progress), self.next_attempt.take()) {
+            (Ok(effects), _) => return Ok(Some(Ok(effects))),
+            (Err(Abort::Rejected(rejection)), None) => return Ok(Some(Err(rejection))),
+            (Err(Abort::Rejected(_)), Some(next)) => {
+                *attempt = next;
+                return Ok(None);
+            }
+            (Err(Abort::Failed(failure)), _) => failure,
+        };
+
+        self.roll_back()?;
+        let rejection = match failure.fault {
+            Fault::Full if !attempt.follows_full => {
+                wal::trim(&self.connection, &self.file)?;
+                attempt.follows_full = true;
+                return Ok(None);
+            }
+            Fault::Full => self
+                .explain_full(command, &progress, done)?
+                .ok_or(failure)?,
+            Fault::Damaged if !failure.is_corruption => return Err(failure),
+            Fault::Damaged if !attempt.follows_check => {
+                let checked = integrity::check(&self.connection);
+                self.reload_schema()?;
+                self.extensions.panics.check().and(checked)?;
+                // A read that has gone wrong only once must not become the result.
+                attempt.follows_check = true;
+                return Ok(None);
+            }
+            Fault::Damaged => Rejection::Sql(shorten(&integrity::advice(&failure))),
+            Fault::Other => return Err(failure),
+        };
+        Ok(Some(Err(rejection)))
+    }
+
+    fn set_attempt(&mut self, attempt: Attempt) -> Result<(), Failure> {
+        self.attempt = attempt;
+        self.next_attempt.set(None);
+        if attempt.has_fresh_schema {
+            self.reload_schema()?;
+        }
+        Ok(())
+    }
+
+    /// SQLite also reports a full disk at the quota, and when `AUTOINCREMENT` or FTS5 have no further
+    /// number. That happens on all nodes, and waiting would not help. Returns none for a full disk.
+    fn explain_full(
+        &mut self,
+        command: &Command,
+        progress: &Progress,
+        done: &[Done],
+    ) -> Result<Option<Rejection>, Failure> {
+        let highest_page = wal::trim(&self.connection, &self.file)?;
+        if let Some(rejection) = self.quota.explain_full(highest_page) {
+            return Ok(Some(rejection));
+        }
+
+        // The rest repeats the command without the disk, as far as it has come. That takes as much
+        // memory as the command has taken space.
+        let has_changed_schema = progress.has_changed_schema || self.batch_has_changed_schema;
+        if !has_changed_schema && !schema::has_counters(&self.connection)? {
+            return Ok(None);
+        }
+        self.configure("PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY")?;
+
+        let attempt = self.attempt;
+        let steps = u64::from(command.steps_max) - progress.steps_left;
+        let mut progress = Progress::new(steps + u64::from(STEPS_PER_REPORT));
+        let ready = self.redo(done).and_then(|()| self.set_attempt(attempt));
+        let repeated = ready.map(|()| self.run(command, &mut progress));
+
+        self.roll_back()?;
+        self.configure("PRAGMA cache_spill = ON; PRAGMA temp_store = DEFAULT")?;
+        match repeated? {
+            Err(Abort::Failed(failure)) if failure.fault == Fault::Full => {
+                let why =
+                    "AUTOINCREMENT has no further rowid, or an FTS5 table has too many segments";
+                Ok(Some(Rejection::Limit(why.into())))
+            }
+            Err(Abort::Failed(failure)) => Err(failure),
+            Ok(_) | Err(Abort::Rejected(_)) => Ok(None),
+        }
+    }
+
+    /// Begins the transaction again, and repeats what it had done.
+    fn redo(&mut self, done: &[Done]) -> Result<(), Failure> {
+        self.begin()?;
+        self.quota.lift(&self.connection)?;
+        self.has_repeated_commands = !done.is_empty();
+
+        for Done { command, attempt } in done {
+            self.set_attempt(*attempt)?;
+            match self.run(command, &mut Progress::new(command.steps_max.into())) {
+                Ok(_) => {}
+                Err(Abort::Failed(failure)) => return Err(failure),
+                Err(Abort::Rejected(rejection)) => {
+                    let why = format!("a command has failed when it was repeated: {rejection:?}");
+                    return Err(Failure::new(Fault::Other, why));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What statements ask of an attempt.
+impl Writer {
+    /// SQLite limits the depth of views, but does not count those whose columns it remembers. So a
+    /// statement near that limit could fail only on the nodes that have restarted.
+    pub(super) fn check_nesting(&self) -> Result<(), Rejection> {
+        if !self.guard.shape().may_be_deep() || self.attempt.has_fresh_schema {
+            return Ok(());
+        }
+
+        self.next_attempt.set(Some(Attempt {
+            has_fresh_schema: true,
+            ..self.attempt
+        }));
+        Err(Rejection::Limit("the schema must be read again".into()))
+    }
+
+    /// Runs the statement that was prepared last, and takes its steps from `steps_left`.
+    ///
+    /// A recursion can let a value grow with each step, and SQLite does not report that work. But it
+    /// can limit the size of values. So each attempt allows larger values, and fewer steps.
+    pub(super) fn run_weighted<T>(
+        &self,
+        steps_left: &mut u64,
+        run: impl FnOnce() -> rusqlite::Result<T>,
+    ) -> Result<rusqlite::Result<T>, Abort> {
+        if !self.guard.shape().is_recursive {
+            return Ok(self.guard.watch(steps_left, run)?);
+        }
+
+        let length = Limit::SQLITE_LIMIT_LENGTH;
+        self.connection
+            .set_limit(length, self.attempt.value_bytes)?;
+        self.guard.set_weight(self.attempt.weight());
+        let result = self.guard.watch(steps_left, run);
+        self.guard.set_weight(1);
+        self.connection.set_limit(length, VALUE_BYTES_MAX)?;
+
+        if let Ok(Err(error)) = &result
+            && error.sqlite_error_code() == Some(ErrorCode::TooBig)
+            && self.attempt.value_bytes < VALUE_BYTES_MAX
+        {
+            self.next_attempt.set(Some(Attempt {
+                value_bytes: 4 * self.attempt.value_bytes,
+                ..self.attempt
+            }));
+        }
+        Ok(result?)
+    }
+}
