@@ -45,10 +45,10 @@ impl Shutdown {
         }
     }
 
-    /// Whether every request is answered and another node leads, or the time for that is over.
-    pub(crate) fn can_stop(&self, now: Duration, open_requests: usize, local: &LocalNode) -> bool {
+    /// Whether the work is done and another node leads, or the time for that is over.
+    pub(crate) fn can_stop(&self, now: Duration, has_work: bool, local: &LocalNode) -> bool {
         let leads = self.transfers && local.role() == RoleName::Leader;
-        (open_requests == 0 && !leads) || now >= self.deadline
+        (!has_work && !leads) || now >= self.deadline
     }
 }
 
@@ -62,18 +62,18 @@ mod tests {
         let mut local = node(1);
         let shutdown = Shutdown::begin(Duration::ZERO, &mut local);
 
-        assert!(shutdown.can_stop(Duration::ZERO, 0, &local));
-        assert!(!shutdown.can_stop(Duration::ZERO, 1, &local));
-        assert!(shutdown.can_stop(GRACE, 1, &local));
+        assert!(shutdown.can_stop(Duration::ZERO, false, &local));
+        assert!(!shutdown.can_stop(Duration::ZERO, true, &local));
+        assert!(shutdown.can_stop(GRACE, true, &local));
     }
 
     #[test]
     fn a_leader_waits_until_another_node_leads() {
         let mut cluster = Cluster::new();
         let shutdown = Shutdown::begin(Duration::ZERO, cluster.leader());
-        assert!(!shutdown.can_stop(GRACE, 0, cluster.leader()));
+        assert!(!shutdown.can_stop(GRACE, false, cluster.leader()));
 
         cluster.settle();
-        assert!(shutdown.can_stop(GRACE, 0, cluster.leader()));
+        assert!(shutdown.can_stop(GRACE, false, cluster.leader()));
     }
 }

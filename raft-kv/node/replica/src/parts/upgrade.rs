@@ -13,7 +13,8 @@
 //! them.
 //!
 //! Each node compacts its log when the version has risen. So the next release needs to read only
-//! the state and the commands of this one.
+//! the state and the commands of this one. A leader first lets its followers receive the entries,
+//! because each of them would need the whole snapshot otherwise.
 
 use std::collections::BTreeMap;
 
@@ -31,6 +32,8 @@ use crate::{Backend, NotApplied, Notice};
 
 /// The number of nodes whose release is remembered: all possible members, and some others.
 const HEARD_MAX: usize = 2 * Membership::MEMBERS_MAX;
+/// How long a leader keeps the entries of an older version for followers, in election timeouts.
+const CATCH_UP_TIMEOUTS: u64 = 30;
 
 /// The releases of the nodes, and the next version. `in_force` is the version of the state machine.
 #[derive(Clone, Debug)]
@@ -45,6 +48,8 @@ pub(crate) struct Upgrade {
     look_in_ticks: u32,
     /// The applied index when this process last saw the version rise.
     raised_at: Index,
+    /// While the entries up to there are kept for followers: when that ends at the latest.
+    compact_by_ticks: Option<u64>,
     has_deferred_snapshot: bool,
 }
 
@@ -56,6 +61,7 @@ impl Upgrade {
             raising: None,
             look_in_ticks: 0,
             raised_at: Index::ZERO,
+            compact_by_ticks: None,
             has_deferred_snapshot: false,
         }
     }
@@ -267,15 +273,32 @@ impl Upgrade {
         })
     }
 
-    /// The version has risen. Lets a snapshot replace all entries of the older one.
-    pub(crate) fn request_snapshot(&mut self, local: &mut LocalNode) {
+    /// The version has risen. A snapshot has to replace all entries of the older one.
+    pub(crate) fn on_version_raised(&mut self, local: &mut LocalNode) {
         self.raised_at = local.applied;
-        let core = local.core_mut();
-        core.retry_snapshot();
-        core.request_compaction(self.raised_at);
+        self.compact_by_ticks = Some(local.ticks + local.timeouts(CATCH_UP_TIMEOUTS));
+
+        // A deferred snapshot may be a repair, which must not wait for followers.
+        local.core_mut().retry_snapshot();
     }
 
-    /// Whether that snapshot is still to come.
+    /// Returns the entry up to which the log must be compacted now, once for each new version. A
+    /// node that stops waits for no follower, because the next release may start on its files.
+    pub(crate) fn take_compaction(
+        &mut self,
+        is_stopping: bool,
+        local: &LocalNode,
+    ) -> Option<Index> {
+        let may_wait = local.ticks < self.compact_by_ticks? && !is_stopping;
+        if may_wait && has_follower_before(self.raised_at, local) {
+            return None;
+        }
+
+        self.compact_by_ticks = None;
+        Some(self.raised_at)
+    }
+
+    /// Whether the snapshot of the new version is still to come.
     pub(crate) fn awaits_snapshot(&self, local: &LocalNode) -> bool {
         let is_older = |status: Status| status.snapshot.index < self.raised_at;
         local.config.core.snapshots.is_some() && local.status().is_some_and(is_older)
@@ -293,7 +316,8 @@ impl Upgrade {
             return None;
         }
         Some(Problem::other(format!(
-            "the log grows, because snapshots wait until all members support version {wanted}"
+            "snapshots wait until all members support version {wanted}; until then, the log grows, \
+             and a damaged log or snapshot is not replaced"
         )))
     }
 
@@ -315,6 +339,15 @@ impl Upgrade {
 /// Whether the membership is committed and not joint.
 pub(crate) fn is_settled(status: &Status) -> bool {
     status.membership_committed && !status.membership.is_joint()
+}
+
+/// Whether this node leads, and a member that has answered lately lacks the entry at `index`.
+fn has_follower_before(index: Index, local: &LocalNode) -> bool {
+    let is_recent = |ticks| ticks <= local.timeouts(1);
+    let peers = local.core().status().peers;
+    peers
+        .iter()
+        .any(|peer| peer.match_index < index && peer.silent_ticks.is_some_and(is_recent))
 }
 
 fn named(release: &Release) -> String {
@@ -386,6 +419,42 @@ mod tests {
             upgrade.holds_version_back(1, local).unwrap(),
             "node 3 does not answer"
         );
+    }
+
+    /// The leader has just applied a new version, whose entry has not reached node 3.
+    fn raised_without_node_3() -> (Cluster, Upgrade) {
+        let mut cluster = Cluster::new();
+        let mut upgrade = heard([2, 2], cluster.leader());
+        cluster.dead = Some(NodeId(3));
+        upgrade.raise_version(&Probe::backend(), cluster.leader());
+        cluster.settle();
+
+        upgrade.on_version_raised(cluster.leader());
+        assert_eq!(upgrade.take_compaction(false, cluster.leader()), None);
+        (cluster, upgrade)
+    }
+
+    #[test]
+    fn old_entries_stay_until_a_follower_has_them_or_is_silent() {
+        for dead in [None, Some(NodeId(3))] {
+            let (mut cluster, mut upgrade) = raised_without_node_3();
+            cluster.dead = dead;
+            cluster.run(2 * TIMEOUT);
+
+            let local = cluster.leader();
+            assert_eq!(upgrade.take_compaction(false, local), Some(local.applied));
+            assert_eq!(upgrade.take_compaction(false, local), None);
+        }
+    }
+
+    #[test]
+    fn old_entries_outlast_neither_a_stop_nor_the_time_to_catch_up() {
+        let (mut cluster, mut upgrade) = raised_without_node_3();
+        let local = cluster.leader();
+        assert!(upgrade.clone().take_compaction(true, local).is_some());
+
+        local.ticks += local.timeouts(CATCH_UP_TIMEOUTS);
+        assert!(upgrade.take_compaction(false, local).is_some());
     }
 
     #[test]

@@ -111,7 +111,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         answer.expect("the core has handed out the applied entries");
 
         if version > version_before {
-            self.upgrade.request_snapshot(&mut self.local);
+            self.upgrade.on_version_raised(&mut self.local);
+            self.compact_old_version();
         }
     }
 }

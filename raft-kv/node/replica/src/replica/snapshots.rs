@@ -39,13 +39,24 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         };
 
         let garbage = self.defragmentation.on_snapshot_begun(self.local.applied);
-        // This is no fault. The core asks again, at the latest when the version has risen.
+        // This is no fault. The core asks again, at the latest when the version has risen. Even
+        // a repair waits: its snapshot would stop each older member that fetches it.
         if self.backend.report().defers_snapshots {
             self.upgrade.on_snapshot_deferred();
             return self.end_snapshot(head.snapshot.last, None);
         }
 
         self.take_snapshot(head, garbage);
+    }
+
+    /// Lets a snapshot replace the entries of an older version, if that is due.
+    pub(super) fn compact_old_version(&mut self) {
+        let is_stopping = self.is_shutting_down();
+        if let Some(up_to) = self.upgrade.take_compaction(is_stopping, &self.local)
+            && let Some(core) = self.local.raft_mut()
+        {
+            core.request_compaction(up_to);
+        }
     }
 
     pub(super) fn take_snapshot(&mut self, head: SnapshotHead, garbage: Garbage) {

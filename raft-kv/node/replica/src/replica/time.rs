@@ -40,6 +40,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.addresses
             .tick(elapsed_ticks, &self.local, &mut self.actions);
         self.upgrade.tick(elapsed_ticks);
+        self.compact_old_version();
         self.tick_standbys(elapsed_ticks);
 
         let Self { local, actions, .. } = self;
@@ -101,6 +102,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 shutdown.deadline += SNAPSHOT_GRACE;
             }
             self.shutdown = Some(shutdown);
+            self.compact_old_version();
         }
     }
 
@@ -123,8 +125,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     pub fn can_stop(&self, now: Duration) -> bool {
         self.shutdown.is_some_and(|shutdown| {
             // The next release may be unable to read anything older than this snapshot.
-            let snapshots = usize::from(self.awaits_upgrade_snapshot());
-            shutdown.can_stop(now, self.open_requests() + snapshots, &self.local)
+            let has_work = self.awaits_upgrade_snapshot() || self.open_requests() > 0;
+            shutdown.can_stop(now, has_work, &self.local)
         })
     }
 }
