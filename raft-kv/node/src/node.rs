@@ -161,7 +161,7 @@ impl<M: StateMachine> NodeHandle<M> {
 
     /// Waits until the state of this node meets a condition. `condition` runs like a
     /// [`read`](Self::read), and again whenever the node has applied commands. It may miss a state
-    /// that lasts only for a moment.
+    /// that lasts only for a moment. Checks pause for 1 ms for every ten waiters on this node.
     ///
     /// # Errors
     /// [`NodeError::ConditionNotMet`] if the [time](Self::timeout) is over; with

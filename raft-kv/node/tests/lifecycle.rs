@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use raft_node::testing::Cluster;
 use raft_node::{Exit, NodeConfig, NodeError, NodeId, Term};
 
-use crate::nodes::{Count, counters, of, soon};
+use crate::nodes::{Count, counters, found, of, soon};
 
 #[tokio::test]
 async fn a_stopping_node_finishes_open_commands_and_refuses_new_ones() {
@@ -36,6 +36,21 @@ async fn a_stopping_node_finishes_open_commands_and_refuses_new_ones() {
         assert_has_ended(stopped).await;
         assert_eq!(other.apply(0).await, Ok(20));
     }
+}
+
+#[tokio::test]
+async fn a_node_reports_its_stop_while_it_waits_for_open_commands() {
+    let (_cluster, nodes) = counters(1).await;
+    let node = &nodes[0];
+    let mut open = pin!(node.apply(1));
+    assert!(open.as_mut().now_or_never().is_none());
+
+    node.stop();
+
+    found(async || node.control().summary().await.filter(|it| it == "stopping")).await;
+    // After the wait, the node would refuse this.
+    node.read_local(|_| ()).await.unwrap();
+    assert_eq!(open.await, Ok(1));
 }
 
 /// Each call must return by itself, because it has no time limit.

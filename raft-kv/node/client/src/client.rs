@@ -23,6 +23,12 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The longest time limit: 30 years. The clock cannot represent all times.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 
+/// The end of a time limit that starts now. Any limit is possible, even `Duration::MAX`.
+#[must_use]
+pub fn deadline_after(timeout: Duration) -> Instant {
+    Instant::now() + timeout.min(TIMEOUT_MAX)
+}
+
 /// The options of a client. Start with the default, and change it with the methods or the fields.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -441,7 +447,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// The deadline of a request that starts now.
     pub fn deadline(&self) -> Instant {
         match self.limit {
-            Limit::After(timeout) => Instant::now() + timeout.min(TIMEOUT_MAX),
+            Limit::After(timeout) => deadline_after(timeout),
             Limit::At(deadline) => deadline,
         }
     }

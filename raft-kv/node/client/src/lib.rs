@@ -30,7 +30,7 @@ mod status;
 
 pub use admin::AdminError;
 pub use backup::{BackupFailure, BackupStream};
-pub use client::{Client, ConnectError, OpenedStream, Options};
+pub use client::{Client, ConnectError, OpenedStream, Options, deadline_after};
 pub use comparison::{Comparison, ComparisonError};
 pub use failure::{Cause, EndpointReport, EndpointState, Failure};
 pub use health::Health;

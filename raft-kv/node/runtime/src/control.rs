@@ -95,6 +95,8 @@ impl<P: Protocol> NodeControl<P> {
     /// s to finish. Then a leader transfers its leadership, and the node closes its log. A command
     /// that is still open fails, with [`NodeError::Unknown`] if it may have reached a log. With the
     /// default settings, all this takes at most 9 s.
+    ///
+    /// `/readyz` fails at once. The node still serves others while it waits for open commands.
     pub fn stop(&self) {
         self.node.lifecycle.stop();
     }
@@ -152,8 +154,9 @@ impl<P: Protocol> NodeControl<P> {
     pub async fn summary(&self) -> Option<String> {
         let (answer, state) = oneshot::channel();
         (self.node.monitor)(MonitorRequest::State(answer));
-        let NodeState { node, .. } = state.await.ok()?;
+        let NodeState { node, stopping, .. } = state.await.ok()?;
         Some(match &node.leader {
+            _ if stopping => "stopping".into(),
             _ if node.is_forming() => node.problems_text(),
             _ if node.is_leader() => format!("leader in term {}", node.term),
             Some(leader) => format!("follows node {}", leader.node),

@@ -17,6 +17,14 @@ use tokio::time::timeout;
 /// election.
 const DRAIN_MAX: Duration = Duration::from_secs(3);
 
+/// What the loop of a node that stops is told, in this order.
+pub(crate) enum StopStep {
+    /// Fail health checks, but go on working: the open commands may need this node as their leader.
+    Drain,
+    /// Refuse requests, transfer leadership, and end.
+    ShutDown,
+}
+
 /// Dropping this stops the node.
 pub(crate) struct Lifecycle {
     is_stopping: watch::Sender<bool>,
@@ -27,24 +35,21 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    /// Supervises the task of a node. `stop_loop` tells its loop to stop.
+    /// Supervises the task of a node.
     pub(crate) fn supervise<P: Protocol>(
         mut node: JoinHandle<Exit>,
-        stop_loop: impl FnOnce() + Send + 'static,
+        tell_loop: impl Fn(StopStep) + Send + 'static,
         client: Client<P>,
     ) -> Self {
         let is_stopping = watch::Sender::new(false);
         let commands = Arc::new(RwLock::new(()));
-        let drained = drain(is_stopping.subscribe(), commands.clone());
+        let stopped = stop_loop(is_stopping.subscribe(), commands.clone(), tell_loop);
 
         let (ended, exit) = watch::channel(None);
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = &mut node => result,
-                () = drained => {
-                    stop_loop();
-                    node.await
-                }
+                () = stopped => node.await,
             };
 
             // In one step: nothing is sent after the end, and an aborted request finds the reason.
@@ -101,9 +106,16 @@ impl Lifecycle {
     }
 }
 
-/// Waits until the node is told to stop, and then for the open commands.
-async fn drain(mut is_stopping: watch::Receiver<bool>, commands: Arc<RwLock<()>>) {
+/// Waits until the node is told to stop, and then for the open commands. Tells the loop of both.
+async fn stop_loop(
+    mut is_stopping: watch::Receiver<bool>,
+    commands: Arc<RwLock<()>>,
+    tell_loop: impl Fn(StopStep),
+) {
     // The channel closes with the last handle.
     let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
+    tell_loop(StopStep::Drain);
+
     let _ = timeout(DRAIN_MAX, commands.write()).await;
+    tell_loop(StopStep::ShutDown);
 }

@@ -17,28 +17,49 @@ use tokio::sync::{broadcast, watch};
 /// again.
 pub struct Changes {
     /// None after the end.
-    next: Option<Pin<Box<Next>>>,
+    poll: Option<Box<PollNext>>,
 }
 
-/// Waits for a command, and returns it with the rest of the stream.
-type Next = dyn Future<Output = Option<(AppliedCommand, Changes)>> + Send + Sync;
+/// A closure can keep a future whose type has no name, and so reuse its memory for each command.
+type PollNext = dyn FnMut(&mut Context<'_>) -> Poll<Option<AppliedCommand>> + Send + Sync;
+
+struct Source {
+    commands: broadcast::Receiver<AppliedCommand>,
+    readability: watch::Receiver<Readability>,
+}
+
+impl Source {
+    /// Waits for a command, and returns it with the source of the later ones.
+    async fn receive(mut self) -> Option<(AppliedCommand, Self)> {
+        let command = tokio::select! {
+            biased;
+            command = self.commands.recv() => command.ok()?,
+            Ok(_) = self.readability.wait_for(|now| *now == Readability::Removed) => return None,
+        };
+        Some((command, self))
+    }
+}
 
 impl Changes {
     pub(super) fn new(
-        mut commands: broadcast::Receiver<AppliedCommand>,
-        mut readability: watch::Receiver<Readability>,
+        commands: broadcast::Receiver<AppliedCommand>,
+        readability: watch::Receiver<Readability>,
     ) -> Self {
-        let next = async move {
-            let command = tokio::select! {
-                biased;
-                command = commands.recv() => command.ok()?,
-                Ok(_) = readability.wait_for(|now| *now == Readability::Removed) => return None,
+        let source = Source {
+            commands,
+            readability,
+        };
+        let mut next = Box::pin(source.receive());
+        let poll = move |context: &mut Context<'_>| {
+            let Some((command, source)) = ready!(next.as_mut().poll(context)) else {
+                return Poll::Ready(None);
             };
-            Some((command, Self::new(commands, readability)))
+            next.set(source.receive());
+            Poll::Ready(Some(command))
         };
 
         Self {
-            next: Some(Box::pin(next)),
+            poll: Some(Box::new(poll)),
         }
     }
 
@@ -53,12 +74,14 @@ impl Stream for Changes {
     type Item = AppliedCommand;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Some(next) = &mut self.next else {
+        let Some(poll) = &mut self.poll else {
             return Poll::Ready(None);
         };
 
-        let (command, rest) = ready!(next.as_mut().poll(context)).unzip();
-        self.next = rest.and_then(|rest| rest.next);
+        let command = ready!(poll(context));
+        if command.is_none() {
+            self.poll = None;
+        }
         Poll::Ready(command)
     }
 }

@@ -2,6 +2,7 @@
 
 mod changes;
 mod commands;
+mod condition;
 
 use std::any::Any;
 use std::fmt;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{Index, Term};
-use raft_node_client::Options;
+use raft_node_client::{Options, deadline_after};
 use raft_node_machine::backup_file::{BackupContent, BackupWriter};
 use raft_node_protocol::access::ADMIN;
 use raft_node_protocol::release::RELEASE;
@@ -37,8 +38,6 @@ pub use changes::Changes;
 
 /// The time limit of one attempt to find the cluster ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longer time limits count as these 30 years, because the clock cannot represent all times.
-const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 /// The pause before a request is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -95,9 +94,9 @@ impl<S: Service> Handle<S> {
         let client = clients.connect(vec![clients.address.clone()], options);
         let client = client.expect("the address has a port");
         let local = inbox.local.clone();
-        let stop_loop = move || drop(local.send(LocalEvent::Stop));
+        let tell_loop = move |step| drop(local.send(LocalEvent::Stop(step)));
         let node = Arc::new(Shared {
-            lifecycle: Lifecycle::supervise(exit, stop_loop, client.clone()),
+            lifecycle: Lifecycle::supervise(exit, tell_loop, client.clone()),
             monitor: inbox.monitor(),
             liveness,
             local_addr,
@@ -136,7 +135,7 @@ impl<S: Service> Handle<S> {
     /// The deadline of a request that starts now.
     #[must_use]
     pub fn deadline(&self) -> Instant {
-        Instant::now() + self.control.timeout.min(TIMEOUT_MAX)
+        deadline_after(self.control.timeout)
     }
 
     /// Waits until the node belongs to a cluster that has a leader, and has applied everything that
@@ -251,16 +250,8 @@ impl<S: Service> Handle<S> {
         F: Future<Output = Result<bool, E>>,
         E: From<HandleError<S>>,
     {
-        // Subscribed before the first check, so that no change is missed.
-        let mut applied = self.link.applied.subscribe();
-        let met = async {
-            let mut freshness = Freshness::LinearizableHere;
-            while !check(freshness).await? {
-                applied.changed().await.expect("this handle has a sender");
-                freshness = Freshness::Stale;
-            }
-            Ok(())
-        };
+        let deadline = self.deadline();
+        let met = condition::wait(&self.link.applied, deadline, check);
 
         let mut readability = self.link.clients.readability.clone();
         let error: HandleError<S> = tokio::select! {
@@ -271,7 +262,7 @@ impl<S: Service> Handle<S> {
                 let why = "this node was removed from the cluster; ask a member";
                 NodeError::Refused(RequestError::Invalid(why.into()))
             }
-            () = sleep_until(self.deadline()) => NodeError::ConditionNotMet(self.control.timeout),
+            () = sleep_until(deadline) => NodeError::ConditionNotMet(self.control.timeout),
         };
         Err(error.into())
     }

@@ -11,6 +11,7 @@ use raft_node_replica::{Backend, DiskEvent, PeerEvent};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use crate::clients::requests::{LoopRequest, RequestQueue};
+use crate::lifecycle::StopStep;
 use crate::monitoring::{MonitorRequest, SendRequest};
 use crate::service::Service;
 
@@ -44,7 +45,7 @@ pub(crate) enum LocalEvent<T: Backend> {
     /// disk lags, and then the answers matter most.
     Monitor(MonitorRequest),
     Check(CheckEvent),
-    Stop,
+    Stop(StopStep),
 }
 
 /// An event from the threads that check the files. They report damage as a [`DiskEvent`].

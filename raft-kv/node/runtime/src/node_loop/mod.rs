@@ -44,6 +44,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::clients::Clients;
 use crate::clients::requests::{ChangeOutcome, ClientRead, ClientWrite, LoopRequest};
 use crate::clients::response::header;
+use crate::lifecycle::StopStep;
 use crate::monitoring::{Liveness, StateSize};
 use crate::peers::Peers;
 use crate::port::Port;
@@ -132,7 +133,9 @@ pub(crate) struct NodeLoop<S: Service> {
     changes: BTreeMap<ProposalId, oneshot::Sender<ChangeOutcome>>,
     /// The operators who wait for the end of a defragmentation.
     defragmenting: Vec<oneshot::Sender<bool>>,
-    /// By when the log must be closed. Set when the node is told to stop.
+    /// Whether the node was told to stop. Its shutdown may begin later.
+    is_stopping: bool,
+    /// By when the log must be closed. Set when the shutdown begins.
     ends_by: Option<Instant>,
 }
 
@@ -161,6 +164,7 @@ impl<S: Service> NodeLoop<S> {
             state_size: StateSize::default(),
             changes: BTreeMap::new(),
             defragmenting: Vec::new(),
+            is_stopping: false,
             ends_by: None,
         }
     }
@@ -247,7 +251,8 @@ impl<S: Service> NodeLoop<S> {
                 LocalEvent::Disk(event) => self.on_disk_event(event)?,
                 LocalEvent::Monitor(ask) => self.on_ask(ask),
                 LocalEvent::Check(event) => self.on_check_event(&event),
-                LocalEvent::Stop => self.begin_shutdown(),
+                LocalEvent::Stop(StopStep::Drain) => self.is_stopping = true,
+                LocalEvent::Stop(StopStep::ShutDown) => self.begin_shutdown(),
             }
         }
 

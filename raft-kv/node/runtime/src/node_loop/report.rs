@@ -233,7 +233,7 @@ impl<S: Service> NodeLoop<S> {
             is_blocked: replica.backend().status().is_blocked,
             is_outvoted: replica.divergence().is_some_and(|it| it.is_outvoted),
             readability: replica.readability(),
-            stopping: replica.is_shutting_down(),
+            stopping: self.is_stopping,
         }
     }
 

@@ -18,6 +18,7 @@ use crate::clients::admission::{Admission, Admitted};
 use crate::clients::requests::{BackupState, ReadCallback};
 use crate::config::NodeConfig;
 use crate::launch::{Running, launch};
+use crate::lifecycle::StopStep;
 use crate::monitoring::MonitorRequest;
 use crate::service::BackendOf;
 use crate::threads::spawn_thread;
@@ -119,7 +120,10 @@ async fn gives_turns(requests: impl IntoIterator<Item = Request>) -> bool {
         assert!(inbox.try_send(request).is_ok());
     }
     let gives_turns = was_answered.await.unwrap();
-    node.inbox.local.send(LocalEvent::Stop).unwrap();
+    node.inbox
+        .local
+        .send(LocalEvent::Stop(StopStep::ShutDown))
+        .unwrap();
     assert_eq!(node.exit.await.unwrap(), Exit::Stopped);
     gives_turns
 }
