@@ -74,6 +74,7 @@ pub struct Backup<S> {
 
 /// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Summary {
     /// The cluster id.
     pub cluster: ClusterId,
