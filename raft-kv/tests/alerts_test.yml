@@ -85,6 +85,7 @@ tests:
       - {series: 'raft_kv_repaired{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       - {series: 'raft_kv_damaged_files{job="etcd-raft-kv", instance="a"}', values: '2x3000'}
       - {series: 'raft_kv_diverged_members{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
+      - {series: 'raft_kv_state_not_comparable{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       # A single failure.
       - {series: 'raft_kv_task_failures_total{job="etcd-raft-kv", instance="a", task="files"}', values: '0x2951 1x48'}
     promql_expr_test:
@@ -101,6 +102,7 @@ tests:
           - {labels: '{alertname="RaftKvDamageFound"}', value: 1}
           - {labels: '{alertname="RaftKvDamageNotRepaired"}', value: 1}
           - {labels: '{alertname="RaftKvMembersDiffer"}', value: 1}
+          - {labels: '{alertname="RaftKvStateNotComparable"}', value: 1}
           - {labels: '{alertname="RaftKvDiskHangs"}', value: 1}
           - {labels: '{alertname="RaftKvTaskFailing"}', value: 3}
           - {labels: '{alertname="RaftKvCertificateExpires"}', value: 1}

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use raft_core::Slowness;
-use raft_node_protocol::FileKind;
+use raft_node_protocol::{FileKind, ProblemKind};
 use raft_node_runtime::monitoring::{
     BudgetMetrics, Histogram, NodeMetrics, PeerMetrics, TaskMetrics,
 };
@@ -371,6 +371,14 @@ pub(super) const METRICS: &[Metric] = &[
         &["raft_kv_compared_index"],
         "The newest entry after which the whole state was compared with another member",
         |all| one(all.node.compared_index),
+    ),
+    gauge(
+        &["raft_kv_state_not_comparable"],
+        "1 while this node cannot hash its state for comparisons; `status` says why",
+        |all| {
+            let problem = all.node.node.problem(&ProblemKind::NotComparable);
+            one(u64::from(problem.is_some()))
+        },
     ),
     gauge(
         &["raft_kv_budget_size_bytes"],
