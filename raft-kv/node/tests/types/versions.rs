@@ -67,6 +67,37 @@ async fn a_new_version_removes_the_old_commands_from_the_log() {
 }
 
 #[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn each_rolling_upgrade_removes_the_old_commands_on_all_members() {
+    async fn upgrade<const VERSION: u16>(cluster: &mut Cluster) {
+        let mut nodes = Vec::new();
+        for id in 1..=2 {
+            nodes.push(
+                cluster
+                    .restart(id, Version::<VERSION>::start)
+                    .await
+                    .unwrap(),
+            );
+        }
+        let old = nodes[0].status().await.unwrap().applied;
+        nodes.push(cluster.restart(3, Version::<VERSION>::start).await.unwrap());
+
+        assert_eq!(nodes[0].apply(1).await, Ok(VERSION.into()));
+        for node in nodes {
+            found(async || (node.status().await.unwrap().first > old).then_some(())).await;
+        }
+    }
+
+    let mut cluster = Cluster::new(3).without_snapshots();
+    cluster.configure(|config| config.snapshot_tail = 1000);
+    let first = cluster.start_all(Version::<1>::start).await.unwrap();
+    first[0].apply(1).await.unwrap();
+
+    upgrade::<2>(&mut cluster).await;
+    upgrade::<3>(&mut cluster).await;
+}
+
+#[tokio::test]
 async fn the_next_version_restores_a_backup() {
     let mut cluster = Cluster::new(1);
     let old = cluster.start(1, Version::<1>::start).await.unwrap();

@@ -278,8 +278,10 @@ impl Upgrade {
         self.raised_at = local.applied;
         self.compact_by_ticks = Some(local.ticks + local.timeouts(CATCH_UP_TIMEOUTS));
 
-        // A deferred snapshot may be a repair, which must not wait for followers.
-        local.core_mut().retry_snapshot();
+        // The snapshot itself waits for no follower: the next release or a repair may need it.
+        let core = local.core_mut();
+        core.retry_snapshot();
+        core.request_snapshot();
     }
 
     /// Returns the entry up to which the log must be compacted now, once for each new version. A
