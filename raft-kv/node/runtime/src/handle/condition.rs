@@ -10,8 +10,9 @@ use raft_node_replica::Freshness;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// All waiters of a node together repeat about 10,000 checks per second.
-const PAUSE_PER_WAITER: Duration = Duration::from_micros(100);
+/// How many checks all waiters of a node together repeat in a millisecond. Each waiter may add four
+/// as its deadline comes near.
+const CHECKS_PER_MS: u64 = 10;
 
 /// Repeats `check` after changes of `applied`, until it returns true. The caller ends the wait at
 /// `deadline`.
@@ -26,12 +27,16 @@ where
     // Subscribed before the first check, so that no change is missed.
     let mut changes = applied.subscribe();
     let mut freshness = Freshness::LinearizableHere;
+    let time_left = || deadline.saturating_duration_since(Instant::now());
+    let time_limit = time_left();
 
     while !check(freshness).await? {
-        // A pause past the deadline would hide a condition that was met in time.
-        let pause_max = deadline.saturating_duration_since(Instant::now()) / 2;
-        let waiters = u32::try_from(applied.receiver_count()).unwrap_or(u32::MAX);
-        sleep(pause_max.min(PAUSE_PER_WAITER * waiters)).await;
+        let pause = Duration::from_millis(applied.receiver_count() as u64 / CHECKS_PER_MS);
+        if !pause.is_zero() {
+            // A pause past the deadline would hide a condition that was met long before it.
+            let pause_max = (time_left() / 2).max(time_limit / 16);
+            sleep(pause.min(pause_max)).await;
+        }
 
         changes.changed().await.expect("the sender is borrowed");
         freshness = Freshness::Stale;
@@ -78,7 +83,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_crowd_makes_no_waiter_miss_its_deadline() {
+    async fn a_waiter_in_a_crowd_checks_again_before_its_deadline() {
         assert!(count_checks(50_000, Duration::from_millis(1200)).await <= 6);
     }
 }
