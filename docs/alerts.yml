@@ -119,13 +119,13 @@ groups:
           description: "`raft-cli status` names the members and the log entries. Keep all data directories, and follow 'When members differ' in the guide to operations."
 
       - alert: RaftKvStateNotComparable
-        # The value may be 0 during each new attempt.
+        # The value may be 0 during each new attempt, and is 1 during a rolling upgrade.
         expr: max_over_time(raft_kv_state_not_comparable{job="etcd-raft-kv"}[5m]) == 1
-        for: 15m
+        for: 1h
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot compare its state with other members"
-          description: "A difference between the states would go unnoticed. `raft-cli status` says why."
+          description: "A difference between the states would go unnoticed. `raft-cli check` says why."
 
       - alert: RaftKvDiskHangs
         expr: raft_kv_disk_hanging_seconds{job="etcd-raft-kv"} > 0

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use raft_core::Slowness;
-use raft_node_protocol::{FileKind, ProblemKind};
+use raft_node_protocol::FileKind;
 use raft_node_runtime::monitoring::{
     BudgetMetrics, Histogram, NodeMetrics, PeerMetrics, TaskMetrics,
 };
@@ -374,11 +374,8 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_state_not_comparable"],
-        "1 while this node cannot hash its state for comparisons; `status` says why",
-        |all| {
-            let problem = all.node.node.problem(&ProblemKind::NotComparable);
-            one(u64::from(problem.is_some()))
-        },
+        "1 while this node cannot hash its state, or a member hashes in another way",
+        |all| one(u64::from(!all.node.is_comparable)),
     ),
     gauge(
         &["raft_kv_budget_size_bytes"],

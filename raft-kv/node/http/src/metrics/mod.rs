@@ -200,6 +200,7 @@ mod tests {
                 lacks_entries: false,
                 diverged_members: 0,
                 compared_index: 1 << 50,
+                is_comparable: true,
                 slow_members: Vec::new(),
                 processor_wait_percent: 1,
                 sessions: 1 << 50,

@@ -140,6 +140,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.comparisons.states_compared()
     }
 
+    /// Whether the state can be compared with those of all members, as far as this node knows.
+    #[must_use]
+    pub fn is_comparable(&self) -> bool {
+        self.comparisons.is_comparable(&self.local)
+    }
+
     /// What is wrong with the state: in its files, or compared with other members.
     #[must_use]
     pub fn state_problems(&self) -> Vec<Problem> {

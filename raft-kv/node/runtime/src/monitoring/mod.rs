@@ -127,6 +127,8 @@ pub struct NodeMetrics {
     pub diverged_members: usize,
     /// The newest entry after which its state was compared with that of another member.
     pub compared_index: u64,
+    /// Whether the state can be compared with those of all members.
+    pub is_comparable: bool,
     pub sessions: usize,
     pub traffic: TrafficMetrics,
     pub budgets: Vec<BudgetMetrics>,

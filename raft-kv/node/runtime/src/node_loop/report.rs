@@ -285,6 +285,7 @@ impl<S: Service> NodeLoop<S> {
             tasks: self.failures.metrics(&self.damage),
             diverged_members: replica.divergence().map_or(0, |it| it.members.len()),
             compared_index: replica.states_compared().0,
+            is_comparable: replica.is_comparable(),
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
             sessions: replica.backend().session_count(),
             traffic: self.parts.clients.traffic.metrics(),

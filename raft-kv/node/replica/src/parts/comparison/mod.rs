@@ -77,6 +77,12 @@ impl Comparisons {
         self.skips_pause = true;
     }
 
+    /// Whether the state has a hash, and no member has reported hashes of another format.
+    pub(crate) fn is_comparable(&self, local: &LocalNode) -> bool {
+        let has_other_format = |peer: &Peer| peer.heard.is_some() && peer.applied.is_none();
+        local.hashes.why_no_hash().is_none() && !self.peers.values().any(has_other_format)
+    }
+
     pub(crate) fn problems(&self, local: &LocalNode) -> Vec<Problem> {
         let mut problems = Vec::new();
         if let Some(divergence) = &self.divergence {

@@ -115,6 +115,26 @@ fn a_different_output_is_reported_until_a_restart_and_equal_states() {
 }
 
 #[test]
+fn a_failed_scan_or_another_format_is_not_comparable() {
+    let mut members = Members::new();
+    members.scan([7, 7, 7]);
+    let [first, second, third] = &mut members.cluster.nodes;
+
+    first.hashes.begin_scan();
+    first
+        .hashes
+        .end_scan(first.applied, Err("it has failed".into()));
+    let backend = Probe::backend();
+    let mut report = own_hashes(&backend.report(), third);
+    report.format ^= 1;
+    members.parts[1].receive(member(3), &report, &backend, second);
+
+    assert!(!members.parts[0].is_comparable(first));
+    assert!(!members.parts[1].is_comparable(second));
+    assert!(members.parts[2].is_comparable(third));
+}
+
+#[test]
 fn one_output_among_many_without_a_report_is_found() {
     let mut members = Members::new();
     members.apply(3, [1, 1, 1]);
