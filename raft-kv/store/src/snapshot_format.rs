@@ -36,7 +36,7 @@
 //! The sequence of a kept reply is not below the oldest without an answer. It is ahead of that one
 //! by less than the number of outstanding commands that the settings allow. The bytes of a reply
 //! are those that the client got as the reply to its command. A reply that
-//! was too large to be kept has none.
+//! did not fit into the limits has none.
 //!
 //! # Store
 //!

@@ -324,20 +324,19 @@ fn the_memory_of_replies_is_limited_and_only_large_sessions_lose_them() {
         set(&mut machine, session, 1, 1);
         assert!(machine.store.kept_reply_bytes() <= 100_000);
     }
-    let mut open = |sessions: &[SessionId]| -> Vec<bool> {
-        let retry =
-            |&session| set(&mut machine, session, 1, 1) != Reply::Session(SessionReply::Expired);
+    assert_eq!(machine.store.session_count(), 80);
+
+    let mut kept = |sessions: &[SessionId]| -> Vec<bool> {
+        let retry = |&session| matches!(set(&mut machine, session, 1, 1), Reply::Command(_));
         sessions.iter().map(retry).collect()
     };
-    assert_eq!(open(&light), [true; 40]);
-    // Only about the last 18 sessions fit.
-    let open = open(&heavy);
-    let first_open = open.iter().position(|&open| open).unwrap();
-    assert!(
-        (20..25).contains(&first_open),
-        "the first {first_open} were ended"
-    );
-    assert!(open[first_open..].iter().all(|&open| open));
+    // The first session has acknowledged that reply.
+    assert_eq!(kept(&light[1..]), [true; 39]);
+    // Only about the last 17 replies fit.
+    let kept = kept(&heavy);
+    let forgotten = kept.iter().position(|&kept| kept).unwrap();
+    assert!((20..26).contains(&forgotten), "{forgotten} were forgotten");
+    assert!(kept[forgotten..].iter().all(|&kept| kept));
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! reply. The sessions are part of the replicated state, and of its snapshots.
 
 mod entries;
+mod excess;
 mod pieces;
 mod snapshot;
 mod table;
@@ -81,9 +82,11 @@ pub struct SessionSettings {
     /// gets [`SessionReply::Forgotten`]. Default 2 MiB, so that one of the largest value fits.
     pub session_reply_bytes_max: u64,
     /// The most bytes of replies that all sessions keep together. Beyond it, sessions of the user
-    /// who keeps the most end: first those that keep more than their fair share (this limit divided
-    /// by `sessions_max`), the least recently used first. The session in use does not end, so its
-    /// replies may come on top. Default 256 MiB.
+    /// who keeps the most forget their replies. Those of the session in use may come on top.
+    /// Default 256 MiB.
+    ///
+    /// Each reply counts 96 bytes more, even if it is forgotten. Sessions end only if that alone
+    /// takes half of the limit.
     pub reply_bytes_max: u64,
 }
 

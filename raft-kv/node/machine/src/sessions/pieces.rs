@@ -18,7 +18,7 @@ impl SessionTable {
 
     /// The pieces of the sessions that have changed after this entry, and are still open.
     pub fn changed_after(&self, index: Index) -> impl Iterator<Item = (SessionId, Vec<u8>)> {
-        self.used_after(index).map(|id| {
+        self.ids_changed_after(index).into_iter().map(|id| {
             let mut piece = Vec::new();
             let written = self.write_session(id, &mut piece);
             written.expect("the replies of a session are limited");

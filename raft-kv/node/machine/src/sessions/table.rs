@@ -2,8 +2,10 @@
 //!
 //! A command in a session is applied at most once, and all retries that get a reply get the same
 //! one. Only log entries end a session, so it ends at the same entry on every replica.
+//!
+//! The bytes of a reply may differ between replicas, for example during an upgrade. So their size
+//! decides only whether a retry gets the reply. It never ends a session.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::{fmt, io};
@@ -14,6 +16,7 @@ use raft_node_protocol::wire::{DecodeError, Encoded, Numbers, Sender, packed};
 use raft_node_protocol::{SessionId, SessionReply};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use super::excess::{Usage, choose_excess};
 use super::{EntryReply, SessionSettings};
 use crate::hash::{HashSum, ItemHash, Kind};
 
@@ -41,7 +44,7 @@ pub(super) enum Verdict {
 #[derive(Clone, Serialize, Deserialize)]
 struct Kept {
     sequence: u64,
-    /// None: it was too large to be kept.
+    /// None: there was no memory for it.
     reply: Option<Encoded>,
     #[serde(skip)]
     hash: u64,
@@ -91,9 +94,9 @@ struct Session {
     replies: VecDeque<Kept>,
     #[serde(skip)]
     reply_bytes: u64,
-    /// Whether it keeps more than its fair share, and so is in [`OfUser::heavy`].
+    /// The entry at which it has last lost its replies to another session.
     #[serde(skip)]
-    heavy: bool,
+    forgot_at: Index,
 }
 
 fn replies<'a, D: Deserializer<'a>>(from: D) -> Result<VecDeque<Kept>, D::Error> {
@@ -111,8 +114,17 @@ impl Session {
             refused: None,
             replies: VecDeque::new(),
             reply_bytes: 0,
-            heavy: false,
+            forgot_at: Index::ZERO,
         }
+    }
+
+    fn reply_count(&self) -> u64 {
+        self.replies.len() as u64
+    }
+
+    /// The bytes that it can give up without forgetting which commands were applied.
+    fn content_bytes(&self) -> u64 {
+        self.reply_bytes - self.reply_count() * KEPT_OVERHEAD_BYTES
     }
 
     /// The hash of this session without its replies.
@@ -191,23 +203,14 @@ impl Session {
     }
 }
 
-/// The sessions of one user, or those without an owner.
-#[derive(Clone, Default)]
-struct OfUser {
-    /// By the log index of their last command, the least recently used first. No two sessions have
-    /// the same.
-    by_use: BTreeMap<u64, SessionId>,
-    /// Those of them that keep more than a fair share of the replies.
-    heavy: BTreeMap<u64, SessionId>,
-    /// What all of them keep.
-    reply_bytes: u64,
-}
+/// Sessions by the log index of their last command. No two sessions have the same.
+type ByUse = BTreeMap<u64, SessionId>;
 
 /// The sessions of all users.
 #[derive(Clone, Default)]
 struct Users {
     /// By owner, without users who have no sessions.
-    map: BTreeMap<Bytes, OfUser>,
+    map: BTreeMap<Bytes, ByUse>,
     /// The owners by the number of their sessions.
     by_count: BTreeMap<usize, BTreeSet<Bytes>>,
 }
@@ -216,13 +219,9 @@ impl Users {
     /// Adds a session to those of its owner.
     fn add(&mut self, session: &Session) {
         let of_user = self.map.entry(session.owner.clone()).or_default();
-        of_user.by_use.insert(session.last_used, session.id);
-        if session.heavy {
-            of_user.heavy.insert(session.last_used, session.id);
-        }
-        of_user.reply_bytes += session.reply_bytes;
+        of_user.insert(session.last_used, session.id);
 
-        let count = of_user.by_use.len();
+        let count = of_user.len();
         self.recount(&session.owner, count - 1, count);
     }
 
@@ -232,11 +231,9 @@ impl Users {
             return;
         };
 
-        of_user.by_use.remove(&session.last_used);
-        of_user.heavy.remove(&session.last_used);
-        of_user.reply_bytes -= session.reply_bytes;
+        of_user.remove(&session.last_used);
 
-        let count = of_user.by_use.len();
+        let count = of_user.len();
         // Otherwise, the map would grow with every user who ever had a session.
         if count == 0 {
             self.map.remove(&session.owner);
@@ -267,6 +264,9 @@ pub struct SessionTable {
     settings: SessionSettings,
     map: BTreeMap<SessionId, Arc<Session>>,
     users: Users,
+    /// The last entry at which any session has lost its replies.
+    forgot_at: Index,
+    reply_count: u64,
     reply_bytes: u64,
     /// Of the sessions without their replies.
     pub(super) session_hash: HashSum,
@@ -291,6 +291,8 @@ impl SessionTable {
             settings,
             map: BTreeMap::new(),
             users: Users::default(),
+            forgot_at: Index::ZERO,
+            reply_count: 0,
             reply_bytes: 0,
             session_hash: HashSum::default(),
             reply_hash: HashSum::default(),
@@ -330,12 +332,13 @@ impl SessionTable {
     /// Opens the session of the entry at this index, for a user.
     pub(super) fn register(&mut self, index: u64, user: &[u8]) -> SessionId {
         self.insert(Session::new(index, user));
-        self.enforce(index);
+        self.limit_sessions(index);
         index
     }
 
     fn insert(&mut self, session: Session) {
         self.session_hash.add(session.hash());
+        self.reply_count += session.reply_count();
         self.reply_bytes += session.reply_bytes;
         self.users.add(&session);
         self.map.insert(session.id, Arc::new(session));
@@ -348,7 +351,6 @@ impl SessionTable {
         index: u64,
         Sender { numbers, user }: Sender<'_>,
     ) -> Verdict {
-        let fair_share = self.fair_share();
         let session = self.map.get_mut(&numbers.session);
         let session = session.filter(|session| session.is_for(user));
         let Some(session) = session.map(Arc::make_mut) else {
@@ -364,10 +366,10 @@ impl SessionTable {
         }
 
         // The sessions are sorted by their last use, which changes now.
-        let of_user = self.users.map.entry(session.owner.clone()).or_default();
-        of_user.by_use.remove(&session.last_used);
-        of_user.by_use.insert(index, session.id);
-        of_user.heavy.remove(&session.last_used);
+        let of_user = self.users.map.get_mut(&session.owner);
+        let of_user = of_user.expect("each session is listed under its owner");
+        of_user.remove(&session.last_used);
+        of_user.insert(index, session.id);
         session.last_used = index;
 
         // A client cannot acknowledge the command that it is sending, so its sequence number is the
@@ -380,17 +382,12 @@ impl SessionTable {
                 .pop_front_if(|kept| kept.sequence < acknowledged)
             {
                 session.reply_bytes -= kept.bytes();
-                of_user.reply_bytes -= kept.bytes();
+                self.reply_count -= 1;
                 self.reply_bytes -= kept.bytes();
                 self.reply_hash.remove(kept.hash);
             }
             // Commands below this number are never applied again, so they need not be remembered.
             session.refused = session.refused.filter(|&(_, high)| high >= acknowledged);
-        }
-
-        session.heavy = session.reply_bytes > fair_share;
-        if session.heavy {
-            of_user.heavy.insert(index, session.id);
         }
 
         let verdict = session.judge(numbers.sequence, self.settings.outstanding_max);
@@ -409,7 +406,6 @@ impl SessionTable {
 
     /// Keeps the reply to a command that was judged fresh, for its retries.
     pub(super) fn keep(&mut self, numbers: Numbers, reply: &Encoded) {
-        let fair_share = self.fair_share();
         let Some(session) = self.map.get_mut(&numbers.session).map(Arc::make_mut) else {
             return;
         };
@@ -423,19 +419,14 @@ impl SessionTable {
         let reply = fits.then(|| reply.clone());
         let kept = Kept::new(session.id, numbers.sequence, reply);
 
-        let of_user = self.users.map.entry(session.owner.clone()).or_default();
         session.reply_bytes += kept.bytes();
-        of_user.reply_bytes += kept.bytes();
+        self.reply_count += 1;
         self.reply_bytes += kept.bytes();
         self.reply_hash.add(kept.hash);
         session.replies.insert(at, kept);
 
-        session.heavy = session.reply_bytes > fair_share;
-        if session.heavy {
-            of_user.heavy.insert(session.last_used, session.id);
-        }
-
-        self.enforce(numbers.session);
+        let index = Index(session.last_used);
+        self.limit_replies(index, numbers.session);
     }
 
     /// Closes a session of a user.
@@ -454,11 +445,7 @@ impl SessionTable {
     /// Closes the sessions without an owner.
     pub(super) fn end_unowned(&mut self) {
         // Copied, because `end` changes the table.
-        let unowned = self
-            .users
-            .map
-            .get(&b""[..])
-            .map(|of_user| of_user.by_use.clone());
+        let unowned = self.users.map.get(&b""[..]).cloned();
         for id in unowned.unwrap_or_default().into_values() {
             self.end(id);
         }
@@ -471,6 +458,7 @@ impl SessionTable {
         };
 
         self.users.remove(&session);
+        self.reply_count -= session.reply_count();
         self.reply_bytes -= session.reply_bytes;
         self.session_hash.remove(session.hash());
         for kept in &session.replies {
@@ -479,18 +467,11 @@ impl SessionTable {
         SessionReply::Ended
     }
 
-    /// Ends sessions while there are too many, or they keep too much. Always takes them from the
-    /// user with the most, so that one user cannot end the sessions of others. The session in use
-    /// never ends.
-    fn enforce(&mut self, in_use: SessionId) {
+    /// Ends sessions while there are too many. Always takes them from the user with the most, so
+    /// that one user cannot end the sessions of others. The session in use never ends.
+    fn limit_sessions(&mut self, in_use: SessionId) {
         while self.map.len() as u64 > self.settings.sessions_max
             && let Some(oldest) = self.oldest_of_many(in_use)
-        {
-            self.end(oldest);
-        }
-
-        while self.reply_bytes > self.settings.reply_bytes_max
-            && let Some(oldest) = self.oldest_that_keeps_much(in_use)
         {
             self.end(oldest);
         }
@@ -498,42 +479,58 @@ impl SessionTable {
 
     /// The least recently used session of the users who have the most.
     fn oldest_of_many(&self, in_use: SessionId) -> Option<SessionId> {
-        let oldest = |owner| first_except(&self.users.map.get(owner)?.by_use, in_use);
+        let oldest = |owner| first_except(self.users.map.get(owner)?, in_use);
         // The users with the most may have only the session in use. Then the next ones follow.
         let mut most = self.users.by_count.values().rev();
         let found = most.find_map(|owners| owners.iter().filter_map(oldest).min());
         found.map(|(_, id)| id)
     }
 
-    /// The least recently used session of the user who keeps the most. Those that keep more than a
-    /// fair share come first.
-    fn oldest_that_keeps_much(&self, in_use: SessionId) -> Option<SessionId> {
-        let used = self.map.get(&in_use)?;
+    /// Ends sessions if there are too many replies, and forgets replies if they are too large.
+    fn limit_replies(&mut self, at: Index, in_use: SessionId) {
+        // Even a forgotten reply takes memory, because its command must not be applied again.
+        let count_max = self.settings.reply_bytes_max / 2 / KEPT_OVERHEAD_BYTES;
+        if self.reply_count > count_max {
+            for id in self.excess(Session::reply_count, count_max, in_use) {
+                self.end(id);
+            }
+        }
 
-        let oldest = |(owner, of_user): (&Bytes, &OfUser)| {
-            // The session in use does not end, so what it keeps does not count.
-            let own = if *owner == used.owner {
-                used.reply_bytes
-            } else {
-                0
-            };
-            let heavy = first_except(&of_user.heavy, in_use);
-            let (last_used, id) = heavy.or_else(|| first_except(&of_user.by_use, in_use))?;
-            let others = of_user.reply_bytes - own;
-            // `max` chooses the user who keeps the most. Between equal ones, the least recently
-            // used session decides.
-            Some((others, Reverse(last_used), id, heavy.is_some()))
-        };
-
-        let (.., id, is_heavy) = self.users.map.iter().filter_map(oldest).max()?;
-        // The replies of the session in use may come on top.
-        let others = self.reply_bytes - used.reply_bytes;
-        (is_heavy || others > self.settings.reply_bytes_max).then_some(id)
+        if self.reply_bytes > self.settings.reply_bytes_max {
+            let overhead = self.reply_count * KEPT_OVERHEAD_BYTES;
+            let content_max = self.settings.reply_bytes_max.saturating_sub(overhead);
+            for id in self.excess(Session::content_bytes, content_max, in_use) {
+                self.forget_replies(at, id);
+            }
+        }
     }
 
-    /// What each session may keep if all keep the same, in bytes.
-    fn fair_share(&self) -> u64 {
-        self.settings.reply_bytes_max / self.settings.sessions_max.max(1)
+    /// The sessions that do not fit into a limit. The session in use does not count.
+    fn excess(&self, amount: fn(&Session) -> u64, limit: u64, in_use: SessionId) -> Vec<SessionId> {
+        let others = self.map.values().filter(|session| session.id != in_use);
+        let usages = others.map(|session| Usage {
+            session: session.id,
+            owner: &session.owner,
+            last_used: session.last_used,
+            amount: amount(session),
+        });
+        choose_excess(usages, limit, limit / self.settings.sessions_max.max(1))
+    }
+
+    /// Keeps only the numbers of a session's replies.
+    fn forget_replies(&mut self, at: Index, id: SessionId) {
+        let session = Arc::make_mut(self.map.get_mut(&id).expect("the session is open"));
+        let freed = session.content_bytes();
+        session.reply_bytes -= freed;
+        self.reply_bytes -= freed;
+
+        for kept in &mut session.replies {
+            self.reply_hash.remove(kept.hash);
+            *kept = Kept::new(id, kept.sequence, None);
+            self.reply_hash.add(kept.hash);
+        }
+        session.forgot_at = at;
+        self.forgot_at = at;
     }
 
     /// Writes the settings and all sessions. Equal tables give equal bytes.
@@ -568,10 +565,18 @@ impl SessionTable {
         self.map.contains_key(&id)
     }
 
-    /// The sessions that an entry after this one has opened or used.
-    pub(super) fn used_after(&self, index: Index) -> impl Iterator<Item = SessionId> {
+    /// The sessions that an entry after this one has opened or changed.
+    pub(super) fn ids_changed_after(&self, index: Index) -> Vec<SessionId> {
+        // Only in this rare case has a session changed without being used.
+        if self.forgot_at > index {
+            let all = self.map.values();
+            let changed = all.filter(|it| it.last_used > index.0 || it.forgot_at > index);
+            return changed.map(|session| session.id).collect();
+        }
+
         let of_users = self.users.map.values();
-        of_users.flat_map(move |of_user| of_user.by_use.range(index.0 + 1..).map(|(_, &id)| id))
+        let used = of_users.flat_map(|of_user| of_user.range(index.0 + 1..));
+        used.map(|(_, &id)| id).collect()
     }
 
     /// Reads what [`write_to`](Self::write_to) has written, and nothing after it.
@@ -610,7 +615,6 @@ impl SessionTable {
             }
 
             session.reply_bytes = session.replies.iter().map(Kept::bytes).sum();
-            session.heavy = session.reply_bytes > table.fair_share();
             // The hashes are not in the snapshot.
             for kept in &mut session.replies {
                 *kept = Kept::new(session.id, kept.sequence, kept.reply.take());
@@ -628,7 +632,7 @@ impl SessionTable {
 }
 
 /// The least recently used session, except the one in use.
-fn first_except(by_use: &BTreeMap<u64, SessionId>, in_use: SessionId) -> Option<(u64, SessionId)> {
+fn first_except(by_use: &ByUse, in_use: SessionId) -> Option<(u64, SessionId)> {
     let mut sessions = by_use.iter().map(|(&last_used, &id)| (last_used, id));
     sessions.find(|&(_, id)| id != in_use)
 }
@@ -669,7 +673,7 @@ impl SessionTable {
         let mut hash = HashSum::default();
         let mut reply_hash = HashSum::default();
         let mut reply_bytes = 0;
-        let mut of_users = BTreeMap::<&Bytes, (usize, usize, u64)>::new();
+        let mut of_users = BTreeMap::<&Bytes, usize>::new();
 
         for (&id, session) in &self.map {
             hash.add(session.hash());
@@ -680,37 +684,27 @@ impl SessionTable {
 
             let bytes: u64 = session.replies.iter().map(Kept::bytes).sum();
             assert_eq!(session.reply_bytes, bytes);
-            assert_eq!(session.heavy, bytes > self.fair_share());
             assert!(session.replies.len() as u64 <= self.settings.outstanding_max);
 
             let of_user = &self.users.map[&session.owner];
-            assert_eq!(of_user.by_use.get(&session.last_used), Some(&id));
-            assert_eq!(
-                of_user.heavy.contains_key(&session.last_used),
-                session.heavy
-            );
+            assert_eq!(of_user.get(&session.last_used), Some(&id));
 
-            let (count, heavy, of_user) = of_users.entry(&session.owner).or_default();
-            *count += 1;
-            *of_user += bytes;
-            *heavy += usize::from(session.heavy);
+            *of_users.entry(&session.owner).or_default() += 1;
             reply_bytes += bytes;
         }
 
         assert_eq!(self.session_hash, hash);
         assert_eq!(self.reply_hash, reply_hash);
         assert_eq!(self.reply_bytes, reply_bytes);
+        let counts = self.map.values().map(|session| session.reply_count());
+        assert_eq!(self.reply_count, counts.sum::<u64>());
 
-        let sizes = |of_user: &OfUser| {
-            let heavy = of_user.heavy.len();
-            (of_user.by_use.len(), heavy, of_user.reply_bytes)
-        };
         let kept = self.users.map.iter();
-        let kept = kept.map(|(owner, of_user)| (owner, sizes(of_user)));
+        let kept = kept.map(|(owner, of_user)| (owner, of_user.len()));
         assert_eq!(kept.collect::<BTreeMap<_, _>>(), of_users);
 
         let mut by_count = BTreeMap::<usize, BTreeSet<Bytes>>::new();
-        for (owner, (count, ..)) in of_users {
+        for (owner, count) in of_users {
             by_count.entry(count).or_default().insert(owner.clone());
         }
         assert_eq!(self.users.by_count, by_count);

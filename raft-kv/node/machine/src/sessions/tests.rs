@@ -1,6 +1,7 @@
 //! Sessions over a state machine that counts what it applies.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use raft_node_protocol::wire::Numbers;
@@ -204,10 +205,86 @@ fn a_user_with_many_sessions_ends_only_their_own() {
         }
         let user = b"web";
         let sender = Sender { numbers: web, user };
-        assert!(table.known(sender).is_some(), "with {reply_bytes} bytes");
+        let known = table.known(sender);
+        assert!(
+            matches!(known, Some(EntryReply::Machine(_))),
+            "with {reply_bytes} bytes"
+        );
         // The replies of the last session may come on top.
         assert!(table.session_count() <= 10 && table.reply_bytes() <= 10_000 + 5100);
     }
+}
+
+/// Ten sessions, with the ids 1 to 10. They may keep 52 replies.
+fn small_table() -> SessionTable {
+    let settings = SessionSettings {
+        reply_bytes_max: 10_000,
+        ..SessionSettings::default()
+    };
+    let mut table = SessionTable::new(settings, Index(10));
+    for index in 1..=10 {
+        table.register(index, b"");
+    }
+    table
+}
+
+/// Passes a command that acknowledges no reply. Returns whether it was applied.
+fn send(table: &mut SessionTable, session: u64, sequence: u64, reply_bytes: usize) -> bool {
+    let numbers = Numbers {
+        session,
+        sequence,
+        first_outstanding: 1,
+    };
+    let sender = Sender { numbers, user: b"" };
+
+    let mut is_applied = false;
+    let reply = table.apply_once(table.applied().next(), sender, || {
+        is_applied = true;
+        Ok(vec![0; reply_bytes].into())
+    });
+    reply.unwrap();
+    table.check();
+    is_applied
+}
+
+#[test]
+fn the_size_of_replies_never_decides_whether_a_command_is_applied() {
+    let mut terse = small_table();
+    let mut wordy = small_table();
+
+    // Each command is repeated in the next round.
+    for sequence in (1..=9).flat_map(|sequence| [sequence; 2]) {
+        for session in 1..=10 {
+            let is_applied = send(&mut terse, session, sequence, 1);
+            assert_eq!(send(&mut wordy, session, sequence, 1000), is_applied);
+            assert_eq!(terse.hash_without_replies(0), wordy.hash_without_replies(0));
+            assert!(wordy.reply_bytes() <= 10_000 + sequence * 1100);
+        }
+    }
+    assert!(
+        terse.session_count() < 10,
+        "the number of replies is limited"
+    );
+}
+
+#[test]
+fn a_session_that_loses_its_replies_is_stored_again() {
+    let mut table = small_table();
+    let mut stored: BTreeMap<_, _> = table.changed_after(Index::ZERO).collect();
+
+    for session in 1..=10 {
+        let before = table.applied();
+        send(&mut table, session, 1, 3000);
+        stored.extend(table.changed_after(before));
+    }
+    assert!(table.reply_bytes() < 5 * 3000);
+
+    let mut pieces = Vec::new();
+    table.encode_head(&mut pieces);
+    pieces.extend(stored.into_values().flatten());
+    let mut loaded = SessionTable::from_pieces(table.applied(), &pieces).unwrap();
+    assert!(!send(&mut loaded, 1, 1, 0));
+    assert!(send(&mut loaded, 1, 2, 0));
 }
 
 proptest! {
