@@ -69,7 +69,7 @@ pub fn restore_checked(
     restore_if(config, backup.as_ref(), |backup| {
         let mut state = Vec::new();
         backup.state.to_snapshot().write_to(&mut state)?;
-        restore_all(&mut machine, backup.file.last, &state)
+        restore_all(&mut machine, backup.file.last, state.as_slice())
     })
 }
 

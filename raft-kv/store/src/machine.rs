@@ -114,8 +114,8 @@ impl StateMachine for Store {
         expired.map(|expire| packed::pack_whole(&expire)).collect()
     }
 
-    fn state_hash(&self) -> u64 {
-        Store::state_hash(self)
+    fn state_hash(&self) -> Option<u64> {
+        Some(Store::state_hash(self))
     }
 
     fn snapshot(&self) -> StateSnapshot {

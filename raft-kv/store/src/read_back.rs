@@ -1,12 +1,13 @@
 //! Reads a backup back while it is written. Clients such as `etcdctl` cannot verify it.
 //!
-//! The store may be larger than the memory. So the bytes go through a pipe to another thread, which
-//! keeps no second copy of the items.
+//! The store may be larger than the memory. So the bytes go to another thread, which keeps no
+//! second copy of the items.
 
-use std::io::{self, PipeWriter, Write};
-use std::thread;
+use std::io::{self, Write};
 
-use raft_node_machine::{Hosted, SessionTable, Sessions, StateSnapshot};
+use raft_node_machine::{
+    Hosted, SessionTable, Sessions, StateMachine, StateSnapshot, read_while_writing,
+};
 
 use crate::Store;
 use crate::snapshot::KeySource;
@@ -24,42 +25,14 @@ pub fn verified_backup(state: &Sessions<Store>) -> StateSnapshot {
 
 impl Store {
     fn write_and_read_back(&self, out: &mut dyn Write) -> io::Result<Self> {
-        let (mut reader, pipe) = io::pipe()?;
         let version_max = self.version_max;
         let keys = KeySource::shared_with(self);
-        let reading = thread::Builder::new()
-            .name("backup".into())
-            .spawn(move || {
-                let read = Self::read_supporting(&mut reader, version_max, keys);
-                // Otherwise, the writer would report a broken pipe instead of the cause.
-                io::copy(&mut reader, &mut io::sink())?;
-                read.map_err(|error| {
-                    let advice = "transfer leadership, and try again";
-                    io::Error::other(format!("it would not restore: {error}; {advice}"))
-                })
-            })?;
-
-        // This closes the pipe in any case, which ends the thread.
-        self.write_to(&mut Tee { out, pipe })?;
-        reading.join().expect("no bytes make the reader panic")
-    }
-}
-
-/// Writes the same bytes to both.
-struct Tee<'a> {
-    out: &'a mut dyn Write,
-    pipe: PipeWriter,
-}
-
-impl Write for Tee<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.write_all(bytes)?;
-        self.pipe.write_all(bytes)?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
+        read_while_writing(self.snapshot(), out, move |from| {
+            Self::read_supporting(from, version_max, keys).map_err(|error| {
+                let advice = "transfer leadership, and try again";
+                io::Error::other(format!("it would not restore: {error}; {advice}"))
+            })
+        })
     }
 }
 
@@ -71,7 +44,7 @@ mod tests {
     use super::*;
     use crate::{Settings, with_sessions};
 
-    /// Its backup is larger than the buffer of a pipe.
+    /// Its backup is larger than the chunks between the threads.
     fn store() -> Sessions<Store> {
         let mut store = with_sessions(Settings::default());
         for key in ["a", "b"] {

@@ -350,7 +350,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             garbage_since,
             // A checkpoint is small, but visits all keys.
             snapshot_interval_factor: store.key_count().div_ceil(KEYS_PER_INTERVAL) as u64,
-            state_hash: Some(self.machine.state_hash()),
+            state_hash: self.machine.state_hash(),
             // Only the version in force decides what a command does, so all releases are compared.
             hash_format: 0,
             defers_snapshots: false,

@@ -114,7 +114,7 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
         self.machine.tick(leading, elapsed_ms)
     }
 
-    fn state_hash(&self) -> u64 {
+    fn state_hash(&self) -> Option<u64> {
         self.machine.state_hash()
     }
 

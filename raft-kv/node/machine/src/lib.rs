@@ -23,7 +23,7 @@ pub mod wire_format;
 
 pub use hash::hash_of_snapshot;
 pub use hosted::{AnyMachine, Hosted, Validator};
-pub use read_back::{restore_all, with_read_back};
+pub use read_back::{read_while_writing, restore_all, with_read_back};
 pub use sessions::{
     AppliedCommand, EntryReply, SessionSettings, SessionTable, Sessions, split_entry,
 };

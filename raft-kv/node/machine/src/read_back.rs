@@ -1,25 +1,36 @@
 //! Restores a snapshot once, before anything depends on it.
+//!
+//! Another thread reads the bytes while they are written, so only a few chunks are in memory.
 
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Cursor, Read, Write};
+use std::panic::resume_unwind;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread;
 
 use raft_core::LogId;
 
 use crate::{StateMachine, StateSnapshot};
 
+const CHUNK_BYTES_MAX: usize = 64 << 10;
+/// How far the writer may be ahead of the reader.
+const CHUNKS_MAX: usize = 4;
+
 /// Returns a snapshot that writes the same bytes, and then fails unless `empty` can restore them.
-/// All of that happens on the thread that writes it. `last` is the last entry in the state.
+/// `last` is the last entry in the state.
 pub fn with_read_back(
     snapshot: StateSnapshot,
     last: LogId,
     mut empty: impl StateMachine,
 ) -> StateSnapshot {
-    StateSnapshot::new(move |out| {
-        let copy = Vec::new();
-        let mut out = Copying { out, copy };
-        snapshot.write_to(&mut out)?;
+    if snapshot.verifies_itself {
+        return snapshot;
+    }
 
-        restore_all(&mut empty, last, &out.copy)
-            .map_err(|error| io::Error::other(format!("it would not restore: {error}")))
+    StateSnapshot::new(move |out| {
+        read_while_writing(snapshot, out, |from| {
+            restore_all(&mut empty, last, from)
+                .map_err(|error| io::Error::other(format!("it would not restore: {error}")))
+        })
     })
 }
 
@@ -27,28 +38,136 @@ pub fn with_read_back(
 ///
 /// # Errors
 /// The state machine has failed, or has left bytes that would be missing in its state.
-pub fn restore_all(empty: &mut impl StateMachine, last: LogId, mut bytes: &[u8]) -> io::Result<()> {
-    empty.restore(last, &mut bytes)?;
-    if !bytes.is_empty() {
+pub fn restore_all(
+    empty: &mut impl StateMachine,
+    last: LogId,
+    mut from: impl Read,
+) -> io::Result<()> {
+    empty.restore(last, &mut from)?;
+    if from.read(&mut [0])? > 0 {
         let why = "the state machine did not read its whole snapshot";
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
     Ok(())
 }
 
-/// Keeps a copy of what it writes.
-struct Copying<'a> {
-    out: &'a mut dyn Write,
-    copy: Vec<u8>,
+/// Writes a snapshot to `out`, and lets `read` read the same bytes on another thread.
+///
+/// # Errors
+/// Writing has failed, or else `read`.
+pub fn read_while_writing<T: Send>(
+    snapshot: StateSnapshot,
+    out: &mut dyn Write,
+    read: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send,
+) -> io::Result<T> {
+    let (sender, chunks) = sync_channel(CHUNKS_MAX);
+    let mut reader = ChunkReader {
+        chunks,
+        current: Some(Cursor::default()),
+    };
+
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().name("read-back".into());
+        let reading = thread.spawn_scoped(scope, move || read(&mut reader))?;
+
+        let written = Tee { out, sender }.write_snapshot(snapshot);
+        written.and(reading.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
 }
 
-impl Write for Copying<'_> {
+/// None follows the last chunk of a complete snapshot.
+type Chunk = Option<Vec<u8>>;
+
+/// Sends a copy of what it writes. A reader that has ended early reports the reason itself.
+struct Tee<'a> {
+    out: &'a mut dyn Write,
+    sender: SyncSender<Chunk>,
+}
+
+impl Tee<'_> {
+    fn write_snapshot(self, snapshot: StateSnapshot) -> io::Result<()> {
+        let mut buffered = BufWriter::with_capacity(CHUNK_BYTES_MAX, self);
+        let written = snapshot.write_to(&mut buffered);
+        // Dropping the buffer would write again after an error.
+        let (mut tee, rest) = buffered.into_parts();
+        written?;
+
+        tee.write_all(&rest.map_err(io::Error::other)?)?;
+        let _ = tee.sender.send(None);
+        Ok(())
+    }
+}
+
+impl Write for Tee<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write_all(bytes)?;
-        self.copy.write(bytes)
+        for chunk in bytes.chunks(CHUNK_BYTES_MAX) {
+            let _ = self.sender.send(Some(chunk.to_vec()));
+        }
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
+    }
+}
+
+/// Unlike a pipe, it fails if the writer does. So no state machine decodes half of a snapshot.
+struct ChunkReader {
+    chunks: Receiver<Chunk>,
+    /// None at the end.
+    current: Option<Cursor<Vec<u8>>>,
+}
+
+impl Read for ChunkReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(current) = &mut self.current {
+            let count = current.read(buffer)?;
+            if count > 0 || buffer.is_empty() {
+                return Ok(count);
+            }
+
+            let next = self.chunks.recv().map_err(io::Error::other)?;
+            self.current = next.map(Cursor::new);
+        }
+        Ok(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BYTES: u64 = 4 << 20;
+
+    fn snapshot() -> StateSnapshot {
+        StateSnapshot::new(|out| io::copy(&mut io::repeat(7).take(BYTES), out).map(drop))
+    }
+
+    #[test]
+    fn the_reader_gets_all_bytes() {
+        let count = |from: &mut dyn Read| io::copy(from, &mut io::sink());
+        assert_eq!(
+            read_while_writing(snapshot(), &mut io::sink(), count).unwrap(),
+            BYTES
+        );
+    }
+
+    #[test]
+    fn a_reader_that_gives_up_names_the_reason() {
+        let read =
+            read_while_writing::<()>(snapshot(), &mut io::sink(), |_| Err(io::Error::other("no")));
+        assert_eq!(read.unwrap_err().to_string(), "no");
+    }
+
+    #[test]
+    fn a_full_disk_does_not_look_like_the_end_of_the_snapshot() {
+        let mut disk = vec![0; 1 << 20];
+
+        let written = read_while_writing(snapshot(), &mut disk.as_mut_slice(), |from| {
+            Err::<(), _>(io::copy(from, &mut io::sink()).unwrap_err())
+        });
+
+        assert_eq!(written.unwrap_err().kind(), io::ErrorKind::WriteZero);
     }
 }

@@ -98,9 +98,9 @@ pub trait StateMachine: Any + Send {
     }
 
     /// A hash of the state that is cheap to compute. Members compare it all the time. The default
-    /// is 0, for none. Then they compare [`content_hash`](Self::content_hash) regularly.
-    fn state_hash(&self) -> u64 {
-        0
+    /// is none. Then they compare [`content_hash`](Self::content_hash) regularly.
+    fn state_hash(&self) -> Option<u64> {
+        None
     }
 
     /// A hash of the state that may take long. Another thread calls this, on a copy that it has
@@ -110,8 +110,8 @@ pub trait StateMachine: Any + Send {
     }
 
     /// A hash of the output of the last command. With the default, members compare its bytes.
-    /// Implement it if equal outputs can have different bytes. Snapshots contain recent outputs, so
-    /// implement one of the two hashes of the state as well.
+    /// Implement it if equal outputs can have different bytes, also between versions. Snapshots
+    /// contain recent outputs, so implement one of the two hashes of the state as well.
     fn output_hash(&self) -> Option<u64> {
         None
     }
@@ -136,8 +136,8 @@ pub trait StateMachine: Any + Send {
     /// The written bytes must depend only on the state. Then the next leader can continue a
     /// snapshot transfer that another one began.
     ///
-    /// The same thread [restores](Self::restore) the bytes, before the node compacts its log or
-    /// completes a backup. So there must be memory for them, and for a second state.
+    /// The node [restores](Self::restore) the bytes, before it compacts its log or completes a
+    /// backup. So there must be memory for a second state.
     fn snapshot(&self) -> StateSnapshot;
 
     /// Returns a new state machine with the same settings, which has applied nothing. The node
@@ -160,13 +160,34 @@ pub trait StateMachine: Any + Send {
 type Write = dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send;
 
 /// The state at one moment, to be written to a snapshot by another thread.
-pub struct StateSnapshot(Box<Write>);
+pub struct StateSnapshot {
+    write: Box<Write>,
+    /// Whether writing it fails unless the state could be restored.
+    pub(crate) verifies_itself: bool,
+}
 
 impl StateSnapshot {
     /// Creates it from a function that writes the state. If the function returns an error, the node
     /// logs it and takes another snapshot later.
     pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> Self {
-        Self(Box::new(write))
+        Self {
+            write: Box::new(write),
+            verifies_itself: false,
+        }
+    }
+
+    /// Lets `head` write something before the state.
+    pub(crate) fn after(
+        self,
+        head: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static,
+    ) -> Self {
+        Self {
+            verifies_itself: self.verifies_itself,
+            write: Box::new(move |out| {
+                head(out)?;
+                self.write_to(out)
+            }),
+        }
     }
 
     /// Writes the state.
@@ -174,7 +195,7 @@ impl StateSnapshot {
     /// # Errors
     /// An error of the writer or of the state machine.
     pub fn write_to(self, out: &mut dyn io::Write) -> io::Result<()> {
-        (self.0)(out)
+        (self.write)(out)
     }
 }
 

@@ -88,7 +88,7 @@ impl<S: StateMachine> StateMachine for Observed<S> {
         self.inner.upgrade_command(version)
     }
 
-    fn state_hash(&self) -> u64 {
+    fn state_hash(&self) -> Option<u64> {
         self.inner.state_hash()
     }
 

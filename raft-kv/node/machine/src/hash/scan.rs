@@ -9,7 +9,7 @@ use std::{fmt, io};
 use raft_core::{Index, LogId};
 
 use super::Checksum;
-use crate::{StateMachine, StateSnapshot};
+use crate::{StateMachine, StateSnapshot, read_while_writing};
 
 /// The copies of a small state have about this size together. A set of two elements needs many
 /// copies to show that its order is random.
@@ -17,8 +17,8 @@ const COPIES_BYTES: usize = 256 << 10;
 const COPIES_MIN: usize = 2;
 const COPIES_MAX: usize = 24;
 
-/// A larger state is not copied if the bytes of its snapshot are all that counts.
-const COPIED_BYTES_MAX: usize = 16 << 20;
+/// A larger snapshot is not kept for further copies, if its bytes are all that counts.
+const KEPT_BYTES_MAX: usize = 16 << 20;
 
 /// The result of reading a whole state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,17 +64,21 @@ impl<M: StateMachine> StateScan<M> {
             keeps_all: self.empty.content_hash().is_some(),
             is_cancelled,
         };
-        self.snapshot.write_to(&mut written)?;
-
+        let at = self.at;
+        let empty = self.empty.empty();
+        let of_copy = read_while_writing(self.snapshot, &mut written, move |from| {
+            hash_of_copy(empty, at, from)
+        })?;
         let of_bytes = written.checksum.finish();
-        let hash = match written.kept {
-            Some(snapshot) if written.keeps_all => hash_of_copies(&self.empty, self.at, &snapshot)?,
-            // The copies would hide what a faulty `restore` loses.
-            Some(snapshot) => hash_of_copies(&self.empty, self.at, &snapshot)?.and(Some(of_bytes)),
-            None => Some(of_bytes),
+
+        let is_stable = match &written.kept {
+            Some(snapshot) => all_copies_have(of_copy, &self.empty, at, snapshot)?,
+            None => of_copy == of_bytes,
         };
+        // The bytes of a copy would hide what a faulty `restore` loses.
+        let hash = if written.keeps_all { of_copy } else { of_bytes };
         Ok(Scanned {
-            hash,
+            hash: is_stable.then_some(hash),
             bytes: written.checksum.bytes,
         })
     }
@@ -86,29 +90,32 @@ impl<M> fmt::Debug for StateScan<M> {
     }
 }
 
-/// None if the copies have different hashes.
-fn hash_of_copies(
+fn hash_of_copy(
+    mut copy: impl StateMachine,
+    at: LogId,
+    from: &mut dyn io::Read,
+) -> io::Result<u64> {
+    copy.restore(at, from)?;
+    match copy.content_hash() {
+        Some(hash) => Ok(hash),
+        None => hash_of_snapshot(copy.snapshot()),
+    }
+}
+
+/// Whether further copies have the hash of the first one.
+fn all_copies_have(
+    hash: u64,
     empty: &impl StateMachine,
     at: LogId,
     snapshot: &[u8],
-) -> io::Result<Option<u64>> {
-    let hash_of_copy = || {
-        let mut copy = empty.empty();
-        copy.restore(at, &mut &*snapshot)?;
-        match copy.content_hash() {
-            Some(hash) => Ok(hash),
-            None => hash_of_snapshot(copy.snapshot()),
-        }
-    };
-
-    let hash = hash_of_copy()?;
+) -> io::Result<bool> {
     let copies = COPIES_BYTES / snapshot.len().max(1);
     for _ in 1..copies.clamp(COPIES_MIN, COPIES_MAX) {
-        if hash_of_copy()? != hash {
-            return Ok(None);
+        if hash_of_copy(empty.empty(), at, &mut &*snapshot)? != hash {
+            return Ok(false);
         }
     }
-    Ok(Some(hash))
+    Ok(true)
 }
 
 /// Hashes the bytes of a snapshot.
@@ -143,7 +150,7 @@ impl io::Write for Written<'_> {
 
         self.checksum.add(bytes);
         match &mut self.kept {
-            Some(kept) if self.keeps_all || kept.len() + bytes.len() <= COPIED_BYTES_MAX => {
+            Some(kept) if self.keeps_all || kept.len() + bytes.len() <= KEPT_BYTES_MAX => {
                 kept.extend_from_slice(bytes);
             }
             _ => self.kept = None,
@@ -153,5 +160,59 @@ impl io::Write for Written<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeSet, HashSet};
+    use std::io::Read;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::ApplyError;
+
+    const ELEMENTS: u8 = 50;
+
+    /// Writes a set in its own order, and more bytes than a scan keeps.
+    struct Large<S>(S);
+
+    impl<S> StateMachine for Large<S>
+    where
+        S: Clone + FromIterator<u8> + IntoIterator<Item = u8> + Send + 'static,
+    {
+        type Output = ();
+
+        fn apply(&mut self, _: LogId, _: &Bytes) -> Result<(), ApplyError> {
+            Ok(())
+        }
+
+        fn snapshot(&self) -> StateSnapshot {
+            let set = Vec::from_iter(self.0.clone());
+            StateSnapshot::new(move |out| out.write_all(&[set, vec![0; KEPT_BYTES_MAX]].concat()))
+        }
+
+        fn empty(&self) -> Self {
+            Self(S::from_iter([]))
+        }
+
+        fn restore(&mut self, _: LogId, from: &mut dyn Read) -> io::Result<()> {
+            let mut set = [0; ELEMENTS as usize];
+            from.read_exact(&mut set)?;
+            self.0 = S::from_iter(set);
+            io::copy(from, &mut io::sink()).map(drop)
+        }
+    }
+
+    fn hash(machine: &impl StateMachine) -> Option<u64> {
+        let scan = StateScan::new(machine, LogId::ZERO);
+        scan.run(&|| false).unwrap().hash
+    }
+
+    #[test]
+    fn a_large_state_has_a_hash_only_if_its_order_is_stable() {
+        assert!(hash(&Large::<BTreeSet<_>>((0..ELEMENTS).collect())).is_some());
+        assert!(hash(&Large::<HashSet<_>>((0..ELEMENTS).collect())).is_none());
     }
 }

@@ -181,7 +181,8 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// one that members compare, it includes the bytes of the kept replies.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
-        self.table.hash_with(self.machine.state_hash())
+        self.table
+            .hash_with(self.machine.state_hash().unwrap_or_default())
     }
 
     /// See [`SessionTable::restart_at`].
@@ -213,10 +214,7 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
 
     fn snapshot_with(&self, table: SessionTable) -> StateSnapshot {
         let machine = self.machine.snapshot();
-        StateSnapshot::new(move |out| {
-            table.write_before_state(S::KIND, out)?;
-            machine.write_to(out)
-        })
+        machine.after(move |out| table.write_before_state(S::KIND, out))
     }
 
     /// Opens or ends a session, or answers a request to hash the state.
@@ -311,11 +309,9 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
             .collect()
     }
 
-    fn state_hash(&self) -> u64 {
-        match self.machine.state_hash() {
-            0 => 0,
-            hash => self.table.hash_without_replies(hash),
-        }
+    fn state_hash(&self) -> Option<u64> {
+        let hash = self.machine.state_hash()?;
+        Some(self.table.hash_without_replies(hash))
     }
 
     fn content_hash(&self) -> Option<u64> {

@@ -32,8 +32,8 @@ impl StateMachine for Counter {
         SKIPPED.with_borrow_mut(|skipped| skipped.push(at));
     }
 
-    fn state_hash(&self) -> u64 {
-        self.0
+    fn state_hash(&self) -> Option<u64> {
+        Some(self.0)
     }
 
     fn snapshot(&self) -> StateSnapshot {

@@ -240,13 +240,15 @@ impl<T: State> StateMachine for Machine<T> {
         }
 
         let in_force = self.version;
-        StateSnapshot::new(move |out| {
+        let mut snapshot = StateSnapshot::new(move |out| {
             let state = state.map_err(io::Error::other)?;
             out.write_all(&in_force.to_le_bytes())?;
             out.write_all(&T::VERSION.to_le_bytes())?;
             out.write_all(&state)?;
             verify::<T>(Subject::State, &state).map_err(io::Error::other)
-        })
+        });
+        snapshot.verifies_itself = true;
+        snapshot
     }
 
     fn empty(&self) -> Self {

@@ -200,9 +200,9 @@ impl<B: Backend> Context<'_, B> {
         let is_requested = is_hash_request(entry);
         if is_requested || at.0.is_multiple_of(STATE_STEP) {
             match machine.state_hash() {
-                0 => {}
-                hash if is_requested => self.local.hashes.add_requested_state(at, hash),
-                hash => self.local.hashes.add_regular_state(at, hash),
+                None => {}
+                Some(hash) if is_requested => self.local.hashes.add_requested_state(at, hash),
+                Some(hash) => self.local.hashes.add_regular_state(at, hash),
             }
         }
     }
@@ -216,6 +216,11 @@ impl<B: Backend> Context<'_, B> {
     pub fn start_scan(&mut self, job: B::Job) {
         self.local.hashes.begin_scan();
         self.start_job(Lane::StateRead, job);
+    }
+
+    /// False once a scan has found that equal states have different hashes.
+    pub fn is_comparable(&self) -> bool {
+        !self.local.hashes.is_unstable
     }
 
     /// The number of scans that have not ended.

@@ -62,10 +62,7 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
             awaited_lanes: Vec::new(),
             garbage_since: None,
             snapshot_interval_factor: 1,
-            state_hash: match self.machine.state_hash() {
-                0 => None,
-                hash => Some(hash),
-            },
+            state_hash: self.machine.state_hash(),
             hash_format: self.machine.hash_format(),
             defers_snapshots: self.machine.defers_snapshots(),
         }
@@ -84,10 +81,10 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
         let output = apply_entry(&mut self.machine, entry)?;
         context.note_applied(entry, &self.machine);
 
-        if is_hash_request(entry) && self.machine.state_hash() == 0 {
+        if is_hash_request(entry) && self.machine.state_hash().is_none() {
             // A node that catches up passes many old requests.
             let is_outdated = following.iter().any(is_hash_request);
-            if !is_outdated && context.scans_running() < SCANS_MAX {
+            if !is_outdated && context.is_comparable() && context.scans_running() < SCANS_MAX {
                 context.start_scan(StateScan::new(&self.machine, entry.id));
             }
         }

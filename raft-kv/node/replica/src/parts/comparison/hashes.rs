@@ -29,7 +29,7 @@ pub(crate) struct OwnHashes {
     /// The size of the state at the last scan.
     pub(super) state_bytes: u64,
     /// Whether a scan has found that equal states have different hashes.
-    is_unstable: bool,
+    pub(crate) is_unstable: bool,
 }
 
 /// The hashes of the entries that this node has applied to one state, without a gap.

@@ -267,6 +267,10 @@ impl Comparisons {
     /// Whether the state has changed since the last scan, or a member has missed that one. Even
     /// an idle state is scanned daily, because its hardware may change it.
     fn needs_scan(&self, local: &LocalNode) -> bool {
+        if local.hashes.is_unstable {
+            return false;
+        }
+
         let is_uncompared = |peer: &Peer| {
             // A member that is down causes at most one scan.
             let is_present = peer.applied.is_some_and(|at| at >= local.hashes.scanned());
