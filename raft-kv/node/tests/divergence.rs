@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_node::testing::Cluster;
 use raft_node::{NodeId, ProblemKind, Replicated, State};
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::nodes::{found, soon};
 
@@ -177,7 +177,11 @@ async fn hash_maps_and_a_new_field_raise_no_alarm() {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct HiddenSet(#[serde(serialize_with = "as_list")] HashSet<u8>);
+struct HiddenSet(#[serde(serialize_with = "as_list", deserialize_with = "from_list")] HashSet<u8>);
+
+fn from_list<'a, D: Deserializer<'a>>(from: D) -> Result<HashSet<u8>, D::Error> {
+    Vec::deserialize(from).map(HashSet::from_iter)
+}
 
 fn as_list<S: Serializer>(set: &HashSet<u8>, out: S) -> Result<S::Ok, S::Error> {
     Vec::from_iter(set).serialize(out)

@@ -11,8 +11,8 @@ mod tests;
 mod value;
 
 pub use scan::{Scanned, StateScan, hash_of_snapshot};
-pub(crate) use shape::hash_shape;
-pub use value::hash_value;
+pub(crate) use shape::Shape;
+pub(crate) use value::hash_value;
 
 /// Numbers with well-mixed bits. A change of them would change every state hash, also those in
 /// snapshots.
@@ -52,6 +52,7 @@ impl ItemHash {
     }
 
     /// Adds a byte string.
+    #[inline]
     #[must_use]
     pub fn bytes(self, bytes: &[u8]) -> Self {
         let (chunks, rest) = bytes.as_chunks::<16>();

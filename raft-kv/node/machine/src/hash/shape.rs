@@ -22,10 +22,59 @@ use serde::forward_to_deserialize_any;
 
 use super::value::{is_unordered, pair, text};
 
-/// The hash of the shape. It depends neither on the names of types, nor on the order of fields and
-/// variants.
-pub(crate) fn hash_shape<T: DeserializeOwned + 'static>() -> u64 {
-    let mut shape = BTreeSet::new();
+/// What the `Deserialize` of a type reveals about it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Shape {
+    /// It depends neither on the names of types, nor on the order of fields and variants.
+    pub(crate) hash: u64,
+    /// Whether a part could not be traced, so that only equal builds have the same hash.
+    pub(super) is_opaque: bool,
+    /// The fields and variants that are read as sets and never as lists, however they are written.
+    /// The whole value has the empty name.
+    pub(super) sets: Vec<Name>,
+}
+
+impl Shape {
+    pub(crate) fn of<T: DeserializeOwned + 'static>() -> Self {
+        let Some(parts) = trace::<T>() else {
+            return Self {
+                hash: hash_identity::<T>(),
+                is_opaque: true,
+                sets: Vec::new(),
+            };
+        };
+
+        let mut hashes = BTreeSet::new();
+        let mut sets = BTreeSet::new();
+        let mut lists = BTreeSet::new();
+        for part in parts {
+            hashes.insert(pair(part.field, part.kind as u64));
+            match part.kind {
+                PartKind::Set => _ = sets.insert(part.name),
+                PartKind::List | PartKind::Json => _ = lists.insert(part.name),
+                _ => {}
+            }
+        }
+
+        Self {
+            hash: hashes.into_iter().fold(0, pair),
+            is_opaque: false,
+            sets: sets.difference(&lists).copied().collect(),
+        }
+    }
+
+    /// The shape for hashes that stay the same when the type gets an empty field.
+    pub(crate) fn for_any_build(self) -> Self {
+        Self {
+            is_opaque: false,
+            ..self
+        }
+    }
+}
+
+/// All parts of a type. None if one of them cannot be traced.
+fn trace<T: DeserializeOwned>() -> Option<Vec<Part>> {
+    let mut parts = Vec::new();
     let mut visited = BTreeSet::new();
     let mut paths = vec![Vec::new()];
 
@@ -33,19 +82,20 @@ pub(crate) fn hash_shape<T: DeserializeOwned + 'static>() -> u64 {
         let tracer = Tracer {
             path: &path,
             field: 0,
+            name: "",
         };
         // The program's code may not expect a sample.
         let Ok(Some(Stop::At(part))) = catch_unwind(|| T::deserialize(tracer).err()) else {
-            return hash_identity::<T>();
+            return None;
         };
 
-        shape.insert(pair(part.field, part.kind as u64));
         // A type may contain itself.
         if visited.insert((part.field, part.visitor)) {
             paths.extend((0..part.children).map(|child| [&path[..], &[child]].concat()));
         }
+        parts.push(part);
     }
-    shape.into_iter().fold(0, pair)
+    Some(parts)
 }
 
 /// Identifies a type in this build of the program.
@@ -81,6 +131,7 @@ impl de::Error for Stop {
 #[derive(Debug)]
 struct Part {
     field: u64,
+    name: Name,
     kind: PartKind,
     children: usize,
     visitor: Name,
@@ -98,6 +149,7 @@ enum PartKind {
     Float32,
     Optional,
     Newtype,
+    Tuple,
     List,
     Set,
     Map,
@@ -114,12 +166,14 @@ struct Tracer<'a> {
     path: &'a [usize],
     /// Identifies the innermost field or variant.
     field: u64,
+    name: Name,
 }
 
 impl<'a> Tracer<'a> {
     fn stop<V>(self, kind: PartKind, children: usize) -> Stop {
         Stop::At(Part {
             field: self.field,
+            name: self.name,
             kind,
             children,
             visitor: type_name::<V>(),
@@ -144,6 +198,7 @@ impl<'a> Tracer<'a> {
 
         let siblings = names.iter().map(text).fold(0, u64::wrapping_add);
         child.tracer.field = pair(siblings, text(child.name));
+        child.tracer.name = child.name;
         Ok(child)
     }
 }
@@ -211,7 +266,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         length: usize,
         visitor: V,
     ) -> Result<V::Value, Stop> {
-        visitor.visit_seq(self.enter::<V>(PartKind::List, length)?)
+        visitor.visit_seq(self.enter::<V>(PartKind::Tuple, length)?)
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(

@@ -4,9 +4,20 @@ use std::collections::hash_map::Keys;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::json;
 
 use super::*;
+use crate::{Machine, State, StateMachine};
+
+fn hash_shape<T: DeserializeOwned + 'static>() -> u64 {
+    Shape::of::<T>().hash
+}
+
+fn hash_value<T: Serialize + DeserializeOwned + 'static>(value: &T) -> Option<u64> {
+    super::hash_value(value, &Shape::of::<T>())
+}
 
 #[derive(Serialize, Deserialize)]
 struct Old {
@@ -49,7 +60,7 @@ fn the_order_of_maps_and_sets_does_not_count() {
 #[test]
 fn different_values_have_different_hashes() {
     #[track_caller]
-    fn differ<T: Serialize>(one: T, other: T) {
+    fn differ<T: Serialize + DeserializeOwned + 'static>(one: T, other: T) {
         assert_ne!(hash_value(&one), hash_value(&other));
     }
 
@@ -59,7 +70,7 @@ fn different_values_have_different_hashes() {
     differ(None, Some(0));
     differ(Some(None), Some(Some(0)));
     assert_ne!(hash_value(&true), hash_value(&1));
-    assert_ne!(hash_value(&""), hash_value(&0));
+    assert_ne!(hash_value(&String::new()), hash_value(&0));
     differ(Ok(0), Err(0));
     differ(HashSet::from([1, 4]), HashSet::from([2, 3]));
     differ(HashMap::from([(1, 0)]), HashMap::new());
@@ -127,4 +138,84 @@ fn an_edit_that_cannot_be_traced_changes_the_shape_too() {
 fn the_chunks_of_an_output_do_not_count() {
     assert_eq!(hash_chunks(["a", "bc"]), hash_chunks(["ab", "", "c"]));
     assert_ne!(hash_chunks(["abc"]), hash_chunks(["abd"]));
+}
+
+#[test]
+fn a_set_that_is_written_as_a_list_has_no_order() {
+    #[derive(Serialize, Deserialize)]
+    struct Jobs {
+        #[serde(serialize_with = "as_list")]
+        done: HashSet<u8>,
+        queue: Vec<u8>,
+    }
+
+    fn as_list<S: Serializer>(set: &HashSet<u8>, out: S) -> Result<S::Ok, S::Error> {
+        Vec::from_iter(set).serialize(out)
+    }
+
+    let hash = |done, queue| {
+        hash_value(&Jobs {
+            done: (0..done).collect(),
+            queue,
+        })
+    };
+    assert_eq!(hash(30, vec![1, 2]), hash(30, vec![1, 2]));
+    assert_ne!(hash(30, vec![1, 2]), hash(31, vec![1, 2]));
+    assert_ne!(hash(30, vec![1, 2]), hash(30, vec![2, 1]));
+
+    let beside_a_set = |list: Vec<u8>| hash_value(&(HashSet::from([1]), list));
+    assert_ne!(beside_a_set(vec![1, 2]), beside_a_set(vec![2, 1]));
+}
+
+#[test]
+fn empty_values_of_different_kinds_differ_in_a_field() {
+    #[derive(Serialize, Deserialize)]
+    struct Field<T> {
+        value: T,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Either {
+        Flag(bool),
+        Count(u8),
+    }
+
+    let empty = [json!(null), json!(0), json!(""), json!([]), json!({})];
+    let hashes = empty.map(|value| hash_value(&Field { value }));
+    assert_eq!(BTreeSet::from(hashes).len(), hashes.len());
+
+    let hash = |value| hash_value(&Field { value });
+    assert_ne!(hash(Either::Flag(false)), hash(Either::Count(0)));
+}
+
+#[test]
+fn a_state_that_begins_to_leave_out_a_default_has_another_format() {
+    #[derive(Default, Serialize, Deserialize)]
+    enum Mode {
+        #[default]
+        Open,
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Door<const SKIPS: bool> {
+        #[serde(default, skip_serializing_if = "skips::<SKIPS>")]
+        mode: Mode,
+    }
+
+    fn skips<const SKIPS: bool>(_: &Mode) -> bool {
+        SKIPS
+    }
+
+    impl<const SKIPS: bool> State for Door<SKIPS> {
+        type Command = ();
+        type Output = ();
+
+        fn apply(&mut self, (): ()) {}
+    }
+
+    let old = Machine::<Door<false>>::default();
+    let new = Machine::<Door<true>>::default();
+    assert_ne!(old.content_hash(), new.content_hash());
+    assert_ne!(old.hash_format(), new.hash_format());
 }

@@ -2,14 +2,15 @@
 //!
 //! The order of a list counts. That of fields, of a map and of a set does not, and neither does the
 //! width of a number. A field that is zero, empty or `None` counts as absent, so a type can get such
-//! a field without a change of its hashes.
+//! a field without a change of its hashes. Where a field may hold several kinds of value, only
+//! `None` does.
 
 use std::any::type_name;
 use std::fmt::Error;
 
 use serde::ser::{self, Serialize, Serializer};
 
-use super::{ItemHash, Kind};
+use super::{ItemHash, Kind, Shape};
 
 // The empty value of a kind has its number as the hash, such as 2 for `false`.
 const NOTHING: u64 = 0;
@@ -21,9 +22,9 @@ const LIST: u64 = 5;
 const MAP: u64 = 6;
 const EMPTY_MAX: u64 = MAP;
 
-/// The hash of a value. None if its `Serialize` fails.
-pub fn hash_value(value: &impl Serialize) -> Option<u64> {
-    value.serialize(Hasher).ok()
+/// The hash of a value whose type has this shape. None if its `Serialize` fails.
+pub(crate) fn hash_value(value: &impl Serialize, shape: &Shape) -> Option<u64> {
+    value.serialize(Hasher::of_field(shape, "")).ok()
 }
 
 /// Whether this is a collection without an order of its own, or an iterator over one.
@@ -71,7 +72,29 @@ fn number(kind: u64, bits: u128) -> u64 {
     low.word((bits >> 64) as u64).finish()
 }
 
-struct Hasher;
+#[derive(Clone, Copy)]
+struct Hasher<'a> {
+    shape: &'a Shape,
+    /// Whether the lists in the innermost field or variant are really sets.
+    has_sets: bool,
+}
+
+impl<'a> Hasher<'a> {
+    #[inline]
+    fn of_field(shape: &'a Shape, name: Name) -> Self {
+        let has_sets = shape.sets.contains(&name);
+        Self { shape, has_sets }
+    }
+
+    #[inline]
+    fn parts(self, hash: u64) -> Parts<'a> {
+        Parts {
+            hasher: self,
+            hash,
+            is_set: false,
+        }
+    }
+}
 
 type Hashed = Result<u64, Error>;
 type Name = &'static str;
@@ -84,16 +107,16 @@ macro_rules! integers {
     )*};
 }
 
-impl Serializer for Hasher {
+impl<'a> Serializer for Hasher<'a> {
     type Ok = u64;
     type Error = Error;
-    type SerializeSeq = Parts;
-    type SerializeTuple = Parts;
-    type SerializeTupleStruct = Parts;
-    type SerializeTupleVariant = Parts;
-    type SerializeMap = Entries;
-    type SerializeStruct = Parts;
-    type SerializeStructVariant = Parts;
+    type SerializeSeq = Parts<'a>;
+    type SerializeTuple = Parts<'a>;
+    type SerializeTupleStruct = Parts<'a>;
+    type SerializeTupleVariant = Parts<'a>;
+    type SerializeMap = Entries<'a>;
+    type SerializeStruct = Parts<'a>;
+    type SerializeStructVariant = Parts<'a>;
 
     integers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
     integers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
@@ -167,19 +190,23 @@ impl Serializer for Hasher {
         variant: Name,
         value: &T,
     ) -> Hashed {
-        Ok(pair(text(variant), value.serialize(self)?))
+        let hasher = Self::of_field(self.shape, variant);
+        Ok(pair(text(variant), value.serialize(hasher)?))
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Parts, Error> {
-        Ok(Parts(LIST))
+    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
+        Ok(Parts {
+            is_set: self.has_sets,
+            ..self.parts(LIST)
+        })
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Parts, Error> {
-        Ok(Parts(LIST))
+    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Error> {
+        Ok(self.parts(LIST))
     }
 
-    fn serialize_tuple_struct(self, _: Name, _: usize) -> Result<Parts, Error> {
-        Ok(Parts(LIST))
+    fn serialize_tuple_struct(self, _: Name, _: usize) -> Result<Parts<'a>, Error> {
+        Ok(self.parts(LIST))
     }
 
     fn serialize_tuple_variant(
@@ -188,19 +215,19 @@ impl Serializer for Hasher {
         _: u32,
         variant: Name,
         _: usize,
-    ) -> Result<Parts, Error> {
-        Ok(Parts(text(variant)))
+    ) -> Result<Parts<'a>, Error> {
+        Ok(Self::of_field(self.shape, variant).parts(text(variant)))
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Entries, Error> {
+    fn serialize_map(self, _: Option<usize>) -> Result<Entries<'a>, Error> {
         Ok(Entries {
-            parts: Parts(MAP),
+            parts: self.parts(MAP),
             key: NOTHING,
         })
     }
 
-    fn serialize_struct(self, _: Name, _: usize) -> Result<Parts, Error> {
-        Ok(Parts(LIST))
+    fn serialize_struct(self, _: Name, _: usize) -> Result<Parts<'a>, Error> {
+        Ok(self.parts(LIST))
     }
 
     fn serialize_struct_variant(
@@ -209,49 +236,61 @@ impl Serializer for Hasher {
         _: u32,
         variant: Name,
         _: usize,
-    ) -> Result<Parts, Error> {
-        Ok(Parts(text(variant)))
+    ) -> Result<Parts<'a>, Error> {
+        Ok(Self::of_field(self.shape, variant).parts(text(variant)))
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Hashed {
-        let is_unordered = is_unordered::<I>();
-        let mut parts = Parts(LIST);
+        let mut parts = self.parts(LIST);
+        parts.is_set = self.has_sets || is_unordered::<I>();
         for item in items {
-            let item = item.serialize(Self)?;
-            if is_unordered {
-                parts.insert(NOTHING, item);
-            } else {
-                parts.push(item);
-            }
+            parts.add_element(&item)?;
         }
-        Ok(parts.0)
+        Ok(parts.hash)
     }
 }
 
 /// The hash of the parts of a value so far.
-struct Parts(u64);
+struct Parts<'a> {
+    hasher: Hasher<'a>,
+    hash: u64,
+    is_set: bool,
+}
 
-impl Parts {
-    /// Adds a part whose position counts.
-    fn push(&mut self, value: u64) {
-        self.0 = pair(self.0, value);
+impl Parts<'_> {
+    fn add_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        let value = value.serialize(self.hasher)?;
+        if self.is_set {
+            self.insert(NOTHING, value);
+        } else {
+            self.hash = pair(self.hash, value);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn add_field<T: Serialize + ?Sized>(&mut self, name: Name, value: &T) -> Result<(), Error> {
+        let shape = self.hasher.shape;
+        let value = value.serialize(Hasher::of_field(shape, name))?;
+
+        let has_one_kind = !shape.is_opaque && type_name::<T>() != "serde_json::value::Value";
+        let is_absent = value == NOTHING || (has_one_kind && value <= EMPTY_MAX);
+        if !is_absent {
+            self.insert(text(name), value);
+        }
+        Ok(())
     }
 
     /// Adds a part whose position does not count.
+    #[inline]
     fn insert(&mut self, key: u64, value: u64) {
-        self.0 = self.0.wrapping_add(pair(key, value));
-    }
-
-    fn insert_field(&mut self, name: u64, value: u64) {
-        if value > EMPTY_MAX {
-            self.insert(name, value);
-        }
+        self.hash = self.hash.wrapping_add(pair(key, value));
     }
 }
 
 macro_rules! parts {
     ($trait:ident, $method:ident, $add:ident $(, $name:ident)?) => {
-        impl ser::$trait for Parts {
+        impl ser::$trait for Parts<'_> {
             type Ok = u64;
             type Error = Error;
 
@@ -259,45 +298,44 @@ macro_rules! parts {
             where
                 T: Serialize + ?Sized,
             {
-                self.$add($(text($name),)? value.serialize(Hasher)?);
-                Ok(())
+                self.$add($($name,)? value)
             }
 
             fn end(self) -> Hashed {
-                Ok(self.0)
+                Ok(self.hash)
             }
         }
     };
 }
 
-parts!(SerializeSeq, serialize_element, push);
-parts!(SerializeTuple, serialize_element, push);
-parts!(SerializeTupleStruct, serialize_field, push);
-parts!(SerializeTupleVariant, serialize_field, push);
-parts!(SerializeStruct, serialize_field, insert_field, name);
-parts!(SerializeStructVariant, serialize_field, insert_field, name);
+parts!(SerializeSeq, serialize_element, add_element);
+parts!(SerializeTuple, serialize_element, add_element);
+parts!(SerializeTupleStruct, serialize_field, add_element);
+parts!(SerializeTupleVariant, serialize_field, add_element);
+parts!(SerializeStruct, serialize_field, add_field, name);
+parts!(SerializeStructVariant, serialize_field, add_field, name);
 
-struct Entries {
-    parts: Parts,
+struct Entries<'a> {
+    parts: Parts<'a>,
     key: u64,
 }
 
-impl ser::SerializeMap for Entries {
+impl ser::SerializeMap for Entries<'_> {
     type Ok = u64;
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        self.key = key.serialize(Hasher)?;
+        self.key = key.serialize(self.parts.hasher)?;
         Ok(())
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let value = value.serialize(Hasher)?;
+        let value = value.serialize(self.parts.hasher)?;
         self.parts.insert(self.key, value);
         Ok(())
     }
 
     fn end(self) -> Hashed {
-        Ok(self.parts.0)
+        Ok(self.parts.hash)
     }
 }

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use super::State;
 use super::encoding::{Subject, decode, encode};
 use super::machine::OldState;
-use crate::hash::hash_value;
+use crate::hash::{Shape, hash_value};
 
 /// Checks that two nodes would have the same state after these commands. Call it in a test, with
 /// commands that reach all code in [`State::apply`].
@@ -33,13 +33,15 @@ use crate::hash::hash_value;
 pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Command>) {
     let mut running = T::default();
     let mut restarted = T::default();
+    let hash_state = hasher(Subject::State);
+    let hash_output = hasher(Subject::Output);
 
     for (command, number) in commands.into_iter().zip(1..) {
         // Each copy gets its own decoded command, as each node does.
         let command = to_bytes(Subject::Command, &command);
         let apply = |state: &mut T| {
             let output = state.apply(from_bytes(Subject::Command, &command));
-            to_hash(Subject::Output, &output)
+            hash_output(&output)
         };
 
         let outputs = [apply(&mut running), apply(&mut restarted)];
@@ -51,7 +53,7 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
 
         let state = to_bytes(Subject::State, &running);
         assert!(
-            to_hash(Subject::State, &running) == to_hash(Subject::State, &restarted),
+            hash_state(&running) == hash_state(&restarted),
             "two nodes have different states after command {number}: `apply` must not use the order of a HashMap, a clock or random numbers"
         );
 
@@ -76,6 +78,9 @@ pub fn assert_convertible<Old: State, New: State>(
 ) {
     let mut old = Old::default();
     let mut new = New::default();
+    let hash_state = hasher(Subject::State);
+    let hash_old_output = hasher(Subject::Output);
+    let hash_new_output = hasher(Subject::Output);
 
     let check = |old: &Old, new: &New, number: u64| {
         let old = OldState {
@@ -84,7 +89,7 @@ pub fn assert_convertible<Old: State, New: State>(
         };
         let converted = New::convert(&old).unwrap_or_else(|error| panic!("{error}"));
         assert!(
-            to_hash(Subject::State, &converted) == to_hash(Subject::State, new),
+            hash_state(&converted) == hash_state(new),
             "after {number} commands, `convert` returns another state than the new program has"
         );
     };
@@ -95,14 +100,8 @@ pub fn assert_convertible<Old: State, New: State>(
         let command = to_bytes(Subject::Command, &command);
         assert_readable::<Old, New>(&from_bytes(Subject::Command, &command), number);
 
-        let before = to_hash(
-            Subject::Output,
-            &old.apply(from_bytes(Subject::Command, &command)),
-        );
-        let after = to_hash(
-            Subject::Output,
-            &new.apply(from_bytes(Subject::Command, &command)),
-        );
+        let before = hash_old_output(&old.apply(from_bytes(Subject::Command, &command)));
+        let after = hash_new_output(&new.apply(from_bytes(Subject::Command, &command)));
         assert!(
             before == after,
             "command {number} has another output in the new version"
@@ -128,9 +127,12 @@ fn to_bytes<V: Serialize>(what: Subject, value: &V) -> Vec<u8> {
 }
 
 /// What members compare. A node encodes the value too.
-fn to_hash<V: Serialize>(what: Subject, value: &V) -> u64 {
-    to_bytes(what, value);
-    hash_value(value).expect("the value could be encoded")
+fn hasher<V: Serialize + DeserializeOwned + 'static>(what: Subject) -> impl Fn(&V) -> u64 {
+    let shape = Shape::of::<V>().for_any_build();
+    move |value| {
+        to_bytes(what, value);
+        hash_value(value, &shape).expect("the value could be encoded")
+    }
 }
 
 fn from_bytes<V: Serialize + DeserializeOwned>(what: Subject, bytes: &[u8]) -> V {

@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::State;
-use super::encoding::{Subject, decode, encode, verify};
-use crate::hash::{ItemHash, Kind, hash_shape, hash_value};
+use super::encoding::{Subject, decode, encode, skipped_bytes, verify};
+use crate::hash::{ItemHash, Kind, Shape, hash_value};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
 /// The last byte of a command for the state.
@@ -40,6 +40,8 @@ pub struct Machine<T> {
     /// The hash of the last output.
     output_hash: u64,
     hash_format: u64,
+    state_shape: Shape,
+    output_shape: Shape,
 }
 
 /// A state that an older version of the program has written. See [`State::convert`].
@@ -82,15 +84,6 @@ impl OldState<'_> {
 }
 
 impl<T: State> Machine<T> {
-    fn new(hash_format: u64) -> Self {
-        Self {
-            state: T::default(),
-            version: 1,
-            output_hash: 0,
-            hash_format,
-        }
-    }
-
     /// The state.
     pub fn state(&self) -> &T {
         &self.state
@@ -128,7 +121,7 @@ impl<T: State> Machine<T> {
         match encode(Subject::Output, output) {
             Ok(encoded) => {
                 // Only now is it known that the output is not nested too deeply.
-                self.output_hash = hash_value(output).unwrap_or_default();
+                self.output_hash = hash_value(output, &self.output_shape).unwrap_or_default();
                 encoded
             }
             // This concerns only the caller. It must not stop the cluster.
@@ -150,12 +143,24 @@ impl<T: State> Machine<T> {
 
 impl<T: State> Default for Machine<T> {
     fn default() -> Self {
+        let state = T::default();
+        let state_shape = Shape::of::<T>();
+        let output_shape = Shape::of::<T::Output>();
+
         // Some edits of the types need no new version, but change the hashes.
         let format = ItemHash::new(Kind::WHOLE)
             .word(T::VERSION.into())
-            .word(hash_shape::<T>())
-            .word(hash_shape::<T::Output>());
-        Self::new(format.finish())
+            .word(state_shape.hash)
+            .word(output_shape.hash)
+            .word(skipped_bytes(&state) as u64);
+        Self {
+            state,
+            version: 1,
+            output_hash: 0,
+            hash_format: format.finish(),
+            state_shape,
+            output_shape,
+        }
     }
 }
 
@@ -211,7 +216,7 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn content_hash(&self) -> Option<u64> {
-        hash_value(&self.state)
+        hash_value(&self.state, &self.state_shape)
     }
 
     fn output_hash(&self) -> Option<u64> {
@@ -252,7 +257,14 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn empty(&self) -> Self {
-        Self::new(self.hash_format)
+        Self {
+            state: T::default(),
+            version: 1,
+            output_hash: 0,
+            hash_format: self.hash_format,
+            state_shape: self.state_shape.clone(),
+            output_shape: self.output_shape.clone(),
+        }
     }
 
     fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {

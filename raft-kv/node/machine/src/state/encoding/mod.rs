@@ -94,6 +94,14 @@ pub(super) fn encode<V: Serialize>(subject: Subject, value: &V) -> Result<Vec<u8
         .map_err(|error| StateError::new(format!("the {subject} cannot be encoded: {error}")))
 }
 
+/// The size of the names that `skip_serializing_if` leaves out of a state. The shape of a type does
+/// not show that attribute.
+pub(super) fn skipped_bytes(state: &impl Serialize) -> usize {
+    let encoder = || Encoder::new(INITIAL_BYTES, Subject::State.depth_max());
+    let size = |encoder: Encoder| encoder.encode(state).map_or(0, |bytes| bytes.len());
+    size(encoder().marking_skipped()).abs_diff(size(encoder()))
+}
+
 /// Decodes a value, which must keep everything that the bytes contain.
 pub(super) fn decode<V>(subject: Subject, stored: &[u8]) -> Result<V, StateError>
 where
