@@ -20,8 +20,15 @@ pub(super) struct Encoder {
 impl Encoder {
     #[inline]
     pub(super) fn new(capacity: usize, depth: Depth) -> Self {
+        Self::reusing(Vec::with_capacity(capacity), depth)
+    }
+
+    /// Overwrites a buffer.
+    #[inline]
+    pub(super) fn reusing(mut out: Vec<u8>, depth: Depth) -> Self {
+        out.clear();
         Self {
-            out: Vec::with_capacity(capacity),
+            out,
             depth,
             marks_skipped: false,
         }
@@ -38,6 +45,7 @@ impl Encoder {
         Ok(self.out)
     }
 
+    #[inline]
     fn write(&mut self, value: impl Encode) -> Result {
         Ok(value.encode(self)?)
     }
@@ -49,6 +57,7 @@ impl Encoder {
         Ok(())
     }
 
+    #[inline]
     fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> Result {
         self.write(name)?;
         value.serialize(self).map_err(|error| error.at(name))

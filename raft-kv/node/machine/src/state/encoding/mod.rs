@@ -16,6 +16,7 @@ mod reader;
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::fmt;
 
 use serde::Serialize;
@@ -40,6 +41,13 @@ const SKIPPED: u8 = 0xe0;
 
 /// Enough for most commands and outputs.
 const INITIAL_BYTES: usize = 64;
+/// The largest buffer that a thread keeps.
+const SPARE_BYTES_MAX: usize = 4096;
+
+thread_local! {
+    /// Saves an allocation for each small value that is only encoded to be compared.
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// What is encoded.
 #[derive(Clone, Copy, Debug)]
@@ -116,8 +124,10 @@ where
     V: Serialize + DeserializeOwned,
 {
     let value: V = Decoder::new(stored, depth).decode()?;
-    let read = Encoder::new(stored.len(), depth).encode(&value)?;
-    if read == stored || Comparer::Strict.compare(stored, &read).is_ok() {
+    let Some(read) = encode_if_different(&value, stored, depth)? else {
+        return Ok(value);
+    };
+    if Comparer::Strict.compare(stored, &read).is_ok() {
         return Ok(value);
     }
 
@@ -130,6 +140,28 @@ where
     Ok(value)
 }
 
+/// The encoding of a value, unless that is equal to `expected`.
+fn encode_if_different(
+    value: &impl Serialize,
+    expected: &[u8],
+    depth: Depth,
+) -> Result<Option<Vec<u8>>, Error> {
+    let encoder = if expected.len() <= SPARE_BYTES_MAX {
+        Encoder::reusing(SPARE.take(), depth)
+    } else {
+        Encoder::new(expected.len(), depth)
+    };
+
+    let encoded = encoder.encode(value)?;
+    if encoded != expected {
+        return Ok(Some(encoded));
+    }
+    if encoded.capacity() <= SPARE_BYTES_MAX {
+        SPARE.set(encoded);
+    }
+    Ok(None)
+}
+
 /// Checks bytes that `V` itself has written. No edit explains a difference here, so even a field
 /// that appears is a change: another default, or another variant of an untagged enum.
 pub(super) fn verify<V>(subject: Subject, written: &[u8]) -> Result<(), StateError>
@@ -139,10 +171,9 @@ where
     let depth = subject.depth_max();
     let compare = || {
         let value: V = Decoder::new(written, depth).decode()?;
-        let read = Encoder::new(written.len(), depth).encode(&value)?;
-        if read == written {
+        let Some(read) = encode_if_different(&value, written, depth)? else {
             return Ok(());
-        }
+        };
 
         Comparer::Strict.compare(written, &read)?;
         let backwards = Comparer::Strict.compare(&read, written);

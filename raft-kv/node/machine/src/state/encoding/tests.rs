@@ -169,3 +169,16 @@ proptest! {
         let _ = decode::<Vec<Tree>>(Subject::State, &bytes);
     }
 }
+
+#[test]
+fn checking_a_small_value_allocates_nothing() {
+    let stored = encode(Subject::Command, &(7, true)).unwrap();
+    let check = || {
+        verify::<(u8, bool)>(Subject::Command, &stored).unwrap();
+        decode::<(u8, bool)>(Subject::Command, &stored).unwrap();
+    };
+
+    check();
+
+    assert_eq!(allocation_counter::measure(check).count_total, 0);
+}
