@@ -75,6 +75,50 @@ async fn a_check_passes_within_an_upgrade_and_the_next_one_may_follow_at_once() 
     assert_eq!(nodes.unwrap()[0].apply(1).await, Ok(8));
 }
 
+/// The next version of the counter has another form. Its `convert` is wrong by `ERROR`.
+#[derive(Default, Serialize, Deserialize)]
+struct Named<const ERROR: u64> {
+    count: u64,
+}
+
+impl<const ERROR: u64> State for Named<ERROR> {
+    type Command = u64;
+    type Output = u64;
+    const VERSION: u16 = 2;
+
+    fn apply(&mut self, add: u64) -> u64 {
+        self.count += add;
+        self.count
+    }
+
+    fn convert(old: &OldState<'_>) -> Result<Self, StateError> {
+        let count = old.decode::<u64>()? + ERROR;
+        Ok(Self { count })
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_check_passes_no_node_whose_state_has_another_form() {
+    let (mut cluster, nodes) = counters(3).await;
+    nodes[0].apply(7).await.unwrap();
+
+    cluster
+        .restart(3, Replicated::<Named<0>>::start)
+        .await
+        .unwrap();
+    let error = cluster.check().await.unwrap_err().to_string();
+    assert!(error.contains("until all run the same program"), "{error}");
+
+    // Two nodes of the new version can be compared.
+    cluster
+        .restart(2, Replicated::<Named<1>>::start)
+        .await
+        .unwrap();
+    let error = cluster.check().await.unwrap_err();
+    assert!(matches!(error, ClusterError::Different(_)), "{error}");
+}
+
 /// After its first command, it cannot be encoded.
 #[derive(Default, Serialize, Deserialize)]
 enum Unwritable {

@@ -33,7 +33,8 @@ impl Cluster {
     /// Checks that all running nodes have the same state, as `raft-cli check` does.
     ///
     /// # Errors
-    /// They differ, or one of them could not be compared.
+    /// They differ, or one of them could not be compared. States of different forms cannot be, so
+    /// finish such an upgrade first, for example with [`start_all`](Self::start_all).
     pub async fn compare(&self) -> Result<(), ClusterError> {
         let mut why = String::new();
         for _ in 0..COMPARISON_ATTEMPTS {

@@ -192,3 +192,29 @@ async fn an_old_node_stops_before_a_snapshot_with_a_new_field() {
     let upgraded = cluster.start(3, Node::<DefaultZ>::start).await.unwrap();
     assert_eq!(values(&upgraded).await, [WITH_Z]);
 }
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn old_followers_stop_before_a_new_field_and_continue_after_their_upgrade() {
+    let mut cluster = Cluster::new(3).without_snapshots();
+    let old = cluster.start_all(Node::<Point>::start).await.unwrap();
+    let new = cluster.restart(3, Node::<DefaultZ>::start).await.unwrap();
+    new.control()
+        .transfer_leadership(Some(NodeId(3)))
+        .await
+        .unwrap();
+
+    new.apply(WITH_Z).await.unwrap();
+
+    for (id, follower) in (1..=2).zip(&old) {
+        let exit = soon(follower.ended()).await.to_string();
+        assert!(exit.contains(LOSES_Z), "{exit}");
+        assert!(exit.contains("the one that wrote it"), "{exit}");
+        cluster.stop(id).await;
+    }
+    for id in 1..=2 {
+        let upgraded = cluster.start(id, Node::<DefaultZ>::start).await.unwrap();
+        assert_eq!(values(&upgraded).await, [WITH_Z]);
+    }
+    cluster.compare().await.unwrap();
+}
