@@ -137,7 +137,7 @@ pub trait StateMachine: Any + Send {
     /// snapshot transfer that another one began.
     ///
     /// The node [restores](Self::restore) the bytes, before it compacts its log or completes a
-    /// backup. So there must be memory for a second state.
+    /// backup, and to compare members. So there must be memory for a second state.
     fn snapshot(&self) -> StateSnapshot;
 
     /// Returns a new state machine with the same settings, which has applied nothing. The node
@@ -173,20 +173,6 @@ impl StateSnapshot {
         Self {
             write: Box::new(write),
             verifies_itself: false,
-        }
-    }
-
-    /// Lets `head` write something before the state.
-    pub(crate) fn after(
-        self,
-        head: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static,
-    ) -> Self {
-        Self {
-            verifies_itself: self.verifies_itself,
-            write: Box::new(move |out| {
-                head(out)?;
-                self.write_to(out)
-            }),
         }
     }
 

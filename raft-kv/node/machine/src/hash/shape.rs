@@ -23,12 +23,10 @@ use serde::forward_to_deserialize_any;
 use super::value::{is_unordered, pair, text};
 
 /// What the `Deserialize` of a type reveals about it.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Shape {
     /// It depends neither on the names of types, nor on the order of fields and variants.
     pub(crate) hash: u64,
-    /// Whether a part could not be traced, so that only equal builds have the same hash.
-    pub(super) is_opaque: bool,
     /// The fields and variants that are read as sets and never as lists, however they are written.
     /// The whole value has the empty name.
     pub(super) sets: Vec<Name>,
@@ -36,18 +34,12 @@ pub(crate) struct Shape {
 
 impl Shape {
     pub(crate) fn of<T: DeserializeOwned + 'static>() -> Self {
-        let Some(parts) = trace::<T>() else {
-            return Self {
-                hash: hash_identity::<T>(),
-                is_opaque: true,
-                sets: Vec::new(),
-            };
-        };
+        let parts = trace::<T>();
 
         let mut hashes = BTreeSet::new();
         let mut sets = BTreeSet::new();
         let mut lists = BTreeSet::new();
-        for part in parts {
+        for part in parts.iter().flatten() {
             hashes.insert(pair(part.field, part.kind as u64));
             match part.kind {
                 PartKind::Set => _ = sets.insert(part.name),
@@ -56,24 +48,20 @@ impl Shape {
             }
         }
 
+        let hash = if parts.iter().all(Option::is_some) {
+            hashes.into_iter().fold(0, pair)
+        } else {
+            hash_identity::<T>()
+        };
         Self {
-            hash: hashes.into_iter().fold(0, pair),
-            is_opaque: false,
+            hash,
             sets: sets.difference(&lists).copied().collect(),
-        }
-    }
-
-    /// The shape for hashes that stay the same when the type gets an empty field.
-    pub(crate) fn for_any_build(self) -> Self {
-        Self {
-            is_opaque: false,
-            ..self
         }
     }
 }
 
-/// All parts of a type. None if one of them cannot be traced.
-fn trace<T: DeserializeOwned>() -> Option<Vec<Part>> {
+/// All parts of a type. None for each that cannot be traced.
+fn trace<T: DeserializeOwned>() -> Vec<Option<Part>> {
     let mut parts = Vec::new();
     let mut visited = BTreeSet::new();
     let mut paths = vec![Vec::new()];
@@ -86,16 +74,17 @@ fn trace<T: DeserializeOwned>() -> Option<Vec<Part>> {
         };
         // The program's code may not expect a sample.
         let Ok(Some(Stop::At(part))) = catch_unwind(|| T::deserialize(tracer).err()) else {
-            return None;
+            parts.push(None);
+            continue;
         };
 
         // A type may contain itself.
         if visited.insert((part.field, part.visitor)) {
             paths.extend((0..part.children).map(|child| [&path[..], &[child]].concat()));
         }
-        parts.push(part);
+        parts.push(Some(part));
     }
-    Some(parts)
+    parts
 }
 
 /// Identifies a type in this build of the program.

@@ -147,6 +147,13 @@ fn a_set_that_is_written_as_a_list_has_no_order() {
         #[serde(serialize_with = "as_list")]
         done: HashSet<u8>,
         queue: Vec<u8>,
+        other: Option<Untraced>,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    enum Untraced {
+        Only,
     }
 
     fn as_list<S: Serializer>(set: &HashSet<u8>, out: S) -> Result<S::Ok, S::Error> {
@@ -157,6 +164,7 @@ fn a_set_that_is_written_as_a_list_has_no_order() {
         hash_value(&Jobs {
             done: (0..done).collect(),
             queue,
+            other: None,
         })
     };
     assert_eq!(hash(30, vec![1, 2]), hash(30, vec![1, 2]));
@@ -168,25 +176,15 @@ fn a_set_that_is_written_as_a_list_has_no_order() {
 }
 
 #[test]
-fn empty_values_of_different_kinds_differ_in_a_field() {
+fn empty_json_values_differ_in_a_field() {
     #[derive(Serialize, Deserialize)]
     struct Field<T> {
         value: T,
     }
 
-    #[derive(Serialize, Deserialize)]
-    #[serde(untagged)]
-    enum Either {
-        Flag(bool),
-        Count(u8),
-    }
-
     let empty = [json!(null), json!(0), json!(""), json!([]), json!({})];
     let hashes = empty.map(|value| hash_value(&Field { value }));
     assert_eq!(BTreeSet::from(hashes).len(), hashes.len());
-
-    let hash = |value| hash_value(&Field { value });
-    assert_ne!(hash(Either::Flag(false)), hash(Either::Count(0)));
 }
 
 #[test]

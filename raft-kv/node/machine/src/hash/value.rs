@@ -2,8 +2,7 @@
 //!
 //! The order of a list counts. That of fields, of a map and of a set does not, and neither does the
 //! width of a number. A field that is zero, empty or `None` counts as absent, so a type can get such
-//! a field without a change of its hashes. Where a field may hold several kinds of value, only
-//! `None` does.
+//! a field without a change of its hashes. Of a JSON value, only `null` does.
 
 use std::any::type_name;
 use std::fmt::Error;
@@ -273,7 +272,7 @@ impl Parts<'_> {
         let shape = self.hasher.shape;
         let value = value.serialize(Hasher::of_field(shape, name))?;
 
-        let has_one_kind = !shape.is_opaque && type_name::<T>() != "serde_json::value::Value";
+        let has_one_kind = type_name::<T>() != "serde_json::value::Value";
         let is_absent = value == NOTHING || (has_one_kind && value <= EMPTY_MAX);
         if !is_absent {
             self.insert(text(name), value);

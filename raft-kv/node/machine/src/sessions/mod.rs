@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
 use crate::hash::{ItemHash, Kind, hash_chunks};
-use crate::{AnyMachine, ApplyError, Hosted, StateMachine, StateSnapshot};
+use crate::{AnyMachine, ApplyError, Hosted, StateMachine, StateSnapshot, read_while_writing};
 
 pub use entries::split_entry;
 pub use table::SessionTable;
@@ -214,7 +214,21 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
 
     fn snapshot_with(&self, table: SessionTable) -> StateSnapshot {
         let machine = self.machine.snapshot();
-        machine.after(move |out| table.write_before_state(S::KIND, out))
+        let verifies_itself = machine.verifies_itself;
+        let at = table.applied();
+        let sessions = StateSnapshot::new(move |out| table.write_before_state(S::KIND, out));
+
+        let mut snapshot = StateSnapshot::new(move |out| {
+            if verifies_itself {
+                // Nothing else reads this snapshot back.
+                read_while_writing(sessions, out, |from| SessionTable::read_with_kind(at, from))?;
+            } else {
+                sessions.write_to(out)?;
+            }
+            machine.write_to(out)
+        });
+        snapshot.verifies_itself = verifies_itself;
+        snapshot
     }
 
     /// Opens or ends a session, or answers a request to hash the state.

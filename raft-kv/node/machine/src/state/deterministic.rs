@@ -128,7 +128,7 @@ fn to_bytes<V: Serialize>(what: Subject, value: &V) -> Vec<u8> {
 
 /// What members compare. A node encodes the value too.
 fn hasher<V: Serialize + DeserializeOwned + 'static>(what: Subject) -> impl Fn(&V) -> u64 {
-    let shape = Shape::of::<V>().for_any_build();
+    let shape = Shape::of::<V>();
     move |value| {
         to_bytes(what, value);
         hash_value(value, &shape).expect("the value could be encoded")

@@ -96,7 +96,7 @@ impl OwnHashes {
     pub(super) fn why_no_hash(&self) -> Option<&str> {
         if self.is_unstable {
             return Some(
-                "its copies are written in different orders; sort what comes from a HashSet or a HashMap",
+                "its copies differ; sort what comes from a HashSet or a HashMap, and restore all that a snapshot contains",
             );
         }
         self.run.failure.as_deref()
