@@ -2,15 +2,13 @@
 //! of any state machine.
 
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures_core::Stream;
 use raft_kv_api::{FileCheck, Kv, KvError, LeaderHint, NodeStatus};
 
 use crate::machine::ReadsAndWatches;
-use crate::steps::Steps;
+use crate::stream::{Steps, stream_until_error};
 use crate::{Client, Comparison, EndpointState, MemberChange, Members};
 
 /// The status of all known nodes, at about the same time.
@@ -116,7 +114,7 @@ pub struct BackupStream {
     chunks: Steps<Download, Result<Option<Bytes>, BackupFailure>>,
     address: String,
     received: u64,
-    /// Whether it has ended as a [`Stream`].
+    /// Whether it has ended as a `Stream`.
     has_yielded_error: bool,
 }
 
@@ -173,17 +171,4 @@ impl BackupStream {
     }
 }
 
-/// Yields the bytes, and ends after the last ones or after the first error.
-impl Stream for BackupStream {
-    type Item = Result<Bytes, BackupFailure>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.has_yielded_error {
-            return Poll::Ready(None);
-        }
-
-        let chunk = ready!(self.poll_chunk(context));
-        self.has_yielded_error = chunk.is_err();
-        Poll::Ready(chunk.transpose())
-    }
-}
+stream_until_error!(BackupStream::poll_chunk -> Bytes, BackupFailure);

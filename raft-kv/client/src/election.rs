@@ -2,16 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use futures_core::Stream;
 
 use super::Client;
 use super::lock::Acquire;
 use super::lock_queue;
-use super::steps::Steps;
+use super::stream::{Steps, stream_until_error};
 use super::watch::{Watch, WatchError};
 use crate::api::{Event, KeyValue};
 
@@ -19,7 +17,7 @@ use crate::api::{Event, KeyValue};
 #[derive(Debug)]
 pub struct Observer {
     leaders: Steps<Election, Result<Option<KeyValue>, WatchError>>,
-    /// Whether it has ended as a [`Stream`].
+    /// Whether it has ended as a `Stream`.
     has_yielded_error: bool,
 }
 
@@ -32,24 +30,18 @@ impl Observer {
     /// See [`WatchError`]. Call it again to continue. Leaders can be skipped only after
     /// [`WatchError::Compacted`].
     pub async fn next(&mut self) -> Result<Option<KeyValue>, WatchError> {
-        poll_fn(|context| self.leaders.poll(context)).await
+        poll_fn(|context| self.poll_leader(context)).await
+    }
+
+    fn poll_leader(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<Option<KeyValue>, WatchError>> {
+        self.leaders.poll(context)
     }
 }
 
-/// Yields what [`Observer::next`] returns, and ends after the first error.
-impl Stream for Observer {
-    type Item = Result<Option<KeyValue>, WatchError>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.has_yielded_error {
-            return Poll::Ready(None);
-        }
-
-        let leader = ready!(self.leaders.poll(context));
-        self.has_yielded_error = leader.is_err();
-        Poll::Ready(Some(leader))
-    }
-}
+stream_until_error!(Observer::poll_leader -> Option<KeyValue>, WatchError);
 
 /// What an observer knows about an election.
 struct Election {

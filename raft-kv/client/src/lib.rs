@@ -36,7 +36,7 @@ mod range;
 #[doc(hidden)]
 pub mod raw;
 mod read;
-mod steps;
+mod stream;
 mod system;
 mod transaction;
 mod watch;

@@ -8,6 +8,9 @@ use super::read::{ReadError, read};
 use super::write::into_future;
 use crate::api::{Header, KeyRange, KeyValue, Query, QueryReply, Revision, RevisionError, SortBy};
 
+/// Ends a read that takes longer than the cluster keeps its history.
+const RESTARTS_MAX: usize = 3;
+
 /// The result of reading a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -100,13 +103,14 @@ impl Range {
         self
     }
 
-    /// Reads all keys up to the limit, at one revision. The client's timeout is for all of them.
+    /// Reads all keys up to the limit, at one revision. The client's timeout applies to each page
+    /// of about 1 MiB. To limit the time for all of them, use [`Client::until`].
     ///
     /// # Errors
-    /// See [`ReadError`].
-    pub async fn send(mut self) -> Result<Listed, ReadError> {
-        self.client = self.client.until(self.client.deadline());
-        loop {
+    /// See [`ReadError`]. Without [`at`](Range::at), a read that a compaction overtakes starts
+    /// again, up to three times.
+    pub async fn send(self) -> Result<Listed, ReadError> {
+        for _ in 0..RESTARTS_MAX {
             match self.read_all().await {
                 // A compaction has overtaken the read, and the caller wants no particular revision.
                 Err(ReadError::Revision(RevisionError::Compacted { .. }))
@@ -114,6 +118,7 @@ impl Range {
                 result => return result,
             }
         }
+        self.read_all().await
     }
 
     /// Reads only about 1 MiB, for a range that may not fit into memory. Also returns the request

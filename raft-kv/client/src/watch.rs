@@ -2,10 +2,8 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use futures_core::Stream;
 use raft_kv_api::{
     self as api, Change, Event, KeyRange, KvError, KvRequest, Query, RequestError, Revision,
     RevisionError,
@@ -15,6 +13,7 @@ use tokio::sync::mpsc;
 use super::Client;
 use super::machine::{WatchKey, WatchMessage};
 use super::read::{NO_KEYS, ReadError, read};
+use super::stream::stream_until_error;
 use super::write::into_future;
 use super::{Cause, Failure};
 
@@ -158,7 +157,7 @@ pub struct Watch {
     unreported_bytes: usize,
     seen: Revision,
     ended: Option<WatchError>,
-    /// Whether it has ended as a [`Stream`].
+    /// Whether it has ended as a `Stream`.
     has_yielded_error: bool,
 }
 
@@ -268,20 +267,7 @@ impl Watch {
     }
 }
 
-/// Yields what [`Watch::next`] returns, and ends after the first error.
-impl Stream for Watch {
-    type Item = Result<Update, WatchError>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.has_yielded_error {
-            return Poll::Ready(None);
-        }
-
-        let update = ready!(self.poll_changes(context));
-        self.has_yielded_error = update.is_err();
-        Poll::Ready(Some(update))
-    }
-}
+stream_until_error!(Watch::poll_changes -> Update, WatchError);
 
 impl Drop for Watch {
     fn drop(&mut self) {

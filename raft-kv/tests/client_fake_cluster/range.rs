@@ -1,8 +1,16 @@
 //! Ranges that do not fit into one reply.
 
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::FutureExt;
 use raft_kv::api::{KeyRange, Refusal, SortBy};
 use raft_kv::client::{Client, Listed, ReadError, WriteError, WriteRefusal};
 use raft_kv::fake::FakeCluster;
+use tokio::time::sleep;
+use xtask_fixtures::clock::ignore_stalls;
+
+use super::HASTY;
 
 /// Has the keys `a` to `e`, of which two fit into a reply. Their values are in the order `caebd`.
 async fn filled() -> (FakeCluster, Client) {
@@ -59,6 +67,74 @@ async fn later_pages_have_the_revision_of_the_first_or_fail() {
 
     client.compact(revision).await.unwrap();
     assert!(matches!(rest.unwrap().await, Err(ReadError::Revision(_))));
+}
+
+/// Polls a read until the cluster has received one more request. Returns its result if it ends.
+async fn advance<F: Future + Unpin>(cluster: &FakeCluster, read: &mut F) -> Option<F::Output> {
+    let before = cluster.requests(1);
+    while cluster.requests(1) == before {
+        if let Some(result) = (&mut *read).now_or_never() {
+            return Some(result);
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+    None
+}
+
+/// Changes the key `a`, and discards all older revisions. Returns the new one.
+async fn overtake(client: &Client) -> u64 {
+    let revision = client.put("a", vec![9; 400_000]).await.unwrap().revision;
+    client.compact(revision).await.unwrap();
+    revision
+}
+
+#[tokio::test]
+async fn a_range_starts_again_after_a_compaction() {
+    let (cluster, client) = filled().await;
+    let mut read = pin!(client.range(all()).send());
+    assert!(advance(&cluster, &mut read).await.is_none());
+
+    let revision = overtake(&client).await;
+
+    let listed = read.await.unwrap();
+    assert_eq!(names(&listed), "abcde");
+    assert_eq!(listed.header.revision, revision);
+    assert_eq!(listed.kvs[0].mod_revision, revision);
+}
+
+#[tokio::test]
+async fn a_range_fails_if_compactions_always_overtake_it() {
+    let (cluster, client) = filled().await;
+    let mut read = pin!(client.range(all()).send());
+
+    for _ in 0..100 {
+        if let Some(result) = advance(&cluster, &mut read).await {
+            assert!(matches!(result, Err(ReadError::Revision(_))));
+            return;
+        }
+        overtake(&client).await;
+    }
+    panic!("the read does not end");
+}
+
+#[tokio::test]
+async fn each_page_has_the_whole_timeout_also_after_a_cancelled_call() {
+    ignore_stalls();
+    let cluster = FakeCluster::start(1).await;
+    let client = super::client(&cluster);
+    for key in ["job/c", "job/b", "job/a"] {
+        client.put(key, vec![0; 400_000]).await.unwrap();
+    }
+    let hasty = client.timeout(HASTY);
+    let mut read = pin!(hasty.range(all()).send());
+    let mut observer = hasty.observe("job");
+    assert!(advance(&cluster, &mut read).await.is_none());
+    assert!(observer.next().now_or_never().is_none());
+
+    sleep(2 * HASTY).await;
+
+    assert_eq!(read.await.unwrap().kvs.len(), 3);
+    assert_eq!(observer.next().await.unwrap().unwrap().key, "job/c");
 }
 
 #[tokio::test]
