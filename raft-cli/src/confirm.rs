@@ -1,8 +1,7 @@
 //! Asks the user a question with the answers yes and no, also inside the shell.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 
-use rustyline::config::{Behavior, Config};
 use rustyline::error::ReadlineError;
 
 use crate::context::Context;
@@ -19,7 +18,7 @@ pub(crate) fn confirm(context: &mut Context, question: &str) -> Outcome {
     // The question may be about what the command has printed.
     context.output.flush()?;
 
-    let answer = match read_answer(&format!("{question} [y/N] ")) {
+    let answer = match read_answer(context, &format!("{question} [y/N] ")) {
         Ok(answer) => answer,
         // Ctrl-C and Ctrl-D mean no.
         Err(ReadlineError::Interrupted | ReadlineError::Eof) => String::new(),
@@ -30,22 +29,31 @@ pub(crate) fn confirm(context: &mut Context, question: &str) -> Outcome {
     };
     context.restart_deadline();
 
-    if is_yes(&answer) {
-        Ok(())
-    } else {
-        Err(Failure::new(Exit::Other, "cancelled; nothing was changed"))
+    check_answer(&answer)
+}
+
+/// Reads one line, and leaves the lines after it to the shell that has started the command.
+fn read_answer(context: &mut Context, prompt: &str) -> Result<String, ReadlineError> {
+    if let Some(editor) = &mut context.editor {
+        return editor.readline(prompt);
     }
+
+    // Without an editor, the terminal passes on only one line for each read.
+    write!(io::stderr(), "{prompt}")?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(answer)
 }
 
-/// Reads with the line editor. A plain read would not end at Ctrl-C, which the shell catches.
-fn read_answer(prompt: &str) -> Result<String, ReadlineError> {
-    // The prompt must reach the terminal even if standard output is a pipe.
-    let config = Config::builder().behavior(Behavior::PreferTerm).build();
-    rustyline::DefaultEditor::with_config(config)?.readline(prompt)
-}
-
-fn is_yes(answer: &str) -> bool {
-    matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+fn check_answer(answer: &str) -> Outcome {
+    let answer = answer.trim();
+    let message = match answer.to_lowercase().as_str() {
+        "y" | "yes" => return Ok(()),
+        "" | "n" | "no" => "cancelled; nothing was changed".to_owned(),
+        // It may be a command that was typed ahead.
+        _ => format!("cancelled, because the answer was {answer:?}; nothing was changed"),
+    };
+    Err(Failure::new(Exit::Other, message))
 }
 
 #[cfg(test)]
@@ -55,10 +63,10 @@ mod tests {
     #[test]
     fn only_a_clear_yes_counts() {
         for answer in ["y", "Y", "yes", " Yes "] {
-            assert!(is_yes(answer), "{answer}");
+            assert!(check_answer(answer).is_ok(), "{answer}");
         }
         for answer in ["", "n", "no", "yesterday", "y n"] {
-            assert!(!is_yes(answer), "{answer}");
+            assert!(check_answer(answer).is_err(), "{answer}");
         }
     }
 }

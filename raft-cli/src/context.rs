@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use crate::cluster_options::ClusterOptions;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Format, Output};
+use crate::shell::LineEditor;
 use crate::system::{self, StopSignals};
 use crate::values::{duration, prefix_option};
 
@@ -131,6 +132,9 @@ pub(crate) struct Context {
     pub(crate) output: Output,
     /// Whether the shell reads its commands from standard input. Then no command can read it.
     pub(crate) is_shell: bool,
+    /// The editor of the shell's prompt, while a command runs. It holds the input that was typed
+    /// ahead, so questions must read through it.
+    pub(crate) editor: Option<LineEditor>,
     pub(crate) interrupt: Interrupt,
 }
 
@@ -206,6 +210,7 @@ impl Context {
             global,
             output,
             is_shell: false,
+            editor: None,
             interrupt: Interrupt::default(),
         }
     }

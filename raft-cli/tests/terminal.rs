@@ -168,3 +168,19 @@ fn history_takes_a_new_lease_for_a_mistake_but_not_its_removal() {
 
     Terminal::start(&world, "history a").shows("raft-cli revert a --to 2");
 }
+
+#[test]
+#[ignore = "needs script"]
+fn a_question_loses_no_line_that_is_typed_ahead() {
+    let world = world();
+    let mut terminal = Terminal::start(&world, "shell");
+    terminal.shows("raft> ").types("delete --all\r");
+    terminal.shows("[y/N]").types("y\rput a 1\r").shows("OK 6");
+
+    terminal.shows("raft> ").types("delete --all\ry\rput b 2\r");
+    terminal.shows("OK 8");
+
+    terminal.shows("raft> ").types("delete --all\rput c 3\r");
+    terminal.shows(r#"the answer was "put c 3""#);
+    world.cli(&["ls"]).ok("b\n");
+}

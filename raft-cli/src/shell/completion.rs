@@ -28,7 +28,7 @@ const CANDIDATES_MAX: usize = 100;
 const KEY_NAMES: [&str; 3] = ["KEY", "PREFIX", "END"];
 
 /// Completes the word before the cursor.
-pub(super) struct Completions {
+pub(crate) struct Completions {
     pub(super) runtime: Handle,
     pub(super) client: Client,
 }

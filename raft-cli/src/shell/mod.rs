@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
-use rustyline::{CompletionType, Config, Editor};
+use rustyline::{Behavior, CompletionType, Config, Editor};
 use tokio::runtime::Runtime;
 
 use self::completion::Completions;
@@ -24,6 +24,8 @@ const PROMPT: &str = "raft> ";
 /// Limit on the length of a line. The largest value that servers accept by default fits, however it
 /// is quoted.
 const LINE_BYTES_MAX: usize = 8 << 20;
+
+pub(crate) type LineEditor = Editor<Completions, FileHistory>;
 
 /// What the shell does after a line.
 enum Next {
@@ -117,13 +119,11 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
         let message = format!("cannot read from the terminal: {error}");
         Failure::new(Exit::Other, message)
     };
-    let config = Config::builder().completion_type(CompletionType::List);
-    let editor = Editor::<Completions, FileHistory>::with_config(config.build());
-    let mut editor = editor.map_err(unreadable)?;
-    editor.set_helper(Some(Completions {
-        runtime: runtime.handle().clone(),
-        client: context.patient_client(),
-    }));
+    let config = Config::builder()
+        .completion_type(CompletionType::List)
+        // Prompts and questions must reach the terminal even if standard output is a pipe.
+        .behavior(Behavior::PreferTerm);
+    let mut editor = LineEditor::with_config(config.build()).map_err(unreadable)?;
 
     let history = history_file();
     if let Some(history) = &history {
@@ -132,11 +132,21 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
     }
 
     loop {
+        editor.set_helper(Some(Completions {
+            runtime: runtime.handle().clone(),
+            client: context.patient_client(),
+        }));
         match editor.readline(PROMPT) {
             Ok(line) => {
                 // The shell also works without a history.
                 let _ = editor.add_history_entry(&line);
-                if let Next::Exit = run_typed(runtime, context, &line)? {
+
+                // An answer has no completions.
+                editor.set_helper(None);
+                context.editor = Some(editor);
+                let next = run_typed(runtime, context, &line)?;
+                editor = context.editor.take().expect("commands only borrow it");
+                if let Next::Exit = next {
                     break;
                 }
             }
