@@ -1,7 +1,7 @@
 //! Reads and writes more keys than fit into one reply, or into one branch of a transaction.
 
-use raft_kv_client::Range;
-use raft_kv_client::api::{KeyValue, STEPS_MAX, Step, Transaction};
+use raft_kv_client::api::{STEPS_MAX, Step, Transaction};
+use raft_kv_client::{Listed, Range};
 
 use crate::failure::Failure;
 
@@ -17,14 +17,14 @@ impl Pages {
     }
 
     /// Reads the next keys. Returns None after the last page.
-    pub(crate) async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Listed>, Failure> {
         let Some(range) = self.rest.take() else {
             return Ok(None);
         };
 
         let (page, rest) = range.first_page().await?;
         self.rest = rest;
-        Ok(Some(page.kvs))
+        Ok(Some(page))
     }
 }
 

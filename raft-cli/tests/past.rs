@@ -337,6 +337,20 @@ fn a_change_that_exceeds_the_history_warns_and_promises_no_way_back() {
     }
 }
 
+#[test]
+fn a_small_deletion_warns_only_if_it_cannot_be_measured() {
+    let world = World::new(1);
+    fill(&world, 20, 1);
+    cli(&world, "delete --prefix app/").ok("20\n");
+
+    fill(&world, 20, 1);
+    world.cluster.refuse_queries();
+    let ran = cli(&world, "delete --prefix app/");
+
+    ran.says("cannot measure").says("too large for the history");
+    assert_eq!(ran.exits(0).out, "20\n");
+}
+
 /// A revert that is held up in its preview, because the test does not read its long output.
 struct HeldRevert(Child);
 

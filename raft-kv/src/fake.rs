@@ -74,6 +74,7 @@ struct FakeState {
     leader: Option<u64>,
     addresses: BTreeMap<u64, SocketAddr>,
     faults: VecDeque<Fault>,
+    refuses_queries: bool,
     silent: Vec<u64>,
     isolated: Vec<u64>,
     connections: u64,
@@ -98,6 +99,7 @@ impl FakeCluster {
             leader: Some(1),
             addresses: BTreeMap::new(),
             faults: VecDeque::new(),
+            refuses_queries: false,
             silent: Vec::new(),
             isolated: Vec::new(),
             connections: 0,
@@ -223,6 +225,11 @@ impl FakeCluster {
     /// Sets the errors for the next writes, one for each. Registrations of sessions do not count.
     pub fn fault(&self, faults: impl IntoIterator<Item = Fault>) {
         lock(&self.shared).faults.extend(faults);
+    }
+
+    /// Refuses all later reads of a key or a range.
+    pub fn refuse_queries(&self) {
+        lock(&self.shared).refuses_queries = true;
     }
 
     /// Treats all clients as this user. By default, they have none.
@@ -450,6 +457,9 @@ impl FakeState {
         }
 
         let reply = match request {
+            KvRequest::Read { .. } if self.refuses_queries => {
+                Err(RequestError::Invalid("no queries here".into()))
+            }
             KvRequest::Read { query, .. } => validate_query(&query)
                 .and_then(|()| Ok(KvReply::Query(self.store.query(&query, REPLY_BYTES_MAX)?))),
             KvRequest::ReadTransaction { transaction, .. } => {

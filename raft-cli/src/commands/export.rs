@@ -65,10 +65,10 @@ pub(super) async fn export(context: &mut Context, args: ExportArgs) -> Outcome {
     let mut count = 0;
     let mut pages = Pages::new(request(&client, keys.clone(), revision, args.stale));
     while let Some(page) = pages.next().await.map_err(incomplete)? {
-        for kv in &page {
+        for kv in &page.kvs {
             context.output.raw(key_file::record_line(kv).as_bytes())?;
         }
-        count += page.len() as u64;
+        count += page.kvs.len() as u64;
         bar.set_position(count);
     }
 

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_kv_api::{KeyRange, KeyValue, Query, counted, escape};
+use raft_kv_client::Client;
 use raft_kv_client::raw::{self, lock_queue};
 use raft_kv_command_line::quoting::{option, quote};
 use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::many_keys::Pages;
 use crate::output::{DisplayKey, bytes_json, note, shortened, table};
 use crate::values::{format_lease_id, name};
 
@@ -75,7 +75,7 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
         Some(name) => BTreeSet::from([Bytes::copy_from_slice(name.as_encoded_bytes())]),
         None => {
             let prefix = args.prefix.clone().unwrap_or_default().into_encoded_bytes();
-            find_names(context, prefix.into()).await?
+            find_names(&context.patient_client(), prefix.into()).await?
         }
     };
 
@@ -120,19 +120,28 @@ fn suggest_prefix(name: &OsStr) {
     note(format_args!("NAME is one lock; for several, use {prefix}"));
 }
 
-/// The names of the locks that start with a prefix.
-async fn find_names(context: &Context, prefix: Bytes) -> Result<BTreeSet<Bytes>, Failure> {
-    let client = context.patient_client();
+/// The names of the locks that start with a prefix. Each page is from the newest revision, like
+/// each queue, so a compaction does not disturb the search.
+async fn find_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Bytes>, Failure> {
     let mut names = BTreeSet::new();
+    let mut unread = KeyRange::Prefix(prefix.clone());
 
-    let mut pages = Pages::new(client.range(KeyRange::Prefix(prefix.clone())).keys_only());
-    while let Some(page) = pages.next().await? {
-        let found = page.iter().filter_map(lock_queue::name);
+    loop {
+        let (page, _) = client
+            .range(unread.clone())
+            .keys_only()
+            .first_page()
+            .await?;
+        let found = page.kvs.iter().filter_map(lock_queue::name);
         // The keys of the lock `jobs` start with `jobs/`, but its name does not.
         let found = found.filter(|name| name.starts_with(&prefix));
         names.extend(found.map(Bytes::copy_from_slice));
+
+        match page.kvs.last() {
+            Some(last) if page.more => unread = unread.after(&last.key, false),
+            _ => return Ok(names),
+        }
     }
-    Ok(names)
 }
 
 /// Reads the clients of a lock. None if it is free.
@@ -192,4 +201,37 @@ fn queue_rows(queue: &Queue) -> Vec<Vec<String>> {
         rows.push(vec![name, "waits".to_owned(), String::new(), more]);
     }
     rows
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+    use raft_kv::fake::FakeCluster;
+    use raft_kv_client::Options;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_compaction_between_two_pages_hides_no_lock() {
+        let cluster = FakeCluster::start(1).await;
+        let client = Client::connect(cluster.endpoints(), Options::default()).unwrap();
+        let client = client.timeout(Duration::from_secs(60));
+        for number in 0..300 {
+            client.put(format!("{number:04000}"), "").await.unwrap();
+        }
+
+        let before = cluster.requests(1);
+        let mut names = pin!(find_names(&client, Bytes::new()));
+        assert!(names.as_mut().now_or_never().is_none());
+        while cluster.requests(1) == before {
+            tokio::task::yield_now().await;
+        }
+        let lock = client.lock("last").await.unwrap();
+        client.compact(lock.token()).await.unwrap();
+
+        assert_eq!(names.await.unwrap(), BTreeSet::from([Bytes::from("last")]));
+    }
 }

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use super::watch_command;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
+use crate::many_keys::Pages;
 use crate::output::{DisplayKey, add, bytes_json, kv_json, note};
 use crate::values::{ends_with_separator, key_range, note_no_match, revision};
 
@@ -25,6 +26,7 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// For `watch config ./reload`, which names a range of keys.
 const COMMAND_HINT: &str = "to run a command, put -- before it";
+const INITIAL_HINT: &str = "run the same command again; it starts with the first key";
 
 /// Print changes as they happen
 ///
@@ -159,27 +161,22 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
     }
 
     let mut remaining = args.count.unwrap_or(u64::MAX);
-    let mut unread = None;
     if args.initial {
-        unread = Some(context.patient_client().range(keys.clone()));
-    }
-    while let Some(range) = unread {
-        let (page, rest) = range.first_page().await?;
-        unread = rest;
-        // All pages show the revision of the first.
-        args.rev.get_or_insert(page.header.revision + 1);
+        let mut pages = Pages::new(context.patient_client().range(keys.clone()));
+        while let Some(page) = pages.next().await? {
+            // All pages show the revision of the first.
+            args.rev.get_or_insert(page.header.revision + 1);
 
-        for kv in page.kvs {
-            let revision = kv.mod_revision;
-            let event = Event::Put { kv, previous: None };
-            if let Err(failure) = deliver(context, &args, revision, &event).await {
-                return Err(
-                    failure.hint("run the same command again; it starts with the first key")
-                );
-            }
-            remaining -= 1;
-            if remaining == 0 {
-                return Ok(());
+            for kv in page.kvs {
+                let revision = kv.mod_revision;
+                let event = Event::Put { kv, previous: None };
+                let delivered = deliver(context, &args, revision, &event).await;
+                delivered.map_err(|failure| failure.hint(INITIAL_HINT))?;
+
+                remaining -= 1;
+                if remaining == 0 {
+                    return Ok(());
+                }
             }
         }
     }

@@ -155,11 +155,10 @@ async fn fits_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Fa
         return Ok(true);
     }
 
-    match measure(context, keys, &capacity).await {
-        Ok(bytes) => Ok(capacity.fits_or_warn(bytes)),
-        // A missing right to read, or a damaged value, must not prevent the deletion.
-        Err(_) => Ok(capacity.fits_or_warn(u64::MAX)),
-    }
+    let bytes = measure(context, keys, &capacity);
+    Ok(capacity
+        .measure_or_warn(context.global.timeout, bytes)
+        .await)
 }
 
 /// What the keys would add to the history, just exactly enough to compare it with the capacity.
@@ -175,7 +174,7 @@ async fn measure(context: &Context, keys: &KeyRange, capacity: &Capacity) -> Res
     while bytes <= capacity.bytes
         && let Some(page) = pages.next().await?
     {
-        for kv in page {
+        for kv in page.kvs {
             bytes += history_bytes(kv.key.len(), kv.value.len());
         }
     }

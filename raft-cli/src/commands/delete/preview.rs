@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::many_keys::Pages;
 use crate::output::note;
+use crate::progress;
 
 /// How many keys are shown before the question.
 const SHOWN_MAX: usize = 5;
@@ -42,8 +43,8 @@ impl Preview {
         is_undoable: bool,
     ) -> Result<Option<Preview>, Failure> {
         let client = context.patient_client();
-        let revision = match client.range(keys.clone()).count_only().await {
-            Ok(listed) => listed.header.revision,
+        let (revision, count) = match client.range(keys.clone()).count_only().await {
+            Ok(listed) => (listed.header.revision, listed.count),
             Err(ReadError::Refused(_)) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
@@ -57,11 +58,14 @@ impl Preview {
             boundaries: Vec::new(),
             is_undoable,
         };
+
+        let bar = progress::keys("listing", count);
         let mut pages = Pages::new(client.range(keys.clone()).at(revision).keys_only());
         while let Some(page) = pages.next().await? {
-            for kv in page {
+            for kv in page.kvs {
                 preview.add(kv);
             }
+            bar.set_position(preview.count);
         }
 
         Ok(Some(preview))

@@ -104,7 +104,10 @@ pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
     let mut is_undoable = false;
     if args.overwrite {
         let capacity = Capacity::read(context).await?;
-        is_undoable = capacity.fits_or_warn(measure(&client, &mut input, &capacity).await?);
+        let bytes = measure(&client, &mut input, &capacity);
+        is_undoable = capacity
+            .measure_or_warn(context.global.timeout, bytes)
+            .await;
     }
 
     let counts = match previewed {

@@ -59,7 +59,7 @@ impl StoredKeys {
         if self.received.is_empty()
             && let Some(page) = self.pages.next().await?
         {
-            self.received = page.into();
+            self.received = page.kvs.into();
         }
 
         Ok(self.received.pop_front())

@@ -8,17 +8,15 @@ use std::time::Duration;
 
 use raft_kv_api::{KEY_BYTES_MAX, KeyRange, Revision, RevisionError, VALUE_BYTES_MAX};
 use raft_kv_client::{ReadError, raw};
+use tokio::time::timeout;
 
 use crate::commands::leader::wait_for_leader;
-use crate::commands::status::overview;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::note;
 
 /// The most bytes that the history needs for a key-value, besides its key and its value.
 const OVERHEAD_BYTES: usize = 256;
-/// How long a silent member may delay the command.
-const MEMBER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The most bytes that an old or a new key-value takes in the history. An index repeats the key.
 pub(crate) fn history_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
@@ -35,10 +33,7 @@ pub(crate) struct Capacity {
 impl Capacity {
     pub(crate) async fn read(context: &mut Context) -> Result<Capacity, Failure> {
         context.restart_deadline();
-        let mut overview = overview(context, MEMBER_TIMEOUT).await;
-        if overview.leader().is_none() {
-            overview = wait_for_leader(context).await?;
-        }
+        let overview = wait_for_leader(context).await?;
 
         let members = overview.members.iter();
         let stores = members.filter_map(|member| member.status.as_ref().ok()?.store);
@@ -66,6 +61,24 @@ impl Capacity {
         }
         bytes <= self.bytes
     }
+
+    /// Returns whether a change is known to fit. `measure` may have to read gigabytes, only for a
+    /// warning. So it gets one time limit for all its requests together.
+    pub(crate) async fn measure_or_warn(
+        &self,
+        time_limit: Duration,
+        measure: impl Future<Output = Result<u64, Failure>>,
+    ) -> bool {
+        let reason = match timeout(time_limit, measure).await {
+            Ok(Ok(bytes)) => return self.fits_or_warn(bytes),
+            // A missing right to read, or a damaged value, must not prevent the change.
+            Ok(Err(failure)) => failure.message,
+            Err(_) => "that takes longer than --timeout".to_owned(),
+        };
+
+        note(format_args!("cannot measure this change: {reason}"));
+        self.fits_or_warn(u64::MAX)
+    }
 }
 
 /// Whether the cluster says that a revision is gone. Others may have compacted it meanwhile.
@@ -81,4 +94,26 @@ pub(crate) async fn is_compacted(context: &Context, revision: Revision) -> bool 
 /// The command that brings keys back to a revision.
 pub(crate) fn revert_command(context: &Context, keys: &KeyRange, to: Revision) -> String {
     context.command_line("revert", keys, &format!("--to {to}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_change_that_is_not_measured_in_time_may_not_fit() {
+        let capacity = Capacity {
+            bytes: 10,
+            state_bytes: None,
+        };
+
+        assert!(
+            capacity
+                .measure_or_warn(Duration::ZERO, ready(Ok(10)))
+                .await
+        );
+        assert!(!capacity.measure_or_warn(Duration::ZERO, pending()).await);
+    }
 }
