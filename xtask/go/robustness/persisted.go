@@ -1,8 +1,8 @@
 // Finds the request behind each revision. etcd's own driver reads that from etcd's log files.
 //
-// An acknowledged write names its revision. Watch events explain only the other revisions: those of
-// unanswered writes and of revoked leases. Once each revision is explained, the remaining
-// unanswered writes had no effect.
+// An acknowledged write names its revision. Watch events and reads explain only the other
+// revisions: those of unanswered writes and of revoked leases. Once each revision is explained, the
+// remaining unanswered writes had no effect.
 
 package main
 
@@ -18,7 +18,7 @@ import (
 	"go.etcd.io/etcd/tests/v3/robustness/report"
 )
 
-// A client can compact the revision of an unanswered write before any watch has received it.
+// A client can compact the revision of an unanswered write before any client has seen it.
 var errUnseenRevision = errors.New("no client has seen revision")
 
 // An empty store has revision 1.
@@ -44,6 +44,7 @@ type derivation struct {
 	// What the clients know about each revision.
 	acknowledged map[int64]model.EtcdRequest
 	events       map[int64][]model.WatchEvent
+	reads        map[int64][]keyValue
 
 	// The candidates for revisions that no write has named. Deletions include revocations.
 	unansweredPuts          map[keyValue]porcupine.Operation
@@ -57,8 +58,8 @@ type derivation struct {
 	// What follows from the revisions that are explained so far.
 	keys          map[string]keyState
 	mayHaveEffect map[operationID]bool
-	// The revision that an unanswered deletion has created, if that is certain.
-	deletedAt map[operationID]int64
+	// The revision that an unanswered write has created, if that is certain.
+	revisionOf map[operationID]int64
 }
 
 // derivePersisted also removes the requests without an effect. After an error, nothing has changed.
@@ -94,10 +95,11 @@ func newDerivation(reports []report.ClientReport) (*derivation, error) {
 	d := &derivation{
 		acknowledged:   map[int64]model.EtcdRequest{},
 		events:         map[int64][]model.WatchEvent{},
+		reads:          map[int64][]keyValue{},
 		unansweredPuts: map[keyValue]porcupine.Operation{},
 		keys:           map[string]keyState{},
 		mayHaveEffect:  map[operationID]bool{},
-		deletedAt:      map[operationID]int64{},
+		revisionOf:     map[operationID]int64{},
 	}
 
 	for _, client := range reports {
@@ -122,6 +124,16 @@ func newDerivation(reports []report.ClientReport) (*derivation, error) {
 }
 
 func (d *derivation) addAcknowledged(op porcupine.Operation) error {
+	response := responseOf(op)
+	if response.Range != nil {
+		d.addRead(response.Range.KVs)
+	}
+	if response.Txn != nil {
+		for _, result := range response.Txn.Results {
+			d.addRead(result.KVs)
+		}
+	}
+
 	switch request := requestOf(op); {
 	case request.Type == model.LeaseGrant:
 		d.grants = append(d.grants, request)
@@ -129,7 +141,7 @@ func (d *derivation) addAcknowledged(op porcupine.Operation) error {
 		// Its response does not say whether it has created a revision.
 		d.acknowledgedRevocations = append(d.acknowledgedRevocations, op)
 	case isAcknowledgedChange(op):
-		revision := responseOf(op).Revision
+		revision := response.Revision
 		if _, isTaken := d.acknowledged[revision]; isTaken {
 			return fmt.Errorf("two writes have revision %d", revision)
 		}
@@ -155,6 +167,13 @@ func (d *derivation) addUnanswered(op porcupine.Operation) {
 	}
 }
 
+// addRead notes the puts that a read has seen. A compaction may have hidden them from all watches.
+func (d *derivation) addRead(found []model.KeyValue) {
+	for _, kv := range found {
+		d.reads[kv.ModRevision] = append(d.reads[kv.ModRevision], keyValue{kv.Key, kv.Value})
+	}
+}
+
 // addEvents keeps the longest list for each revision, because some watches see only some keys.
 func (d *derivation) addEvents(events []model.WatchEvent) {
 	byRevision := map[int64][]model.WatchEvent{}
@@ -174,6 +193,14 @@ func (d *derivation) explain(revision int64) (model.EtcdRequest, error) {
 		return request, nil
 	}
 
+	for _, read := range d.reads[revision] {
+		if op, isKnown := d.unansweredPuts[read]; isKnown {
+			d.mayHaveEffect[idOf(op)] = true
+			d.revisionOf[idOf(op)] = revision
+			return requestOf(op), nil
+		}
+	}
+
 	events := d.events[revision]
 	if len(events) == 0 {
 		return model.EtcdRequest{}, fmt.Errorf("%w %d", errUnseenRevision, revision)
@@ -184,10 +211,10 @@ func (d *derivation) explain(revision int64) (model.EtcdRequest, error) {
 	}
 
 	// Deletions of one key are alike, and the earliest can take effect whenever a later one can.
-	isDeletion := len(putsOf(requestOf(causes[0]))) == 0
-	if isDeletion && !slices.ContainsFunc(causes, isRevocation) {
+	// A put is the only cause anyway.
+	if !slices.ContainsFunc(causes, isRevocation) {
 		causes = causes[:1]
-		d.deletedAt[idOf(causes[0])] = revision
+		d.revisionOf[idOf(causes[0])] = revision
 	}
 
 	for _, op := range causes {
@@ -208,7 +235,7 @@ func (d *derivation) possibleCauses(events []model.WatchEvent) (causes []porcupi
 	}
 
 	for _, op := range slices.Concat(d.acknowledgedRevocations, d.unansweredDeletions) {
-		if _, isUsed := d.deletedAt[idOf(op)]; !isUsed && d.couldDelete(op, events) {
+		if _, isUsed := d.revisionOf[idOf(op)]; !isUsed && d.couldDelete(op, events) {
 			causes = append(causes, op)
 		}
 	}
@@ -230,15 +257,16 @@ func (d *derivation) couldDelete(op porcupine.Operation, events []model.WatchEve
 	return succeeds && len(events) == 1 && request.Txn.OperationsOnSuccess[0].Delete.Key == event.Key
 }
 
-// withOutcomes drops the operations without an effect, and gives deletions their revisions. etcd
-// does the latter only for puts, and five uncertain deletions can make its validation time out.
+// withOutcomes drops the operations without an effect, and gives the others their revisions. etcd
+// does that only for watched puts, and five uncertain writes can make its validation time out.
+// Both steps only rule out orders, so they cannot make a wrong history linearizable.
 func (d *derivation) withOutcomes(operations []porcupine.Operation) (kept []porcupine.Operation) {
 	for _, op := range operations {
 		if isUnanswered(op) && !d.mayHaveEffect[idOf(op)] {
 			continue
 		}
 
-		if revision, isKnown := d.deletedAt[idOf(op)]; isKnown {
+		if revision, isKnown := d.revisionOf[idOf(op)]; isKnown {
 			op.Output = model.MaybeEtcdResponse{Persisted: true, PersistedRevision: revision}
 			// It may have taken effect after its client gave up.
 			op.Return = math.MaxInt64
