@@ -21,7 +21,7 @@ pub use raft_kv_store::Store;
 use raft_kv_store::large_value::without_evicted;
 use raft_kv_store::{Settings, StoreSessions, with_sessions};
 use raft_net_tcp::{
-    Frame, Hello, Link, Listener, Local, NetworkConfig, ProcessIdentity, Refusal, Sender, Versions,
+    Frame, Hello, Link, Listener, Local, NetworkConfig, ProcessIdentity, Refusal, Sender,
 };
 #[doc(no_inline)]
 pub use raft_node_machine::Sessions;
@@ -163,7 +163,7 @@ impl FakeCluster {
             boot: 1,
         };
 
-        let local = move || Local::new(Versions::only(1), identity());
+        let local = move || Local::new(wire::PROTOCOL, identity());
         let listener = Listener::bind(address, NetworkConfig::default(), local, admit).await;
         let mut listener = listener.expect("a free port on the loopback");
         let address = listener.local_addr();

@@ -142,6 +142,22 @@ fn missing_newer_and_damaged_backups_have_different_errors() {
 }
 
 #[test]
+fn an_older_backup_is_refused_by_its_head_whatever_its_state() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("backup.snap");
+    std::fs::write(&file, bytes()).unwrap();
+    let mut head = wire::encode_snapshot_head(&Backup::read(&file).unwrap().head).to_vec();
+    head[0] = 1;
+    let mut encoder = SnapshotEncoder::new(3, 1, Vec::new()).unwrap();
+    encoder.write_all(&head).unwrap();
+    std::fs::write(&file, encoder.finish().unwrap().1).unwrap();
+
+    let older = Backup::read(&file).map(drop);
+
+    assert!(matches!(older, Err(BackupError::Older { .. })), "{older:?}");
+}
+
+#[test]
 fn a_packed_or_encrypted_backup_is_not_called_damaged() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let error = |content: &[u8]| {
@@ -495,6 +511,17 @@ async fn a_backup_that_is_ahead_of_the_clock_needs_a_jump() {
 
     let mut options = options(path("ahead"), path("second"));
     assert!(matches!(restore(&options), Err(RestoreError::Clock { .. })));
+
+    let mut command = binary::command();
+    command.arg("restore").arg(path("ahead"));
+    command.args(["--id", "1", "--cluster", "1=a:1", "--data-dir"]);
+    let refused = binary::finish(command.arg(path("second")).spawn().unwrap());
+    let said = String::from_utf8(refused.stderr).unwrap();
+    let (_, hint) = said.split_once("hint: ").expect(&said);
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(hint.contains("--revision-jump"), "{hint}");
+    // No fixed number is safe, because an earlier restore may have jumped further.
+    assert!(!hint.contains(char::is_numeric), "{hint}");
 
     options.revision_jump = Some(1000);
     assert_eq!(restore(&options).unwrap().revision, Some((1 << 60) + 1003));

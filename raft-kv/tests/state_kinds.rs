@@ -1,4 +1,4 @@
-//! The program, with the data directory of another kind of state.
+//! The program, with the data directory of another kind of state, or of another release.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,21 +21,26 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         .collect()
 }
 
+fn destroy_superblock(dir: &Path) {
+    let superblock = dir.join("superblock");
+    let length = fs::read(&superblock).unwrap().len();
+    fs::write(superblock, vec![0x5a; length]).unwrap();
+}
+
 #[track_caller]
-fn is_neither_served_nor_recovered(dir: &Path, kind: StateKind) {
+fn is_neither_served_nor_recovered(dir: &Path, reason: &str) {
     let before = contents(dir);
-    let holds = format!("holds {kind}");
     let out = dir.with_extension("snap");
 
-    refused_with(&alone(dir, port()), 3, &[&holds]);
+    refused_with(&alone(dir, port()), 3, &[reason]);
     let recover = [
         "recover",
         dir.to_str().unwrap(),
         "--out",
         out.to_str().unwrap(),
     ];
-    refused(&recover, 3, &[&holds]);
-    if kind == StateKind::Database {
+    refused(&recover, 3, &[reason]);
+    if reason == format!("holds {}", StateKind::Database) {
         refused(&recover, 3, &["raft_sqlite::Source"]);
     }
 
@@ -59,7 +64,7 @@ async fn the_directory_of_a_state_machine_can_only_be_verified() {
     restore_node(&new.clone().into(), &backup);
 
     for dir in [&old[0].data_dir, &new.data_dir] {
-        is_neither_served_nor_recovered(dir, StateKind::Machine);
+        is_neither_served_nor_recovered(dir, &format!("holds {}", StateKind::Machine));
         assert!(
             run(&["log", "verify", dir.to_str().unwrap()])
                 .status
@@ -88,13 +93,11 @@ fn other_kinds_are_refused_without_a_snapshot_and_despite_damage() {
         Log::open(&dir, options).unwrap().0.close().unwrap();
         let verify = ["log", "verify", dir.to_str().unwrap()];
 
-        is_neither_served_nor_recovered(&dir, kind);
+        is_neither_served_nor_recovered(&dir, &format!("holds {kind}"));
         refused(&verify, 3, &[&kind.to_string(), "cannot check"]);
 
-        let superblock = dir.join("superblock");
-        let length = fs::read(&superblock).unwrap().len();
-        fs::write(superblock, vec![0x5a; length]).unwrap();
-        is_neither_served_nor_recovered(&dir, kind);
+        destroy_superblock(&dir);
+        is_neither_served_nor_recovered(&dir, &format!("holds {kind}"));
         refused(&verify, 3, &[&kind.to_string(), "cannot check"]);
     }
 }
@@ -116,4 +119,36 @@ fn an_sqlite_file_is_not_called_damaged() {
     ];
 
     refused(&restore, 2, &["raft_sqlite::restore"]);
+}
+
+#[test]
+fn other_versions_are_refused_without_a_snapshot_and_despite_damage() {
+    for (version, reason) in [(1, "version 1 is too old"), (9, "version 9 is unknown")] {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("node");
+        let identity = DirectoryIdentity {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            restored: false,
+            kind: StateKind::Store,
+        };
+        let mut options = Options::new(encode_identity(&identity).to_vec());
+        options.identity[0] = version;
+        options.segment_bytes = 1 << 20;
+        Log::open(&dir, options).unwrap().0.close().unwrap();
+
+        // The reason follows the name at once, so nothing blames damage or another program.
+        is_neither_served_nor_recovered(
+            &dir,
+            &format!("node: directory identity: format {reason}"),
+        );
+        refused(
+            &["log", "verify", dir.to_str().unwrap()],
+            3,
+            &["intact", reason],
+        );
+
+        destroy_superblock(&dir);
+        is_neither_served_nor_recovered(&dir, reason);
+    }
 }

@@ -1,4 +1,4 @@
-//! Specifies version 1 of the payload that the key-value store writes to a snapshot, in enough
+//! Specifies version 2 of the payload that the key-value store writes to a snapshot, in enough
 //! detail for another implementation. `raft-log/src/snapshot_format.rs` specifies the file around
 //! it, with its checksums. The code is `raft-kv/node/machine/src/sessions/table.rs` for the
 //! sessions, and `snapshot/` for the rest.
@@ -58,7 +58,7 @@
 //!
 //! | Offset | Bytes | Field |
 //! |---|---|---|
-//! | 0 | 1 | version: 1 |
+//! | 0 | 1 | version: 2 |
 //! | 1 | 1 | length of the name below, *n*; at most 64, and 0 while the cluster version is the first one |
 //! | 2 | 1 | reserved: 0 |
 //! | 3 | 1 | 1 if the store is [full](#full), otherwise 0 |
@@ -210,11 +210,11 @@
 //!
 //! A reader refuses invalid content, with an error that names the place. It allocates memory
 //! according to what it has read, not according to the lengths and counts in the file: at most 64
-//! KiB beyond a small multiple of the bytes read. A version above 1, or a current cluster version
+//! KiB beyond a small multiple of the bytes read. A version above 2, or a current cluster version
 //! that the release does not support, is not damage and has its own error: start a newer release.
 //!
 //! # Versions
 //!
 //! Any change of these bytes needs a new version at byte 0, and so does a new tag. A node writes
 //! the new version only under a cluster version that requires it, so every member can read it. A
-//! release reads all versions from 1 on.
+//! release reads all versions from 2 on. It refuses version 1, which was never released.

@@ -225,7 +225,7 @@ fn small() -> Store {
 /// and computed the same state hash. It has a header, an empty access document, an alarm, a lease,
 /// two keys, the changes of three revisions, and the hash.
 const GOLDEN: &str = "
-    01000000010001000000100000000000a086010000000000e09304000000000050c300000000000000000001000000
+    02000000010001000000100000000000a086010000000000e09304000000000050c300000000000000000001000000
     0006000000000000000400000000000000010000000000000002000000000000000400000000000000000000000000
     0000040000000000000001030000000000000001010000000000000001000000000000008813000000000000881300
     0000000000010000000000000000010000000300000003000000000000000400000000000000020000000000000000
@@ -289,6 +289,7 @@ fn impossible_states_are_refused_with_a_reason() {
     // The keys and values have the lengths 1 and 3, and 1 and 6.
     for (at, number, reason) in [
         (0, 0, "head, byte 1: there is no such version"),
+        (0, 1, "format version 1 is too old"),
         (48, u64::MAX, "no log leads to such a revision"),
         (56, 0, "the oldest revision is above the newest"),
         (56, 9, "the oldest revision is above the newest"),
@@ -348,7 +349,7 @@ fn a_snapshot_contains_each_item_once() {
 #[test]
 fn snapshots_of_newer_releases_are_reported_as_such() {
     let bytes = write(&small());
-    for version in [2, 255] {
+    for version in [3, 255] {
         let mut newer = bytes.clone();
         newer[0] = version;
         let error = read(&newer).expect_err("newer");
@@ -361,7 +362,7 @@ fn snapshots_of_newer_releases_are_reported_as_such() {
     named[1] = 5;
     named[4] = 2;
     named.splice(8..8, *b"9.8.7");
-    for version in [1, 2] {
+    for version in [2, 3] {
         named[0] = version;
         let error = read(&named).expect_err("newer").to_string();
         assert!(error.contains("start raft-kv 9.8.7 or later"), "{error}");

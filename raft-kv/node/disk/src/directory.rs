@@ -12,6 +12,7 @@ use raft_log::{
 };
 use raft_node_machine::creation_time::incarnation_at;
 use raft_node_protocol::StateKind;
+use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::wire::{self, DirectoryIdentity};
 use raft_node_replica::{Backend, FormedDisk, FoundDamage};
 use tracing::{info, warn};
@@ -166,6 +167,17 @@ pub fn open_with<D: BackendFiles<F>, F: Files>(
     open_as(files, dir, &identity, options, backend)
 }
 
+/// Whether the identity of a directory does not decode because another release has written it.
+#[must_use]
+pub fn is_other_version(error: &DecodeError) -> bool {
+    match error {
+        DecodeError::OldVersion { .. } => true,
+        // The identity of another program can begin with any byte. A low one is probably a version.
+        DecodeError::UnknownVersion { version, .. } => (1..b' ').contains(version),
+        _ => false,
+    }
+}
+
 /// Decodes the identity of a directory, which must be that of node `given` with this kind of state.
 pub(crate) fn decode_identity(
     blob: Vec<u8>,
@@ -173,12 +185,15 @@ pub(crate) fn decode_identity(
     given: NodeId,
     kind: StateKind,
 ) -> Result<DirectoryIdentity, DirectoryError> {
-    // Another program may use the same kind of log.
-    let identity =
-        wire::decode_identity(blob.into()).map_err(|source| DirectoryError::OtherProgram {
-            dir: dir.to_path_buf(),
-            source,
-        })?;
+    let identity = wire::decode_identity(blob.into()).map_err(|source| {
+        let dir = dir.to_path_buf();
+        if is_other_version(&source) {
+            DirectoryError::OtherVersion { dir, source }
+        } else {
+            // Another program may use the same kind of log.
+            DirectoryError::OtherProgram { dir, source }
+        }
+    })?;
 
     // Its commands and files would be misread.
     if identity.kind != kind {

@@ -51,6 +51,14 @@ pub enum DirectoryError {
         /// The kind of the node that was started.
         given: StateKind,
     },
+    /// The directory has the format of an older or a newer release.
+    #[error("data directory {}: {source}", dir.display())]
+    OtherVersion {
+        /// The data directory.
+        dir: PathBuf,
+        /// The cause.
+        source: DecodeError,
+    },
     /// The directory contains the log of another program.
     #[error("data directory {} holds a log of another program: {source}; choose another directory", dir.display())]
     OtherProgram {

@@ -42,7 +42,8 @@ pub use backend_files::{
 };
 pub use check::{BURST_BYTES, CheckObserver, ExpectedFiles, Finding, Progress, check};
 pub use directory::{
-    Directory, draw_incarnation, is_new, load, load_state, log_options, open, open_with,
+    Directory, draw_incarnation, is_new, is_other_version, load, load_state, log_options, open,
+    open_with,
 };
 pub use error::DirectoryError;
 pub use io_errors::{is_full, lacks_resources};

@@ -51,7 +51,7 @@
 //!
 //! | offset | bytes | what |
 //! |---|---|---|
-//! | 0 | 1 | version: 1 |
+//! | 0 | 1 | version: 2 |
 //! | 1 | 3 | reserved |
 //! | 4 | 4 | the length of the rest of the head; at most 262,144 |
 //! | 8 | 16 | cluster |
@@ -107,7 +107,7 @@
 //!
 //! | offset | bytes | what |
 //! |---|---|---|
-//! | 0 | 1 | version: 1 |
+//! | 0 | 1 | version: 2 |
 //! | 1 | 3 | reserved |
 //! | 4 | 4 | the length of the rest of the head |
 //! | 8 | 16 | the cluster of the backup |

@@ -9,9 +9,9 @@ pub const NO_TLS: &str = "this build has no TLS; build it with the feature `tls`
 
 /// The oldest protocol version that this release supports, for connections between nodes and from
 /// clients.
-pub const PROTOCOL_MIN: u16 = 1;
+pub const PROTOCOL_MIN: u16 = 2;
 /// The newest protocol version that this release supports.
-pub const PROTOCOL_MAX: u16 = 1;
+pub const PROTOCOL_MAX: u16 = 2;
 
 /// The newest cluster version that this release supports. It can apply all commands and read all
 /// snapshots of this version and of earlier ones.

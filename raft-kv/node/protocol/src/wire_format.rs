@@ -42,9 +42,9 @@
 //! - **A message is written in the newest version that both sides of its connection speak.** In the
 //!   handshake, each side names the versions of the protocol that it supports
 //!   (`raft-net-tcp/src/frame_format.rs`). The connection uses the newest common one, which
-//!   determines the version of each message. So far there is only protocol 1, whose messages all
+//!   determines the version of each message. So far there is only protocol 2, whose messages all
 //!   have version 1. Messages that are queued while there is no connection are encoded for
-//!   protocol 1. A decoder accepts every version that ever existed, whatever the connection uses.
+//!   protocol 2. A decoder accepts every version that ever existed, whatever the connection uses.
 //! - **The cluster version limits what may be written to the log.** It is a number in the
 //!   replicated state. A command is written in the oldest version that supports it. It names the
 //!   lowest cluster version that it needs, at an offset that never changes. A leader proposes only

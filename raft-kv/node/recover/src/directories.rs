@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Membership, Payload};
 use raft_log::inspect::{InspectError, Inspection, ReadOnly};
 use raft_log::{Files, FlippedBit, OpenError, RecordId, Recovery, Remains, Salvage, SnapshotCopy};
-use raft_node_disk::{members_file, safe_metadata};
+use raft_node_disk::{is_other_version, members_file, safe_metadata};
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_protocol::StateKind;
 use raft_node_replica::convert;
@@ -67,7 +67,9 @@ impl<F: Files> Directories<F> {
                 Err(RecoverError::Inspect(InspectError::Open(
                     error @ OpenError::Locked { .. },
                 ))) => return Err(InspectError::Open(error).into()),
-                Err(error @ RecoverError::OtherKind { .. }) => return Err(error),
+                Err(
+                    error @ (RecoverError::OtherKind { .. } | RecoverError::OtherVersion { .. }),
+                ) => return Err(error),
                 Err(error) => failed.push((dir.clone(), error)),
             }
         }
@@ -257,8 +259,14 @@ fn member_of<F: Files>(
     dir: &Path,
     expected: StateKind,
 ) -> Result<Option<MemberId>, RecoverError> {
-    let Ok(identity) = decode_identity(remains.identity().to_vec().into()) else {
-        return Ok(None);
+    let identity = match decode_identity(remains.identity().to_vec().into()) {
+        Ok(identity) => identity,
+        // Its commands may decode, and still mean something else.
+        Err(source) if is_other_version(&source) => {
+            let dir = dir.to_path_buf();
+            return Err(RecoverError::OtherVersion { dir, source });
+        }
+        Err(_) => return Ok(None),
     };
     if identity.kind != expected {
         return Err(RecoverError::OtherKind {

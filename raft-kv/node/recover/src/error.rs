@@ -7,6 +7,7 @@ use raft_core::ClusterId;
 use raft_log::inspect::InspectError;
 use raft_node_machine::backup_file::BackupWriteError;
 use raft_node_protocol::StateKind;
+use raft_node_protocol::wire::DecodeError;
 
 const UNKNOWN_CLUSTER: &str = "it is so damaged that no file shows its cluster";
 const NOT_FORMED: &str = "this node never joined a cluster, so it has nothing to recover";
@@ -43,6 +44,14 @@ pub enum RecoverError {
         stored: StateKind,
         /// The kind that was to be recovered.
         expected: StateKind,
+    },
+    /// A directory has the format of an older or a newer release.
+    #[error("{}: {source}", dir.display())]
+    OtherVersion {
+        /// The directory.
+        dir: PathBuf,
+        /// The cause.
+        source: DecodeError,
     },
     /// The node never joined a cluster.
     #[error("{}: {NOT_FORMED}", .0.display())]

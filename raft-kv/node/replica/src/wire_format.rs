@@ -153,7 +153,7 @@
 //! is the only voter of its newest membership, else 0. The metadata has the next multiple of 1000
 //! above the node's term, no vote, commit index 0, and a claim of index 0 in that term.
 //!
-//! The identity of a data directory has 20 bytes: version 1, restored 1, kind 1, reserved 1, node
+//! The identity of a data directory has 20 bytes: version 2, restored 1, kind 1, reserved 1, node
 //! 8, incarnation 8. *Restored* is 1 if a backup was restored into the directory, else 0. Such a
 //! node can only bootstrap a cluster with its restored state. The *kind* of state is 3 for a
 //! program's own state machine, 1 for the key-value store, and 2 for a database. Other kinds decode

@@ -13,7 +13,6 @@ use raft_log::inspect::{InspectError, Inspection, Verified};
 use raft_log::{OpenError, OsFiles, OwnedRecord, Position, ReadError, Remains, peek_identity};
 use raft_node_disk::verify::{Findings, IntactLog};
 use raft_node_protocol::StateKind;
-use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::{FormedDisk, wire};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -264,8 +263,9 @@ fn node(
         ));
     }
 
-    let identity = wire::decode_identity(verified.identity.clone().into())
-        .map_err(|error| format!("the log is intact, but does not belong to a node: {error}"))?;
+    let identity = wire::decode_identity(verified.identity.clone().into()).map_err(|error| {
+        format!("the log is intact, but another release has written it: {error}")
+    })?;
 
     let recovery = &verified.recovery;
     let snapshot = verified.snapshot.take();
@@ -335,22 +335,10 @@ fn summary(
     line
 }
 
-/// The identity of a node starts with its version, which is less than any printable byte.
-const VERSIONS: u8 = b' ';
-
-/// Whether an identity belongs to another program. A newer release of raft-kv is not another
-/// program.
+/// Whether an identity belongs to another program, and not to any release of raft-kv.
 fn is_foreign(identity: &[u8]) -> bool {
     let decoded = wire::decode_identity(identity.to_vec().into());
-    match decoded {
-        Ok(_) => false,
-        Err(DecodeError::UnknownVersion { version, .. }) => {
-            // The identity of another program can begin with any byte. A low one is probably a
-            // version.
-            version == 0 || version >= VERSIONS
-        }
-        Err(_) => true,
-    }
+    decoded.is_err_and(|error| !raft_node_disk::is_other_version(&error))
 }
 
 /// Formats the identity of another program: as quoted text if it is printable, otherwise as hex.

@@ -38,7 +38,7 @@ pub use salvage::KeyRun;
 
 /// The format version that [`Store::write_to`] writes, and the newest that [`Store::read_from`]
 /// supports.
-pub const STORE_SNAPSHOT_VERSION: u8 = 1;
+pub const STORE_SNAPSHOT_VERSION: u8 = 2;
 
 /// The largest key or value in a snapshot, in bytes. It is far above the limit of a whole command.
 pub const STORE_SNAPSHOT_ITEM_BYTES_MAX: usize = 16 << 20;
@@ -283,6 +283,9 @@ struct Front {
 fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, StoreSnapshotError> {
     let version = from.u8()?;
     from.check(version > 0, "there is no such version")?;
+    if version < STORE_SNAPSHOT_VERSION {
+        return Err(StoreSnapshotError::OldVersion { version });
+    }
 
     let name_bytes = usize::from(from.u8()?);
     let name_fits = name_bytes <= RELEASE_BYTES_MAX;

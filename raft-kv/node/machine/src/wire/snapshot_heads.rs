@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use bytes::{BufMut, Bytes};
 use raft_core::{ClusterId, Snapshot};
 use raft_node_protocol::wire::packed::{append, unpack};
-use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
+use raft_node_protocol::wire::{DATA_VERSION, DecodeError, Reader};
 
 use super::fields::{PackedAddresses, put_file, put_log_id, read_file, read_log_id};
 use super::membership::{put_membership, read_membership};
@@ -118,7 +118,7 @@ pub fn read_head_before_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Op
 /// The version, and space for the length of the rest, which is known at the end.
 fn begin_head() -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
-    out.put_slice(&[VERSION, 0, 0, 0, 0, 0, 0, 0]);
+    out.put_slice(&[DATA_VERSION, 0, 0, 0, 0, 0, 0, 0]);
     out
 }
 
@@ -133,7 +133,7 @@ fn end_head(mut out: Vec<u8>) -> Bytes {
 fn read_head(what: &'static str, from: &mut dyn Read) -> io::Result<Reader> {
     let mut first = [0; 8];
     from.read_exact(&mut first)?;
-    let mut reader = Reader::new(what, Bytes::copy_from_slice(&first))?;
+    let mut reader = Reader::with_version(what, DATA_VERSION, Bytes::copy_from_slice(&first))?;
     reader.reserved(3)?;
 
     let length = reader.u32()? as usize;

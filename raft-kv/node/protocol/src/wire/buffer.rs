@@ -97,13 +97,23 @@ pub struct Reader {
 impl Reader {
     /// Reads an encoding after its version, which must be known.
     pub fn new(what: &'static str, bytes: Bytes) -> Result<Self, DecodeError> {
+        Self::with_version(what, VERSION, bytes)
+    }
+
+    /// Like [`new`](Self::new), for an encoding that has a version of its own.
+    pub fn with_version(what: &'static str, known: u8, bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Self::part(what, bytes);
         match reader.u8()? {
-            VERSION => Ok(reader),
+            version if version == known => Ok(reader),
+            version if (1..known).contains(&version) => Err(DecodeError::OldVersion {
+                what,
+                version,
+                oldest: known,
+            }),
             version => Err(DecodeError::UnknownVersion {
                 what,
                 version,
-                newest: VERSION,
+                newest: known,
             }),
         }
     }

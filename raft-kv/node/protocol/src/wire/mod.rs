@@ -23,8 +23,12 @@ pub use requests::{
     encode_response, hash_command, is_write, operation_in, own_command, split_command,
 };
 
-/// The first byte of every encoding.
+/// The first byte of every encoding without a version of its own.
 pub const VERSION: u8 = 1;
+
+/// The first byte of a data directory's identity, and of the head of a snapshot or a backup. A node
+/// reads these first, so this version covers the meaning of all commands and states after them.
+pub const DATA_VERSION: u8 = 2;
 
 /// The newest version of the format of commands that this release reads.
 pub const COMMAND_FORMAT_MAX: u8 = VERSION;
@@ -84,6 +88,18 @@ pub enum DecodeError {
         version: u8,
         /// The newest version that this release decodes.
         newest: u8,
+    },
+    /// An older release has encoded the bytes, in a format that is no longer supported.
+    #[error(
+        "{what}: format version {version} is too old for this release (it needs {oldest}); use the release that wrote it"
+    )]
+    OldVersion {
+        /// The kind of message or value.
+        what: &'static str,
+        /// The version found.
+        version: u8,
+        /// The oldest version that this release decodes.
+        oldest: u8,
     },
     /// The number of the message's kind is unknown.
     #[error("{what}: kind {kind} is unknown")]

@@ -4,7 +4,7 @@
 use bytes::{BufMut, Bytes};
 use raft_core::{ClusterId, HardState, Incarnation, Index, LogId, MemberId, NodeId, Term};
 use raft_node_machine::wire::ADDRESS_BYTES_MAX;
-use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
+use raft_node_protocol::wire::{DATA_VERSION, DecodeError, Reader, VERSION};
 
 use super::{DirectoryIdentity, Fallback, Metadata};
 use raft_node_protocol::release::{self, Release};
@@ -104,7 +104,7 @@ pub fn decode_fallback(bytes: Bytes) -> Result<Fallback, DecodeError> {
 #[must_use]
 pub fn encode_identity(identity: &DirectoryIdentity) -> Bytes {
     let mut out = Vec::with_capacity(20);
-    out.put_u8(VERSION);
+    out.put_u8(DATA_VERSION);
     out.put_u8(u8::from(identity.restored));
     out.put_u8(identity.kind.into());
     out.put_u8(0);
@@ -118,7 +118,7 @@ pub fn encode_identity(identity: &DirectoryIdentity) -> Bytes {
 /// # Errors
 /// What is wrong with the bytes.
 pub fn decode_identity(bytes: Bytes) -> Result<DirectoryIdentity, DecodeError> {
-    let mut reader = Reader::new("directory identity", bytes)?;
+    let mut reader = Reader::with_version("directory identity", DATA_VERSION, bytes)?;
     let restored = reader.bool()?;
     let kind = reader.u8()?.into();
     reader.reserved(1)?;

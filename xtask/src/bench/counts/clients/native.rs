@@ -147,8 +147,8 @@ fn hello() -> Vec<u8> {
     let body_bytes_max: u32 = 8 << 20;
     let silence_millis: u32 = 60_000;
 
-    // A client that speaks version 1, and knows no cluster and no node.
-    let mut hello = vec![1, 0, 1, 0, 3];
+    // A client that speaks the versions 1 and 2, and knows no cluster and no node.
+    let mut hello = vec![1, 0, 2, 0, 3];
     hello.resize(56, 0);
     hello.extend(body_bytes_max.to_le_bytes());
     hello.extend(silence_millis.to_le_bytes());

@@ -113,7 +113,7 @@ pub(super) fn backups() -> Vec<Sample> {
         (
             "identity of a restored directory",
             Value::Identity(identity),
-            "01 010200 0100000000000000 1100000000000000",
+            "02 010200 0100000000000000 1100000000000000",
         ),
     ]
 }
@@ -171,7 +171,7 @@ pub(super) fn stored() -> Vec<Sample> {
         (
             "directory identity",
             Value::Identity(identity),
-            "01 000100 0100000000000000 1100000000000000",
+            "02 000100 0100000000000000 1100000000000000",
         ),
     ]
 }
