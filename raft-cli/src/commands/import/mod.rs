@@ -196,10 +196,11 @@ async fn measure(client: &Client, input: &mut Input, capacity: &Capacity) -> Res
     let mut bytes = 0;
     let mut batches = input.batches()?;
     while bytes <= capacity.bytes
-        && let Some(pairs) = batches.next_batch()?
+        && let Some(group) = batches.next_group()?
     {
+        let states = try_join_all(group.iter().map(|pairs| batch::compare(client, pairs))).await?;
         let mut reads = Vec::new();
-        for (pair, state) in pairs.iter().zip(batch::compare(client, &pairs).await?) {
+        for (pair, state) in group.iter().flatten().zip(states.concat()) {
             if state != State::Same {
                 bytes += history_bytes(pair.key.len(), pair.value.len());
             }
