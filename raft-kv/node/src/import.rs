@@ -6,7 +6,7 @@ use raft_core::{ClusterId, Index, LogId, NodeId};
 use raft_log::OsFiles;
 use raft_node_database::{Image, offline};
 use raft_node_disk::{INDEX_JUMP, draw_incarnation, is_new, log_options, restored_state};
-use raft_node_machine::backup_file::{Backup, BackupContent, EncodedState};
+use raft_node_machine::backup_file::{Backup, BackupContent, EncodedState, summary_of};
 use raft_node_machine::wire::{RestoredStateHead, SnapshotFile};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::wire::DirectoryIdentity;
@@ -72,13 +72,7 @@ impl<'a> Import<'a> {
         let start = (&head, INDEX_JUMP);
         restored_state::create(&OsFiles, dir, &identity, log, start, packed.state)?;
 
-        Ok(Summary {
-            cluster: head.source_cluster,
-            last: source.last,
-            bytes: source.bytes,
-            checksum: source.checksum,
-            state_hash: packed.hash,
-        })
+        Ok(summary_of(head.source_cluster, source, packed.hash))
     }
 }
 

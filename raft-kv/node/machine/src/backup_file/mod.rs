@@ -89,6 +89,18 @@ pub struct Summary {
     pub state_hash: u64,
 }
 
+/// Summarizes a file with the state of `cluster`.
+#[must_use]
+pub fn summary_of(cluster: ClusterId, file: SnapshotFile, state_hash: u64) -> Summary {
+    Summary {
+        cluster,
+        last: file.last,
+        bytes: file.bytes,
+        checksum: file.checksum,
+        state_hash,
+    }
+}
+
 impl<S: BackupContent> Backup<S> {
     /// Reads and verifies a backup. Parts of the state may stay in the file, which must not change
     /// while they are used.
@@ -123,12 +135,7 @@ impl<S: BackupContent> Backup<S> {
     /// Summarizes the backup.
     #[must_use]
     pub fn summary(&self) -> S::Summary {
-        self.state.summarize(Summary {
-            cluster: self.head.cluster,
-            last: self.file.last,
-            bytes: self.file.bytes,
-            checksum: self.file.checksum,
-            state_hash: self.state.hash(),
-        })
+        let common = summary_of(self.head.cluster, self.file, self.state.hash());
+        self.state.summarize(common)
     }
 }

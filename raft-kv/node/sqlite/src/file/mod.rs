@@ -116,8 +116,10 @@ impl Source {
 
         // The data directory has to be empty again. The open file outlasts its name.
         drop(scratch);
-        let summary = import.finish(Image::new().with_file(MAIN_FILE, Arc::new(file), bytes))?;
-        Ok(Summary { last, ..summary })
+        let mut summary =
+            import.finish(Image::new().with_file(MAIN_FILE, Arc::new(file), bytes))?;
+        summary.last = last;
+        Ok(summary)
     }
 
     /// Saves the database as a new SQLite file, like [`Sqlite::export`].
