@@ -318,6 +318,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             version: self.machine.version(),
             is_waiting: self.values.delays_apply() || self.apply_waits_for_checkpoint(),
             is_applying: false,
+            applies_on_thread: false,
             is_behind: self.history.is_behind(),
             is_blocked: self.values.is_blocked(),
             // A value that blocks this node is lost on the others too.

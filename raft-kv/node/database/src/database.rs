@@ -104,7 +104,9 @@ pub enum Fault {
     /// The disk is full. The node waits, and calls the same database again. A leader transfers
     /// leadership. If the engine cannot go on after a full disk, report [`Other`](Self::Other).
     Full,
-    /// The files are damaged. The node replaces them by those of another member.
+    /// The files are damaged. The node replaces them by those of another member. Until one has
+    /// intact files, it may go on reading. It may also go on applying commands, unless `apply` or
+    /// `sync` has reported the damage.
     Damaged,
     /// Anything else. The node stops, and its next start continues from what the files have.
     Other,

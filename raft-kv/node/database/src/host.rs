@@ -9,12 +9,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_core::{ClusterId, Entries, Entry, Index, LogId};
+use raft_core::{ClusterId, Entries, Entry, Incarnation, Index, LogId};
 use raft_node_machine::hash::{ItemHash, Kind, Scanned};
 use raft_node_protocol::release::Release;
 use sha2::{Digest, Sha256};
 
 use crate::batch::Outcome;
+use crate::damage::{Damage, Usage};
 use crate::engine::{AnyReader, Engine, Failure, call};
 use crate::loan::{Lender, Loan};
 use crate::records::{Ledger, Position};
@@ -29,8 +30,7 @@ pub struct Host {
     open: Mutex<Option<Open>>,
     /// A copy of the one in `open`, for those who must not wait for a batch.
     shared: Mutex<Option<Arc<Shared>>>,
-    /// The first damage in the present files. Nothing uses the database after that.
-    damage: Mutex<Option<String>>,
+    damage: Mutex<Option<Damage>>,
 }
 
 /// An open database. The fields are dropped in this order.
@@ -61,6 +61,8 @@ pub(crate) struct PendingScan {
     shared: Arc<Shared>,
     pub(crate) at: Index,
     ledger_hash: u64,
+    /// Whether damage was known when it began. Commands may have removed that.
+    rechecks_damage: bool,
 }
 
 /// The result of a batch.
@@ -137,17 +139,23 @@ impl Host {
     }
 
     /// Opens the database of the node. `cluster` is the one that its log belongs to.
-    pub(crate) fn open(&self, dir: &Path, cluster: Option<ClusterId>) -> Result<Position, Failure> {
+    pub(crate) fn open(
+        &self,
+        dir: &Path,
+        cluster: Option<ClusterId>,
+        owner: Incarnation,
+    ) -> Result<Position, Failure> {
         let mut open = lock(&self.open);
         assert!(open.is_none(), "the database was to be opened twice");
 
-        let mut store = self.watch(self.load(dir))?;
+        let mut store = self.watch(self.load(dir), Usage::Nothing)?;
+        store.ledger.set_owner(owner);
         let position = store.ledger.position();
         check_cluster(position, cluster)?;
 
         let mut lender = Lender::default();
         let shared = Arc::new(Shared {
-            reader: lender.lend(self.watch(store.engine.reader())?),
+            reader: lender.lend(self.watch(store.engine.reader(), Usage::Nothing)?),
             applied: AtomicU64::new(position.applied.index.0),
             is_closing: AtomicBool::new(false),
         });
@@ -177,12 +185,44 @@ impl Host {
 
     // Damage.
 
-    pub(crate) fn damage(&self) -> Option<String> {
+    pub(crate) fn damage(&self) -> Option<Damage> {
         lock(&self.damage).clone()
     }
 
-    pub(crate) fn note_damage(&self, why: &str) {
-        lock(&self.damage).get_or_insert_with(|| why.to_owned());
+    pub(crate) fn usage(&self) -> Usage {
+        lock(&self.damage)
+            .as_ref()
+            .map_or(Usage::Commands, Damage::usage)
+    }
+
+    /// `possible` is what the engine can do in spite of it.
+    pub(crate) fn note_damage(&self, why: &str, possible: Usage) {
+        let mut damage = lock(&self.damage);
+        if damage.as_ref().is_none_or(|it| possible < it.possible) {
+            *damage = Some(Damage {
+                why: why.to_owned(),
+                possible,
+                allowed: Usage::Nothing,
+            });
+        }
+    }
+
+    /// Sets what the database may be used for, if it is damaged.
+    pub(crate) fn allow(&self, allowed: Usage) {
+        if let Some(damage) = &mut *lock(&self.damage) {
+            damage.allowed = allowed;
+        }
+    }
+
+    /// A scan no longer finds the damage. That does not make up for a write that has failed.
+    fn note_clean_scan(&self) {
+        let mut damage = lock(&self.damage);
+        if damage
+            .as_ref()
+            .is_some_and(|it| it.possible == Usage::Commands)
+        {
+            *damage = None;
+        }
     }
 
     /// Other files have replaced those of the closed database.
@@ -191,30 +231,32 @@ impl Host {
     }
 
     /// Notes the damage that a call of the database reports.
-    fn watch<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
+    fn watch<T>(&self, result: Result<T, Failure>, possible: Usage) -> Result<T, Failure> {
         if let Err(failure) = &result
             && failure.fault == Fault::Damaged
         {
-            self.note_damage(&failure.why);
+            self.note_damage(&failure.why, possible);
         }
         result
     }
 
     // Calls of the database.
 
-    /// Returns none if the database is closed or damaged, or has not applied the entry `needed`.
+    /// Returns none if the database is closed, takes no commands, or lacks the entry `needed`.
+    /// `after_damage` is what stays possible if the work finds damage.
     fn with_open<T>(
         &self,
         needed: Index,
+        after_damage: Usage,
         work: impl FnOnce(&mut Open) -> Result<T, Failure>,
     ) -> Option<Result<T, Failure>> {
         let mut open = lock(&self.open);
         let open = open.as_mut()?;
-        if self.damage().is_some() || open.store.ledger.position().applied.index < needed {
+        if self.usage() < Usage::Commands || open.store.ledger.position().applied.index < needed {
             return None;
         }
 
-        Some(self.watch(work(open)))
+        Some(self.watch(work(open), after_damage))
     }
 
     /// Applies those of the entries that the database does not have yet, in one transaction.
@@ -224,7 +266,7 @@ impl Host {
         entries: &[Entries],
         may_compare: bool,
     ) -> Option<Result<Applied, Failure>> {
-        self.with_open(Index::ZERO, |open| {
+        self.with_open(Index::ZERO, Usage::Reads, |open| {
             let before = open.store.ledger.position().applied.index;
             let entries = entries.iter().flatten();
             let entries = entries.skip_while(|entry| entry.id.index <= before);
@@ -248,7 +290,7 @@ impl Host {
             let output_hashes = hashes.collect::<Result<_, _>>()?;
             let scan = if outcome.compares {
                 // If that fails, the sender of the request asks again.
-                self.watch(open.begin_scan()).ok()
+                self.watch(open.begin_scan(self), Usage::Commands).ok()
             } else {
                 None
             };
@@ -263,7 +305,7 @@ impl Host {
 
     /// Makes the database durable, at least up to the entry `needed`. Returns up to where.
     pub(crate) fn sync(&self, needed: Index) -> Option<Result<Index, Failure>> {
-        self.with_open(needed, |open| {
+        self.with_open(needed, Usage::Reads, |open| {
             open.store.engine.sync()?;
             Ok(open.store.ledger.position().applied.index)
         })
@@ -271,7 +313,7 @@ impl Host {
 
     /// An image with the entry `needed`, and its last entry.
     pub(crate) fn image(&self, needed: Index) -> Result<(Loan<Image>, LogId), Failure> {
-        let image = self.with_open(needed, |open| {
+        let image = self.with_open(needed, Usage::Commands, |open| {
             let image = open.lender.lend(open.store.engine.image()?);
             Ok((image, open.store.ledger.position().applied))
         });
@@ -279,7 +321,7 @@ impl Host {
     }
 
     pub(crate) fn begin_scan(&self) -> Result<PendingScan, Failure> {
-        let scan = self.with_open(Index::ZERO, Open::begin_scan);
+        let scan = self.with_open(Index::ZERO, Usage::Commands, |open| open.begin_scan(self));
         scan.unwrap_or_else(|| Err(not_usable()))
     }
 
@@ -295,7 +337,11 @@ impl Host {
         // Damage is noted during the loan, so it is never blamed on the next files.
         let scanned = pending.scan.finish(|scan| {
             let scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
-            self.watch(hash_content(scan, &is_cancelled))
+            let hashed = self.watch(hash_content(scan, &is_cancelled), Usage::Commands);
+            if hashed.is_ok() && pending.rechecks_damage {
+                self.note_clean_scan();
+            }
+            hashed
         });
         let (content, bytes) = scanned.unwrap_or_else(|| Err(not_usable()))?;
 
@@ -307,7 +353,7 @@ impl Host {
     /// Runs `read` with the reader. Returns none if that may lack the entry `needed`.
     pub(crate) fn read<T>(&self, needed: Index, read: impl FnOnce(&AnyReader) -> T) -> Option<T> {
         let shared = lock(&self.shared).clone()?;
-        if shared.applied.load(Ordering::Acquire) < needed.0 || self.damage().is_some() {
+        if shared.applied.load(Ordering::Acquire) < needed.0 || self.usage() < Usage::Reads {
             return None;
         }
         shared.reader.with(read)
@@ -329,13 +375,14 @@ impl Open {
         position
     }
 
-    fn begin_scan(&mut self) -> Result<PendingScan, Failure> {
+    fn begin_scan(&mut self, host: &Host) -> Result<PendingScan, Failure> {
         let Store { engine, ledger } = &mut self.store;
         Ok(PendingScan {
             scan: self.lender.lend(Mutex::new(engine.scan()?)),
             shared: self.shared.clone(),
             at: ledger.position().applied.index,
             ledger_hash: ledger.hash(),
+            rechecks_damage: host.damage().is_some(),
         })
     }
 }
@@ -376,7 +423,10 @@ impl Store {
                 Fault::Full => Failure::other(failure.why),
                 Fault::Damaged | Fault::Other => failure,
             })?;
+
+        let owner = self.ledger.owner;
         self.ledger = Ledger::load(records, version_max)?;
+        self.ledger.set_owner(owner);
         Ok(())
     }
 
@@ -417,7 +467,7 @@ fn check_cluster(position: Position, cluster: Option<ClusterId>) -> Result<(), F
 }
 
 fn not_usable() -> Failure {
-    Failure::other("the database of this node is being replaced")
+    Failure::other("the database of this node is damaged, or is being replaced")
 }
 
 /// Returns the hash of the content, and its size.

@@ -15,7 +15,7 @@
 //! | --- | --- | --- |
 //! | `database`, `batch`, `image` | | what a program implements |
 //! | `backend` | in the node loop | decide what to apply, offer and fetch; no I/O |
-//! | `host`, `records`, `loan`, `read_access` | on threads | use the open database |
+//! | `host`, `damage`, `records`, `loan`, `read_access` | on threads | use the open database |
 //! | `files` | on threads | do the jobs, and replace the files of the database |
 //! | `offline` | without a node | turn the files of an engine into a state, and back |
 //! | `manifest`, `objects`, `backup` | | formats |
@@ -23,6 +23,7 @@
 mod backend;
 mod backup;
 mod batch;
+mod damage;
 mod database;
 mod engine;
 mod files;

@@ -54,6 +54,8 @@ impl Name {
 pub(crate) enum Answer {
     Preparing,
     Ready(Offer),
+    /// Its database is damaged, or it needs an image itself.
+    Unfit,
 }
 
 /// An image that a member keeps while others ask for it.
@@ -75,7 +77,7 @@ impl Answer {
     /// None if it is malformed, or beyond the limits.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let is_valid = |answer: &Self| match answer {
-            Self::Preparing => true,
+            Self::Preparing | Self::Unfit => true,
             Self::Ready(offer) => {
                 offer.manifest_bytes <= MANIFEST_BYTES_MAX && is_block_size(offer.block_bytes)
             }
@@ -125,6 +127,7 @@ mod tests {
         let id = "ab".repeat(16);
         let answers = [
             (Answer::Preparing, "00".to_owned()),
+            (Answer::Unfit, "02".to_owned()),
             (Answer::Ready(OFFER), format!("01{id}ac02058020")),
         ];
 
@@ -154,7 +157,7 @@ mod tests {
         }
 
         assert_eq!(Answer::decode(&[&answer[..], &[0]].concat()), None);
-        assert_eq!(Answer::decode(&[2]), None, "another kind");
+        assert_eq!(Answer::decode(&[3]), None, "another kind");
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use raft_core::Index;
 
+use crate::damage::Usage;
 use crate::{Database, Fault, Host};
 
 /// The permission to read the database on another thread.
@@ -29,7 +30,7 @@ impl ReadAccess {
             if let Err(error) = &result
                 && D::fault(error) == Fault::Damaged
             {
-                self.host.note_damage(&error.to_string());
+                self.host.note_damage(&error.to_string(), Usage::Commands);
             }
             result
         })

@@ -6,10 +6,12 @@
 //!
 //! | bytes | content |
 //! |---|---|
-//! | 1 | the version of this format: 1 |
+//! | 1 | the version of this format: 2 |
 //! | 16 | the cluster id; zeros until the first entry is applied |
 //! | 8, 8 | the index and the term of the last applied entry |
 //! | 2 | the version of commands in force |
+//! | 8 | the incarnation of the node that has written this |
+//! | 8 | the last entry when that node copied the database from another one; 0 if it has not |
 //! | | the head of the sessions, as in a snapshot |
 //! | 4 | the CRC-32C of all bytes before |
 //!
@@ -19,7 +21,7 @@
 use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes};
-use raft_core::{ClusterId, Index, LogId};
+use raft_core::{ClusterId, Incarnation, Index, LogId};
 use raft_node_machine::{ApplyError, EntryReply, SessionSettings, SessionTable, split_entry};
 use raft_node_protocol::SessionId;
 use raft_node_protocol::wire::own_command;
@@ -28,7 +30,7 @@ use crate::engine::Failure;
 use crate::{Command, Record};
 
 const HEAD_KEY: u64 = 0;
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 /// What a database has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +41,8 @@ pub(crate) struct Position {
     /// The version of commands in force.
     pub(crate) version: u16,
     pub(crate) session_count: usize,
+    /// Other nodes have applied the entries up to this one.
+    pub(crate) copied_at: Index,
 }
 
 /// The content of the records, in memory. During a batch, it is ahead of the database. So it has to
@@ -54,6 +58,9 @@ pub(crate) struct Ledger {
     /// The sessions that have records, and the entry up to which those are current.
     stored: BTreeSet<SessionId>,
     stored_at: Index,
+    /// The node that has applied the entries after `copied_at`.
+    pub(crate) owner: Incarnation,
+    copied_at: Index,
 }
 
 impl Ledger {
@@ -67,6 +74,8 @@ impl Ledger {
             version_max,
             stored: BTreeSet::new(),
             stored_at: Index::ZERO,
+            owner: Incarnation(0),
+            copied_at: Index::ZERO,
         }
     }
 
@@ -119,15 +128,19 @@ impl Ledger {
             return Err(damaged());
         }
         if fields.try_get_u8() != Ok(FORMAT) {
-            return Err(Failure::other(NEWER_RELEASE));
+            return Err(Failure::other(
+                "another release of the program has written it; start that release",
+            ));
         }
 
         let mut decode = || {
             fields.try_copy_to_slice(&mut self.cluster.0)?;
             self.applied = LogId::new(fields.try_get_u64_le()?, fields.try_get_u64_le()?);
-            fields.try_get_u16_le()
+            self.version = fields.try_get_u16_le()?;
+            self.owner = Incarnation(fields.try_get_u64_le()?);
+            fields.try_get_u64_le().map(Index)
         };
-        self.version = decode().map_err(|_| damaged())?;
+        self.copied_at = decode().map_err(|_| damaged())?;
         if self.version > self.version_max {
             return Err(Failure::other(NEWER_RELEASE));
         }
@@ -140,9 +153,23 @@ impl Ledger {
         head.put_u64_le(self.applied.index.0);
         head.put_u64_le(self.applied.term.0);
         head.put_u16_le(self.version);
+        head.put_u64_le(self.owner.0);
+        head.put_u64_le(self.copied_at.0);
         self.sessions.encode_head(&mut head);
         head.put_u32_le(crc32c::crc32c(&head));
         head
+    }
+
+    /// Makes this the database of a node. That of another one is a copy, whether it was fetched or
+    /// put there by hand. Until a batch has stored this, each start finds it again.
+    pub(crate) fn set_owner(&mut self, owner: Incarnation) {
+        if self.cluster == ClusterId::UNKNOWN {
+            // All members begin with this state.
+            self.copied_at = Index::ZERO;
+        } else if self.owner != owner {
+            self.copied_at = self.applied.index;
+        }
+        self.owner = owner;
     }
 
     pub(crate) fn position(&self) -> Position {
@@ -151,6 +178,7 @@ impl Ledger {
             applied: self.applied,
             version: self.version,
             session_count: self.sessions.session_count(),
+            copied_at: self.copied_at,
         }
     }
 

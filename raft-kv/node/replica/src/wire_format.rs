@@ -108,6 +108,7 @@
 //! - two lists of index and hash, at most 256 in all: the sums of outputs, and the states
 //! - `Option` of a difference: after, first seen, last seen, `Option` of the runs, `Option` of the
 //!   outvoted node
+//! - copied at
 //!
 //! A release that computes any of these hashes in another way must send another format.
 //!

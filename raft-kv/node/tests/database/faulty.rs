@@ -35,6 +35,8 @@ pub(super) struct Faults {
     pub(super) is_too_full_to_open: AtomicBool,
     /// The next scan fails so.
     pub(super) scan: Mutex<Option<Fault>>,
+    /// All scans find damage, also those of copies.
+    pub(super) stays_damaged: AtomicBool,
     /// The next image has these bytes instead.
     pub(super) image: Mutex<Option<Vec<u8>>>,
     /// Scans make progress, but do not end.
@@ -172,6 +174,10 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
     }
 
     fn scan(&mut self) -> Result<Scan<redb::Error>, redb::Error> {
+        if self.faults.stays_damaged.load(Ordering::Relaxed) {
+            return Ok(Scan::new(|_| Err(error_of(Fault::Damaged))));
+        }
+
         let fault = self.faults.scan.lock().unwrap().take();
         match fault {
             Some(fault) => Ok(Scan::new(move |_| Err(error_of(fault)))),

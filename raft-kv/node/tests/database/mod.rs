@@ -6,6 +6,7 @@ mod cluster;
 mod example;
 mod faulty;
 
+mod damage;
 mod failures;
 mod images;
 mod operations;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_node::database::{Image, Import};
-use raft_node::{COMMAND_BYTES_MAX, NodeError, StateKind};
+use raft_node::{COMMAND_BYTES_MAX, Divergence, NodeError, StateKind};
 use raft_node_replica::wire::decode_identity;
 
 use super::cluster::{Cluster, count};
@@ -191,6 +191,43 @@ fn add_stray_count(cluster: &Cluster, node: usize) {
     counts.insert(&b"stray"[..], 1).unwrap();
     drop(counts);
     transaction.commit().unwrap();
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_copy_and_its_source_do_not_outvote_the_last_good_database() {
+    let mut cluster = Cluster::new(3).started().await;
+    cluster.stop(2).await;
+    cluster.compact(0).await;
+    cluster.assert_counts().await;
+    cluster.stop_all().await;
+
+    // The good database must catch up by the log later.
+    cluster = cluster.without_compaction();
+    add_stray_count(&cluster, 0);
+    cluster.start(0).await;
+    cluster.start(2).await;
+    cluster.increment(2).await;
+    cluster.assert_counts().await;
+
+    cluster.stop_all().await;
+    cluster.start_all().await;
+    cluster.assert_counts().await;
+    let hashes = cluster.node(0).compare_states().await.unwrap().hashes;
+    assert!(hashes[0].1 == hashes[2].1 && hashes[0].1 != hashes[1].1);
+
+    let copy = soon(cluster.node(2).control().diverged()).await.unwrap();
+    assert!(copy.copied_at.is_some(), "{copy}");
+
+    // The reports about this output would bring the verdict about the states.
+    cluster.node(0).propose("stray").await.unwrap();
+    let mut view = cluster.node(1).watch_cluster();
+    let has_all = |it: &Divergence| it.has_different_outputs && it.members.len() == 2;
+    soon(view.wait_for(|it| it.divergence.as_ref().is_some_and(has_all)))
+        .await
+        .unwrap();
+    let good = cluster.node(1).control().diverged().await.unwrap();
+    assert!(!good.is_outvoted, "{good}");
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use raft_node::{Exit, NodeStatus};
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, count};
+use super::faulty::Apply;
 use crate::nodes::soon;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,6 +76,37 @@ async fn a_blocked_follower_delays_no_command() {
 
     drop(gate);
     cluster.assert_equal().await;
+}
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn the_log_of_a_blocked_follower_stops_growing() {
+    let mut cluster = Cluster::new(3).without_compaction();
+    cluster
+        .nodes
+        .configure(|config| config.election_timeout = 3 * ELECTION_TIMEOUT);
+    let cluster = cluster.started().await;
+    let (leader, follower) = cluster.leader_and_follower().await;
+    let before = cluster.status(leader).await.last;
+
+    // Storing these commands would take long.
+    for faults in &cluster.faults {
+        faults.set_apply(Some(Apply::ForgetsRecords));
+    }
+    let gate = cluster.faults[follower].close_gate();
+    for _ in 0..90 {
+        cluster
+            .node(leader)
+            .propose(vec![7; 1 << 20])
+            .await
+            .unwrap();
+    }
+    cluster.until(follower, |it| it.last >= before + 64).await;
+    let mebibytes = cluster.status(follower).await.last - before;
+    assert!(mebibytes <= 80, "{mebibytes}");
+
+    drop(gate);
+    cluster.assert_counts().await;
 }
 
 #[tokio::test]

@@ -87,6 +87,10 @@ impl<A: App> World<A> {
         if !is_wanted || self.setup.faults == Faults::NONE {
             return Ok(());
         }
+        // A copy of a database is a witness only after a comparison.
+        if self.setup.has_database {
+            self.run_timeouts(3 * COMPARE_TIMEOUTS)?;
+        }
         let Some((leader, voters)) = self.running_voters() else {
             return Ok(());
         };

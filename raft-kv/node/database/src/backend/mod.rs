@@ -7,10 +7,11 @@
 //! | opening | no `position`, `is_busy` | usable, unfit; closed if it fails |
 //! | usable | `is_usable` | unfit; syncing or asking, for a snapshot |
 //! | syncing | a `position`, `is_busy` | usable, unfit |
-//! | unfit | damaged, or open and not `is_usable` | asking |
+//! | unfit | [damaged](crate::damage), or open and not `is_usable` | asking; opening if closed |
 //! | asking | a replacement that has not closed the database | replacing, or the state before |
 //! | replacing | a replacement that has closed it | usable; closed or unfit if it fails |
 //!
+//! A damaged database is unfit and usable at once if no member has a better one.
 //! A usable database goes on applying entries while it is syncing or asking. After a failure,
 //! `backoff` delays the next attempt. Threads note damage at any time, so `is_usable` is computed
 //! once for each round and result, and all decisions in between agree.
@@ -20,6 +21,7 @@ mod job;
 mod offers;
 mod replacement;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::task::{Poll, ready};
@@ -36,9 +38,10 @@ use raft_node_replica::{
     ObjectToRead, Priority, SnapshotRequest, StateOfSnapshot, WithSessions,
 };
 
+use crate::damage::{Damage, Usage};
 use crate::engine::Failure;
 use crate::files::DATABASE_DIR;
-use crate::objects::Name;
+use crate::objects::{Answer, Name};
 use crate::records::{Position, raise_command};
 use crate::{Fault, Host, ReadAccess};
 use applying::Applying;
@@ -51,6 +54,8 @@ use replacement::Replacement;
 
 /// The staged files of a failed replacement stay for this number of election timeouts.
 const STAGED_TIMEOUTS: u64 = 60;
+/// The longest pause after a damaged image, in election timeouts.
+const DAMAGED_IMAGE_TIMEOUTS_MAX: u64 = 30;
 
 /// Writes the state for a backup, with at least the entry at this index.
 type WriteBackup = dyn Fn(Index, &mut dyn io::Write) -> io::Result<()> + Send + Sync;
@@ -66,9 +71,15 @@ pub struct DatabaseBackend {
     version: u16,
     /// None while the database is closed.
     position: Option<Position>,
-    /// Whether it is open and intact, and has the state of this cluster after all entries that the
-    /// replica has passed.
+    /// Whether it is open, has the state of this cluster after all entries that the replica has
+    /// passed, and may be read.
+    is_readable: bool,
+    /// Whether it also takes commands.
     is_usable: bool,
+    /// Whether it also has no known damage.
+    is_intact: bool,
+    /// Whether it needs the image of another member.
+    is_unfit: bool,
     /// The database is durable at least up to this entry.
     synced: Index,
     /// Whether a thread syncs or opens the database.
@@ -89,6 +100,14 @@ struct Replacements {
     current: Option<Replacement>,
     /// The number of those that have begun since the last success.
     attempts: usize,
+    /// The number of those whose image was damaged.
+    damaged_images: u64,
+    /// The members that have no intact database either, by their last answers.
+    unfit: BTreeSet<MemberId>,
+    /// All other members, while the database is damaged.
+    awaited: Vec<MemberId>,
+    /// Whether the last one has failed because no member has offered an intact image.
+    has_found_none: bool,
     /// Whether the last one has asked the members that have a snapshot.
     was_for_snapshot: bool,
     /// Rises while one makes progress. The leader keeps its log for this node meanwhile.
@@ -115,7 +134,10 @@ impl DatabaseBackend {
             passed: Index::ZERO,
             version: 1,
             position: None,
+            is_readable: false,
             is_usable: false,
+            is_intact: false,
+            is_unfit: false,
             synced: Index::ZERO,
             is_busy: false,
             applying: Applying::default(),
@@ -131,7 +153,7 @@ impl DatabaseBackend {
     /// being replaced.
     #[must_use]
     pub fn read_access(&self) -> Option<ReadAccess> {
-        self.is_usable.then(|| ReadAccess {
+        self.is_readable.then(|| ReadAccess {
             host: self.host.clone(),
             needed: self.passed,
         })
@@ -151,7 +173,7 @@ impl DatabaseBackend {
         self.applying.forget_results();
     }
 
-    fn damage(&self) -> Option<String> {
+    fn damage(&self) -> Option<Damage> {
         self.host.damage()
     }
 
@@ -175,7 +197,44 @@ impl DatabaseBackend {
         if self.is_usable { self.position } else { None }
     }
 
-    fn update_usable(&mut self, context: &Context<'_>) {
+    /// The position of a database that is usable and has no known damage.
+    fn intact(&self) -> Option<Position> {
+        if self.is_intact { self.position } else { None }
+    }
+
+    /// Tells the host what the answers of the other members allow for a damaged database.
+    fn update_allowed_usage(&mut self, context: &Context<'_>) {
+        let Replacements {
+            unfit,
+            awaited,
+            has_found_none,
+            ..
+        } = &mut self.replacements;
+        if self.host.damage().is_none() {
+            unfit.clear();
+            *has_found_none = false;
+            return;
+        }
+
+        *awaited = context.sources();
+        let knows_members = !awaited.is_empty();
+        awaited.retain(|it| *it != context.me() && !unfit.contains(it));
+
+        self.host.allow(if knows_members && awaited.is_empty() {
+            Usage::Commands
+        } else if *has_found_none {
+            Usage::Reads
+        } else {
+            Usage::Nothing
+        });
+    }
+
+    fn update_usable(&mut self, context: &mut Context<'_>) {
+        if let Some(position) = self.position {
+            context.set_copied_at(position.copied_at);
+        }
+        self.update_allowed_usage(context);
+
         let passed = context.applied();
         let has_state = |position: Position| {
             let applied = position.applied.index;
@@ -189,7 +248,10 @@ impl DatabaseBackend {
         };
 
         let was_usable = self.is_usable;
-        self.is_usable = self.position.is_some_and(has_state) && self.damage().is_none();
+        let usage = self.host.usage();
+        self.is_readable = self.position.is_some_and(has_state) && usage >= Usage::Reads;
+        self.is_usable = self.is_readable && usage == Usage::Commands;
+        self.is_intact = self.is_usable && self.damage().is_none();
         if self.is_usable != was_usable {
             self.applying.wake();
         }
@@ -205,11 +267,19 @@ impl DatabaseBackend {
                 "the disk of the database is full, so this node applies no commands: {why}; free some space"
             )));
         }
-        if self.is_usable || !self.has_cluster {
+        if self.is_intact || !self.has_cluster {
             return None;
         }
 
+        let awaited = self.replacements.awaited.iter();
+        let awaited: Vec<_> = awaited.map(|it| format!("node {}", it.node)).collect();
         let state = match (self.damage(), &self.backoff) {
+            (Some(_), Some(_)) if self.is_usable => "is damaged, but stays in use",
+            (Some(_), Some(_)) if self.is_readable && !awaited.is_empty() => &format!(
+                "is damaged, and serves only reads while {} may have an intact one",
+                awaited.join(" or ")
+            ),
+            (Some(_), Some(_)) if self.is_readable => "is damaged, and serves only reads",
             (Some(_), _) => "is damaged",
             (None, None) if self.replacements.current.is_some() => "is behind",
             (None, _) => "is not usable",
@@ -244,7 +314,8 @@ impl DatabaseBackend {
     fn provide_state(&mut self, context: &mut Context<'_>) {
         let snapshot = context.receiving().map(|it| it.file.last.index);
         let needed = context.applied().max(snapshot.unwrap_or_default());
-        let has_state = self.usable().is_some_and(|it| it.applied.index >= needed);
+        let has_state = self.intact().is_some_and(|it| it.applied.index >= needed);
+        self.is_unfit = !has_state && (self.position.is_some() || self.damage().is_some());
 
         // The log may have brought the state meanwhile. An older image would lose entries then.
         let can_cancel = self
@@ -263,7 +334,8 @@ impl DatabaseBackend {
         }
 
         // A failed replacement has left it closed, or the disk was full at the start.
-        let is_closed = self.position.is_none() && self.damage().is_none();
+        let can_open = self.damage().is_none_or(|it| it.possible > Usage::Nothing);
+        let is_closed = self.position.is_none() && can_open;
         let is_full = self.pause().is_some_and(|it| it.fault == Fault::Full);
         if is_closed && !is_full {
             self.is_busy = true;
@@ -327,7 +399,8 @@ impl DatabaseBackend {
         };
 
         let may_close = !self.applying.is_running();
-        match replacement.poll(may_close, &mut self.replacements.steps, context) {
+        let steps = &mut self.replacements.steps;
+        match replacement.poll(may_close, steps, &mut self.replacements.unfit, context) {
             Ok(()) if replacement.has_closed() && self.position.is_some() => {
                 self.set_position(None);
                 self.update_usable(context);
@@ -347,6 +420,7 @@ impl DatabaseBackend {
             Ok(Some(position)) => {
                 self.replacements.current = None;
                 self.replacements.attempts = 0;
+                self.replacements.damaged_images = 0;
                 self.backoff = None;
                 self.set_position(Some(position));
                 self.synced = position.applied.index;
@@ -357,10 +431,29 @@ impl DatabaseBackend {
     }
 
     fn give_up_replacement(&mut self, failure: Failure, context: &mut Context<'_>) {
-        self.replacements.current = None;
+        let replacement = self
+            .replacements
+            .current
+            .take()
+            .expect("it has just failed");
+        self.replacements.has_found_none =
+            !replacement.has_closed() || failure.fault == Fault::Damaged;
         Work::EndReplacement.start(context);
         self.keep_staged(context);
-        self.back_off(failure.during("cannot replace the database"), context);
+
+        // A member may not know of its damage yet, and each attempt closes this node's database.
+        let mut timeouts = 1;
+        if failure.fault == Fault::Damaged && self.damage().is_some() {
+            self.replacements.damaged_images += 1;
+            timeouts = self
+                .replacements
+                .damaged_images
+                .min(DAMAGED_IMAGE_TIMEOUTS_MAX);
+        }
+        self.backoff = Some(Backoff {
+            cause: failure.during("cannot replace the database"),
+            retry_at_ticks: context.ticks() + context.timeouts(timeouts),
+        });
     }
 
     fn check_invariants(&self) {
@@ -412,16 +505,17 @@ impl Backend for DatabaseBackend {
             version: self.version,
             is_waiting: self.applying.is_awaited(),
             is_applying: self.applying.is_running(),
+            applies_on_thread: true,
             // The core limits the entries that wait for the database.
             is_behind: false,
             is_blocked,
-            is_unusable: self.has_cluster && is_blocked,
+            is_unusable: self.has_cluster && (is_blocked || !self.is_intact),
             reuses_state: true,
         }
     }
 
     fn report(&self) -> BackendReport {
-        let found = |why| {
+        let found = |Damage { why, .. }| {
             let what = format!("the directory `{DATABASE_DIR}`: {why}");
             FoundDamage::new(FileKind::Database, Path::new(DATABASE_DIR), what)
         };
@@ -508,8 +602,14 @@ impl Backend for DatabaseBackend {
     }
 
     fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<Object>> {
-        let usable = self.usable();
-        let object = Name::decode(name).and_then(|name| self.offers.object(name, usable, self.now));
+        let object = Name::decode(name).and_then(|name| {
+            match self.offers.object(name, self.intact(), self.now) {
+                None if self.is_unfit && matches!(name, Name::Offer { .. }) => {
+                    Some(Object(Readable::Answer(Answer::Unfit)))
+                }
+                object => object,
+            }
+        });
         Some(object.map_or(ObjectToRead::Unknown, ObjectToRead::Backend))
     }
 
@@ -578,7 +678,7 @@ impl Backend for DatabaseBackend {
         self.provide_state(context);
         self.poll_replacement(context);
         self.applying.poll(self.usable(), context);
-        self.offers.poll(self.is_usable, context);
+        self.offers.poll(self.is_intact, context);
         self.remove_staged(context);
 
         self.update_version();

@@ -7,7 +7,7 @@
 //! The database stays open until a member has an image. Hashing this node's files may take so long
 //! that the member drops the image, so the node asks again afterwards.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::iter;
 
 use raft_core::{Index, MemberId};
@@ -86,11 +86,13 @@ impl Replacement {
     }
 
     /// Uses the blocks that have arrived. `may_close` says that no batch is running. `steps` rises
-    /// while the attempt waits for a member or a thread that is at work.
+    /// while the attempt waits for a member or a thread that is at work. `unfit` has the members
+    /// whose last answer was [`Answer::Unfit`].
     pub(super) fn poll(
         &mut self,
         may_close: bool,
         steps: &mut u64,
+        unfit: &mut BTreeSet<MemberId>,
         context: &mut Context<'_>,
     ) -> Result<(), Failure> {
         match &mut self.stage {
@@ -103,6 +105,7 @@ impl Replacement {
                 }
                 *steps += 1;
                 let answer = answer.and_then(|block| Answer::decode(&block.content));
+                self.note_fitness(answer, unfit);
                 self.on_answer(answer, may_close, context)
             }
             Stage::Manifest(offer, download, manifest) => {
@@ -153,6 +156,15 @@ impl Replacement {
         Ok(())
     }
 
+    fn note_fitness(&self, answer: Option<Answer>, unfit: &mut BTreeSet<MemberId>) {
+        let source = *self.sources.front().expect("the member was asked");
+        if answer == Some(Answer::Unfit) {
+            unfit.insert(source);
+        } else if answer.is_some() {
+            unfit.remove(&source);
+        }
+    }
+
     /// `answer` is none if the member is silent, or has no image.
     fn on_answer(
         &mut self,
@@ -175,7 +187,9 @@ impl Replacement {
                 Work::Replace(Step::Survey { block_bytes }).start(context);
                 Stage::Surveying(now)
             }
-            Some(_) if now < gives_up_at => Stage::Pausing(now + context.timeouts(1) / 20 + 1),
+            Some(Answer::Ready(_) | Answer::Preparing) if now < gives_up_at => {
+                Stage::Pausing(now + context.timeouts(1) / 20 + 1)
+            }
             Some(_) | None => {
                 self.sources.pop_front();
                 self.asked_at = None;

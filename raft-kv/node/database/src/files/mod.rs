@@ -33,6 +33,7 @@ pub struct DatabaseFiles<F> {
     folder: Folder<F>,
     host: Arc<Host>,
     trials: Arc<Trials>,
+    incarnation: Incarnation,
 }
 
 impl<F: Files> DatabaseFiles<F> {
@@ -48,7 +49,7 @@ impl<F: Files> DatabaseFiles<F> {
                 host.create(&folder.staged)?;
                 self.replace_by_staged()?;
             }
-            host.open(&folder.current, cluster)
+            host.open(&folder.current, cluster, self.incarnation)
         };
 
         let path = folder.current.display();
@@ -108,6 +109,7 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
             folder: Folder::new(files, dir),
             host: backend.host.clone(),
             trials: Arc::new(Trials::new(incarnation)),
+            incarnation,
         })
     }
 

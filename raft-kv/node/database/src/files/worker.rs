@@ -20,6 +20,7 @@ use super::DatabaseFiles;
 use super::staging::{Staging, Survey};
 use crate::backend::{Done, Offered, Readable, Step, StepDone, Work};
 use crate::backup::write_reference;
+use crate::damage::Usage;
 use crate::engine::Failure;
 use crate::host::PendingScan;
 use crate::manifest::{Manifest, hash};
@@ -103,7 +104,18 @@ impl<F: Files> DatabaseWorker<F> {
     }
 
     fn open(&mut self, cluster: ClusterId) -> Result<Result<Position, Failure>, Fatal> {
-        let opened = unless_fatal(self.data.open_database(Some(cluster)))?;
+        let opened = self.data.open_database(Some(cluster));
+
+        // Damage can cause any error, and another member may still replace the files.
+        let host = &self.data.host;
+        if let (Err(failure), Some(damage)) = (&opened, host.damage())
+            && failure.fault == Fault::Other
+        {
+            host.note_damage(&damage.why, Usage::Nothing);
+            return Ok(opened);
+        }
+
+        let opened = unless_fatal(opened)?;
         if opened.as_ref().is_err_and(|it| it.fault == Fault::Full) {
             self.remove_staged();
         }

@@ -51,6 +51,7 @@ fn store(ledger: &mut Ledger, records: &mut Records) -> Vec<u64> {
 /// The sessions 1 and 2, of which the first has applied a command.
 fn sample() -> (Ledger, Records) {
     let mut ledger = Ledger::new(2);
+    ledger.set_owner(Incarnation(7));
     let register = encode_command(&LogCommand::register_session());
     apply(&mut ledger, &register, "");
     apply(&mut ledger, &register, "");
@@ -84,13 +85,15 @@ fn with_head(records: &Records, change: impl FnOnce(&mut Vec<u8>)) -> Records {
 fn the_bytes_of_the_records_do_not_change() {
     let (_, records) = sample();
     let head = [
-        "01",
+        "02",
         "cccccccccccccccccccccccccccccccc",
         "0300000000000000",
         "0300000000000000",
         "0100",
+        "0700000000000000",
+        "0000000000000000",
         "011800000003904e802080808001808080800102fec7f9b1ced5d1a867",
-        "b1256af5",
+        "7fb91bb7",
     ];
 
     let found: Vec<String> = records.values().map(|value| hex(value)).collect();

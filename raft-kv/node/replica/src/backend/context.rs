@@ -212,6 +212,11 @@ impl<B: Backend> Context<'_, B> {
         self.local.hashes.restart(at);
     }
 
+    /// Says up to which entry the state is a copy of another member's; zero if it is none.
+    pub fn set_copied_at(&mut self, at: Index) {
+        self.local.hashes.copied_at = at;
+    }
+
     /// Lets a thread hash the whole state. Pass its result to [`end_scan`](Self::end_scan).
     pub fn start_scan(&mut self, job: B::Job) {
         self.local.hashes.begin_scan();

@@ -47,6 +47,7 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
             version: self.machine.version(),
             is_waiting: false,
             is_applying: false,
+            applies_on_thread: false,
             is_behind: false,
             is_blocked: false,
             is_unusable: false,

@@ -161,6 +161,8 @@ pub struct BackendStatus {
     pub is_waiting: bool,
     /// A thread applies entries. A leader takes requests meanwhile, for the next batch.
     pub is_applying: bool,
+    /// Applying does not hold up the node loop, so the log of a follower needs a limit.
+    pub applies_on_thread: bool,
     /// So much waits to be written that a leader should take no requests.
     pub is_behind: bool,
     /// No entry can be applied until a fault is gone. Writes are refused.

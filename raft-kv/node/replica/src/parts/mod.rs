@@ -5,6 +5,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod announcer;
+pub(crate) mod apply_lag;
 pub(crate) mod backlog;
 pub(crate) mod commit_broadcast;
 pub(crate) mod comparison;

@@ -403,6 +403,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         {
             return;
         }
+        if matches!(envelope.message, Message::AppendRequest { .. })
+            && self
+                .apply_lag
+                .is_too_large(self.backend.status(), &self.local)
+        {
+            return;
+        }
 
         let from = envelope.from.member;
         let leaders_commit = match envelope.message {

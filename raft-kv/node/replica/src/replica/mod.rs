@@ -35,6 +35,7 @@ use raft_core::{Effect, Event, Index, Outcome, ProposalId};
 use crate::fetch::Requester;
 use crate::parts::addresses::Addresses;
 use crate::parts::announcer::Announcer;
+use crate::parts::apply_lag::ApplyLag;
 use crate::parts::backlog::Backlog;
 use crate::parts::commit_broadcast::CommitBroadcast;
 use crate::parts::comparison::Comparisons;
@@ -75,6 +76,7 @@ pub struct Replica<B: Backend, W, R> {
 
     // The log and the state machine.
     backlog: Backlog,
+    apply_lag: ApplyLag,
     /// Whether the log has been given a hard state since the start, and the newest has no claim.
     has_stored_no_claim: bool,
     delays: OwnDelays,

@@ -28,6 +28,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
 
         self.backlog.add(&job);
+        if self.backend.status().applies_on_thread {
+            self.apply_lag.add(&job, &self.local);
+        }
         self.actions.push_back(Action::Persist(job));
         if membership_changed {
             self.addresses

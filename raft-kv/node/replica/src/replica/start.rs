@@ -10,7 +10,7 @@ use raft_core::{
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
 use super::{
-    Addresses, Announcements, Announcer, Backlog, CommitBroadcast, Comparisons, Damage,
+    Addresses, Announcements, Announcer, ApplyLag, Backlog, CommitBroadcast, Comparisons, Damage,
     FetchServer, LogRepair, MachineClock, OwnDelays, Pings, Progress, Reads, Receiver, Replica,
     Snapshots, Standbys, Unapplied, Upgrade, WipedMembers, Writes,
 };
@@ -35,6 +35,7 @@ pub struct ReplicaConfig {
     pub reads_max: usize,
     /// While more bytes of entries than this wait for the disk, a leader takes no requests. It must
     /// be small enough that a slow disk writes them before the core takes it for one that hangs.
+    /// A follower with a database takes no entries while four times as much is not applied.
     pub backlog_bytes_max: usize,
     /// How long a read waits for the index that it needs, in ticks.
     pub read_wait_ticks: u32,
@@ -255,6 +256,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             progress: Progress::after_start(was_damaged),
             shutdown: None,
             backlog: Backlog::default(),
+            apply_lag: ApplyLag::default(),
             has_stored_no_claim: false,
             delays: OwnDelays::default(),
             commit_broadcast: CommitBroadcast::default(),

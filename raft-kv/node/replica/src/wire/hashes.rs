@@ -29,6 +29,8 @@ pub struct HashReport {
     pub states: Vec<(u64, u64)>,
     /// How the sender and the receiver differ.
     pub difference: Option<Difference>,
+    /// The last entry of the database that the sender has copied from another member; 0 for none.
+    pub copied_at: u64,
 }
 
 /// A difference between two members. Both keep it, so it outlasts the restart of either.

@@ -16,8 +16,10 @@ pub struct Divergence {
     /// Whether the outputs of commands have differed. Otherwise, only the states have.
     pub has_different_outputs: bool,
     /// Whether a majority of the voters agree with each other, and not with this node. It is not
-    /// ready then, and transfers leadership.
+    /// ready then, and transfers leadership. A copy of a database and its source count as one.
     pub is_outvoted: bool,
+    /// The entry at which this node has copied its database from another member, if it has.
+    pub copied_at: Option<u64>,
 }
 
 impl fmt::Display for Divergence {
@@ -39,6 +41,12 @@ impl fmt::Display for Divergence {
 
         if self.is_outvoted {
             f.write_str(", and a majority disagrees with this node")?;
+        }
+        if let Some(at) = self.copied_at {
+            write!(
+                f,
+                "; this node has copied its database from a member at entry {at}"
+            )?;
         }
         Ok(())
     }

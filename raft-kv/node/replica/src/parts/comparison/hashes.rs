@@ -22,6 +22,8 @@ type Recent = VecDeque<(u64, u64)>;
 #[derive(Debug, Default)]
 pub(crate) struct OwnHashes {
     run: Run,
+    /// See [`HashReport::copied_at`](crate::wire::HashReport::copied_at).
+    pub(crate) copied_at: Index,
     /// The number of scans in progress.
     pub(crate) scans_running: usize,
     /// The number of scans that have ended.

@@ -4,6 +4,9 @@
 //! [hashes] to all others, until they have confirmed them. So an idle cluster sends nothing. Each
 //! member compares itself with each other one, as a [pair]. The leader has no say in this.
 //!
+//! A member is *outvoted* by a majority of independent witnesses. A copy of a database has all the
+//! faults of its source, so it is a witness only of differences that have begun after the copy.
+//!
 //! A state without a cheap hash needs a *scan*, after the same entry on all members. The leader
 //! proposes that entry when there is something new to compare, and less often for a large state.
 
@@ -196,7 +199,7 @@ impl Comparisons {
     fn judge(&mut self, local: &mut LocalNode) {
         let mut is_outvoted = false;
         for (member, mut difference) in self.differences().collect::<Vec<_>>() {
-            if self.has_majority(difference, local) {
+            if self.has_majority(member, difference, local) {
                 difference.outvoted = Some(member.node.0);
             } else if difference.outvoted == Some(member.node.0) && !self.may_have_majority(local) {
                 difference.outvoted = None;
@@ -207,11 +210,13 @@ impl Comparisons {
         }
 
         let first = self.differences().min_by_key(|(_, it)| it.first_seen);
+        let copied_at = local.hashes.copied_at.0;
         self.divergence = first.map(|(_, first)| Divergence {
             members: self.differences().map(|(member, _)| member.node).collect(),
             entries: first.after.saturating_add(1)..=first.first_seen,
             has_different_outputs: first.outputs_in.is_some(),
             is_outvoted,
+            copied_at: (copied_at > 0).then_some(copied_at),
         });
 
         if is_outvoted != local.is_outvoted {
@@ -225,11 +230,16 @@ impl Comparisons {
         peers.filter_map(|(member, peer)| Some((*member, peer.pair.difference?)))
     }
 
-    /// Whether a majority of the voters is on this node's side of a difference.
-    fn has_majority(&self, difference: Difference, local: &LocalNode) -> bool {
-        let mut agreeing: Vec<NodeId> = vec![local.me().node];
+    /// Whether a majority of the voters is on this node's side against a member, each by itself.
+    fn has_majority(&self, against: MemberId, difference: Difference, local: &LocalNode) -> bool {
+        let against = &self.peers.get(&against).expect("it is a member").pair;
+
+        let mut agreeing: Vec<NodeId> = Vec::new();
+        if !against.may_be_inherited(local.hashes.copied_at.0) {
+            agreeing.push(local.me().node);
+        }
         for (member, peer) in &self.peers {
-            if peer.pair.is_witness(difference) {
+            if peer.pair.is_witness(difference) && !against.may_be_inherited(peer.pair.copied_at) {
                 agreeing.push(member.node);
             }
         }
@@ -293,6 +303,7 @@ fn own_hashes(backend: &BackendReport, local: &LocalNode) -> HashReport {
         run: local.hashes.run_id(local.identity),
         outputs: local.hashes.outputs(),
         states: local.hashes.states(backend.state_hash),
+        copied_at: local.hashes.copied_at.0,
         ..HashReport::default()
     }
 }

@@ -16,6 +16,10 @@ pub(super) struct Pair {
     /// The newest entry after which they were equal.
     pub(super) states_equal: u64,
     pub(super) difference: Option<Difference>,
+    /// See [`HashReport::copied_at`].
+    pub(super) copied_at: u64,
+    /// Like `states_equal`, but it outlasts restarts of the other member.
+    last_equal: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -33,8 +37,14 @@ impl Pair {
             *self = Self {
                 runs,
                 difference: self.difference,
+                copied_at: self.copied_at,
+                last_equal: self.last_equal,
                 ..Self::default()
             };
+        }
+        if other.copied_at != self.copied_at {
+            self.copied_at = other.copied_at;
+            self.last_equal = 0;
         }
 
         if own.format == other.format {
@@ -77,6 +87,7 @@ impl Pair {
             self.states_compared = index;
             if offset == 0 {
                 self.states_equal = index;
+                self.last_equal = index;
             } else {
                 self.found(self.states_equal, index, None);
             }
@@ -114,6 +125,12 @@ impl Pair {
     /// still there until one of the two members begins another run.
     fn has_ended(&self, difference: Difference) -> bool {
         self.states_equal >= difference.last_seen && difference.outputs_in != Some(self.runs)
+    }
+
+    /// Whether a state that was copied at this entry may have inherited its difference from this
+    /// member. It has not if the difference has begun later.
+    pub(super) fn may_be_inherited(&self, copied_at: u64) -> bool {
+        copied_at > 0 && copied_at >= self.last_equal
     }
 
     /// Whether this member agrees with this node, where a third one differs from it.

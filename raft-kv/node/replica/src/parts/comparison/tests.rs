@@ -50,9 +50,19 @@ impl Members {
     fn restart(&mut self, at: usize) {
         let local = &mut self.cluster.nodes[at];
         local.identity.boot.0 += 1;
+        let copied_at = local.hashes.copied_at;
         local.hashes = OwnHashes::default();
+        local.hashes.copied_at = copied_at;
         local.hashes.restart(local.applied);
         self.parts[at] = Comparisons::default();
+        self.exchange();
+    }
+
+    /// A member replaces its state by that of another one.
+    fn copy(&mut self, at: usize) {
+        let local = &mut self.cluster.nodes[at];
+        local.hashes.copied_at = local.applied;
+        local.hashes.restart(local.applied);
         self.exchange();
     }
 
@@ -167,6 +177,32 @@ fn without_an_agreeing_majority_no_member_is_outvoted() {
     members.apply(1, [1, 2, 3]);
     members.exchange();
     assert_eq!(members.verdicts(), ["differs"; 3]);
+}
+
+#[test]
+fn a_copy_and_its_source_outvote_nobody() {
+    let mut members = Members::new();
+    members.scan([7, 7, 7]);
+    members.copy(2);
+
+    for at in 0..3 {
+        members.apply(1, [2, 1, 2]);
+        members.scan([9, 8, 9]);
+        assert_eq!(members.verdicts(), ["differs"; 3]);
+        members.restart(at);
+    }
+}
+
+#[test]
+fn a_copy_is_a_witness_of_a_difference_that_begins_later() {
+    let mut members = Members::new();
+    members.apply(1, [1, 1, 1]);
+    members.copy(2);
+    members.scan([7, 7, 7]);
+
+    members.restart(1);
+    members.scan([9, 8, 9]);
+    assert_eq!(members.verdicts(), ["differs", "outvoted", "differs"]);
 }
 
 #[test]

@@ -304,7 +304,8 @@ pub(super) fn hash_reports() -> Vec<Sample> {
             outputs_in: Some(11),
             outvoted: Some(12),
         }),
+        copied_at: 13,
     };
-    let golden = "01 020103010405 0106ac02 0107ad02 0108090a010b010c";
+    let golden = "01 020103010405 0106ac02 0107ad02 0108090a010b010c 0d";
     vec![("hash report", Value::Hashes(report), golden)]
 }
