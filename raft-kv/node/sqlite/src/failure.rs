@@ -15,7 +15,7 @@ use crate::command::Rejection;
 const MESSAGE_CHARS_MAX: usize = 1000;
 
 /// A failure of SQLite or of the disk, which other nodes need not have.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{why}")]
 pub(crate) struct Failure {
     pub(crate) fault: Fault,

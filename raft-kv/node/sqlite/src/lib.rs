@@ -26,6 +26,7 @@ mod migration;
 mod reader;
 mod scan;
 mod schema;
+mod seal;
 mod tokens;
 mod wal;
 mod writer;

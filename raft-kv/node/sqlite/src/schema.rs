@@ -48,10 +48,11 @@ pub(crate) fn run_cached(connection: &Connection, sql: &str) -> Result<()> {
     Ok(())
 }
 
-// Records. Their keys are less than 2⁶³.
+// Records. Their keys are less than 2⁶³. The module `seal` uses the key -1.
 
 pub(crate) fn records(connection: &Connection) -> Result<Vec<(u64, Vec<u8>)>> {
-    let mut select = connection.prepare("SELECT key, value FROM raft_sqlite_records")?;
+    let mut select =
+        connection.prepare("SELECT key, value FROM raft_sqlite_records WHERE key >= 0")?;
     let records = select.query_map([], |row| {
         Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?))
     })?;

@@ -14,16 +14,18 @@ use std::time::{Duration, Instant};
 use raft_log::{Files as _, OsFiles};
 use raft_node::database::{Fault, Image};
 use rusqlite::Connection;
+use rusqlite::config::DbConfig;
 
 use crate::failure::Failure;
+use crate::seal::Seal;
 
 pub(crate) const MAIN_FILE: &str = "data.sqlite";
 const WAL_FILE: &str = "data.sqlite-wal";
 
 pub(crate) const PAGE_BYTES: u64 = 4096;
-const WAL_HEADER_BYTES: u64 = 32;
+pub(crate) const WAL_HEADER_BYTES: u64 = 32;
 /// A page with its header.
-const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
+pub(crate) const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
 /// 8 MiB. This bounds what a restart has to read, and to write again.
 const CHECKPOINT_FRAMES: u64 = 2048;
 /// How long a checkpoint waits for reads. If it did not, overlapping reads would let the WAL grow.
@@ -38,6 +40,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Files {
     main: Arc<File>,
     wal: Arc<File>,
+    seal: Seal,
+    /// A sync or a checkpoint has failed. Another one could succeed although data is lost.
+    failure: Option<Failure>,
     /// Each image has a clone.
     pin: Arc<()>,
     /// The length of the WAL when a read last blocked a checkpoint, or 0.
@@ -55,6 +60,7 @@ struct Frames {
 }
 
 pub(crate) fn enable(connection: &Connection) -> Result<(), Failure> {
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
     connection.pragma_update(None, "page_size", PAGE_BYTES.cast_signed())?;
     let mode: String = connection.query_row("PRAGMA journal_mode = WAL", [], |row| row.get(0))?;
     if mode != "wal" {
@@ -72,30 +78,35 @@ pub(crate) fn enable(connection: &Connection) -> Result<(), Failure> {
 
 impl Files {
     /// The writer must be open, so that both files exist and stay.
-    pub(crate) fn open(dir: &Path) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Path, seal: Seal) -> io::Result<Self> {
         let open = |name| File::options().read(true).write(true).open(dir.join(name));
         let files = Self {
             main: Arc::new(open(MAIN_FILE)?),
             wal: Arc::new(open(WAL_FILE)?),
+            seal,
+            failure: None,
             pin: Arc::default(),
             blocked_at: 0,
             scans: Arc::default(),
         };
 
-        // SQLite may just have created the WAL.
+        // The WAL and the note of the seal may be new.
         OsFiles.sync_dir(dir)?;
         Ok(files)
     }
 
     /// Needs no checkpoint: each commit is in one of the files.
     pub(crate) fn sync(&mut self, writer: &Connection) -> Result<(), Failure> {
+        self.check_writable()?;
+
         // An image or a read may have ended since the last batch.
         if checkpoint(writer, "NOOP")?.total >= CHECKPOINT_FRAMES {
             self.restart_wal(writer)?;
         }
 
         let synced = self.wal.sync_data().and_then(|()| self.main.sync_data());
-        synced.map_err(|error| Failure::new(Fault::Other, format!("cannot sync: {error}")))
+        synced
+            .map_err(|error| self.fail(Failure::new(Fault::Other, format!("cannot sync: {error}"))))
     }
 
     pub(crate) fn checkpoint_if_due(&mut self, writer: &Connection) -> Result<(), Failure> {
@@ -145,24 +156,71 @@ impl Files {
             return Ok(image);
         }
         let bytes = WAL_HEADER_BYTES + frames.total * FRAME_BYTES;
-        Ok(image.with_file(WAL_FILE, self.wal.clone(), bytes))
+        let image = image.with_file(WAL_FILE, self.wal.clone(), bytes);
+        Ok(self.seal.add_to(image))
+    }
+
+    /// Fails if an earlier sync or checkpoint has.
+    pub(crate) fn check_writable(&self) -> Result<(), Failure> {
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    fn fail(&mut self, failure: Failure) -> Failure {
+        self.failure.insert(failure).clone()
+    }
+
+    /// Leaves only the main file, if a checkpoint is possible.
+    pub(crate) fn close(&mut self, writer: &Connection) -> Result<(), Failure> {
+        self.try_checkpoint(writer, "TRUNCATE")?;
+
+        if committed_frames(writer)? == 0 {
+            // Only then does SQLite remove its files.
+            writer.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
+            self.seal.remove()?;
+        }
+        Ok(())
     }
 
     /// An image, a read or a full disk put the checkpoint off. The WAL still has all commits then.
-    fn try_checkpoint(&mut self, writer: &Connection, mode: &str) -> Result<(), Failure> {
+    pub(crate) fn try_checkpoint(
+        &mut self,
+        writer: &Connection,
+        mode: &str,
+    ) -> Result<(), Failure> {
+        self.check_writable()?;
         let has_images = Arc::get_mut(&mut self.pin).is_none();
         if has_images {
             return Ok(());
         }
 
-        match checkpoint(writer, mode) {
+        match self.sealed_checkpoint(writer, mode) {
             Ok(frames) if frames.was_blocked => self.blocked_at = frames.total,
             Ok(_) => self.blocked_at = 0,
             Err(failure) if failure.fault == Fault::Full => self.blocked_at = 0,
-            Err(failure) => return Err(failure),
+            Err(failure) => return Err(self.fail(failure)),
         }
         Ok(())
     }
+
+    fn sealed_checkpoint(&mut self, writer: &Connection, mode: &str) -> Result<Frames, Failure> {
+        let before = checkpoint(writer, "NOOP")?;
+        if before.copied < before.total {
+            // `FULL` only copies. The WAL must stay until the note is complete.
+            let target = self
+                .seal
+                .begin_checkpoint(writer, &self.wal, before.total)?;
+            let frames = checkpoint(writer, "FULL")?;
+            if frames.copied < frames.total {
+                return Ok(frames);
+            }
+            self.seal.end_checkpoint(target)?;
+        }
+        checkpoint(writer, mode)
+    }
+}
+
+pub(crate) fn committed_frames(connection: &Connection) -> Result<u64, Failure> {
+    Ok(checkpoint(connection, "NOOP")?.total)
 }
 
 /// Removes the frames after the last commit, which a rollback leaves in the file. Returns the highest

@@ -25,6 +25,7 @@ use crate::functions::Functions;
 use crate::guard::{self, Guard, Role};
 use crate::quota::Quota;
 use crate::scan::quote;
+use crate::seal::Stamper;
 use crate::{Constraint, Extensions, fts5, migration, schema};
 use attempts::Attempt;
 
@@ -43,6 +44,7 @@ const CACHED_STATEMENTS: usize = 256;
 /// The only connection that writes.
 pub(crate) struct Writer {
     pub(crate) connection: Connection,
+    pub(crate) stamper: Stamper,
     guard: Guard,
     functions: Functions,
     extensions: Enabled,
@@ -96,6 +98,7 @@ impl Writer {
             extensions: Enabled::new(extensions, &connection)?,
             sqlite_version: rusqlite::version(),
             connection,
+            stamper: Stamper::default(),
             guard,
             functions,
             may_have_deferred_keys: false,
@@ -146,6 +149,7 @@ impl Writer {
     }
 
     pub(crate) fn commit(&self) -> rusqlite::Result<()> {
+        self.stamper.stamp(&self.connection)?;
         self.run_own("COMMIT TRANSACTION raft_sqlite_batch")
     }
 

@@ -11,6 +11,7 @@ mod nodes;
 mod backups;
 mod bounds;
 mod cluster;
+mod damage;
 mod extensions;
 mod files;
 mod hostile;

@@ -7,6 +7,7 @@ use raft_node::database::{Batch, Database, Fault, Image, Scan};
 use crate::command::{Command, decode, without_message};
 use crate::failure::Failure;
 use crate::reader::Reader;
+use crate::seal::{self, Seal};
 use crate::temp_files::TempFiles;
 use crate::wal::{Files, MAIN_FILE};
 use crate::writer::Writer;
@@ -17,8 +18,8 @@ mod tests;
 
 /// The fields are dropped in this order, see [`Files`].
 pub(crate) struct Engine {
-    writer: Writer,
-    files: Files,
+    pub(crate) writer: Writer,
+    pub(crate) files: Files,
     temp_files: TempFiles,
     main_file: PathBuf,
     extensions: Extensions,
@@ -29,14 +30,24 @@ impl Engine {
         // SQLite would take a relative path that starts with `file:` for a URI.
         let main_file = path::absolute(dir)?.join(MAIN_FILE);
         let temp_files = TempFiles::register(&path::absolute(dir)?);
+
+        let last = stack::run(|| seal::check(&main_file))?;
         let writer = stack::run(|| Writer::open(&main_file, extensions))?;
+        let seal = Seal::open(&main_file, last, writer.stamper.clone())?;
         Ok(Self {
             writer,
-            files: Files::open(dir)?,
+            files: Files::open(dir, seal)?,
             temp_files,
             main_file,
             extensions: extensions.clone(),
         })
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        // After a failure, the files are as after a crash.
+        self.files.close(&self.writer.connection).ok();
     }
 }
 
@@ -49,6 +60,7 @@ impl Database for Engine {
     }
 
     fn apply(&mut self, mut batch: Batch<'_>) -> Result<(), Failure> {
+        self.files.check_writable()?;
         self.temp_files.prefer();
         stack::run(|| {
             while !batch.is_complete() {

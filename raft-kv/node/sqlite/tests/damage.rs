@@ -1,0 +1,74 @@
+//! What a node does with damaged files.
+
+use std::fs;
+use std::path::PathBuf;
+
+use raft_sqlite::Sqlite;
+use raft_sqlite::testing::Cluster;
+
+use crate::nodes::{numbers, single};
+
+const ACCOUNT: &str = "CREATE TABLE account AS SELECT 100 AS balance";
+const DEPOSIT: &str = "UPDATE account SET balance = balance + 10";
+const BALANCE: &str = "SELECT balance FROM account";
+
+fn file(cluster: &Cluster, id: u64, name: &str) -> PathBuf {
+    cluster.config(id).data_dir.join("database").join(name)
+}
+
+#[tokio::test]
+async fn a_node_with_an_old_wal_or_without_its_main_file_fetches_an_image() {
+    let mut cluster = Cluster::new(2).without_snapshots();
+    let nodes = cluster.start_all(Sqlite::start).await.unwrap();
+    let main = file(&cluster, 2, "data.sqlite");
+    let wal = file(&cluster, 2, "data.sqlite-wal");
+    nodes[1].migrate(&[ACCOUNT]).await.unwrap();
+    assert_eq!(numbers(&nodes[1], BALANCE).await, [100]);
+
+    // This WAL has the applied index, but not the account.
+    let db = cluster.start(2, Sqlite::start).await.unwrap();
+    db.execute("DELETE FROM account WHERE 0", ()).await.unwrap();
+    assert_eq!(numbers(&db, BALANCE).await, [100]);
+    let old_wal = fs::read(&wal).unwrap();
+    db.execute(DEPOSIT, ()).await.unwrap();
+    assert_eq!(numbers(&db, BALANCE).await, [110]);
+
+    for (file, content) in [(wal, old_wal), (main, Vec::new())] {
+        cluster.stop(2).await;
+        fs::write(file, content).unwrap();
+
+        let db = cluster.start(2, Sqlite::start).await.unwrap();
+        assert_eq!(numbers(&db, BALANCE).await, [110]);
+    }
+}
+
+#[tokio::test]
+async fn a_single_node_with_a_damaged_table_serves_the_others() {
+    let schema = format!("{ACCOUNT}; CREATE TABLE cold AS SELECT 1 AS x");
+    let (mut cluster, db) = single(&schema).await;
+    let page = numbers(
+        &db,
+        "SELECT rootpage FROM sqlite_schema WHERE name = 'cold'",
+    )
+    .await[0];
+    cluster.stop(1).await;
+
+    let main = file(&cluster, 1, "data.sqlite");
+    let mut content = fs::read(&main).unwrap();
+    content
+        .chunks_mut(4096)
+        .nth(usize::try_from(page - 1).unwrap())
+        .unwrap()
+        .fill(0);
+    fs::write(main, content).unwrap();
+
+    let db = cluster.start(1, Sqlite::start).await.unwrap();
+    db.query("SELECT x FROM cold", (), |_| Ok(()))
+        .await
+        .unwrap_err();
+    db.execute(DEPOSIT, ()).await.unwrap();
+    assert_eq!(numbers(&db, BALANCE).await, [110]);
+
+    let problems = db.status().await.unwrap().problems_text();
+    assert!(problems.contains("is damaged"), "{problems}");
+}
