@@ -15,7 +15,7 @@ use crate::command::Value;
 use crate::failure::rejection;
 use crate::scan::{self, quote};
 use crate::wal::PAGE_BYTES;
-use crate::{Extensions, schema};
+use crate::{Extensions, schema, seal};
 
 /// The copy needs no journal, because a failure discards it. The file must not choose the size of
 /// the cache.
@@ -42,6 +42,7 @@ impl<'a> WorkingCopy<'a> {
     pub(super) fn of(source: &'a Source, scratch: &'a Scratch) -> Result<Self, FileError> {
         let path = &source.path;
         let file = original::copy(path, scratch)?;
+        seal::check(&file).at(path)?;
         let connection = open(&file, &source.extensions).at(path)?;
 
         // Other files have no such table.

@@ -24,7 +24,7 @@ use raft_node::{Exit, LogId, NodeConfig, NodeError, Summary};
 use tokio::task::{JoinError, spawn_blocking};
 
 use crate::wal::MAIN_FILE;
-use crate::{Error, Extensions, Sqlite};
+use crate::{Error, Extensions, Sqlite, stack};
 use copy::WorkingCopy;
 use error::At;
 pub use error::{FileError, Refusal};
@@ -108,9 +108,9 @@ impl Source {
         let import = Import::begin(config)?;
         let scratch = Scratch::within(&config.data_dir, IMPORT_DIR)?;
 
-        let copy = WorkingCopy::of(self, &scratch)?;
+        let copy = stack::run(|| WorkingCopy::of(self, &scratch))?;
         let last = copy.last_applied.unwrap_or(LogId::ZERO);
-        let compact = copy.into_first_state()?;
+        let compact = stack::run(|| copy.into_first_state())?;
         let file = File::open(&compact).at(&compact)?;
         let bytes = file.metadata().at(&compact)?.len();
 
@@ -131,7 +131,7 @@ impl Source {
     /// See [`FileError`]. Then there is no file.
     pub fn export(&self, file: impl AsRef<Path>) -> Result<Exported, FileError> {
         let target = Target::create(file.as_ref())?;
-        finish_export(WorkingCopy::of(self, &target.scratch)?, &target)
+        stack::run(|| finish_export(WorkingCopy::of(self, &target.scratch)?, &target))
     }
 }
 
@@ -163,10 +163,8 @@ fn finish_export(copy: WorkingCopy<'_>, target: &Target) -> Result<Exported, Fil
 async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, FileError> + Send + 'static,
 ) -> Result<T, Error> {
-    match spawn_blocking(work)
-        .await
-        .map_err(JoinError::try_into_panic)
-    {
+    let done = spawn_blocking(|| stack::run(work)).await;
+    match done.map_err(JoinError::try_into_panic) {
         Ok(result) => Ok(result?),
         Err(Ok(panic)) => resume_unwind(panic),
         Err(Err(_)) => Err(NodeError::Stopped(Exit::RuntimeEnded).into()),

@@ -11,10 +11,11 @@ use raft_node::database::{DATABASE_DIR, unpack};
 
 use super::error::{At, FileError};
 use super::scratch::Scratch;
+use crate::seal::NOTE_SUFFIX;
 use crate::wal::MAIN_FILE;
 
 /// The files of a database have the name of the main file, with these endings.
-pub(super) const SUFFIXES: [&str; 4] = ["", "-journal", "-wal", "-checkpoint"];
+pub(super) const SUFFIXES: [&str; 4] = ["", "-journal", "-wal", NOTE_SUFFIX];
 /// The first bytes of a main file.
 const MAGIC: &[u8] = b"SQLite format 3\0";
 

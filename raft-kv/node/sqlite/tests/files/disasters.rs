@@ -1,5 +1,6 @@
 //! The way out of a lost majority and of a fatal command, as the README describes it.
 
+use std::fs;
 use std::time::Duration;
 
 use raft_sqlite::testing::Cluster;
@@ -72,7 +73,7 @@ async fn a_start_without_a_majority_applies_what_a_power_cut_has_taken() {
     }
     old.stop_all().await;
     let dir = old.config(1).data_dir.clone();
-    std::fs::remove_dir_all(dir.join("database")).unwrap();
+    fs::remove_dir_all(dir.join("database")).unwrap();
 
     let alone = old.start(1, Sqlite::start_without_waiting).await.unwrap();
     alone.read_local(|_| Ok(())).await.unwrap();
@@ -81,6 +82,29 @@ async fn a_start_without_a_majority_applies_what_a_power_cut_has_taken() {
     // The log need not know that its last entry is committed.
     let (_new, db) = restored(&Source::new(dir)).await;
     assert_eq!(numbers(&db, SELECT).await[0], 1);
+}
+
+#[tokio::test]
+async fn a_killed_node_is_a_source_with_its_own_wal_only() {
+    let mut killed = Vec::new();
+    for _ in 0..2 {
+        let (cluster, db) = single(SCHEMA).await;
+        db.execute(INSERT, [1]).await.unwrap();
+        let copy = tempfile::tempdir().unwrap();
+        for (file, bytes) in contents(&cluster.config(1).data_dir.join("database")) {
+            fs::write(copy.path().join(file.file_name().unwrap()), bytes).unwrap();
+        }
+        killed.push(copy);
+    }
+    let source = Source::new(&killed[0]);
+
+    let (new, db) = restored(&source).await;
+    assert_eq!(numbers(&db, SELECT).await, [1]);
+
+    let wal = |node: usize| killed[node].path().join("data.sqlite-wal");
+    fs::copy(wal(1), wal(0)).unwrap();
+    let error = source.export(new.path().join("out")).unwrap_err();
+    assert!(matches!(error, FileError::Damaged { .. }), "{error}");
 }
 
 #[tokio::test]

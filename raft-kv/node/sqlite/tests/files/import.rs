@@ -223,3 +223,27 @@ async fn an_interrupted_restore_starts_no_node_and_can_be_repeated() {
     assert!(matches!(again, Err(FileError::Restore(_))), "{again:?}");
     assert_eq!(numbers(&db, "SELECT x FROM t").await, [1]);
 }
+
+/// The index has another value than SQLite computes for the stored row.
+#[tokio::test]
+async fn an_index_that_sql_has_made_inconsistent_goes_in_and_out() {
+    let home = Cluster::new(1);
+    let script = "
+        CREATE TABLE jobs (queue TEXT, args TEXT);
+        CREATE UNIQUE INDEX once ON jobs (json_array(queue, args));
+        INSERT INTO jobs VALUES ('mail', json('[1]'))";
+    let file = plain(&home, "in", script);
+    assert_ne!(
+        rows(&file, "PRAGMA integrity_check"),
+        rows(&file, "SELECT 'ok'")
+    );
+
+    let (_cluster, db) = restored(&Source::new(&file)).await;
+    let out = home.path().join("out");
+    db.export(&out).await.unwrap();
+
+    assert_eq!(
+        rows(&out, "SELECT * FROM jobs"),
+        rows(&file, "SELECT * FROM jobs")
+    );
+}
