@@ -23,6 +23,20 @@ pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+/// The SQL with one space for all comments and white space between two tokens.
+pub(crate) fn without_comments(mut sql: &str) -> String {
+    let mut bare = String::new();
+    while let Some(token) = tokens(sql).next() {
+        let from_token = skip_blanks(sql);
+        if from_token.len() < sql.len() {
+            bare.push(' ');
+        }
+        bare.push_str(token);
+        (_, sql) = from_token.split_at(token.len());
+    }
+    bare
+}
+
 /// The SQL from its first keyword on. SQLite passes over empty statements before it.
 pub(crate) fn from_keyword(mut sql: &str) -> &str {
     while let Some(rest) = skip_blanks(sql).strip_prefix(';') {

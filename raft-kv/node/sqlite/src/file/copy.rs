@@ -1,6 +1,5 @@
 //! The copy of a source, and the changes that make it a first state or an ordinary file.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use raft_node::LogId;
@@ -12,10 +11,12 @@ use super::error::{At, FileError, Refusal};
 use super::scratch::Scratch;
 use super::{Source, original, refusals, trial};
 use crate::command::Value;
+use crate::extensions::Panics;
 use crate::failure::rejection;
-use crate::scan::{self, quote};
+use crate::scan::quote;
+use crate::temp_files::TempFiles;
 use crate::wal::PAGE_BYTES;
-use crate::{Extensions, schema, seal};
+use crate::{Extensions, integrity, schema, seal};
 
 /// The copy needs no journal, because a failure discards it. The file must not choose the size of
 /// the cache.
@@ -23,16 +24,26 @@ const SETTINGS: &str = "
     PRAGMA synchronous = OFF;
     PRAGMA journal_mode = OFF;
     PRAGMA foreign_keys = OFF;
-    PRAGMA temp_store = MEMORY;
     PRAGMA default_cache_size = 0;
     PRAGMA cache_size = -8000;
 ";
 
+/// Where a database comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// Plain SQLite. An object that would stop working is refused.
+    Plain,
+    /// A cluster. An object that has failed there too must not hold up a recovery.
+    Cluster,
+}
+
 pub(super) struct WorkingCopy<'a> {
     source: &'a Source,
     scratch: &'a Scratch,
-    file: PathBuf,
     connection: Connection,
+    panics: Panics,
+    _temp_files: TempFiles,
+    origin: Origin,
     /// None unless the source is of a node.
     pub(super) last_applied: Option<LogId>,
 }
@@ -43,17 +54,26 @@ impl<'a> WorkingCopy<'a> {
         let path = &source.path;
         let file = original::copy(path, scratch)?;
         seal::check(&file).at(path)?;
-        let connection = open(&file, &source.extensions).at(path)?;
+        let temp_files = TempFiles::register(scratch.path());
+        let (connection, panics) = open(&file, &source.extensions).at(path)?;
 
-        // Other files have no such table.
+        // Other files have no such tables.
         let last_applied = schema::records(&connection).ok().and_then(last_applied);
+        let origin = if schema::migrations(&connection).is_ok() {
+            Origin::Cluster
+        } else {
+            Origin::Plain
+        };
+
         drop_own_tables(&connection).at(path)?;
         drop_statistics(&connection).at(path)?;
         Ok(Self {
             source,
             scratch,
-            file,
             connection,
+            panics,
+            _temp_files: temp_files,
+            origin,
             last_applied,
         })
     }
@@ -69,16 +89,19 @@ impl<'a> WorkingCopy<'a> {
 
         use_single_quotes(connection).at(path)?;
         let (empty, _) = self.scratch.create_file("trial.sqlite")?;
-        self.refuse(trial::of_schema(connection, &empty, extensions).at(path)?)?;
+        let tried = trial::of_schema(connection, self.origin, &empty, extensions);
+        self.refuse(tried.at(path)?)?;
 
         schema::create(connection).at(path)?;
         schema::add_extensions(connection, &extensions.names()).at(path)?;
         adopt(connection, migrations).at(path)?;
 
-        // The sizes come first, because a scan holds each row in memory.
+        // The sizes come first, because verifying holds each row in memory.
         self.refuse(refusals::of_sizes(connection).at(path)?)?;
-        self.verify()?;
-        self.refuse(refusals::of_keys(connection).at(path)?)?;
+        for table in self.verify()? {
+            self.reindex(table)?;
+        }
+        self.refuse(refusals::of_keys(connection, self.origin).at(path)?)?;
         self.compact()
     }
 
@@ -97,10 +120,24 @@ impl<'a> WorkingCopy<'a> {
         Err(FileError::Refused { path, refusals })
     }
 
-    fn verify(&self) -> Result<(), FileError> {
-        let path = &self.source.path;
-        let scan = scan::begin(&self.file, &self.source.extensions).at(path)?;
-        scan.write_to(&mut io::sink()).at(path)
+    /// Returns the tables that disagree with their indexes in a way that SQL can cause.
+    fn verify(&self) -> Result<Vec<String>, FileError> {
+        let checked = integrity::check(&self.connection);
+        self.panics.check().and(checked).at(&self.source.path)
+    }
+
+    /// A disk or another function may be the cause too. All new nodes would then miss the same rows.
+    fn reindex(&self, table: String) -> Result<(), FileError> {
+        match self
+            .connection
+            .execute_batch(&format!("REINDEX main.{}", quote(&table)))
+        {
+            Err(error) if rejection(&error).is_some() => self.refuse(vec![Refusal {
+                name: table,
+                why: format!("an index disagrees with the rows, and REINDEX fails: {error}"),
+            }]),
+            rebuilt => rebuilt.at(&self.source.path),
+        }
     }
 
     /// Unlike `VACUUM`, `VACUUM INTO` keeps all rowids, and needs no temporary file.
@@ -115,17 +152,18 @@ impl<'a> WorkingCopy<'a> {
         self.connection
             .execute("VACUUM INTO ?", [name.as_sql()])
             .at(path)?;
+        self.panics.check().at(path)?;
         Ok(compact)
     }
 }
 
-fn open(file: &Path, extensions: &Extensions) -> rusqlite::Result<Connection> {
+fn open(file: &Path, extensions: &Extensions) -> rusqlite::Result<(Connection, Panics)> {
     let connection = Connection::open(file)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, true)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, true)?;
-    extensions.install(&connection)?;
+    let panics = extensions.install(&connection)?;
     connection.execute_batch(SETTINGS)?;
-    Ok(connection)
+    Ok((connection, panics))
 }
 
 /// Keeps recorded migrations, and any table of the program that only has a name like ours.

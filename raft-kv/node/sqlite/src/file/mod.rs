@@ -5,6 +5,7 @@
 //! recovers a journal. The steps use neither time nor random numbers, so equal sources give equal
 //! bytes. The nodes of a new cluster compare those.
 
+mod calls;
 mod copy;
 mod error;
 mod original;

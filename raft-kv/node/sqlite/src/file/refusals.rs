@@ -3,7 +3,7 @@
 use rusqlite::{Connection, OptionalExtension, Result};
 
 use super::Refusal;
-use super::copy::texts;
+use super::copy::{Origin, texts};
 use crate::failure::rejection;
 use crate::guard::SEQUENCE_TABLE;
 use crate::scan::quote;
@@ -24,13 +24,13 @@ pub(super) fn of_sizes(connection: &Connection) -> Result<Vec<Refusal>> {
 }
 
 /// Names the tables with a rowid that is too high, or with a broken foreign key.
-pub(super) fn of_keys(connection: &Connection) -> Result<Vec<Refusal>> {
+pub(super) fn of_keys(connection: &Connection, origin: Origin) -> Result<Vec<Refusal>> {
     let select = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0";
     let mut refusals = Vec::new();
     for table in texts(connection, select, [])? {
         let reasons = [
             high_rowid(connection, &table)?,
-            broken_key(connection, &table)?,
+            broken_key(connection, &table, origin)?,
         ];
         for why in reasons.into_iter().flatten() {
             let name = table.clone();
@@ -68,7 +68,7 @@ fn high_rowid(connection: &Connection, table: &str) -> Result<Option<String>> {
 
 /// SQLite enforces no foreign keys unless a program asks for it. In a cluster, a broken one would
 /// fail each migration.
-fn broken_key(connection: &Connection, table: &str) -> Result<Option<String>> {
+fn broken_key(connection: &Connection, table: &str, origin: Origin) -> Result<Option<String>> {
     let select = "SELECT parent FROM pragma_foreign_key_check(?)";
     let parent = connection.query_row(select, [table], |row| row.get::<_, String>(0));
     match parent.optional() {
@@ -76,9 +76,10 @@ fn broken_key(connection: &Connection, table: &str) -> Result<Option<String>> {
         Ok(Some(parent)) => Ok(Some(format!(
             "a row refers to none of {parent}; correct the rows that `PRAGMA foreign_key_check` lists"
         ))),
-        Err(error) if rejection(&error).is_some() => Ok(Some(format!(
+        Err(error) if rejection(&error).is_none() => Err(error),
+        Err(_) if origin == Origin::Cluster => Ok(None),
+        Err(error) => Ok(Some(format!(
             "{error}; a foreign key must refer to a primary key or a unique index"
         ))),
-        Err(error) => Err(error),
     }
 }

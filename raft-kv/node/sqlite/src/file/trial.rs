@@ -7,22 +7,26 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use super::Refusal;
-use super::copy::texts;
+use super::copy::{Origin, texts};
+use super::{Refusal, calls};
 use crate::command::{Command, Rejection, Work};
-use crate::failure::Failure;
-use crate::functions::is_replaced;
-use crate::guard::words;
+use crate::failure::{Failure, rejection};
 use crate::scan::quote;
+use crate::tokens::without_comments;
 use crate::writer::Writer;
 use crate::{Error, Extensions, Statement, schema};
 
-/// The objects that the program has created, each after the kinds that it may need.
+/// The objects of the program, each after the kinds that it may need.
 const OBJECTS: &str = "
-    SELECT type, name, tbl_name, sql FROM sqlite_schema
+    SELECT type, name, tbl_name, sql,
+        type = 'table' AND name IN (SELECT name FROM pragma_table_list WHERE type = 'shadow') AS shadow
+    FROM sqlite_schema
     WHERE name NOT GLOB 'sqlite_*' AND name != ?
-      AND (type != 'table' OR name NOT IN (SELECT name FROM pragma_table_list WHERE type = 'shadow'))
-    ORDER BY type = 'trigger', type != 'table', rowid";
+    ORDER BY type = 'trigger', type != 'table', shadow, rowid";
+
+/// A query for each default of a table.
+const DEFAULTS: &str =
+    "SELECT 'SELECT ' || dflt_value FROM pragma_table_info(?) WHERE dflt_value IS NOT NULL";
 
 /// A row of `sqlite_schema`.
 struct Object {
@@ -30,6 +34,7 @@ struct Object {
     name: String,
     table: String,
     sql: String,
+    is_shadow: bool,
 }
 
 struct Trial<'a> {
@@ -40,6 +45,7 @@ struct Trial<'a> {
 /// Names the objects of `source` that a cluster cannot have. The trial overwrites the file `empty`.
 pub(super) fn of_schema(
     source: &Connection,
+    origin: Origin,
     empty: &Path,
     extensions: &Extensions,
 ) -> Result<Vec<Refusal>, Failure> {
@@ -53,7 +59,7 @@ pub(super) fn of_schema(
         {
             continue;
         }
-        if let Some(rejection) = trial.check(&object)? {
+        if let Some(rejection) = trial.check(&object, origin)? {
             refusals.push(Refusal {
                 name: object.name,
                 why: explain(rejection),
@@ -71,6 +77,7 @@ fn objects(source: &Connection) -> rusqlite::Result<Vec<Object>> {
             name: row.get(1)?,
             table: row.get(2)?,
             sql: row.get(3)?,
+            is_shadow: row.get(4)?,
         })
     })?;
     objects.collect()
@@ -88,39 +95,64 @@ impl<'a> Trial<'a> {
         Ok(trial)
     }
 
-    fn check(&mut self, object: &Object) -> Result<Option<Rejection>, Failure> {
-        if let Some(rejection) = self.run(&object.sql)? {
-            return Ok(Some(rejection));
+    fn check(&mut self, object: &Object, origin: Origin) -> Result<Option<Rejection>, Failure> {
+        if object.is_shadow {
+            return self.check_shadow(&object.name);
+        }
+        // A migration may have any words in its comments.
+        let created = self.run(&without_comments(&object.sql))?;
+        if created.is_some() || origin == Origin::Cluster {
+            return Ok(created);
         }
 
-        for sql in self.uses(object)? {
-            let Some(rejection) = self.run(&sql)? else {
-                continue;
-            };
-            // Queries may use more than writes. Any other error is one in plain SQLite too.
-            let is_refused = matches!(rejection, Rejection::Refused(_)) && object.kind != "view";
-            if is_refused || lacks_extension(&rejection) {
+        match object.kind.as_str() {
+            "table" => {
+                let defaults = texts(self.source, DEFAULTS, [&object.name])?;
+                self.check_uses(object, defaults)
+            }
+            "trigger" => self.check_uses(object, self.uses_of_trigger(object)),
+            "view" => Ok(self.check_view(&object.name)),
+            _ => Ok(None),
+        }
+    }
+
+    /// SQLite knows the tables of a virtual table only by their names, and lets no write change them.
+    fn check_shadow(&self, name: &str) -> Result<Option<Rejection>, Failure> {
+        let select = "SELECT 1 FROM sqlite_schema WHERE name = ? COLLATE NOCASE";
+        let mut select = self.writer.connection.prepare(select)?;
+        let (owner, _) = name.rsplit_once('_').unwrap_or_default();
+        if select.exists([name])? || !select.exists([owner])? {
+            return Ok(None);
+        }
+        let why = format!("this name is reserved for the virtual table {owner}; choose another");
+        Ok(Some(Rejection::Refused(why)))
+    }
+
+    /// Queries may use more than writes, so this does not ask the writer.
+    fn check_view(&self, name: &str) -> Option<Rejection> {
+        let select = self
+            .source
+            .prepare(&format!("SELECT * FROM {}", quote(name)));
+        rejection(&select.err()?).filter(lacks_extension)
+    }
+
+    /// `uses` are statements that use the object, and change nothing.
+    fn check_uses(
+        &mut self,
+        object: &Object,
+        uses: Vec<String>,
+    ) -> Result<Option<Rejection>, Failure> {
+        for sql in [uses, calls::as_queries(&object.sql)].concat() {
+            // Any other error is one in plain SQLite too.
+            if let Some(rejection) = self.run(&sql)?
+                && (matches!(rejection, Rejection::Refused(_)) || lacks_extension(&rejection))
+            {
                 // Otherwise, the next trigger of its table would be blamed too.
                 self.run(&format!("DROP {} {}", object.kind, quote(&object.name)))?;
                 return Ok(Some(rejection));
             }
         }
         Ok(None)
-    }
-
-    /// Statements that use an object, and change nothing.
-    fn uses(&self, object: &Object) -> rusqlite::Result<Vec<String>> {
-        let defaults = "SELECT 'SELECT ' || dflt_value FROM pragma_table_info(?)
-                        WHERE dflt_value IS NOT NULL";
-        match object.kind.as_str() {
-            "table" => texts(self.source, defaults, [&object.name]),
-            "view" => Ok(vec![format!(
-                "SELECT * FROM {} LIMIT 0",
-                quote(&object.name)
-            )]),
-            "trigger" => Ok(self.uses_of_trigger(object)),
-            _ => Ok(Vec::new()),
-        }
     }
 
     fn uses_of_trigger(&self, trigger: &Object) -> Vec<String> {
@@ -130,22 +162,11 @@ impl<'a> Trial<'a> {
         let columns = Vec::from_iter(columns.iter().map(|it| quote(it))).join(", ");
 
         let table = quote(&trigger.table);
-        let mut uses = vec![
+        vec![
             format!("INSERT INTO {table} ({columns}) SELECT {columns} FROM {table} WHERE 0"),
             format!("UPDATE {table} SET ({columns}) = ({columns}) WHERE 0"),
             format!("DELETE FROM {table} WHERE 0"),
-        ];
-        // These only compile the trigger, and some calls are refused when they run.
-        let sql = trigger.sql.to_ascii_lowercase();
-        for name in words(&sql).filter(|word| is_replaced(word)) {
-            if sql.contains(&format!("{name}()")) {
-                uses.push(format!("SELECT {name}()"));
-            }
-        }
-        if sql.contains("'localtime'") {
-            uses.push("SELECT datetime('now', 'localtime')".into());
-        }
-        uses
+        ]
     }
 
     fn run(&mut self, sql: &str) -> Result<Option<Rejection>, Failure> {

@@ -96,3 +96,24 @@ async fn only_the_owner_can_read_the_results() {
         assert_eq!(path.metadata().unwrap().mode() & 0o077, 0);
     }
 }
+
+#[tokio::test]
+async fn what_a_cluster_has_accepted_can_be_restored() {
+    let schema = "
+        CREATE TABLE t (
+            at DEFAULT (datetime('now', 'localtime')), -- See sqlite_master.
+            other DEFAULT 'it''s' CHECK (other <> x'00')
+        );
+        CREATE TRIGGER broken AFTER DELETE ON t BEGIN SELECT unknown_one(); END";
+    let (cluster, db) = single(schema).await;
+    let mismatch = "CREATE TABLE child (at REFERENCES child (at))";
+    db.execute(mismatch, ()).await.unwrap();
+
+    let out = cluster.path().join("out");
+    db.export(&out).await.unwrap();
+
+    let (_cluster, db) = restored(&Source::new(out)).await;
+    db.execute("INSERT INTO t (at) VALUES (1)", ())
+        .await
+        .unwrap();
+}

@@ -226,7 +226,7 @@ async fn an_interrupted_restore_starts_no_node_and_can_be_repeated() {
 
 /// The index has another value than SQLite computes for the stored row.
 #[tokio::test]
-async fn an_index_that_sql_has_made_inconsistent_goes_in_and_out() {
+async fn an_index_that_sql_has_made_inconsistent_is_rebuilt() {
     let home = Cluster::new(1);
     let script = "
         CREATE TABLE jobs (queue TEXT, args TEXT);
@@ -246,4 +246,11 @@ async fn an_index_that_sql_has_made_inconsistent_goes_in_and_out() {
         rows(&out, "SELECT * FROM jobs"),
         rows(&file, "SELECT * FROM jobs")
     );
+    assert_eq!(
+        rows(&out, "PRAGMA integrity_check"),
+        rows(&out, "SELECT 'ok'")
+    );
+    Source::new(&file)
+        .export(home.path().join("as it is"))
+        .unwrap();
 }

@@ -38,11 +38,21 @@ fn all_objects_that_no_write_could_create_or_use_are_named() {
         CREATE VIEW h AS SELECT rootpage FROM sqlite_master;
         CREATE VIEW i AS SELECT unknown_one(x) FROM fine;
         CREATE TRIGGER k AFTER INSERT ON fine BEGIN SELECT sqlite_version(); END;
+        CREATE TRIGGER l AFTER INSERT ON fine BEGIN SELECT date(max(new.x, 1), 'utc'); END;
+        CREATE TRIGGER m AFTER INSERT ON fine BEGIN SELECT pow(new.x, 2); END;
+        CREATE VIEW n AS SELECT ln(x) FROM fine;
+        CREATE TABLE o_content (x);
+        CREATE VIRTUAL TABLE o USING fts5 (x, content = o_content);
+        CREATE TABLE log (zone); -- These only look like such calls.
+        CREATE TRIGGER logs AFTER INSERT ON fine BEGIN INSERT INTO log (zone) VALUES ('utc'); END;
         CREATE TABLE raft_sqlite_records (mine);
         PRAGMA writable_schema = ON;
         INSERT INTO sqlite_schema VALUES ('table', 'j', 'j', 0, 'CREATE VIRTUAL TABLE j USING vec0');
     ";
-    assert_eq!(refused(schema), "a b c d e f g h i j k raft_sqlite_records");
+    assert_eq!(
+        refused(schema),
+        "a b c d e f g h i j k l m n o_content raft_sqlite_records"
+    );
 }
 
 #[test]
@@ -61,6 +71,16 @@ fn tables_with_broken_or_exhausted_keys_are_named() {
         UPDATE sqlite_sequence SET rowid = 0x7ffffffffffffffe;
     ";
     assert_eq!(refused(rows), "a b c d sqlite_sequence");
+}
+
+#[test]
+fn a_table_whose_index_cannot_be_rebuilt_is_named() {
+    let script = "
+        CREATE TABLE a (x);
+        CREATE UNIQUE INDEX once ON a (json_array(x));
+        INSERT INTO a VALUES (json('[1]'));
+        INSERT INTO a VALUES ('[1]')";
+    assert_eq!(refused(script), "a");
 }
 
 #[test]
