@@ -40,6 +40,8 @@ const EFFECT_BYTES: usize = 32;
 /// Preparing has its own limit, because a node that has cached the statement takes no steps for it.
 const PREPARE_STEPS_MAX: u64 = 10_000_000;
 const CACHED_STATEMENTS: usize = 256;
+/// A reload of the schema outdates the objects of FTS5, but only a commit frees them.
+const RELOADS_PER_TRANSACTION: u32 = 32;
 
 /// The only connection that writes.
 pub(crate) struct Writer {
@@ -54,6 +56,7 @@ pub(crate) struct Writer {
     batch_has_changed_schema: bool,
     /// Whether the transaction was rolled back, and has run its commands again.
     has_repeated_commands: bool,
+    reloads_in_transaction: u32,
     file: PathBuf,
     quota: Quota,
     attempt: Attempt,
@@ -104,6 +107,7 @@ impl Writer {
             may_have_deferred_keys: false,
             batch_has_changed_schema: false,
             has_repeated_commands: false,
+            reloads_in_transaction: 0,
             file: file.to_owned(),
             quota: Quota::default(),
             attempt: Attempt::FIRST,
@@ -131,7 +135,8 @@ impl Writer {
             let output = self.apply_command(command, &mut done)?;
 
             // Without a commit, each further rollback would repeat the same commands.
-            if self.has_repeated_commands {
+            if self.has_repeated_commands || self.reloads_in_transaction >= RELOADS_PER_TRANSACTION
+            {
                 return Ok(ControlFlow::Break(encode(&output)));
             }
             Ok::<_, Failure>(ControlFlow::Continue(encode(&output)))
@@ -145,6 +150,7 @@ impl Writer {
     pub(crate) fn begin(&mut self) -> rusqlite::Result<()> {
         self.batch_has_changed_schema = false;
         self.has_repeated_commands = false;
+        self.reloads_in_transaction = 0;
         self.run_own("BEGIN IMMEDIATE TRANSACTION raft_sqlite_batch")
     }
 
@@ -167,6 +173,7 @@ impl Writer {
 
     /// Reads the schema now, so that no command has to take steps for it.
     fn reload_schema(&mut self) -> Result<(), Failure> {
+        self.reloads_in_transaction += 1;
         self.extensions.update(&self.connection)?;
         self.quota.note_schema_change();
         self.connection.flush_prepared_statement_cache();

@@ -93,6 +93,28 @@ fn the_step_limit_does_not_depend_on_earlier_searches() {
 }
 
 #[test]
+fn the_step_limit_may_interrupt_a_flush_or_a_merge() {
+    let words: String = (0..2000).map(|number| format!("w{number} ")).collect();
+    let mut commands = vec![
+        migration(1, SCHEMA),
+        command("INSERT INTO f (f, rank) VALUES ('pgsz', 32)"),
+    ];
+    for steps_max in [0, 5000, 1_000_000, 20_000, 1_000_000, 60_000, 1_000_000] {
+        let insert = command(&format!("INSERT INTO f VALUES ('{words}')"));
+        let merge = command("INSERT INTO f (f) VALUES ('optimize')");
+        commands.extend([insert, merge].map(|it| Command { steps_max, ..it }));
+    }
+
+    let outputs = apply_in_both_ways(&Extensions::new(), &commands);
+
+    let inserts: Vec<_> = outputs.iter().skip(2).step_by(2).collect();
+    assert!(
+        matches!(inserts.as_slice(), [_, Err(Rejection::Limit(_)), .., Ok(_)]),
+        "{inserts:?}"
+    );
+}
+
+#[test]
 fn only_queries_see_what_depends_on_the_node() {
     let (_dir, mut engine) = new_engine();
     apply(&mut engine, [migration(1, SCHEMA)])
