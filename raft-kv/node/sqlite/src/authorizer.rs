@@ -3,7 +3,7 @@
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
 
 use crate::guard::SEQUENCE_TABLE;
-use crate::{fts5, functions, migration, schema, tokens};
+use crate::{fts5, functions, math, migration, schema, tokens};
 
 /// The pragmas that a query may use.
 const SCHEMA_PRAGMAS: [&str; 7] = [
@@ -35,11 +35,12 @@ pub(crate) struct Authorizer {
     pub(crate) is_migrating: bool,
     /// Otherwise, a statement runs, and SQLite asks for others that it prepares on its behalf.
     pub(crate) is_preparing: bool,
+    pub(crate) enabled_functions: Vec<String>,
     pub(crate) virtual_tables: Vec<String>,
     pub(crate) schema_change: Option<SchemaChange>,
     /// Since the schema was reloaded.
     pub(crate) has_used_fts5: bool,
-    /// In the present migration.
+    /// Since the temporary database was closed.
     pub(crate) has_temporary_objects: bool,
 }
 
@@ -82,7 +83,9 @@ impl Authorizer {
         }
 
         match context.action {
-            AuthAction::Function { function_name } => check_function(function_name)?,
+            AuthAction::Function { function_name } => {
+                check_function(function_name, &self.enabled_functions)?
+            }
             AuthAction::Read {
                 table_name,
                 column_name,
@@ -139,7 +142,7 @@ impl Authorizer {
 
     fn allows_pragma(&self, name: &str) -> bool {
         if self.is_preparing {
-            return self.is_migrating && name.eq_ignore_ascii_case("legacy_alter_table");
+            return self.is_migrating && migration::runs_pragma(name);
         }
         // SQLite checks the constraints of a new column with this.
         name == "quick_check"
@@ -182,7 +185,13 @@ fn check_added_constraint(alter_table: &str) -> Verdict {
     Ok(())
 }
 
-fn check_function(name: &str) -> Verdict {
+fn check_function(name: &str, enabled: &[String]) -> Verdict {
+    if math::is_inexact(name) && !enabled.iter().any(|it| it == name) {
+        return Err(math::ONLY_IN_QUERIES);
+    }
+    if name == "sqlite_offset" {
+        return Err("sqlite_offset() is not allowed in a write, because it depends on the node");
+    }
     if matches!(name, "load_extension" | "fts3_tokenizer") {
         return Err("extensions are not allowed");
     }
@@ -192,7 +201,7 @@ fn check_function(name: &str) -> Verdict {
     Ok(())
 }
 
-/// Whether a migration may prepare this, for a statement that it [skips](migration::skips).
+/// Whether a migration may contain this, without an effect.
 fn is_skipped(action: AuthAction<'_>) -> bool {
     match action {
         AuthAction::Transaction { operation } => operation != TransactionOperation::Rollback,

@@ -32,7 +32,8 @@ use crate::{math, schema};
 /// ```
 ///
 /// **Each must depend only on its arguments**, on all nodes and in all releases of the program.
-/// To change one, add another name. The names of SQLite's own are not allowed.
+/// To change one, add another name. The names of SQLite's own are not allowed, apart from `pow`,
+/// `sin` and the other mathematical functions that only queries have.
 ///
 /// Queries can use a new one at once. Writes can use it when all running members have been started
 /// with the same names. From then on, a node that lacks it stops, so never remove one.
@@ -126,7 +127,8 @@ impl Extensions {
 
     /// Gives a connection other than the writer all functions that a schema may need.
     pub(crate) fn install(&self, connection: &Connection) -> rusqlite::Result<Panics> {
-        math::install(connection)?;
+        math::install_exact(connection)?;
+        math::install_inexact(connection)?;
 
         let panics = Panics::default();
         for install in self.0.values() {
@@ -176,6 +178,8 @@ impl Enabled {
             }
         }
         available.install(&Connection::open_in_memory()?)?;
+        // Not before the schema is read, which may have an index with the `pow` of the program.
+        math::refuse_inexact(writer)?;
 
         Ok(Self {
             available: available.clone(),
@@ -184,9 +188,17 @@ impl Enabled {
         })
     }
 
+    pub(crate) fn function_names(&self) -> Vec<String> {
+        let functions = self.installed.iter().filter(|it| it.arguments.is_some());
+        functions.map(|it| it.name.clone()).collect()
+    }
+
     /// Lets the writer have those that its database names. A rollback may take some away.
     pub(crate) fn update(&mut self, writer: &Connection) -> Result<(), Failure> {
         let enabled = schema::extensions(writer)?;
+        if enabled == self.installed {
+            return Ok(());
+        }
 
         for ExtensionName { name, arguments } in self.installed.difference(&enabled) {
             match *arguments {
@@ -194,7 +206,9 @@ impl Enabled {
                 None => writer.remove_collation(name.as_str())?,
             }
         }
-        for name in enabled.difference(&self.installed) {
+
+        math::refuse_inexact(writer)?;
+        for name in &enabled {
             let Some(install) = self.available.0.get(name) else {
                 let why = format!(
                     "the cluster has enabled {name}, which this program lacks; start a release \
@@ -216,7 +230,7 @@ fn is_taken(name: &ExtensionName, writer: &Connection) -> rusqlite::Result<bool>
         return Ok(["binary", "nocase", "rtrim"].contains(&name.name.as_str()));
     }
     let select = "SELECT 1 FROM pragma_function_list WHERE name = ?";
-    writer.prepare(select)?.exists([&name.name])
+    Ok(!math::is_inexact(&name.name) && writer.prepare(select)?.exists([&name.name])?)
 }
 
 impl ExtensionName {

@@ -125,15 +125,7 @@ impl Functions {
             })?;
         }
 
-        math::install(connection)?;
-        for name in math::INEXACT {
-            functions.define(connection, name, ANY, move |this, _| {
-                Err(this.refuse(format!(
-                    "{name}() is not allowed in a write, because its last digits differ between \
-                     systems; compute it in the program, and pass it as a parameter"
-                )))
-            })?;
-        }
+        math::install_exact(connection)?;
         Ok(functions)
     }
 
@@ -301,7 +293,7 @@ pub(crate) fn is_replaced(name: &str) -> bool {
     matches!(name, "random" | "randomblob")
         || TIME_FUNCTIONS.iter().any(|function| function.name == name)
         || REFUSED.iter().any(|(refused, _)| *refused == name)
-        || math::INEXACT.contains(&name)
+        || math::is_inexact(name)
 }
 
 /// For an error that a function returns. SQLite would replace the code of one that has a message.

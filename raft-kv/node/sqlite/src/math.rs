@@ -1,9 +1,11 @@
-//! SQLite's mathematical functions, as far as IEEE 754 fixes each bit of their results.
+//! SQLite's mathematical functions. They are defined here, because only some of its builds have them.
 //!
-//! They are defined here, because only some builds of SQLite have them.
+//! Writes have the *exact* ones, for which IEEE 754 fixes each bit of the result. The last digits of
+//! the others depend on the system's C library.
 
 use std::f64::consts::PI;
 
+use rusqlite::functions::FunctionFlags;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Result};
 
@@ -11,13 +13,69 @@ use crate::command::Value;
 use crate::functions::{PURE, keep_code};
 use crate::params::evaluate;
 
-/// The last digits of these depend on the system's C library.
-pub(crate) const INEXACT: [&str; 20] = [
-    "acos", "acosh", "asin", "asinh", "atan", "atan2", "atanh", "cos", "cosh", "exp", "ln", "log",
-    "log10", "log2", "pow", "power", "sin", "sinh", "tan", "tanh",
+type Function<const ARGUMENTS: usize> = (&'static str, fn([f64; ARGUMENTS]) -> f64);
+
+const INEXACT_UNARY: [Function<1>; 17] = [
+    ("acos", |[x]| x.acos()),
+    ("acosh", |[x]| x.acosh()),
+    ("asin", |[x]| x.asin()),
+    ("asinh", |[x]| x.asinh()),
+    ("atan", |[x]| x.atan()),
+    ("atanh", |[x]| x.atanh()),
+    ("cos", |[x]| x.cos()),
+    ("cosh", |[x]| x.cosh()),
+    ("exp", |[x]| x.exp()),
+    ("sin", |[x]| x.sin()),
+    ("sinh", |[x]| x.sinh()),
+    ("tan", |[x]| x.tan()),
+    ("tanh", |[x]| x.tanh()),
+    ("ln", |[x]| positive(x).ln()),
+    ("log", |[x]| positive(x).log10()),
+    ("log10", |[x]| positive(x).log10()),
+    ("log2", |[x]| positive(x).log2()),
+];
+const INEXACT_BINARY: [Function<2>; 4] = [
+    ("atan2", |[y, x]| y.atan2(x)),
+    ("log", |[base, x]| positive(x).ln() / positive(base.ln())),
+    ("pow", |[x, y]| x.powf(y)),
+    ("power", |[x, y]| x.powf(y)),
 ];
 
-pub(crate) fn install(connection: &Connection) -> Result<()> {
+pub(crate) const ONLY_IN_QUERIES: &str = "pow(), ln(), sin() and the like are not allowed in a \
+    write, because their last digits differ between systems; pass the result as a parameter, or \
+    define a portable one in `Extensions`";
+
+pub(crate) fn is_inexact(name: &str) -> bool {
+    inexact().any(|(inexact, _)| inexact == name)
+}
+
+/// The names, each with its number of arguments.
+fn inexact() -> impl Iterator<Item = (&'static str, i32)> {
+    let unary = INEXACT_UNARY.iter().map(|(name, _)| (*name, 1));
+    unary.chain(INEXACT_BINARY.iter().map(|(name, _)| (*name, 2)))
+}
+
+pub(crate) fn install_inexact(connection: &Connection) -> Result<()> {
+    for (name, compute) in INEXACT_UNARY {
+        define(connection, name, compute)?;
+    }
+    for (name, compute) in INEXACT_BINARY {
+        define(connection, name, compute)?;
+    }
+    Ok(())
+}
+
+/// Lets the calls fail that the authorizer does not hear of, such as in the `CHECK` of a new column.
+pub(crate) fn refuse_inexact(connection: &Connection) -> Result<()> {
+    for (name, arguments) in inexact() {
+        connection.create_scalar_function(name, arguments, FunctionFlags::SQLITE_UTF8, |_| {
+            Err::<f64, _>(rusqlite::Error::UserFunctionError(ONLY_IN_QUERIES.into()))
+        })?;
+    }
+    Ok(())
+}
+
+pub(crate) fn install_exact(connection: &Connection) -> Result<()> {
     define_rounding(connection, "ceil", f64::ceil)?;
     define_rounding(connection, "ceiling", f64::ceil)?;
     define_rounding(connection, "floor", f64::floor)?;
@@ -57,6 +115,10 @@ fn define<const N: usize>(
         }
         Ok(Some(compute(arguments)))
     })
+}
+
+fn positive(x: f64) -> f64 {
+    if x > 0.0 { x } else { f64::NAN }
 }
 
 /// NULL unless the value is a number, or a text that consists of one.

@@ -42,6 +42,14 @@ pub(crate) fn check_text(script: &str) -> Result<(), Rejection> {
     tokens(script).try_for_each(guard::check_text)
 }
 
+pub(crate) fn runs_pragma(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    matches!(
+        name.as_str(),
+        "application_id" | "legacy_alter_table" | "user_version"
+    )
+}
+
 pub(crate) fn skips_pragma(name: &str) -> bool {
     SKIPPED_PRAGMAS
         .iter()
@@ -49,10 +57,10 @@ pub(crate) fn skips_pragma(name: &str) -> bool {
 }
 
 /// Whether a prepared statement is left out. A migration is one transaction anyway, and `ANALYZE`
-/// and `VACUUM` change no content. The pragma that is allowed takes effect when it is prepared.
+/// and `VACUUM` change no content.
 pub(crate) fn skips(statement: &str) -> bool {
     match keyword(statement).as_str() {
-        "BEGIN" | "COMMIT" | "END" | "PRAGMA" | "ANALYZE" => true,
+        "BEGIN" | "COMMIT" | "END" | "ANALYZE" => true,
         "VACUUM" => !tokens(statement).any(|token| token.eq_ignore_ascii_case("INTO")),
         _ => false,
     }

@@ -26,7 +26,7 @@ use crate::guard::{self, Guard, Role};
 use crate::quota::Quota;
 use crate::scan::quote;
 use crate::seal::Stamper;
-use crate::{Constraint, Extensions, fts5, migration, schema};
+use crate::{Constraint, Extensions, fts5, migration, schema, tokens};
 use attempts::Attempt;
 
 mod attempts;
@@ -123,6 +123,14 @@ impl Writer {
         if applied.is_err() {
             self.roll_back()?;
         }
+
+        // Only a change of this setting closes the temporary database, and frees its file.
+        if self
+            .guard
+            .authorizer(|it| std::mem::take(&mut it.has_temporary_objects))
+        {
+            self.configure("PRAGMA temp_store = MEMORY; PRAGMA temp_store = DEFAULT")?;
+        }
         applied
     }
 
@@ -175,6 +183,9 @@ impl Writer {
     fn reload_schema(&mut self) -> Result<(), Failure> {
         self.reloads_in_transaction += 1;
         self.extensions.update(&self.connection)?;
+        self.guard
+            .authorizer(|it| it.enabled_functions = self.extensions.function_names());
+
         self.quota.note_schema_change();
         self.connection.flush_prepared_statement_cache();
         self.connection
@@ -328,10 +339,7 @@ impl Writer {
 
         let ran = self.run_script(script, progress);
 
-        self.guard.authorizer(|it| {
-            it.is_migrating = false;
-            it.has_temporary_objects = false;
-        });
+        self.guard.authorizer(|it| it.is_migrating = false);
         self.connection
             .set_db_config(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, false)?;
         self.connection.set_db_config(foreign_keys, true)?;
@@ -355,7 +363,10 @@ impl Writer {
                 continue;
             }
 
-            self.check_statement(&prepared, &sql)?;
+            // The authorizer has decided about each pragma.
+            if tokens::keyword(&sql) != "PRAGMA" {
+                self.check_statement(&prepared, &sql)?;
+            }
             self.step(&mut prepared, &[], progress)?;
             self.finish_schema_change(&sql, progress)?;
         }

@@ -98,6 +98,7 @@ async fn a_script_for_plain_sqlite_is_still_one_transaction() {
         COMMIT;;
         /* Tidy up. */ ANALYZE;
         VACUUM;
+        PRAGMA user_version = 7;
         PRAGMA foreign_keys = ON;
     ";
 
@@ -113,8 +114,10 @@ async fn a_script_for_plain_sqlite_is_still_one_transaction() {
             "{end}: {refused:?}"
         );
     }
+    assert_eq!(numbers(&db, "PRAGMA user_version").await, [0]);
     db.migrate(&[FIRST, script]).await.unwrap();
 
+    assert_eq!(numbers(&db, "PRAGMA user_version").await, [7]);
     assert_eq!(numbers(&db, "SELECT id FROM users").await, [1, 2]);
     let statistics = "SELECT 1 FROM sqlite_schema WHERE name LIKE 'sqlite_stat%'";
     assert!(numbers(&db, statistics).await.is_empty());

@@ -9,6 +9,7 @@ fn extensions() -> Extensions {
             Err::<i64, _>(error_with_code(ffi::SQLITE_CORRUPT))
         })
         .function::<i64>("crash", 0, |_| panic!("on purpose"))
+        .function("pow", 2, |it| Ok(it.get::<i64>(0)?.checked_pow(it.get(1)?)))
         .collation("reverse", |one, other| other.cmp(one))
         .collation("crash", |_, _| panic!("on purpose"))
 }
@@ -29,6 +30,7 @@ fn writes_have_them_from_the_command_that_enables_them() {
         (command("SELECT 'a' < 'b' COLLATE reverse"), false),
         (enable(), true),
         (command(create), true),
+        (command("CREATE INDEX squares ON t (pow(x, 2))"), true),
         (command("INSERT INTO t VALUES ('a', 1), ('b', 2)"), true),
         (command("INSERT OR ROLLBACK INTO t VALUES ('c', 1)"), false),
         (command("INSERT INTO t VALUES ('c', 'no number')"), false),
@@ -54,6 +56,7 @@ fn a_batch_that_is_repeated_begins_without_them() {
             .iter()
             .all(Result::is_err)
     );
+    assert_refused(&mut engine, "SELECT pow(2, 2)");
 }
 
 #[test]
@@ -82,7 +85,7 @@ fn a_panic_is_no_output() {
 #[test]
 fn a_database_does_not_open_without_them_or_with_a_built_in_name() {
     let dir = tempdir().unwrap();
-    for name in ["LOWER", "random", "ceil", "pow"] {
+    for name in ["LOWER", "random", "ceil"] {
         let replacing = Extensions::new().function(name, 1, |_| Ok(1));
         assert!(Engine::open_with(dir.path(), &replacing).is_err(), "{name}");
     }

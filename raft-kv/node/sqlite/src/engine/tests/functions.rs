@@ -107,6 +107,16 @@ fn exact_mathematics_works_and_the_rest_is_refused() {
         );
     }
     assert_refused(&mut engine, "SELECT pow(2, 0.5)");
+    assert_refused(
+        &mut engine,
+        "CREATE TABLE t (x CHECK (x IS NULL OR ln(x) < 5))",
+    );
+    let query = "SELECT 1 WHERE round(log(2, pow(2, 5))) = 5 AND ln(0) IS NULL";
+    let found = engine
+        .reader()
+        .unwrap()
+        .read(LIMITS, |it| it.prepare(query)?.exists([]));
+    assert!(found.unwrap().unwrap());
 
     // A scan needs them too.
     execute(&mut engine, "CREATE TABLE t (x, y AS (floor(x)) UNIQUE)");
