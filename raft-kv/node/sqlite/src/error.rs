@@ -42,7 +42,8 @@ pub enum Error {
     #[error("{0}")]
     Refused(String),
     /// The request takes too many [steps](crate::Sqlite::step_limit), exceeds the
-    /// [quota](crate::Sqlite::quota), or a value or the result is too large. Or a read takes too long.
+    /// [quota](crate::Sqlite::quota), or a value or the result is too large. Or a read takes too
+    /// long.
     #[error("{0}")]
     Limit(String),
     /// A migration differs from the one that the database has applied.

@@ -130,8 +130,8 @@ impl Sqlite {
     /// are counted in thousands, and equally on all nodes. A row takes about ten steps. The default
     /// is 100 million, which takes a few seconds. All other writes wait while a write runs.
     ///
-    /// In a write, long values cost further steps: in functions such as `LIKE` and `replace`, and in
-    /// recursive statements.
+    /// In a write, long values cost further steps: in functions such as `LIKE` and `replace`, and
+    /// in recursive statements.
     #[must_use]
     pub fn step_limit(&self, steps: u32) -> Self {
         Self {
@@ -144,8 +144,8 @@ impl Sqlite {
     }
 
     /// Returns a handle whose writes may let the tables and indexes grow to this number of bytes.
-    /// Beyond it, they fail with [`Error::Limit`] on all nodes. `DELETE`, `DROP` and writes that need
-    /// no further space still work.
+    /// Beyond it, they fail with [`Error::Limit`] on all nodes. `DELETE`, `DROP` and writes that
+    /// need no further space still work.
     ///
     /// The default is a third of the file system that has this node's data directory. Set less if
     /// other data shares it, or if another member has a smaller disk.

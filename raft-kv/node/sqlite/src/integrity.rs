@@ -1,8 +1,8 @@
 //! Tells damage of a disk from the inconsistencies that SQL can cause.
 //!
 //! SQLite calls both corruption. But an expression can have another value for a stored row than it
-//! had for the inserted one, and a program can give FTS5 other text than its table has. That happens
-//! on all nodes, so the files of another member would not help.
+//! had for the inserted one, and a program can give FTS5 other text than its table has. That
+//! happens on all nodes, so the files of another member would not help.
 
 use raft_node::database::Fault;
 use rusqlite::{Connection, ffi};

@@ -3,8 +3,8 @@
 //! The *content* is the pages of the program's tables and indexes. Their number is equal on all
 //! nodes. The size of the file is not: it also has free pages, and records that depend on batches.
 //!
-//! While the whole file fits in the quota, so does the content. Then SQLite's own limit for the file
-//! is enough, and costs nothing. A command that reaches it is repeated with an [`Allowance`].
+//! While the whole file fits in the quota, so does the content. Then SQLite's own limit for the
+//! file is enough, and costs nothing. A command that reaches it is repeated with an [`Allowance`].
 
 use std::cell::Cell;
 use std::path::Path;

@@ -22,7 +22,8 @@ impl TempFiles {
         Self(dir.to_owned())
     }
 
-    /// Lets SQLite use this directory, so that the full disk of another node does not stop this one.
+    /// Lets SQLite use this directory, so that the full disk of another node does not stop this
+    /// one.
     pub(crate) fn prefer(&self) {
         change(|directories| {
             let position = self.position(directories);

@@ -112,13 +112,14 @@ impl Files {
     pub(crate) fn checkpoint_if_due(&mut self, writer: &Connection) -> Result<(), Failure> {
         let total = checkpoint(writer, "NOOP")?.total;
         // A long read costs the wait only once for each 8 MiB.
-        if total < CHECKPOINT_FRAMES || total.abs_diff(self.blocked_at) < CHECKPOINT_FRAMES {
+        let was_blocked_lately = total.abs_diff(self.blocked_at) < CHECKPOINT_FRAMES;
+        let has_grown = total / PAUSE_FRAMES > self.blocked_at / PAUSE_FRAMES;
+        if total < CHECKPOINT_FRAMES || (was_blocked_lately && !has_grown) {
             return Ok(());
         }
 
         let has_scans = Arc::strong_count(&self.scans) > 1;
         let has_images = Arc::strong_count(&self.pin) > 1;
-        let has_grown = total / PAUSE_FRAMES > self.blocked_at / PAUSE_FRAMES;
         let pauses = has_grown && !has_scans && !has_images;
 
         // While nothing is written, the reads of older states end, and new ones block nothing once
@@ -131,7 +132,8 @@ impl Files {
         Ok(())
     }
 
-    /// While the result exists, the writer does not pause for reads. A scan would outlast the pause.
+    /// While the result exists, the writer does not pause for reads. A scan would outlast the
+    /// pause.
     pub(crate) fn note_scan(&self) -> Arc<()> {
         self.scans.clone()
     }
@@ -223,8 +225,8 @@ pub(crate) fn committed_frames(connection: &Connection) -> Result<u64, Failure> 
     Ok(checkpoint(connection, "NOOP")?.total)
 }
 
-/// Removes the frames after the last commit, which a rollback leaves in the file. Returns the highest
-/// page among them, or 0. No transaction may be open.
+/// Removes the frames after the last commit, which a rollback leaves in the file. Returns the
+/// highest page among them, or 0. No transaction may be open.
 pub(crate) fn trim(writer: &Connection, main_file: &Path) -> Result<u64, Failure> {
     let path = main_file.with_file_name(WAL_FILE);
     let mut wal = File::options().read(true).write(true).open(path)?;

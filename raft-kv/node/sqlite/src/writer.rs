@@ -1,6 +1,6 @@
 //! Applies batches of commands.
 //!
-//! A batch is usually one transaction, and each command a savepoint in it. Its result must not
+//! A batch is usually one transaction, and each command a savepoint. A command's result must not
 //! depend on where its batch begins, or on when the node has started. So each command finds the
 //! connection as a new one would be: with the counters at 0, the schema as it is read from the
 //! file, and no cached statement that SQLite would have to prepare again.

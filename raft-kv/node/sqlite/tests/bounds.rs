@@ -238,7 +238,18 @@ async fn the_records_of_the_node_need_no_quota() {
 #[tokio::test]
 #[ignore = "runs alone; use cargo xtask test"]
 async fn overlapping_reads_do_not_let_the_wal_grow() {
-    let (cluster, db) = single("CREATE TABLE t AS SELECT 1 AS x").await;
+    let mut cluster = Cluster::new(1);
+    // Each snapshot tries a checkpoint too.
+    let start = |mut config: raft_sqlite::NodeConfig| {
+        config.snapshot_every = 2;
+        config.snapshot_tail = 1;
+        Sqlite::start(config)
+    };
+    let db = cluster.start(1, start).await.unwrap();
+    db.execute("CREATE TABLE t AS SELECT 1 AS x", ())
+        .await
+        .unwrap();
+
     let mut readers = JoinSet::new();
     for millis in [500, 700, 900] {
         let db = db.clone();

@@ -13,8 +13,8 @@ use crate::failure::{Abort, Failure, shorten};
 use crate::guard::STEPS_PER_REPORT;
 use crate::{integrity, schema, wal};
 
-/// A recursive statement pays nothing for values up to this size. It is more than SQLite's lookaside
-/// buffers have, in which SQLite does not check lengths.
+/// A recursive statement pays nothing for values up to this size. It is more than SQLite's
+/// lookaside buffers have, in which SQLite does not check lengths.
 const FREE_VALUE_BYTES: i32 = 2 << 10;
 
 /// The settings with which a command runs.
@@ -48,7 +48,7 @@ impl Attempt {
     fn weight(self) -> u64 {
         match self.value_bytes {
             FREE_VALUE_BYTES => 1,
-            bytes => u64::from(bytes.cast_unsigned()) / 1024,
+            bytes => u64::from(bytes.cast_unsigned()) / 512,
         }
     }
 }
@@ -136,8 +136,9 @@ impl Writer {
         Ok(())
     }
 
-    /// SQLite also reports a full disk at the quota, and when `AUTOINCREMENT` or FTS5 have no further
-    /// number. That happens on all nodes, and waiting would not help. Returns none for a full disk.
+    /// SQLite also reports a full disk at the quota, and when `AUTOINCREMENT` or FTS5 have no
+    /// further number. That happens on all nodes, and waiting would not help. Returns none for a
+    /// full disk.
     fn explain_full(
         &mut self,
         command: &Command,
@@ -215,8 +216,8 @@ impl Writer {
 
     /// Runs the statement that was prepared last, and takes its steps from `steps_left`.
     ///
-    /// A recursion can let a value grow with each step, and SQLite does not report that work. But it
-    /// can limit the size of values. So each attempt allows larger values, and fewer steps.
+    /// A recursion can let a value grow with each step, and SQLite does not report that work. But
+    /// it can limit the size of values. So each attempt allows larger values, and fewer steps.
     pub(super) fn run_weighted<T>(
         &self,
         steps_left: &mut u64,
