@@ -84,7 +84,7 @@ impl Authorizer {
 
         match context.action {
             AuthAction::Function { function_name } => {
-                check_function(function_name, &self.enabled_functions)?
+                check_function(function_name, &self.enabled_functions)?;
             }
             AuthAction::Read {
                 table_name,
