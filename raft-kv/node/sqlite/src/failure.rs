@@ -19,8 +19,8 @@ const MESSAGE_CHARS_MAX: usize = 1000;
 #[error("{why}")]
 pub(crate) struct Failure {
     pub(crate) fault: Fault,
-    /// Whether SQLite has reported corruption, which SQL can cause too.
-    pub(crate) is_corruption: bool,
+    /// The extended code, if SQLite has reported the failure.
+    pub(crate) code: Option<i32>,
     why: String,
 }
 
@@ -36,9 +36,15 @@ impl Failure {
         let why = why.into();
         Self {
             fault,
-            is_corruption: false,
+            code: None,
             why,
         }
+    }
+
+    /// Whether SQLite has reported corruption, which SQL can cause too.
+    pub(crate) fn is_corruption(&self) -> bool {
+        self.code
+            .is_some_and(|code| code & 0xff == ffi::SQLITE_CORRUPT)
     }
 }
 
@@ -59,7 +65,7 @@ impl From<rusqlite::Error> for Failure {
         };
         Self {
             fault,
-            is_corruption: error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt),
+            code: extended,
             why,
         }
     }

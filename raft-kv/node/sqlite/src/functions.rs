@@ -21,6 +21,9 @@ use crate::metered::BYTES_PER_STEP;
 use crate::params::evaluate;
 use crate::writer::VALUE_BYTES_MAX;
 
+/// Each call of a function for dates and times runs a statement of its own.
+const STEPS_PER_TIME: u64 = 30;
+
 /// Means any number of arguments.
 const ANY: i32 = -1;
 
@@ -188,6 +191,7 @@ impl Functions {
             return Ok(call.result.clone());
         }
 
+        self.guard.charge(STEPS_PER_TIME)?;
         let mut arguments: Vec<Value> = given().collect();
         if arguments.len() == function.time_at {
             arguments.push(Value::Text("now".into()));
@@ -300,6 +304,7 @@ pub(crate) fn is_replaced(name: &str) -> bool {
 /// A lack of memory would then look like an error of the statement.
 pub(crate) fn keep_code(error: rusqlite::Error) -> rusqlite::Error {
     match error {
+        error if error.sqlite_extended_error_code() == Some(ffi::SQLITE_ERROR) => error,
         rusqlite::Error::SqliteFailure(code, _) => rusqlite::Error::SqliteFailure(code, None),
         error => error,
     }

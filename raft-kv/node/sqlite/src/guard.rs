@@ -186,7 +186,9 @@ impl State {
             return Authorization::Allow;
         }
         if self.authorizer.is_preparing
-            && let Err(objection) = self.meter.observe(context.action)
+            && let Err(objection) = self
+                .meter
+                .observe(context.action, &self.authorizer.virtual_tables)
         {
             self.objection.get_or_insert(objection);
             return Authorization::Deny;

@@ -147,8 +147,9 @@ impl Sqlite {
     /// Beyond it, they fail with [`Error::Limit`] on all nodes. `DELETE`, `DROP` and writes that
     /// need no further space still work.
     ///
-    /// The default is a third of the file system that has this node's data directory. Set less if
-    /// other data shares it, or if another member has a smaller disk.
+    /// The default is a fifth of the file system that has this node's data directory. Set less if
+    /// other data shares it, or if another member has a smaller disk. While a write runs, it needs
+    /// two further copies of each page that it changes.
     #[must_use]
     pub fn quota(&self, bytes: u64) -> Self {
         Self {

@@ -8,6 +8,7 @@ use raft_node::database::Fault;
 use rusqlite::{Connection, ffi};
 
 use crate::failure::{Failure, rejection};
+use crate::scan::quote;
 use crate::schema;
 use crate::tokens::tokens;
 
@@ -25,6 +26,23 @@ pub(crate) fn check(connection: &Connection) -> Result<Vec<String>, Failure> {
     let tables = inconsistent_tables(connection);
     connection.execute_batch("PRAGMA ignore_check_constraints = OFF")?;
     tables
+}
+
+/// Looks for damage that explains the corruption that a write has met.
+pub(crate) fn check_after(connection: &Connection, failure: &Failure) -> Result<(), Failure> {
+    if failure.code != Some(ffi::SQLITE_CORRUPT_VTAB) {
+        return check(connection).map(drop);
+    }
+
+    // A forgotten 'rebuild' lets each write fail, so this reads as little as possible.
+    for table in schema::virtual_tables(connection)? {
+        if !has_content_option(connection, &table)?
+            && let Some(finding) = findings(connection, &quote(&table))?.first()
+        {
+            return Err(damaged(finding));
+        }
+    }
+    Ok(())
 }
 
 /// The message for a statement that has met corruption in a database without damage.
@@ -48,7 +66,7 @@ fn inconsistent_tables(connection: &Connection) -> Result<Vec<String>, Failure> 
 
     let mut inconsistent = Vec::new();
     for table in tables {
-        let findings = findings(connection, &crate::scan::quote(&table))?;
+        let findings = findings(connection, &quote(&table))?;
         for finding in &findings {
             if !can_sql_cause(connection, &table, finding)? {
                 return Err(damaged(finding));
@@ -93,31 +111,44 @@ pub(crate) fn is_of_virtual_table(error: &rusqlite::Error) -> bool {
 }
 
 fn can_sql_cause(connection: &Connection, table: &str, finding: &str) -> rusqlite::Result<bool> {
-    let virtual_sql =
-        "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ? AND rootpage = 0";
-    if let Some(row) = connection.prepare(virtual_sql)?.query([table])?.next()? {
-        // Without this option, FTS5 keeps the text itself.
-        let sql = tokens(row.get_ref(0)?.as_str()?).collect::<String>();
-        return Ok(sql.to_ascii_lowercase().contains("content="));
-    }
-
     let generated = "SELECT 1 FROM pragma_table_xinfo(?) WHERE hidden = 2";
-    if connection.prepare(generated)?.exists([table])? {
-        return Ok(true);
-    }
+    let has_generated_columns = connection.prepare(generated)?.exists([table])?;
 
-    let indexes = "SELECT name, partial OR -2 IN (SELECT cid FROM pragma_index_xinfo(list.name))
-                   FROM pragma_index_list(?) AS list";
+    // The column -2 is an expression.
+    let indexes = "
+        SELECT name, partial, EXISTS (
+            SELECT 1 FROM pragma_index_xinfo(list.name)
+            WHERE cid = -2 OR cid IN (SELECT cid FROM pragma_table_xinfo(?1) WHERE hidden = 2))
+        FROM pragma_index_list(?1) AS list";
     let mut indexes = connection.prepare(indexes)?;
-    let mut has_expressions = false;
-    for index in indexes.query_map([table], |row| <(String, bool)>::try_from(row))? {
-        let (name, is_computed) = index?;
-        if !is_computed && finding.ends_with(&format!(" index {name}")) {
-            return Ok(false);
+    let mut has_expressions = has_generated_columns;
+    for index in indexes.query_map([table], |row| <(String, bool, bool)>::try_from(row))? {
+        let (name, is_partial, has_computed_key) = index?;
+        let is_computed = has_computed_key
+            || (is_partial && (has_generated_columns || may_call_function(connection, &name)?));
+        if finding.ends_with(&format!(" index {name}")) {
+            return Ok(is_computed);
         }
         has_expressions |= is_computed;
     }
-    Ok(has_expressions)
+    Ok(has_expressions || has_content_option(connection, table)?)
+}
+
+/// Looks at the condition of a partial index.
+fn may_call_function(connection: &Connection, index: &str) -> rusqlite::Result<bool> {
+    let select = "SELECT sql FROM sqlite_schema WHERE type = 'index' AND name = ?";
+    let sql: String = connection.query_row(select, [index], |row| row.get(0))?;
+    let mut condition = tokens(&sql).skip_while(|token| !token.eq_ignore_ascii_case("WHERE"));
+    Ok(condition.any(|token| token == "("))
+}
+
+/// Whether this is a table of FTS5 that does not keep its text. The option may be abbreviated.
+fn has_content_option(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
+    let select = "SELECT iif(rootpage = 0, lower(sql), '') FROM sqlite_schema
+                  WHERE type = 'table' AND name = ?";
+    let sql: String = connection.query_row(select, [table], |row| row.get(0))?;
+    let mut pairs = tokens(&sql).zip(tokens(&sql).skip(1));
+    Ok(pairs.any(|(name, sign)| sign == "=" && "content".starts_with(name)))
 }
 
 fn damaged(finding: &str) -> Failure {

@@ -25,6 +25,7 @@ pub(crate) struct Meter {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Shape {
     pub(crate) is_recursive: bool,
+    pub(crate) writes_virtual_table: bool,
     selects: u32,
 }
 
@@ -56,10 +57,19 @@ impl Meter {
     }
 
     /// Notes what SQLite is about to compile.
-    pub(crate) fn observe(&mut self, action: AuthAction<'_>) -> Result<(), Rejection> {
+    pub(crate) fn observe(
+        &mut self,
+        action: AuthAction<'_>,
+        virtual_tables: &[String],
+    ) -> Result<(), Rejection> {
         match action {
             AuthAction::Recursive => self.shape.is_recursive = true,
             AuthAction::Select => self.shape.selects += 1,
+            AuthAction::Insert { table_name }
+            | AuthAction::Update { table_name, .. }
+            | AuthAction::Delete { table_name } => {
+                self.shape.writes_virtual_table |= virtual_tables.iter().any(|it| it == table_name);
+            }
             _ => {}
         }
         if self.shape.selects > SELECTS_MAX {

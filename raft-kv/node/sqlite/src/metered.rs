@@ -6,13 +6,13 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use rusqlite::Connection;
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, ffi};
 
 use crate::command::Value;
-use crate::functions::error_with_code;
+use crate::functions::keep_code;
 use crate::guard::Guard;
 use crate::writer::VALUE_BYTES_MAX;
 
@@ -117,15 +117,6 @@ fn call(empty: &Connection, name: &str, context: &Context<'_>) -> rusqlite::Resu
     select.query_row(rusqlite::params_from_iter(arguments), |row| {
         row.get_ref(0).map(Value::from)
     })
-}
-
-/// SQLite gives each error with a message the code `SQLITE_ERROR`. A lack of memory would then look
-/// like an error of the statement.
-fn keep_code(error: rusqlite::Error) -> rusqlite::Error {
-    match error.sqlite_extended_error_code() {
-        Some(ffi::SQLITE_ERROR) | None => error,
-        Some(code) => error_with_code(code),
-    }
 }
 
 /// At least the number of keys in JSON or JSONB.

@@ -25,10 +25,11 @@ const SPILL_PAGES: u64 = 1024;
 /// A deletion may exceed the quota by this fraction, because FTS5 and triggers write for it.
 const RESERVE_DIVISOR: u64 = 8;
 
-/// A third of the file system. The rest is for a second copy of the database, and for the logs.
+/// A fifth of the file system. A write may copy all pages to the WAL and to its savepoint. The rest
+/// is for a second copy of the database, and for the log.
 pub(crate) fn default_bytes(data_dir: &Path) -> u64 {
     match raft_node::database::file_system_bytes(data_dir) {
-        Some(bytes) => bytes / 3,
+        Some(bytes) => bytes / 5,
         None => u64::MAX,
     }
 }

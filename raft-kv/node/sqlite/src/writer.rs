@@ -39,6 +39,8 @@ const OUTPUT_BYTES_MAX: usize = (2 << 20) - 64;
 const EFFECT_BYTES: usize = 32;
 /// Preparing has its own limit, because a node that has cached the statement takes no steps for it.
 const PREPARE_STEPS_MAX: u64 = 10_000_000;
+/// A command with more steps may have changed more pages than fit in memory.
+const SMALL_COMMAND_STEPS_MAX: u64 = 10_000;
 const CACHED_STATEMENTS: usize = 256;
 /// A reload of the schema outdates the objects of FTS5, but only a commit frees them.
 const RELOADS_PER_TRANSACTION: u32 = 32;
@@ -233,9 +235,13 @@ impl Writer {
         // A statement that has failed leaves its change with the guard.
         progress.has_changed_schema |= self.guard.take_schema_change().is_some();
 
+        let steps = u64::from(command.steps_max).saturating_sub(progress.steps_left);
+        let may_be_large = steps > SMALL_COMMAND_STEPS_MAX || progress.has_changed_schema;
         match &result {
             Ok(_) => self.run_own("RELEASE raft_sqlite_command")?,
             Err(Abort::Rejected(_)) if self.connection.is_autocommit() => {}
+            // A rollback to a savepoint holds all changed pages in memory.
+            Err(Abort::Rejected(_)) if may_be_large => self.connection.execute_batch("ROLLBACK")?,
             Err(Abort::Rejected(_)) => {
                 self.run_own("ROLLBACK TO raft_sqlite_command")?;
                 self.run_own("RELEASE raft_sqlite_command")?;

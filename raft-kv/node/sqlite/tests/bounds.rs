@@ -170,7 +170,7 @@ async fn large_migrations_and_updates_pass() {
 async fn corruption_that_sql_has_caused_is_no_damage() {
     let cases = [
         (
-            "CREATE TABLE c (x); CREATE VIRTUAL TABLE t USING fts5(x, content = c);
+            "CREATE TABLE c (x); CREATE VIRTUAL TABLE t USING fts5(x, cont = c);
           INSERT INTO t (rowid, x) VALUES (1, 'a')",
             Some("SELECT x FROM t('a')"),
         ),

@@ -16,6 +16,8 @@ use crate::{integrity, schema, wal};
 /// A recursive statement pays nothing for values up to this size. It is more than SQLite's
 /// lookaside buffers have, in which SQLite does not check lengths.
 const FREE_VALUE_BYTES: i32 = 2 << 10;
+/// More than any page of FTS5. Before SQLite 3.55, it stores NULL for a page beyond the limit.
+const FTS5_VALUE_BYTES_MIN: i32 = 128 << 10;
 
 /// The settings with which a command runs.
 #[derive(Clone, Copy)]
@@ -112,9 +114,9 @@ impl Writer {
             Fault::Full => self
                 .explain_full(command, &progress, done)?
                 .ok_or(failure)?,
-            Fault::Damaged if !failure.is_corruption => return Err(failure),
+            Fault::Damaged if !failure.is_corruption() => return Err(failure),
             Fault::Damaged if !attempt.follows_check => {
-                let checked = integrity::check(&self.connection);
+                let checked = integrity::check_after(&self.connection, &failure);
                 self.reload_schema()?;
                 self.extensions.panics.check().and(checked)?;
                 // A read that has gone wrong only once must not become the result.
@@ -227,9 +229,15 @@ impl Writer {
             return Ok(self.guard.watch(steps_left, run)?);
         }
 
+        // FTS5 may also write what earlier statements have given it.
+        let has_used_fts5 = self.guard.authorizer(|it| it.has_used_fts5);
+        let mut value_bytes = self.attempt.value_bytes;
+        if has_used_fts5 || self.guard.shape().writes_virtual_table {
+            value_bytes = value_bytes.max(FTS5_VALUE_BYTES_MIN);
+        }
+
         let length = Limit::SQLITE_LIMIT_LENGTH;
-        self.connection
-            .set_limit(length, self.attempt.value_bytes)?;
+        self.connection.set_limit(length, value_bytes)?;
         self.guard.set_weight(self.attempt.weight());
         let result = self.guard.watch(steps_left, run);
         self.guard.set_weight(1);
@@ -237,10 +245,10 @@ impl Writer {
 
         if let Ok(Err(error)) = &result
             && error.sqlite_error_code() == Some(ErrorCode::TooBig)
-            && self.attempt.value_bytes < VALUE_BYTES_MAX
+            && value_bytes < VALUE_BYTES_MAX
         {
             self.next_attempt.set(Some(Attempt {
-                value_bytes: 4 * self.attempt.value_bytes,
+                value_bytes: 4 * value_bytes,
                 ..self.attempt
             }));
         }

@@ -193,7 +193,8 @@ fn the_depth_of_views_does_not_depend_on_earlier_statements() {
 #[test]
 fn an_inconsistent_index_hides_no_damage_of_another_one() {
     let (dir, mut engine) = new_engine();
-    execute(&mut engine, "CREATE TABLE t (x UNIQUE, y)");
+    execute(&mut engine, "CREATE TABLE t (x, y)");
+    execute(&mut engine, "CREATE INDEX plain ON t (x) WHERE y NOT NULL");
     execute(&mut engine, "CREATE INDEX i ON t (json_array(y))");
     execute(&mut engine, "INSERT INTO t VALUES ('needle', json('{}'))");
     assert_eq!(
@@ -213,4 +214,44 @@ fn an_inconsistent_index_hides_no_damage_of_another_one() {
     let delete = command("DELETE FROM t WHERE rowid = 1");
     let failure = engine.writer.apply_command(delete, &mut Vec::new());
     assert_eq!(failure.unwrap_err().fault, Fault::Damaged);
+}
+
+/// With SQLite 3.55, a lower limit shows as a price. Older versions would lose pages of the index.
+#[test]
+fn a_recursion_does_not_limit_the_pages_of_fts5() {
+    let (_dir, mut engine) = new_engine();
+    execute(&mut engine, "CREATE VIRTUAL TABLE f USING fts5(x)");
+    execute(
+        &mut engine,
+        "INSERT INTO f (f, rank) VALUES ('hashsize', 50000)",
+    );
+    let fill = format!("{} INSERT INTO f SELECT 'word' || i FROM n", count_to(2000));
+
+    let outputs = apply(&mut engine, [limited(&fill, 400_000, u64::MAX)]);
+
+    assert_eq!(verdicts(&outputs), "+");
+    execute(&mut engine, "INSERT INTO f (f) VALUES ('integrity-check')");
+}
+
+#[test]
+fn a_large_command_that_fails_leaves_no_pages_to_commit() {
+    let (dir, mut engine) = new_engine();
+    execute(
+        &mut engine,
+        &format!(
+            "CREATE TABLE t AS {} SELECT i, zeroblob(200) x FROM n",
+            count_to(3000)
+        ),
+    );
+    drop(engine.image().unwrap());
+
+    let outputs = apply(
+        &mut engine,
+        [command(
+            "UPDATE t SET i = iif(i < 3000, -i, json('{' || i))",
+        )],
+    );
+
+    assert_eq!(verdicts(&outputs), "E");
+    assert!(fs::metadata(dir.path().join(WAL_FILE)).unwrap().len() < 100_000);
 }
