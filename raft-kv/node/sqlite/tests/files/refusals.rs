@@ -40,7 +40,7 @@ fn all_objects_that_no_write_could_create_or_use_are_named() {
         CREATE TRIGGER k AFTER INSERT ON fine BEGIN SELECT sqlite_version(); END;
         CREATE TRIGGER l AFTER INSERT ON fine BEGIN SELECT date(max(new.x, 1), 'utc'); END;
         CREATE TRIGGER m AFTER INSERT ON fine BEGIN SELECT pow(new.x, 2); END;
-        CREATE VIEW n AS SELECT ln(x) FROM fine;
+        CREATE VIEW for_queries AS SELECT ln(x) FROM fine;
         CREATE TABLE o_content (x);
         CREATE VIRTUAL TABLE o USING fts5 (x, content = o_content);
         CREATE TABLE log (zone); -- These only look like such calls.
@@ -51,7 +51,7 @@ fn all_objects_that_no_write_could_create_or_use_are_named() {
     ";
     assert_eq!(
         refused(schema),
-        "a b c d e f g h i j k l m n o_content raft_sqlite_records"
+        "a b c d e f g h i j k l m o_content raft_sqlite_records"
     );
 }
 
