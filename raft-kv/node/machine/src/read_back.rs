@@ -71,7 +71,11 @@ pub fn read_while_writing<T: Send>(
         let reading = thread.spawn_scoped(scope, move || read(&mut reader))?;
 
         let written = Tee { out, sender }.write_snapshot(snapshot);
-        written.and(reading.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        let read = reading.join();
+
+        // The error of the writer may be the reason for a panic of the reader.
+        written?;
+        read.unwrap_or_else(|panic| resume_unwind(panic))
     })
 }
 
@@ -163,11 +167,14 @@ mod tests {
     #[test]
     fn a_full_disk_does_not_look_like_the_end_of_the_snapshot() {
         let mut disk = vec![0; 1 << 20];
+        let mut has_failed = false;
 
-        let written = read_while_writing(snapshot(), &mut disk.as_mut_slice(), |from| {
-            Err::<(), _>(io::copy(from, &mut io::sink()).unwrap_err())
+        let written = read_while_writing::<()>(snapshot(), &mut disk.as_mut_slice(), |from| {
+            has_failed = io::copy(from, &mut io::sink()).is_err();
+            panic!("a state machine that unwraps errors");
         });
 
+        assert!(has_failed);
         assert_eq!(written.unwrap_err().kind(), io::ErrorKind::WriteZero);
     }
 }

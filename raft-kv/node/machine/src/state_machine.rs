@@ -150,6 +150,7 @@ pub trait StateMachine: Any + Send {
     /// machine that has applied nothing. It must read exactly the bytes that were written.
     ///
     /// The node also restores copies that it only checks. So this must change nothing but `self`.
+    /// Return the errors of the reader: such a copy ends early after a full disk or a cancelled backup.
     ///
     /// # Errors
     /// An error of the reader, which verifies the data, or invalid content. The node then stops. It
