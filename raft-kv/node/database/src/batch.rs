@@ -52,12 +52,22 @@ pub(crate) struct Outcome {
     pub(crate) is_complete: bool,
     /// The entry that was passed to the database last.
     pub(crate) current: LogId,
-    pub(crate) replies: Vec<(Index, EntryReply)>,
+    pub(crate) replies: Vec<BatchReply>,
     output_bytes: usize,
     /// Whether the batch has ended early, so that the state can be compared.
     pub(crate) compares: bool,
     /// Why this release cannot apply the entry after the batch.
     pub(crate) unknown_command: Option<ApplyError>,
+}
+
+/// The reply to an entry of a batch.
+#[derive(Debug)]
+pub(crate) struct BatchReply {
+    pub(crate) index: Index,
+    pub(crate) reply: EntryReply,
+    /// Whether the database has run the command. Members do not compare the reply to a retry,
+    /// because one may have forgotten what another still has.
+    pub(crate) has_run: bool,
 }
 
 impl Batch<'_> {
@@ -118,9 +128,11 @@ impl Batch<'_> {
                 continue;
             };
 
+            let mut has_run = false;
             let mut ends_part = false;
             let mut apply = |command: Command<'_>| {
                 let flow = apply(command)?;
+                has_run = true;
                 ends_part = flow.is_break();
                 let (ControlFlow::Break(output) | ControlFlow::Continue(output)) = flow;
                 Some(output)
@@ -140,7 +152,11 @@ impl Batch<'_> {
             }
             outcome.compares =
                 self.may_compare && reply == EntryReply::Session(SessionReply::Hashed);
-            outcome.replies.push((entry.id.index, reply));
+            outcome.replies.push(BatchReply {
+                index: entry.id.index,
+                reply,
+                has_run,
+            });
             if outcome.compares || outcome.output_bytes >= OUTPUT_BYTES_MAX {
                 break;
             }

@@ -8,6 +8,7 @@ use raft_node_machine::EntryReply;
 use raft_node_machine::hash::hash_chunks;
 use raft_node_replica::panic_message;
 
+use crate::batch::BatchReply;
 use crate::{Batch, Database, Fault, Image, Scan};
 
 /// An error of any database, or of its files.
@@ -68,7 +69,7 @@ pub(crate) trait Engine: Send {
     fn image(&mut self) -> Result<Image, Failure>;
     fn scan(&mut self) -> Result<Scan<Failure>, Failure>;
     fn reader(&mut self) -> Result<AnyReader, Failure>;
-    fn hash_reply(&self, reply: &EntryReply) -> Result<u64, Failure>;
+    fn hash_reply(&self, reply: &BatchReply) -> Result<u64, Failure>;
 }
 
 impl<D: Database> Engine for D {
@@ -97,9 +98,9 @@ impl<D: Database> Engine for D {
         Ok(Box::new(call::<D, _>(|| Database::reader(self))?))
     }
 
-    fn hash_reply(&self, reply: &EntryReply) -> Result<u64, Failure> {
-        match reply {
-            EntryReply::Machine(output) if output.byte_count() > 0 => {
+    fn hash_reply(&self, reply: &BatchReply) -> Result<u64, Failure> {
+        match &reply.reply {
+            EntryReply::Machine(output) if reply.has_run && output.byte_count() > 0 => {
                 call::<D, _>(|| Ok(hash_chunks([D::compared_part(&output.whole())])))
             }
             _ => Ok(0),

@@ -286,7 +286,7 @@ impl Host {
             let hashes = outcome
                 .replies
                 .iter()
-                .map(|(_, reply)| open.store.engine.hash_reply(reply));
+                .map(|reply| open.store.engine.hash_reply(reply));
             let output_hashes = hashes.collect::<Result<_, _>>()?;
             let scan = if outcome.compares {
                 // If that fails, the sender of the request asks again.

@@ -16,6 +16,7 @@ use raft_node_machine::EntryReply;
 use raft_node_replica::Fatal;
 
 use super::{Backoff, Context, Job, Work};
+use crate::batch::BatchReply;
 use crate::engine::Failure;
 use crate::files::DATABASE_DIR;
 use crate::host::Applied;
@@ -139,7 +140,8 @@ impl Applying {
         } = applied;
         self.is_running = false;
         self.full = None;
-        for ((index, reply), hash) in outcome.replies.into_iter().zip(output_hashes) {
+        let replies = outcome.replies.into_iter().zip(output_hashes);
+        for (BatchReply { index, reply, .. }, hash) in replies {
             self.replies.push_back((index, HashedReply { reply, hash }));
         }
         self.wake();

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use raft_core::{Entry, Payload};
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Custom, SessionReply};
 
 use super::*;
 use crate::Fault;
+use crate::batch::{Batch, Outcome};
 use crate::testing::hex;
 
 type LogCommand = raft_node_protocol::Command<Custom>;
@@ -236,4 +238,28 @@ fn a_version_that_this_release_lacks_changes_nothing() {
     let raised = ledger.apply(LogId::new(4, 3), &raise_command(1, 3), &mut |_| None);
     assert!(raised.is_err());
     assert_eq!(ledger.position(), before);
+}
+
+#[test]
+fn a_batch_tells_a_retry_from_a_command_that_runs() {
+    let (mut ledger, _) = sample();
+    let entries = [(4, 1), (5, 2)].map(|(index, session)| Entry {
+        id: LogId::new(index, 3),
+        payload: Payload::Command(command_of(session)),
+    });
+    let mut outcome = Outcome::default();
+    let batch = Batch {
+        ledger: &mut ledger,
+        cluster: CLUSTER,
+        entries: &mut entries.iter(),
+        may_compare: false,
+        outcome: &mut outcome,
+    };
+
+    batch.run(|_| Ok::<_, ()>("done")).unwrap();
+
+    let (retry, new) = (&outcome.replies[0], &outcome.replies[1]);
+    assert_eq!(retry.reply, new.reply);
+    assert!(!retry.has_run);
+    assert!(new.has_run);
 }
