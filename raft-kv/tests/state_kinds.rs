@@ -41,7 +41,8 @@ fn is_neither_served_nor_recovered(dir: &Path, reason: &str) {
     ];
     refused(&recover, 3, &[reason]);
     if reason == format!("holds {}", StateKind::Database) {
-        refused(&recover, 3, &["raft_sqlite::Source"]);
+        let said = String::from_utf8(run(&recover).stderr).unwrap();
+        assert!(said.contains("raft_sqlite::Source"), "{said}");
     }
 
     assert!(contents(dir) == before, "the directory has changed");
