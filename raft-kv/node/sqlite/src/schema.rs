@@ -25,6 +25,9 @@ const TABLES: &str = "
     );
     CREATE TABLE IF NOT EXISTS raft_sqlite_extensions (name TEXT NOT NULL, arguments INTEGER);
     CREATE TABLE IF NOT EXISTS raft_sqlite_zero (id INTEGER PRIMARY KEY);
+    CREATE TABLE IF NOT EXISTS raft_sqlite_changes (
+        id PRIMARY KEY ON CONFLICT REPLACE NOT NULL ON CONFLICT IGNORE
+    ) WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS raft_sqlite_probe (
         id INTEGER PRIMARY KEY,
         parent INTEGER REFERENCES raft_sqlite_probe DEFERRABLE INITIALLY DEFERRED
@@ -123,6 +126,21 @@ pub(crate) fn add_extensions(
 pub(crate) fn reset_counters(connection: &Connection) -> Result<()> {
     run_cached(connection, "REPLACE INTO raft_sqlite_zero VALUES (0)")?;
     run_cached(connection, "DELETE FROM raft_sqlite_zero WHERE id = 1")
+}
+
+/// Sets `changes()`, by replacing a row that often. `last_insert_rowid()` stays.
+pub(crate) fn set_changes(connection: &Connection, changes: u64) -> Result<()> {
+    if connection.changes() == changes {
+        return Ok(());
+    }
+
+    // Nothing in this can abort. Otherwise, SQLite would begin a savepoint, at which FTS5 writes.
+    let insert = "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < ?)
+                  INSERT INTO raft_sqlite_changes SELECT 0 FROM n WHERE i > 0";
+    connection
+        .prepare_cached(insert)?
+        .execute([changes.cast_signed()])?;
+    Ok(())
 }
 
 /// Whether a deferred foreign key is violated, so that `COMMIT` would fail.

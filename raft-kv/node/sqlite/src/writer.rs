@@ -178,6 +178,9 @@ impl Writer {
 
     fn configure(&mut self, pragmas: &str) -> Result<(), Failure> {
         self.connection.execute_batch(pragmas)?;
+        // `temp_store` closes this database. The first statement to use it is then prepared twice.
+        self.connection
+            .execute_batch("SELECT 1 FROM sqlite_temp_schema")?;
         self.reload_schema()
     }
 
@@ -424,7 +427,11 @@ impl Writer {
         check_keyword(sql).map_err(|why| Rejection::Refused(why.into()))?;
         guard::check_column_names(prepared)?;
         let tables = self.guard.authorizer(|it| it.virtual_tables.clone());
-        fts5::check_hidden_columns(&self.connection, &tables, sql)
+
+        // The check may reset `changes()`, and a node with the statement in its cache skips it.
+        let changes = self.connection.changes();
+        fts5::check_hidden_columns(&self.connection, &tables, sql)?;
+        Ok(schema::set_changes(&self.connection, changes)?)
     }
 
     fn flush_fts5(&self, progress: &mut Progress) -> Result<(), Abort> {

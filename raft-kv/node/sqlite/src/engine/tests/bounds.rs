@@ -255,3 +255,20 @@ fn a_large_command_that_fails_leaves_no_pages_to_commit() {
     assert_eq!(verdicts(&outputs), "E");
     assert!(fs::metadata(dir.path().join(WAL_FILE)).unwrap().len() < 100_000);
 }
+
+#[test]
+fn no_statement_is_prepared_twice_after_the_rowids_have_run_out() {
+    let tables = "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, x);
+                  CREATE TEMP TABLE scratch (x);
+                  INSERT INTO sqlite_sequence VALUES ('t', 9223372036854775807)";
+    let script = [
+        (migration(1, tables), true),
+        (command("INSERT INTO t (x) VALUES (1)"), false),
+        (command("ALTER TABLE t RENAME x TO y"), true),
+    ];
+
+    let (_dir, mut engine) = new_engine();
+    for (command, succeeds) in script {
+        assert_eq!(apply(&mut engine, [command])[0].is_ok(), succeeds);
+    }
+}

@@ -152,3 +152,31 @@ fn only_queries_see_what_depends_on_the_node() {
         "INSERT INTO f SELECT value FROM json_each('[1]')",
     );
 }
+
+#[test]
+fn the_check_of_a_new_statement_affects_neither_changes_nor_the_index() {
+    let statements = [
+        "INSERT INTO search VALUES ('one')",
+        "INSERT INTO plain VALUES (1)",
+        "INSERT INTO search VALUES ('two')",
+        "INSERT INTO plain VALUES (0), (0)",
+        "INSERT INTO plain VALUES (changes())",
+    ];
+    let bound = statements.map(|sql| Statement::new(sql, ()).bind().unwrap());
+    let commands = [
+        command("CREATE VIRTUAL TABLE search USING fts5(body)"),
+        command("CREATE TABLE plain (x)"),
+        // These stay in the cache, unless the node restarts.
+        command(statements[1]),
+        command(statements[4]),
+        Command {
+            work: Work::Transaction(bound.into()),
+            ..command("")
+        },
+        command("SELECT max(x) FROM plain"),
+    ];
+
+    let outputs = apply_in_both_ways(&Extensions::new(), &commands);
+
+    assert_eq!(outputs[5].as_ref().unwrap()[0].rows, [[Value::Integer(2)]]);
+}
