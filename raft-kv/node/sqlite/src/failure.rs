@@ -135,7 +135,7 @@ pub(crate) fn rejection(error: &rusqlite::Error) -> Option<Rejection> {
 
 fn rejection_by_sqlite(error: &ffi::Error, message: &str) -> Option<Rejection> {
     let message = shorten(message);
-    let code = error.extended_code.get();
+    let code = i32::from(error.extended_code);
 
     match code & 0xff {
         ffi::SQLITE_CONSTRAINT => Some(Rejection::Constraint(constraint(code), message)),

@@ -10,16 +10,17 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rusqlite::functions::{Context, FunctionFlags};
-use rusqlite::types::{Assign, ValueRef};
-use rusqlite::{Connection, ToSql, ffi};
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, ffi, params_from_iter};
 use sha2::{Digest, Sha256};
 
 use crate::command::{Command, Rejection, Value};
 use crate::guard::Guard;
-use crate::math;
 use crate::metered::BYTES_PER_STEP;
 use crate::params::evaluate;
+use crate::to_sql::parameter;
 use crate::writer::VALUE_BYTES_MAX;
+use crate::{math, to_sql};
 
 /// Each call of a function for dates and times runs a statement of its own.
 const STEPS_PER_TIME: u64 = 30;
@@ -143,14 +144,15 @@ impl Functions {
     fn define(
         &self,
         connection: &Connection,
-        name: &str,
+        name: &'static str,
         arguments: i32,
         call: impl Fn(&Self, &Context<'_>) -> rusqlite::Result<Value> + Send + 'static,
     ) -> rusqlite::Result<()> {
         let this = self.clone();
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
         connection.create_scalar_function(name, arguments, flags, move |context| {
-            call(&this, context).map_err(keep_code)
+            let result = call(&this, context).map_err(keep_code)?;
+            to_sql::result(name, result)
         })
     }
 
@@ -162,7 +164,7 @@ impl Functions {
     }
 
     fn random_blob(&self, context: &Context<'_>) -> rusqlite::Result<Value> {
-        let length = evaluate("SELECT CAST(? AS INTEGER)", &[&context.get_raw(0)])?;
+        let length = evaluate("SELECT CAST(? AS INTEGER)", [parameter(context.get_raw(0))])?;
         let length = match length {
             Value::Integer(length) if length > VALUE_BYTES_MAX.into() => {
                 return Err(error_with_code(ffi::SQLITE_TOOBIG));
@@ -220,9 +222,9 @@ impl Functions {
         }
 
         let placeholders = vec!["?"; arguments.len()].join(",");
-        let arguments: Vec<&dyn ToSql> = arguments.iter().map(|it| it as &dyn ToSql).collect();
+        let arguments = arguments.iter().map(Value::as_sql).map(parameter);
         let sql = format!("SELECT {}({placeholders})", function.builtin);
-        let result = evaluate(&sql, &arguments)?;
+        let result = evaluate(&sql, params_from_iter(arguments))?;
 
         if uses_now {
             let calls = &mut self.inputs().kept_calls;
@@ -238,7 +240,7 @@ impl Functions {
 
     fn now(&self) -> rusqlite::Result<Value> {
         let seconds = self.inputs().now_ms as f64 / 1000.0;
-        evaluate("SELECT datetime(?, 'unixepoch', 'subsec')", &[&seconds])
+        evaluate("SELECT datetime(?, 'unixepoch', 'subsec')", [seconds])
     }
 
     fn refuse(&self, why: String) -> rusqlite::Error {
@@ -283,12 +285,6 @@ impl TimeFunction {
             time_at: 0,
             times: 1,
         }
-    }
-}
-
-impl ToSql for Value {
-    fn to_sql(&self, target: Assign<'_>) -> rusqlite::Result<()> {
-        self.as_sql().to_sql(target)
     }
 }
 

@@ -521,7 +521,7 @@ impl AsRef<NodeControl> for Sqlite {
 
 /// SQLite's generator is a stream cipher with a key from the operating system.
 fn random_seed() -> rusqlite::Result<[u8; 16]> {
-    let seed = evaluate("SELECT randomblob(16)", &[])?;
+    let seed = evaluate("SELECT randomblob(16)", [])?;
     Ok(FromSql::column_result(seed.as_sql())?)
 }
 

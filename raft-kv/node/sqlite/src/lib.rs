@@ -27,6 +27,7 @@ mod reader;
 mod scan;
 mod schema;
 mod seal;
+mod to_sql;
 mod tokens;
 mod wal;
 mod writer;

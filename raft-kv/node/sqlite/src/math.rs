@@ -6,12 +6,13 @@
 use std::f64::consts::PI;
 
 use rusqlite::functions::FunctionFlags;
-use rusqlite::types::ValueRef;
+use rusqlite::types::{self, ValueRef};
 use rusqlite::{Connection, Result};
 
 use crate::command::Value;
 use crate::functions::{PURE, keep_code};
 use crate::params::evaluate;
+use crate::to_sql::parameter;
 
 type Function<const ARGUMENTS: usize> = (&'static str, fn([f64; ARGUMENTS]) -> f64);
 
@@ -92,8 +93,9 @@ pub(crate) fn install_exact(connection: &Connection) -> Result<()> {
 fn define_rounding(connection: &Connection, name: &str, round: fn(f64) -> f64) -> Result<()> {
     connection.create_scalar_function(name, 1, PURE, move |context| {
         Ok(match number(context.get_raw(0))? {
-            Value::Real(real) => Value::Real(round(real)),
-            other => other,
+            Value::Real(real) => types::Value::Real(round(real)),
+            Value::Integer(integer) => types::Value::Integer(integer),
+            _ => types::Value::Null,
         })
     })
 }
@@ -129,7 +131,7 @@ fn number(value: ValueRef<'_>) -> Result<Value> {
         ValueRef::Text(_) => {
             // The comparison converts the text only if nothing of it is left over.
             let convert = "SELECT CASE WHEN CAST(?1 AS NUMERIC) = ?1 THEN ?1 * 1 END";
-            evaluate(convert, &[&Value::from(value)]).map_err(keep_code)
+            evaluate(convert, [parameter(value)]).map_err(keep_code)
         }
     }
 }

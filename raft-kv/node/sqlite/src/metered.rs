@@ -14,6 +14,7 @@ use rusqlite::types::ValueRef;
 use crate::command::Value;
 use crate::functions::keep_code;
 use crate::guard::Guard;
+use crate::to_sql;
 use crate::writer::VALUE_BYTES_MAX;
 
 const STEPS_PER_CALL: u64 = 10;
@@ -77,6 +78,7 @@ pub(crate) fn install(connection: &Connection, guard: &Guard) -> rusqlite::Resul
             guard.charge(length(result.as_sql()) / BYTES_PER_STEP)?;
 
             let is_json = kind == Kind::Patch && matches!(result, Value::Text(_));
+            let result = to_sql::result(name, result)?;
             Ok((result, is_json.then_some(JSON_SUBTYPE)))
         })?;
     }
@@ -113,7 +115,7 @@ fn call(empty: &Connection, name: &str, context: &Context<'_>) -> rusqlite::Resu
     let placeholders = vec!["?"; context.len()].join(",");
     let mut select = empty.prepare_cached(&format!("SELECT {name}({placeholders})"))?;
 
-    let arguments = (0..context.len()).map(|index| Value::from(context.get_raw(index)));
+    let arguments = (0..context.len()).map(|index| to_sql::parameter(context.get_raw(index)));
     select.query_row(rusqlite::params_from_iter(arguments), |row| {
         row.get_ref(0).map(Value::from)
     })

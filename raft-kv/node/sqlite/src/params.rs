@@ -154,12 +154,12 @@ from_tuples!(A B C D E F G H I J K L M N O P);
 
 /// `ToSql` gives its value only to SQLite, so this asks SQLite to return it.
 fn convert(value: &dyn ToSql) -> rusqlite::Result<Value> {
-    evaluate("SELECT ?", &[value])
+    evaluate("SELECT ?", [value])
 }
 
 /// Returns the value of a `SELECT` without tables. It uses SQLite's own functions, in an empty
 /// database of this thread.
-pub(crate) fn evaluate(sql: &str, params: &[&dyn ToSql]) -> rusqlite::Result<Value> {
+pub(crate) fn evaluate(sql: &str, params: impl rusqlite::Params) -> rusqlite::Result<Value> {
     thread_local! {
         static EMPTY: OnceCell<Connection> = const { OnceCell::new() };
     }

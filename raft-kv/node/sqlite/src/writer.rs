@@ -26,7 +26,7 @@ use crate::guard::{self, Guard, Role};
 use crate::quota::Quota;
 use crate::scan::quote;
 use crate::seal::Stamper;
-use crate::{Constraint, Extensions, fts5, migration, schema, tokens};
+use crate::{Constraint, Extensions, fts5, migration, schema, to_sql, tokens};
 use attempts::Attempt;
 
 mod attempts;
@@ -603,5 +603,6 @@ pub(crate) fn bind<'a>(
     if params.len() != needed {
         return Err(rusqlite::Error::InvalidParameterCount(params.len(), needed));
     }
-    statement.query(rusqlite::params_from_iter(params.iter().map(Value::as_sql)))
+    let params = params.iter().map(Value::as_sql).map(to_sql::parameter);
+    statement.query(rusqlite::params_from_iter(params))
 }

@@ -150,7 +150,7 @@ impl<'a> WorkingCopy<'a> {
         // A path need not be valid UTF-8.
         let name = Value::Text(compact.as_os_str().as_encoded_bytes().to_vec().into());
         self.connection
-            .execute("VACUUM INTO ?", [name.as_sql()])
+            .execute("VACUUM INTO ?", [crate::to_sql::parameter(name.as_sql())])
             .at(path)?;
         self.panics.check().at(path)?;
         Ok(compact)

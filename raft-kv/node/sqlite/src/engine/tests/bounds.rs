@@ -109,7 +109,12 @@ fn metered_functions_have_the_results_of_sqlite() {
             let [ours, theirs] = [&engine.writer.connection, &plain].map(|connection| {
                 connection.query_row(&sql, [], |row| row.get_ref(0).map(Value::from))
             });
-            assert_eq!(ours, theirs, "{sql}");
+            match theirs {
+                Ok(Value::Text(text)) if str::from_utf8(&text).is_err() => {
+                    assert!(ours.unwrap_err().to_string().contains("valid UTF-8"));
+                }
+                theirs => assert_eq!(ours, theirs, "{sql}"),
+            }
         }
     }
 }
