@@ -40,6 +40,9 @@ mod quota;
 mod stack;
 mod temp_files;
 
+#[cfg(test)]
+mod differential;
+
 pub use error::{Constraint, Error};
 pub use extensions::Extensions;
 pub use file::{Exported, FileError, Refusal, Source, restore};

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use raft_node::database::{Batch, Fault};
+use raft_node::database::{Fault, Record};
 use rusqlite::config::DbConfig;
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::limits::Limit;
@@ -44,6 +44,9 @@ const SMALL_COMMAND_STEPS_MAX: u64 = 10_000;
 const CACHED_STATEMENTS: usize = 256;
 /// A reload of the schema outdates the objects of FTS5, but only a commit frees them.
 const RELOADS_PER_TRANSACTION: u32 = 32;
+
+/// Applies an encoded command, and returns its output. `Break` asks to end the transaction.
+type Apply<'a> = &'a mut dyn FnMut(&[u8]) -> Result<ControlFlow<Vec<u8>, Vec<u8>>, Failure>;
 
 /// The only connection that writes.
 pub(crate) struct Writer {
@@ -119,9 +122,12 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Applies the batch, or its next part, in one transaction.
-    pub(crate) fn apply(&mut self, batch: &mut Batch<'_>) -> Result<(), Failure> {
-        let applied = self.apply_and_commit(batch);
+    /// Applies the commands that `run_part` passes, and stores its records, in one transaction.
+    pub(crate) fn apply(
+        &mut self,
+        run_part: impl FnOnce(Apply<'_>) -> Result<Vec<Record>, Failure>,
+    ) -> Result<(), Failure> {
+        let applied = self.apply_and_commit(run_part);
         if applied.is_err() {
             self.roll_back()?;
         }
@@ -136,12 +142,15 @@ impl Writer {
         applied
     }
 
-    fn apply_and_commit(&mut self, batch: &mut Batch<'_>) -> Result<(), Failure> {
+    fn apply_and_commit(
+        &mut self,
+        run_part: impl FnOnce(Apply<'_>) -> Result<Vec<Record>, Failure>,
+    ) -> Result<(), Failure> {
         self.begin()?;
 
         let mut done = Vec::new();
-        let records = batch.run_part(|command| {
-            let command = decode(command.bytes).map_err(unknown_command)?;
+        let records = run_part(&mut |command| {
+            let command = decode(command).map_err(unknown_command)?;
             let output = self.apply_command(command, &mut done)?;
 
             // Without a commit, each further rollback would repeat the same commands.
@@ -149,7 +158,7 @@ impl Writer {
             {
                 return Ok(ControlFlow::Break(encode(&output)));
             }
-            Ok::<_, Failure>(ControlFlow::Continue(encode(&output)))
+            Ok(ControlFlow::Continue(encode(&output)))
         })?;
 
         self.quota.lift(&self.connection)?;

@@ -64,7 +64,8 @@ impl Database for Engine {
         self.temp_files.prefer();
         stack::run(|| {
             while !batch.is_complete() {
-                self.writer.apply(&mut batch)?;
+                self.writer
+                    .apply(|apply| batch.run_part(|command| apply(command.bytes)))?;
                 self.files.checkpoint_if_due(&self.writer.connection)?;
             }
             Ok(())
