@@ -91,6 +91,15 @@ fn update(root: &Path, copy: &Path, bugs: &[Bug]) -> Result<()> {
         *manifest = with_suffix(manifest)?;
     }
 
+    copy_source(root, copy, changed)
+}
+
+/// Makes `copy` the same as the source, except for the texts of the `changed` files.
+pub(crate) fn copy_source(
+    root: &Path,
+    copy: &Path,
+    mut changed: BTreeMap<String, String>,
+) -> Result<()> {
     let files = source_files(root)?;
     for file in &files {
         let from = root.join(file);

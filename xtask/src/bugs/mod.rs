@@ -19,7 +19,7 @@ use self::list::Bug;
 use crate::cargo;
 use crate::sim::Programs;
 
-pub(crate) use self::copy::SWITCH;
+pub(crate) use self::copy::{SWITCH, copy_source};
 pub(crate) use self::list::faults;
 
 /// How many other seeds to try if the one in the list no longer finds a bug, and how many variants

@@ -6,6 +6,7 @@
 mod builds;
 mod record;
 mod seeds;
+mod sqlite;
 
 use anyhow::{Result, ensure};
 use clap::Args;
@@ -47,7 +48,7 @@ const ADVISORIES: &str = "advisories";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 14] = [
+const PARTS: [LongPart; 16] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -97,6 +98,16 @@ const PARTS: [LongPart; 14] = [
         name: "sim-standby",
         what: "simulated replacements by standbys, under network faults",
         run: |seeds| seeds::simulate("standby", seeds.divided_by(8), &seeds::STANDBY),
+    },
+    Part {
+        name: "sql",
+        what: "generated SQL does the same on plain SQLite and on all replicas",
+        run: sqlite::statements,
+    },
+    Part {
+        name: "rusqlite",
+        what: "the oldest and the newest rusqlite work, and one fits sqlx and diesel",
+        run: |_| sqlite::versions(),
     },
     Part {
         name: "traces",
