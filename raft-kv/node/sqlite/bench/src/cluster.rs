@@ -10,9 +10,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use raft_sqlite::NodeConfig;
 use xtask_process::Process;
 
-use crate::node::{ACKNOWLEDGED, Settings};
+use crate::node::{self, ACKNOWLEDGED, Settings};
 
 pub const IDS: [usize; 3] = [1, 2, 3];
 
@@ -43,12 +44,22 @@ struct Running {
 impl Cluster {
     /// Starts a new cluster of `program` in `dir`, and creates the table of the clients.
     pub fn create(program: &Path, dir: &Path, settings: Settings) -> Result<Self> {
+        let mut cluster = Self::new(program, dir, settings)?;
+        cluster.start_all()?;
+
+        let leader = cluster.leader()?;
+        cluster.ask(leader, &format!("execute {CREATE_TABLE}"))?;
+        Ok(cluster)
+    }
+
+    /// Starts no node yet.
+    pub fn new(program: &Path, dir: &Path, settings: Settings) -> Result<Self> {
         for id in IDS {
             fs::create_dir_all(node_dir(dir, id))?;
         }
 
         let (acknowledge, acknowledged) = channel();
-        let mut cluster = Self {
+        Ok(Self {
             settings,
             acknowledged,
             acknowledge,
@@ -56,12 +67,11 @@ impl Cluster {
             dir: dir.to_owned(),
             ports: free_ports()?,
             nodes: Default::default(),
-        };
+        })
+    }
 
-        cluster.start_all()?;
-        let leader = cluster.leader()?;
-        cluster.ask(leader, &format!("execute {CREATE_TABLE}"))?;
-        Ok(cluster)
+    pub fn config(&self, id: usize) -> NodeConfig {
+        node::config(id as u64, &self.data_dir(id), &self.ports)
     }
 
     /// Starts a node, and does not wait for it.

@@ -1,5 +1,5 @@
-//! Compares the rate of inserts with hiqlite. Both clusters run all the time and get their load in
-//! turns, so that a change in the speed of the machine hits both.
+//! Compares the rate of inserts with hiqlite or an earlier build. Both clusters run all the time
+//! and get their load in turns, so that a change in the speed of the machine hits both.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,10 +23,10 @@ struct Sample {
     noise: f64,
 }
 
-pub fn run(dir: &Path) -> Result<()> {
-    let hiqlite_node = hiqlite_node()?;
+/// `program` runs a node of the other library.
+pub fn run(dir: &Path, library: &str, program: &Path) -> Result<()> {
     let mut ours = Cluster::create(&env::current_exe()?, &dir.join("ours"), Settings::Default)?;
-    let mut theirs = Cluster::create(&hiqlite_node, &dir.join("hiqlite"), Settings::Default)?;
+    let mut theirs = Cluster::create(program, &dir.join(library), Settings::Default)?;
 
     // Warm up.
     measure(&mut ours, 64)?;
@@ -46,7 +46,7 @@ pub fn run(dir: &Path) -> Result<()> {
         }
 
         print_row(clients, "raft-sqlite", &our_samples);
-        print_row(clients, "hiqlite", &their_samples);
+        print_row(clients, library, &their_samples);
         let pairs = || our_samples.iter().zip(&their_samples);
         let rate = quartiles(pairs().map(|(a, b)| a.per_second / b.per_second), 2);
         let time = quartiles(pairs().map(|(a, b)| a.micros_each / b.micros_each), 2);
@@ -56,7 +56,7 @@ pub fn run(dir: &Path) -> Result<()> {
 }
 
 /// Builds the program in `hiqlite`, unless `BENCH_HIQLITE_NODE` names one.
-fn hiqlite_node() -> Result<PathBuf> {
+pub fn hiqlite_node() -> Result<PathBuf> {
     if let Some(program) = env::var_os("BENCH_HIQLITE_NODE") {
         return Ok(program.into());
     }

@@ -9,12 +9,21 @@ use anyhow::{Result, ensure};
 use fastrand::Rng;
 
 use crate::clients::PAYLOAD;
-use crate::cluster::IDS;
+use crate::cluster::{Cluster, IDS};
 use crate::disk;
 use crate::load::Load;
 use crate::node::{SHORT_LOG_ENTRIES, Settings};
 
 const ROUNDS: usize = 200;
+
+/// Keeps a full-text index of all rows. The last statement adds those from before the trigger.
+const CREATE_INDEX: [&str; 3] = [
+    "CREATE VIRTUAL TABLE search USING fts5(id, kind)",
+    "CREATE TRIGGER index_event AFTER INSERT ON events BEGIN \
+     INSERT INTO search (rowid, id, kind) VALUES (new.rowid, new.id, 'event'); END",
+    "INSERT INTO search (rowid, id, kind) \
+     SELECT rowid, id, 'event' FROM events WHERE rowid NOT IN (SELECT rowid FROM search)",
+];
 
 #[derive(Default)]
 struct Counts {
@@ -25,6 +34,9 @@ struct Counts {
 pub fn run(dir: &Path, mut random: Rng) -> Result<()> {
     disk::check_power_cut(dir)?;
     let mut load = Load::begin(dir, Settings::ShortLog, PAYLOAD.len())?;
+    for statement in CREATE_INDEX {
+        load.cluster.ask(1, &format!("execute {statement}"))?;
+    }
 
     let mut counts = BTreeMap::<_, Counts>::new();
     for _ in 0..ROUNDS {
@@ -56,6 +68,7 @@ pub fn run(dir: &Path, mut random: Rng) -> Result<()> {
 
     load.await_inserts(1)?;
     let rows = load.check()?;
+    check_index(&mut load.cluster)?;
     let fetches = load.fetches()?;
     ensure!(
         fetches > 0,
@@ -67,12 +80,29 @@ pub fn run(dir: &Path, mut random: Rng) -> Result<()> {
     }
     println!("{fetches} fetches of an image");
     println!(
-        "{} acknowledged rows, each exactly once on all nodes",
+        "{} acknowledged rows, each exactly once on all nodes and in their FTS5 indexes",
         rows.acknowledged
     );
     println!(
         "{} rows in all, none twice; the states are equal",
         rows.total
     );
+    Ok(())
+}
+
+/// On each node, a search must find each row once: by a word of all rows, and by its own id.
+fn check_index(cluster: &mut Cluster) -> Result<()> {
+    let searches = [
+        "SELECT id FROM search('event') ORDER BY rowid",
+        "SELECT search.id FROM events, search(events.id) ORDER BY events.rowid",
+    ];
+
+    for id in IDS {
+        let rows = cluster.ask(id, "select SELECT id FROM events ORDER BY rowid")?;
+        for search in searches {
+            let found = cluster.ask(id, &format!("select {search}"))?;
+            ensure!(found == rows, "node {id} finds other rows with: {search}");
+        }
+    }
     Ok(())
 }

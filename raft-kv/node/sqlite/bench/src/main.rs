@@ -3,6 +3,7 @@
 mod clients;
 mod cluster;
 mod disk;
+mod file;
 mod full;
 mod inserts;
 mod kills;
@@ -19,7 +20,8 @@ const USAGE: &str = "\
 Usage: cargo xtask bench sqlite MODE
 
 Modes:
-  inserts       Inserts per second, compared with hiqlite
+  inserts [OLD] Inserts per second, compared with hiqlite or with an earlier build of this program
+  file          A file of 1 GiB becomes a cluster, and a file again; needs 10 GiB of disk
   large [SEED]  Disk space, restarts and catching up with a database of 1 GiB; needs 5 GiB of disk
   kills [SEED]  200 kills and power cuts under load, then a check of every row; needs root
   full [SEED]   Full disks under load, then a check of every row; needs root";
@@ -30,7 +32,9 @@ fn main() -> Result<()> {
 
     match arguments[..] {
         ["node", id, dir, ports, settings] => node::run(id.parse()?, dir, ports, settings),
-        ["inserts"] => in_new_dir(inserts::run),
+        ["inserts"] => in_new_dir(|dir| inserts::run(dir, "hiqlite", &inserts::hiqlite_node()?)),
+        ["inserts", old] => in_new_dir(|dir| inserts::run(dir, "earlier", Path::new(old))),
+        ["file"] => in_new_dir(file::run),
         ["large", ref seed @ ..] => in_new_dir(|dir| large::run(dir, random(seed)?)),
         ["kills", ref seed @ ..] => {
             disk::enter_namespace()?;

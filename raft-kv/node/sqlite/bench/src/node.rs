@@ -9,10 +9,12 @@
 //! | `execute SQL` | empty |
 //! | `select SQL` | the first column of a linearizable query |
 //! | `compare` | empty, if all three nodes have the same content |
+//! | `export FILE` | empty |
 //! | `insert CLIENTS MILLISECONDS` | see [`clients::run`] |
 //! | `load FIRST_ID ROW_BYTES` | none; inserts rows in the background, and prints a line for each |
 //! | `rest` | empty, once the load has ended |
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
@@ -56,11 +58,7 @@ pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let requests = read_requests();
 
-    let addresses = ports
-        .split(',')
-        .step_by(2)
-        .map(|port| format!("127.0.0.1:{port}"));
-    let mut config = NodeConfig::new(id, dir, (1..).zip(addresses));
+    let mut config = config(id, Path::new(dir), ports);
     if settings == Settings::ShortLog.name() {
         config.snapshot_every = SHORT_LOG_ENTRIES;
         config.snapshot_tail = SHORT_LOG_ENTRIES / 10;
@@ -90,6 +88,14 @@ pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
     Ok(())
 }
 
+pub fn config(id: u64, dir: &Path, ports: &str) -> NodeConfig {
+    let addresses = ports
+        .split(',')
+        .step_by(2)
+        .map(|port| format!("127.0.0.1:{port}"));
+    NodeConfig::new(id, dir, (1..).zip(addresses))
+}
+
 /// Reads on a thread, so that a node that still waits for its cluster also ends with its parent.
 fn read_requests() -> Receiver<String> {
     let (request, requests) = channel();
@@ -115,6 +121,9 @@ impl Node {
             "execute" => drop(self.database.execute(arguments, ()).await?),
             "select" => answer = self.select(arguments).await?,
             "compare" => self.compare().await?,
+            "export" => {
+                self.database.export(arguments).await?;
+            }
             "insert" => {
                 let database = self.database.clone();
                 answer = clients::run(arguments, move |id| insert(database.clone(), id)).await?;
