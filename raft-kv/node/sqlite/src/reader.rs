@@ -138,9 +138,12 @@ fn explain(connection: &Connection, error: rusqlite::Error) -> Result<Error, Fai
             // FTS5 reports each row that its content lacks, which is too common for a check.
             let needs_check = !integrity::is_of_virtual_table(&error);
             let failure = Failure::from(error);
-            if !failure.is_corruption() || (needs_check && integrity::check(connection)?.is_empty())
-            {
+            if !failure.is_corruption() {
                 return Err(failure);
+            }
+            if needs_check {
+                // It may find nothing: before 3.55, SQLite misses surplus rows of a partial index.
+                integrity::check(connection)?;
             }
             Ok(Error::Sql(integrity::advice(&failure)))
         }
