@@ -150,9 +150,9 @@ impl Authorizer {
 }
 
 /// Refuses the writes that their actions do not tell from allowed ones.
-pub(crate) fn check_keyword(sql: &str) -> Verdict {
+pub(crate) fn check_keyword(sql: &str, enabled: &[String]) -> Verdict {
     match tokens::keyword(sql).as_str() {
-        "ALTER" => check_added_constraint(sql),
+        "ALTER" => check_added_constraint(sql).and_then(|()| check_calls(sql, enabled)),
         "ANALYZE" => Err(NO_ANALYZE),
         "EXPLAIN" => Err("EXPLAIN is not allowed in a write; use `query`"),
         "PRAGMA" => Err(NO_PRAGMA),
@@ -181,6 +181,21 @@ fn check_added_constraint(alter_table: &str) -> Verdict {
                     or about the node, because each node would test the rows with its own; create \
                     a table with this CHECK, and copy the rows",
         );
+    }
+    Ok(())
+}
+
+/// SQLite does not ask about the functions of a new column, but a restore would.
+fn check_calls(alter_table: &str, enabled: &[String]) -> Verdict {
+    let sql = alter_table.to_ascii_lowercase();
+    let tokens: Vec<&str> = tokens::tokens(&sql).collect();
+
+    for window in tokens.windows(3) {
+        if let [before, name, "("] = window
+            && *before != "references"
+        {
+            check_function(name.trim_matches(['"', '`', '[', ']']), enabled)?;
+        }
     }
     Ok(())
 }

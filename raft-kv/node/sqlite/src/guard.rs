@@ -93,8 +93,19 @@ impl Guard {
         steps_left: &mut u64,
         run: impl FnOnce() -> rusqlite::Result<T>,
     ) -> Result<rusqlite::Result<T>, Rejection> {
+        self.watch_weighted(1, steps_left, run)
+    }
+
+    /// Like [`watch`](Self::watch), but each step of SQLite counts `weight` times.
+    pub(crate) fn watch_weighted<T>(
+        &self,
+        weight: u64,
+        steps_left: &mut u64,
+        run: impl FnOnce() -> rusqlite::Result<T>,
+    ) -> Result<rusqlite::Result<T>, Rejection> {
         let mut state = self.state();
         state.is_watching = true;
+        state.meter.weight = weight;
         state.meter.steps_left = *steps_left;
         drop(state);
 
@@ -120,10 +131,6 @@ impl Guard {
 
     pub(crate) fn shape(&self) -> Shape {
         self.state().meter.shape
-    }
-
-    pub(crate) fn set_weight(&self, weight: u64) {
-        self.state().meter.weight = weight;
     }
 
     pub(crate) fn set_deadline(&self, deadline: Option<Instant>) {

@@ -130,8 +130,8 @@ impl Sqlite {
     /// are counted in thousands, and equally on all nodes. A row takes about ten steps. The default
     /// is 100 million, which takes a few seconds. All other writes wait while a write runs.
     ///
-    /// In a write, long values cost further steps: in functions such as `LIKE` and `replace`, and
-    /// in recursive statements.
+    /// In a write, long values cost further steps: in functions such as `LIKE` and `replace`, in
+    /// recursive statements, and as parameters that are not just stored.
     #[must_use]
     pub fn step_limit(&self, steps: u32) -> Self {
         Self {

@@ -34,15 +34,26 @@ pub(crate) fn check_after(connection: &Connection, failure: &Failure) -> Result<
         return check(connection).map(drop);
     }
 
-    // A forgotten 'rebuild' lets each write fail, so this reads as little as possible.
+    // A forgotten 'rebuild' lets each write fail, so this leaves out the tables that may need
+    // one. It reads all other tables of FTS5.
     for table in schema::virtual_tables(connection)? {
-        if !has_content_option(connection, &table)?
+        if !may_disagree_with_text(connection, &table)?
             && let Some(finding) = findings(connection, &quote(&table))?.first()
         {
             return Err(damaged(finding));
         }
     }
     Ok(())
+}
+
+/// Whether SQL can make any table of FTS5 report corruption.
+pub(crate) fn can_sql_corrupt_fts5(connection: &Connection) -> rusqlite::Result<bool> {
+    for table in schema::virtual_tables(connection)? {
+        if may_disagree_with_text(connection, &table)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The message for a statement that has met corruption in a database without damage.
@@ -131,7 +142,7 @@ fn can_sql_cause(connection: &Connection, table: &str, finding: &str) -> rusqlit
         }
         has_expressions |= is_computed;
     }
-    Ok(has_expressions || has_content_option(connection, table)?)
+    Ok(has_expressions || may_disagree_with_text(connection, table)?)
 }
 
 /// Looks at the condition of a partial index.
@@ -142,10 +153,23 @@ fn may_call_function(connection: &Connection, index: &str) -> rusqlite::Result<b
     Ok(condition.any(|token| token == "("))
 }
 
-/// Whether this is a table of FTS5 that does not keep its text. The option may be abbreviated.
-fn has_content_option(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
-    let select = "SELECT iif(rootpage = 0, lower(sql), '') FROM sqlite_schema
-                  WHERE type = 'table' AND name = ?";
+/// Whether this is a table of FTS5 whose index SQL can make differ from its text.
+fn may_disagree_with_text(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
+    if !schema::virtual_tables(connection)?
+        .iter()
+        .any(|it| it == table)
+    {
+        return Ok(false);
+    }
+
+    // Before SQLite 3.55, a byte order mark is indexed, but not stored in UTF-16.
+    let encoding: String = connection.query_row("PRAGMA encoding", [], |row| row.get(0))?;
+    if encoding != "UTF-8" {
+        return Ok(true);
+    }
+
+    // With the option `content`, which may be abbreviated, it does not keep its text.
+    let select = "SELECT lower(sql) FROM sqlite_schema WHERE type = 'table' AND name = ?";
     let sql: String = connection.query_row(select, [table], |row| row.get(0))?;
     let mut pairs = tokens(&sql).zip(tokens(&sql).skip(1));
     Ok(pairs.any(|(name, sign)| sign == "=" && "content".starts_with(name)))

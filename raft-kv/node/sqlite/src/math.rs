@@ -66,7 +66,7 @@ pub(crate) fn install_inexact(connection: &Connection) -> Result<()> {
     Ok(())
 }
 
-/// Lets the calls fail that the authorizer does not hear of, such as in the `CHECK` of a new column.
+/// Lets the calls fail that the authorizer does not hear of, such as in a default.
 pub(crate) fn refuse_inexact(connection: &Connection) -> Result<()> {
     for (name, arguments) in inexact() {
         connection.create_scalar_function(name, arguments, FunctionFlags::SQLITE_UTF8, |_| {

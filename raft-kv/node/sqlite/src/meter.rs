@@ -47,6 +47,9 @@ impl Meter {
         } else if steps <= self.steps_left {
             self.steps_left -= steps;
             return Ok(());
+        } else if self.weight > 1 && !self.shape.is_recursive {
+            "the statement takes too many steps for the length of its parameters; shorten them, \
+             add an index, or raise `step_limit`"
         } else if self.weight > 1 {
             "the recursive statement takes too many steps for the size of its values; look for a \
              cycle in its rows, split the work, or raise `step_limit`"

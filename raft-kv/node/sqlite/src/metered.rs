@@ -23,8 +23,10 @@ pub(crate) const BYTES_PER_STEP: u64 = 32;
 /// Marks text as JSON, so that other functions do not quote it.
 const JSON_SUBTYPE: u32 = b'J' as u32;
 
+const JSON_DEPTH_MAX: u64 = 1000;
+
 /// The name, the number of arguments or -1 for any, and the kind of work.
-const FUNCTIONS: [(&str, i32, Kind); 14] = [
+const FUNCTIONS: [(&str, i32, Kind); 16] = [
     ("like", 2, Kind::Pattern(b'%')),
     ("like", 3, Kind::Pattern(b'%')),
     ("glob", 2, Kind::Pattern(b'*')),
@@ -36,6 +38,8 @@ const FUNCTIONS: [(&str, i32, Kind); 14] = [
     ("unhex", 2, Kind::CharacterSet),
     ("json_patch", 2, Kind::Patch),
     ("jsonb_patch", 2, Kind::Patch),
+    ("json_pretty", 1, Kind::Indent),
+    ("json_pretty", 2, Kind::Indent),
     ("printf", -1, Kind::Linear),
     ("format", -1, Kind::Linear),
     ("zeroblob", 1, Kind::Linear),
@@ -52,6 +56,8 @@ enum Kind {
     CharacterSet,
     /// Looks for each key of the second argument among all others.
     Patch,
+    /// Indents each line for each level. Before SQLite 3.55, it checks the length only at the end.
+    Indent,
     Linear,
 }
 
@@ -103,6 +109,7 @@ impl Kind {
                 let patched = keys_max(argument(1));
                 8 * patched * (patched + keys_max(argument(0)))
             }
+            Self::Indent => 8 * indentation_max(context),
             Self::Linear => 0,
         };
 
@@ -127,6 +134,28 @@ fn keys_max(json: ValueRef<'_>) -> u64 {
         ValueRef::Text(text) => text.iter().filter(|&&byte| byte == b':').count() as u64,
         other => length(other) / 2,
     }
+}
+
+/// At least the number of bytes with which `json_pretty` indents its lines.
+fn indentation_max(context: &Context<'_>) -> u64 {
+    let count = |signs: &[u8]| match context.get_raw(0) {
+        ValueRef::Text(text) => text.iter().filter(|byte| signs.contains(byte)).count() as u64,
+        other => length(other),
+    };
+    let containers = count(b"[{");
+    let lines = count(b",") + 2 * containers;
+
+    let indent = if context.len() > 1 {
+        context.get_raw(1)
+    } else {
+        ValueRef::Null
+    };
+    let bytes_per_level = match indent {
+        ValueRef::Null => 4,
+        ValueRef::Integer(_) | ValueRef::Real(_) => 32,
+        other => length(other),
+    };
+    lines * containers.min(JSON_DEPTH_MAX) * bytes_per_level
 }
 
 fn length(value: ValueRef<'_>) -> u64 {

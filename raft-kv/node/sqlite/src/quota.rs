@@ -13,7 +13,7 @@ use rusqlite::{Connection, Result};
 
 use crate::command::{Command, Rejection, Work};
 use crate::failure::Abort;
-use crate::tokens::keyword;
+use crate::tokens::{keyword, tokens};
 use crate::wal::PAGE_BYTES;
 
 /// The highest limit that SQLite accepts.
@@ -162,9 +162,12 @@ fn only_deletes(command: &Command) -> bool {
     let Work::Transaction(statements) = &command.work else {
         return false;
     };
-    statements
-        .iter()
-        .all(|it| matches!(keyword(&it.sql).as_str(), "DELETE" | "DROP"))
+    statements.iter().all(|it| match keyword(&it.sql).as_str() {
+        "DELETE" | "DROP" => true,
+        // The word is reserved, so it cannot be a name.
+        "WITH" => tokens(&it.sql).any(|token| token.eq_ignore_ascii_case("DELETE")),
+        _ => false,
+    })
 }
 
 /// Returns the limit in force, which is at least the size of the file.

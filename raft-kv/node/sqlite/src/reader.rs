@@ -136,7 +136,8 @@ fn explain(connection: &Connection, error: rusqlite::Error) -> Result<Error, Fai
     match error {
         rusqlite::Error::SqliteFailure(..) => {
             // FTS5 reports each row that its content lacks, which is too common for a check.
-            let needs_check = !integrity::is_of_virtual_table(&error);
+            let needs_check = !integrity::is_of_virtual_table(&error)
+                || !integrity::can_sql_corrupt_fts5(connection)?;
             let failure = Failure::from(error);
             if !failure.is_corruption() {
                 return Err(failure);

@@ -30,6 +30,7 @@ use crate::{Constraint, Extensions, fts5, migration, schema, to_sql, tokens};
 use attempts::Attempt;
 
 mod attempts;
+mod weight;
 
 /// The size of the largest value, and of the largest row.
 pub(crate) const VALUE_BYTES_MAX: i32 = 8 << 20;
@@ -305,7 +306,7 @@ impl Writer {
         let mut prepared = self.prepare(|| self.connection.prepare_cached(&statement.sql))?;
         let effect = self
             .check_statement(&prepared, &statement.sql)
-            .and_then(|()| self.step(&mut prepared, &statement.params, progress));
+            .and_then(|()| self.step(&mut prepared, &statement.sql, &statement.params, progress));
         let is_query = prepared.readonly();
         if self.guard.shape().may_be_cached() {
             // This returns it to the cache, which may have to be emptied.
@@ -385,7 +386,7 @@ impl Writer {
             if tokens::keyword(&sql) != "PRAGMA" {
                 self.check_statement(&prepared, &sql)?;
             }
-            self.step(&mut prepared, &[], progress)?;
+            self.step(&mut prepared, &sql, &[], progress)?;
             self.finish_schema_change(&sql, progress)?;
         }
 
@@ -433,7 +434,9 @@ impl Writer {
             return Ok(());
         }
 
-        check_keyword(sql).map_err(|why| Rejection::Refused(why.into()))?;
+        self.guard
+            .authorizer(|it| check_keyword(sql, &it.enabled_functions))
+            .map_err(|why| Rejection::Refused(why.into()))?;
         guard::check_column_names(prepared)?;
         let tables = self.guard.authorizer(|it| it.virtual_tables.clone());
 
@@ -461,6 +464,7 @@ impl Writer {
     fn step(
         &self,
         statement: &mut rusqlite::Statement<'_>,
+        sql: &str,
         params: &[Value],
         progress: &mut Progress,
     ) -> Result<Effect, Abort> {
@@ -478,7 +482,7 @@ impl Writer {
             Some(bytes_left) => collect_rows(statement, params, bytes_left),
             None => skip_rows(statement, params).map(Some),
         };
-        let effect = self.run_weighted(steps_left, run)?;
+        let effect = self.run_weighted(sql, params, steps_left, run)?;
         let repeats = statement.get_status(StatementStatus::RePrepare);
         debug_assert_eq!(repeats, 0, "the steps of preparing again were counted");
 

@@ -20,6 +20,7 @@ mod extensions;
 mod fts5;
 mod functions;
 mod versions;
+mod weights;
 
 const WAL_FILE: &str = "data.sqlite-wal";
 const LIMITS: Limits = Limits {

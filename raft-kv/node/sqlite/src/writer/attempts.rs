@@ -7,15 +7,13 @@ use raft_node::database::Fault;
 use rusqlite::ErrorCode;
 use rusqlite::limits::Limit;
 
+use super::weight::{self, FREE_VALUE_BYTES};
 use super::{Progress, VALUE_BYTES_MAX, Writer};
-use crate::command::{Command, Output, Rejection};
+use crate::command::{Command, Output, Rejection, Value};
 use crate::failure::{Abort, Failure, shorten};
 use crate::guard::STEPS_PER_REPORT;
 use crate::{integrity, schema, wal};
 
-/// A recursive statement pays nothing for values up to this size. It is more than SQLite's
-/// lookaside buffers have, in which SQLite does not check lengths.
-const FREE_VALUE_BYTES: i32 = 2 << 10;
 /// More than any page of FTS5. Before SQLite 3.55, it stores NULL for a page beyond the limit.
 const FTS5_VALUE_BYTES_MIN: i32 = 128 << 10;
 
@@ -45,14 +43,6 @@ impl Attempt {
         follows_full: false,
         follows_check: false,
     };
-
-    /// How often each step of a recursive statement counts.
-    fn weight(self) -> u64 {
-        match self.value_bytes {
-            FREE_VALUE_BYTES => 1,
-            bytes => u64::from(bytes.cast_unsigned()) / 512,
-        }
-    }
 }
 
 impl Writer {
@@ -222,11 +212,14 @@ impl Writer {
     /// it can limit the size of values. So each attempt allows larger values, and fewer steps.
     pub(super) fn run_weighted<T>(
         &self,
+        sql: &str,
+        params: &[Value],
         steps_left: &mut u64,
         run: impl FnOnce() -> rusqlite::Result<T>,
     ) -> Result<rusqlite::Result<T>, Abort> {
+        let weight = weight::of_params(sql, params);
         if !self.guard.shape().is_recursive {
-            return Ok(self.guard.watch(steps_left, run)?);
+            return Ok(self.guard.watch_weighted(weight, steps_left, run)?);
         }
 
         // FTS5 may also write what earlier statements have given it.
@@ -236,11 +229,17 @@ impl Writer {
             value_bytes = value_bytes.max(FTS5_VALUE_BYTES_MIN);
         }
 
+        // What is allowed only for the sake of FTS5 is free, unless it could fill the disk.
+        let paid_bytes = if weight::keeps_rows(sql) {
+            value_bytes
+        } else {
+            self.attempt.value_bytes
+        };
+        let weight = weight.max(weight::of_size(paid_bytes.cast_unsigned().into()));
+
         let length = Limit::SQLITE_LIMIT_LENGTH;
         self.connection.set_limit(length, value_bytes)?;
-        self.guard.set_weight(self.attempt.weight());
-        let result = self.guard.watch(steps_left, run);
-        self.guard.set_weight(1);
+        let result = self.guard.watch_weighted(weight, steps_left, run);
         self.connection.set_limit(length, VALUE_BYTES_MAX)?;
 
         if let Ok(Err(error)) = &result

@@ -85,6 +85,8 @@ fn metered_functions_have_the_results_of_sqlite() {
         "unhex(a, b)",
         "printf(a, b)",
         "format()",
+        "json_array(json_pretty(a))",
+        "json_pretty(a, b)",
         "zeroblob(a)",
         "json_array(json_patch(a, b))",
         "json_array(jsonb_patch(a, b))",
@@ -130,6 +132,8 @@ fn the_quota_refuses_the_same_row_on_all_nodes_and_allows_deletion() {
     script.extend([insert; 16]);
     script.extend([
         "DELETE FROM t WHERE rowid < 3",
+        "WITH old(id) AS (SELECT 3) delete FROM t WHERE rowid IN old",
+        "WITH a(x) AS (SELECT 'DELETE') INSERT INTO t SELECT zeroblob(9000) FROM a",
         insert,
         "UPDATE t SET x = x",
         "DROP TABLE audit",
@@ -140,7 +144,7 @@ fn the_quota_refuses_the_same_row_on_all_nodes_and_allows_deletion() {
     let verdicts = verdicts(&apply_on_two_nodes(&commands.collect::<Vec<_>>()));
 
     assert!(
-        verdicts.starts_with("++++++") && verdicts.ends_with("LL+L+++"),
+        verdicts.starts_with("++++++") && verdicts.ends_with("LL++LL+++"),
         "{verdicts}"
     );
 }

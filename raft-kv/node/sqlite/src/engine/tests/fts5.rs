@@ -180,3 +180,23 @@ fn the_check_of_a_new_statement_affects_neither_changes_nor_the_index() {
 
     assert_eq!(outputs[5].as_ref().unwrap()[0].rows, [[Value::Integer(2)]]);
 }
+
+#[test]
+fn an_index_that_disagrees_with_its_own_text_is_damage_only_in_utf8() {
+    for (encoding, is_damage) in [("UTF-8", true), ("UTF-16le", false)] {
+        let dir = tempdir().unwrap();
+        let file = dir.path().join(MAIN_FILE);
+        let connection = rusqlite::Connection::open(&file).unwrap();
+        let script = format!(
+            "PRAGMA encoding = '{encoding}'; CREATE VIRTUAL TABLE f USING fts5(x);
+             INSERT INTO f VALUES ('a'); DELETE FROM f_content"
+        );
+        connection.execute_batch(&script).unwrap();
+
+        let reader = crate::reader::Reader::new(file, Extensions::new());
+        let read = reader.read(LIMITS, |it| it.prepare("SELECT x FROM f('a')")?.exists([]));
+
+        assert_eq!(read.is_err(), is_damage, "{read:?}");
+        assert_eq!(crate::integrity::check(&connection).is_err(), is_damage);
+    }
+}

@@ -111,6 +111,13 @@ fn exact_mathematics_works_and_the_rest_is_refused() {
         &mut engine,
         "CREATE TABLE t (x CHECK (x IS NULL OR ln(x) < 5))",
     );
+    execute(&mut engine, "CREATE TABLE log (id INTEGER PRIMARY KEY)");
+    assert_refused(
+        &mut engine,
+        "ALTER TABLE log ADD x CHECK (x IS NULL OR [POW](x, 2) < 5)",
+    );
+    execute(&mut engine, "ALTER TABLE log ADD x REFERENCES log (id)");
+
     let query = "SELECT 1 WHERE round(log(2, pow(2, 5))) = 5 AND ln(0) IS NULL";
     let found = engine
         .reader()

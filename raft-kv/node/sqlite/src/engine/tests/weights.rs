@@ -1,0 +1,98 @@
+//! The prices of long values end harmful statements, and no ordinary ones.
+
+use super::*;
+
+fn engine_with_users() -> (TempDir, Engine) {
+    let (dir, mut engine) = new_engine();
+    let schema = "
+        CREATE TABLE users (id, at DATETIME, photo);
+        CREATE TABLE notes (body);
+        CREATE VIRTUAL TABLE f USING fts5(x);
+        CREATE TRIGGER added AFTER INSERT ON notes BEGIN INSERT INTO f VALUES (new.body); END;
+        INSERT INTO f VALUES ('a')";
+    apply(&mut engine, [migration(1, schema)])
+        .remove(0)
+        .unwrap();
+    let fill = "INSERT INTO users (id, at) SELECT i, i FROM n";
+    execute(&mut engine, &format!("{} {fill}", count_to(30_000)));
+    (dir, engine)
+}
+
+fn write(engine: &mut Engine, sql: &str, params: &[&str], steps_max: u32) -> Output {
+    let statement = Statement::new(sql, params.to_vec()).bind().unwrap();
+    let work = Work::Transaction(vec![statement]);
+    apply(
+        engine,
+        [Command {
+            work,
+            steps_max,
+            ..command("")
+        }],
+    )
+    .remove(0)
+}
+
+#[track_caller]
+fn assert_too_many_steps(output: &Output) {
+    assert!(
+        matches!(output, Err(Rejection::Limit(why)) if why.contains("steps")),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn a_megabyte_can_be_stored_within_the_default_limit() {
+    let (_dir, mut engine) = engine_with_users();
+    let numbers: Vec<u64> = (0..50_000).map(|n| (1 << 60) + n).collect();
+    let document = format!("{numbers:?}");
+
+    for sql in [
+        "INSERT INTO notes VALUES (?), (?)",
+        "UPDATE users SET photo = ? WHERE id = ? + 0",
+        "update users set at = 1, photo = json(:a) where id = :b + 0 or id = :b",
+        "DELETE FROM users WHERE id IN (SELECT value FROM json_each(?)) AND ?",
+    ] {
+        write(&mut engine, sql, &[&document, "7"], 100_000_000).expect(sql);
+    }
+}
+
+#[test]
+fn a_parameter_that_is_used_for_each_row_pays_for_its_length() {
+    let (_dir, mut engine) = engine_with_users();
+    let phrase = format!("\"{}\"", "a ".repeat(10_000));
+
+    for sql in [
+        "INSERT INTO users (photo) SELECT ? FROM users LIMIT 5000",
+        "DELETE FROM f WHERE f MATCH ?",
+        "DELETE FROM users WHERE at > ?",
+        "UPDATE users SET photo = ?1 WHERE at > ?1",
+        "UPDATE users SET photo = :a WHERE at > :a",
+        "UPDATE users SET photo = at = ?",
+    ] {
+        println!("{sql}");
+        assert_too_many_steps(&write(&mut engine, sql, &[&phrase], 1_000_000));
+        write(&mut engine, sql, &["b"], 1_000_000).unwrap();
+    }
+}
+
+#[test]
+fn a_recursion_that_keeps_its_rows_pays_also_with_fts5() {
+    let (_dir, mut engine) = new_engine();
+    execute(&mut engine, "CREATE VIRTUAL TABLE f USING fts5(x)");
+    let grow = "WITH RECURSIVE n(i, path) AS (
+                    SELECT 1, '' UNION SELECT i + 1, path || '/folder' FROM n WHERE i < 1000)
+                DELETE FROM f WHERE rowid IN (SELECT i FROM n)";
+
+    assert_too_many_steps(&write(&mut engine, grow, &[], 1_000_000));
+}
+
+#[test]
+fn indentation_is_paid_before_it_takes_memory() {
+    let (_dir, mut engine) = new_engine();
+    let deep = ["[".repeat(990), "1,".repeat(200_000), "]".repeat(990)].concat();
+    let flat = format!("{:?}", vec![[1, 2]; 10_000]);
+    let pretty = "SELECT length(json_pretty(?))";
+
+    assert_too_many_steps(&write(&mut engine, pretty, &[&deep], 100_000_000));
+    write(&mut engine, pretty, &[&flat], 100_000_000).unwrap();
+}

@@ -1,0 +1,101 @@
+//! Decides how often each step of a statement counts.
+//!
+//! One step may copy, compare or parse a whole value. So a statement that may do that to a long
+//! value for each row gets fewer steps. These rules are part of the format of commands.
+
+use std::collections::BTreeMap;
+
+use crate::command::{Value, size_of_value};
+use crate::tokens::{keyword, tokens};
+
+/// Values up to this size cost nothing. It is more than SQLite's lookaside buffers have, in which
+/// SQLite does not check lengths.
+pub(super) const FREE_VALUE_BYTES: i32 = 2 << 10;
+const BYTES_PER_WEIGHT: u64 = 512;
+
+/// These parse their argument once for all the rows that they return.
+const JSON_TABLES: [&str; 4] = ["json_each", "json_tree", "jsonb_each", "jsonb_tree"];
+
+/// The weight of steps that handle values of this size.
+pub(super) fn of_size(bytes: u64) -> u64 {
+    if bytes <= u64::from(FREE_VALUE_BYTES.cast_unsigned()) {
+        return 1;
+    }
+    bytes / BYTES_PER_WEIGHT
+}
+
+/// The weight of the longest parameter that the statement may use for each row that it reads.
+pub(super) fn of_params(sql: &str, params: &[Value]) -> u64 {
+    let weight = |value: &Value| of_size(size_of_value(value.as_sql()) as u64);
+    if params.iter().all(|value| weight(value) == 1) {
+        return 1;
+    }
+
+    let tokens: Vec<&str> = tokens(sql).collect();
+    let is_insert = matches!(keyword(sql).as_str(), "INSERT" | "REPLACE");
+    let search_at = start_of_search(&tokens);
+
+    let mut highest = 1;
+    for (position, index) in placeholders(&tokens) {
+        let (before, rest) = tokens.split_at(position);
+        let is_stored = position < search_at && (is_insert || is_assigned(before, rest));
+        let is_split = matches!(before, [.., name, "("] if is_any(name, &JSON_TABLES));
+        if !is_stored && !is_split {
+            highest = highest.max(params.get(index).map_or(1, weight));
+        }
+    }
+    highest
+}
+
+/// Whether the text has a `UNION` without `ALL`, which keeps all its rows in a temporary file.
+pub(super) fn keeps_rows(sql: &str) -> bool {
+    let mut pairs = tokens(sql).zip(tokens(sql).skip(1));
+    pairs.any(|(first, second)| is_any(first, &["UNION"]) && !is_any(second, &["ALL"]))
+}
+
+/// The position of the first token that may concern other rows than the written ones.
+fn start_of_search(tokens: &[&str]) -> usize {
+    for (position, token) in tokens.iter().enumerate() {
+        if is_any(token, &["SELECT", "WHERE"]) {
+            return position;
+        }
+        // `UPDATE … FROM` first copies the new values of all rows to a temporary file.
+        if is_any(token, &["FROM"]) {
+            return 0;
+        }
+    }
+    tokens.len()
+}
+
+/// Whether the placeholder that begins `rest` is the new value of a column, as it is or as JSON.
+fn is_assigned(before: &[&str], rest: &[&str]) -> bool {
+    let (before, next) = match before {
+        [before @ .., name, "("] if is_any(name, &["json", "jsonb"]) => (before, rest.get(2)),
+        _ => (before, rest.get(1)),
+    };
+    matches!(before, [.., start, _, "="] if is_any(start, &["SET", ","]))
+        && next.is_none_or(|next| is_any(next, &[",", ";", "WHERE", "RETURNING"]))
+}
+
+/// The position of each placeholder, with the index of its parameter.
+fn placeholders(tokens: &[&str]) -> Vec<(usize, usize)> {
+    let mut named = BTreeMap::new();
+    let mut highest = 0_usize;
+    let mut found = Vec::new();
+
+    for (position, token) in tokens.iter().enumerate() {
+        let next = highest.saturating_add(1);
+        let number = match token.split_at_checked(1) {
+            Some(("?", digits)) => digits.parse().unwrap_or(next),
+            Some((":" | "@" | "$" | "#", _)) => *named.entry(token).or_insert(next),
+            _ => continue,
+        };
+        highest = highest.max(number);
+        found.push((position, number.saturating_sub(1)));
+    }
+    found
+}
+
+fn is_any(token: &str, words: &[&str]) -> bool {
+    words.iter().any(|word| token.eq_ignore_ascii_case(word))
+}
