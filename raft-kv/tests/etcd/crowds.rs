@@ -119,17 +119,21 @@ async fn renewals_that_arrive_faster_than_they_are_answered_keep_their_connectio
     let id = grpc.grant().await;
     let renewal = LeaseKeepAliveRequest { id };
     let mut stream = grpc.call(KEEP_ALIVE, &[], &renewal).await;
+    // A renewal that is open during the pause could reach its time limit.
+    stream.next::<LeaseKeepAliveResponse>().await.unwrap();
 
     // They wait in the socket, so the node finds all of them at once.
     let node = &cluster.nodes[&1].process;
     node.pause().unwrap();
-    for _ in 1..RENEWALS {
+    for _ in 0..RENEWALS {
         soon(stream.send(frame(&renewal))).await;
     }
     node.resume().unwrap();
 
-    for _ in 0..RENEWALS {
-        let renewed: LeaseKeepAliveResponse = stream.next().await.expect("an answer");
+    for count in 0..RENEWALS {
+        let Some(renewed) = stream.next::<LeaseKeepAliveResponse>().await else {
+            panic!("ended after {count} answers: {:?}", stream.headers);
+        };
         assert!(renewed.ttl > 0);
     }
 }
