@@ -307,20 +307,23 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
 
 #[tokio::test]
 async fn an_upgrade_keeps_the_accounts() -> Result<(), Box<dyn std::error::Error>> {
-    let mut cluster = Cluster::new(3);
-    let old = cluster.start_all(Replicated::<v1::Bank>::start).await?;
-    old[0]
-        .apply(v1::Command::Deposit {
-            account: "ann".into(),
-            amount: 5,
-        })
-        .await?;
+    // The new program reads the old state from a snapshot, or else the old commands.
+    for mut cluster in [Cluster::new(3), Cluster::new(3).without_snapshots()] {
+        let old = cluster.start_all(Replicated::<v1::Bank>::start).await?;
+        old[0]
+            .apply(v1::Command::Deposit {
+                account: "ann".into(),
+                amount: 5,
+            })
+            .await?;
 
-    for id in 1..=3 {
-        let new = cluster.restart(id, Replicated::<v2::Bank>::start).await?;
-        assert_eq!(new.read(|bank| bank.accounts["ann"]).await?, 5);
+        for id in 1..=3 {
+            let new = cluster.restart(id, Replicated::<v2::Bank>::start).await?;
+            assert_eq!(new.read(|bank| bank.accounts["ann"]).await?, 5);
+        }
+        cluster.check().await?;
     }
-    Ok(cluster.check().await?)
+    Ok(())
 }
 
 #[test]

@@ -26,6 +26,7 @@ const NO_OUTPUT: u8 = 0xff;
 /// The advice for a node whose types do not fit what it has to read.
 const TYPE_CHANGED: &str = "if a type was changed, start a program whose types can read this, such as the one that wrote it";
 const CONVERT: &str = "To change the state on purpose, let `State::convert` of a new `VERSION` decode the complete old type";
+const KEEP_COMMANDS: &str = "A new command needs a new `VERSION`. Old commands are not converted: keep their types, and add a `serde(alias)` for each old name";
 
 /// The node does nothing else while it encodes a state. If that takes longer, it is logged. The
 /// shortest election timeout is a second by default.
@@ -180,7 +181,7 @@ impl<T: State> StateMachine for Machine<T> {
     }
 
     fn apply(&mut self, _: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
-        let failed = |error| ApplyError(format!("{error}; {TYPE_CHANGED}"));
+        let failed = |error| ApplyError(format!("{error}; {TYPE_CHANGED}. {KEEP_COMMANDS}"));
 
         self.output_hash = 0;
         match command.split_last() {
