@@ -45,6 +45,7 @@ type derivation struct {
 	acknowledged map[int64]model.EtcdRequest
 	events       map[int64][]model.WatchEvent
 	reads        map[int64][]keyValue
+	lastCall     map[int64]int64
 
 	// The candidates for revisions that no write has named. Deletions include revocations.
 	unansweredPuts          map[keyValue]porcupine.Operation
@@ -96,6 +97,7 @@ func newDerivation(reports []report.ClientReport) (*derivation, error) {
 		acknowledged:   map[int64]model.EtcdRequest{},
 		events:         map[int64][]model.WatchEvent{},
 		reads:          map[int64][]keyValue{},
+		lastCall:       map[int64]int64{},
 		unansweredPuts: map[keyValue]porcupine.Operation{},
 		keys:           map[string]keyState{},
 		mayHaveEffect:  map[operationID]bool{},
@@ -125,6 +127,9 @@ func newDerivation(reports []report.ClientReport) (*derivation, error) {
 
 func (d *derivation) addAcknowledged(op porcupine.Operation) error {
 	response := responseOf(op)
+	if response.Range != nil || response.Txn != nil {
+		d.lastCall[response.Revision] = max(d.lastCall[response.Revision], op.Call)
+	}
 	if response.Range != nil {
 		d.addRead(response.Range.KVs)
 	}
@@ -259,7 +264,7 @@ func (d *derivation) couldDelete(op porcupine.Operation, events []model.WatchEve
 
 // withOutcomes drops the operations without an effect, and gives the others their revisions. etcd
 // does that only for watched puts, and five uncertain writes can make its validation time out.
-// Both steps only rule out orders, so they cannot make a wrong history linearizable.
+// These steps only rule out orders, so they cannot make a wrong history linearizable.
 func (d *derivation) withOutcomes(operations []porcupine.Operation) (kept []porcupine.Operation) {
 	for _, op := range operations {
 		if isUnanswered(op) && !d.mayHaveEffect[idOf(op)] {
@@ -268,12 +273,22 @@ func (d *derivation) withOutcomes(operations []porcupine.Operation) (kept []porc
 
 		if revision, isKnown := d.revisionOf[idOf(op)]; isKnown {
 			op.Output = model.MaybeEtcdResponse{Persisted: true, PersistedRevision: revision}
+			op.Call = max(op.Call, d.earliestTime(revision))
 			// It may have taken effect after its client gave up.
 			op.Return = math.MaxInt64
 		}
 		kept = append(kept, op)
 	}
 	return kept
+}
+
+// earliestTime is right after the last call that was answered at an older revision. If the
+// validation tried a write before such a read, it would try all subsets of the later reads in vain.
+func (d *derivation) earliestTime(revision int64) (earliest int64) {
+	for older := range revision {
+		earliest = max(earliest, d.lastCall[older]+1)
+	}
+	return earliest
 }
 
 // isAcknowledgedChange says whether the operation is a transaction that has created a revision.
