@@ -491,13 +491,15 @@ impl Writer {
             return Err(Rejection::Limit(why.into()).into());
         };
 
-        if self.guard.schema_change().is_some() {
+        let changes_schema = self.guard.schema_change().is_some();
+        if changes_schema {
             self.quota.note_schema_change();
         }
         self.quota.check(&self.connection)?;
 
-        // After a statement of another kind, `changes` still describes the one before it.
-        if self.connection.total_changes() != changes_before {
+        // After a statement of another kind, `changes` still describes the one before it, or
+        // what FTS5 has written for itself.
+        if !changes_schema && self.connection.total_changes() != changes_before {
             effect.rows_affected = self.connection.changes();
         }
         effect.last_insert_rowid = self.connection.last_insert_rowid();

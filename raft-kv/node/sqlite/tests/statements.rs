@@ -170,3 +170,13 @@ async fn parameters_bind_by_name() {
         ));
     }
 }
+
+#[tokio::test]
+async fn a_change_of_the_schema_affects_no_rows() {
+    let (_cluster, db) = single("CREATE TABLE t (a)").await;
+
+    // FTS5 inserts rows into its own tables.
+    let created = db.execute("CREATE VIRTUAL TABLE f USING fts5(x)", ()).await;
+
+    assert_eq!(created.unwrap().rows_affected, 0);
+}

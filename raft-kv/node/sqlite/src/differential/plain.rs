@@ -18,6 +18,7 @@ use super::extensions;
 use super::grammar::Table;
 use crate::command::{BoundStatement, Command, Effect, Output, Rejection, Value, Work};
 use crate::scan::quote;
+use crate::tokens::keyword;
 use crate::writer::{VALUE_BYTES_MAX, bind};
 use crate::{Constraint, failure, math};
 
@@ -112,8 +113,9 @@ impl Plain {
         let rows = rows(&mut prepared, &statement.params)?;
         self.compute_new_column(&statement.sql)?;
 
+        let changes_schema = matches!(&*keyword(&statement.sql), "CREATE" | "ALTER" | "DROP");
         let mut rows_affected = 0;
-        if self.connection.total_changes() != changes_before {
+        if !changes_schema && self.connection.total_changes() != changes_before {
             rows_affected = self.connection.changes();
         }
         let found = if prepared.readonly() {
