@@ -189,7 +189,9 @@ impl<A: App> World<A> {
         self.record(Some(host), TraceEvent::Refused { why: why.clone() });
 
         if io || lost_power(&why) {
-            // The disk failed, was full or lost power while it was opened.
+            // The disk failed, was full or lost power while it was opened. Opening writes to the
+            // log, so that may have left an incomplete write.
+            self.hosts[host].closed = false;
             if lost_power(&why) {
                 self.power_cycle(host);
             } else {
