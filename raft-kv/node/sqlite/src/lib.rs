@@ -34,6 +34,7 @@ mod writer;
 
 // What keeps a write from stopping all nodes.
 mod integrity;
+mod json;
 mod meter;
 mod metered;
 mod quota;

@@ -14,8 +14,8 @@ use rusqlite::types::ValueRef;
 use crate::command::Value;
 use crate::functions::keep_code;
 use crate::guard::Guard;
-use crate::to_sql;
 use crate::writer::VALUE_BYTES_MAX;
+use crate::{json, to_sql};
 
 const STEPS_PER_CALL: u64 = 10;
 /// Reading, writing or comparing this number of bytes takes about as long as a step.
@@ -144,6 +144,10 @@ fn indentation_max(context: &Context<'_>) -> u64 {
     };
     let containers = count(b"[{");
     let lines = count(b",") + 2 * containers;
+    let depth = match context.get_raw(0) {
+        ValueRef::Text(text) => json::outline(text).map_or(containers, |it| it.depth),
+        _ => containers,
+    };
 
     let indent = if context.len() > 1 {
         context.get_raw(1)
@@ -155,7 +159,7 @@ fn indentation_max(context: &Context<'_>) -> u64 {
         ValueRef::Integer(_) | ValueRef::Real(_) => 32,
         other => length(other),
     };
-    lines * containers.min(JSON_DEPTH_MAX) * bytes_per_level
+    lines * depth.min(JSON_DEPTH_MAX) * bytes_per_level
 }
 
 fn length(value: ValueRef<'_>) -> u64 {

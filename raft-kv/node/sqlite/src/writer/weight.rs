@@ -3,9 +3,12 @@
 //! One step may copy, compare or parse a whole value. So a statement that may do that to a long
 //! value for each row gets fewer steps. These rules are part of the format of commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use rusqlite::types::ValueRef;
 
 use crate::command::{Value, size_of_value};
+use crate::json;
 use crate::tokens::{keyword, tokens};
 
 /// Values up to this size cost nothing. It is more than SQLite's lookaside buffers have, in which
@@ -15,6 +18,7 @@ const BYTES_PER_WEIGHT: u64 = 512;
 
 /// These parse their argument once for all the rows that they return.
 const JSON_TABLES: [&str; 4] = ["json_each", "json_tree", "jsonb_each", "jsonb_tree"];
+const JSON_EACH: [&str; 2] = ["json_each", "jsonb_each"];
 
 /// The weight of steps that handle values of this size.
 pub(super) fn of_size(bytes: u64) -> u64 {
@@ -36,15 +40,55 @@ pub(super) fn of_params(sql: &str, params: &[Value]) -> u64 {
     let search_at = start_of_search(&tokens);
 
     let mut highest = 1;
+    let mut measured = BTreeSet::new();
     for (position, index) in placeholders(&tokens) {
-        let (before, rest) = tokens.split_at(position);
-        let is_stored = position < search_at && (is_insert || is_assigned(before, rest));
-        let is_split = matches!(before, [.., name, "("] if is_any(name, &JSON_TABLES));
-        if !is_stored && !is_split {
-            highest = highest.max(params.get(index).map_or(1, weight));
+        let Some(value) = params.get(index) else {
+            continue;
+        };
+
+        let usage = match surroundings(&tokens, position) {
+            ([.., name, "("], [")", ..]) if is_any(name, &JSON_EACH) => Usage::Split,
+            ([.., name, "("], _) if is_any(name, &JSON_TABLES) => continue,
+            (before, after)
+                if position < search_at && (is_insert || is_assigned(before, after)) =>
+            {
+                Usage::Stored
+            }
+            _ => Usage::Other,
+        };
+        // A statement can name a long parameter thousands of times.
+        if measured.insert((index, usage)) {
+            highest = highest.max(of_size(usage.bytes_per_row(value.as_sql())));
         }
     }
     highest
+}
+
+/// What a statement does with a parameter.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Usage {
+    /// The quota limits the copies. But a long number is converted for each row, and takes no space.
+    Stored,
+    /// It becomes a row for each element. A join may parse it again for each row of another table.
+    Split,
+    Other,
+}
+
+impl Usage {
+    fn bytes_per_row(self, value: ValueRef<'_>) -> u64 {
+        let is_numeric = |byte: &&u8| b"0123456789+-.eE \t\n\x0b\x0c\r".contains(byte);
+
+        match (self, value) {
+            (Self::Stored, ValueRef::Text(text)) => {
+                text.iter().take_while(is_numeric).count() as u64
+            }
+            (Self::Split, ValueRef::Text(text)) => {
+                text.len() as u64 / json::outline(text).map_or(1, |it| it.elements)
+            }
+            (Self::Stored | Self::Split, _) => 0,
+            (Self::Other, _) => size_of_value(value) as u64,
+        }
+    }
 }
 
 /// Whether the text has a `UNION` without `ALL`, which keeps all its rows in a temporary file.
@@ -55,24 +99,34 @@ pub(super) fn keeps_rows(sql: &str) -> bool {
 
 /// The position of the first token that may concern other rows than the written ones.
 fn start_of_search(tokens: &[&str]) -> usize {
+    let mut previous = "";
     for (position, token) in tokens.iter().enumerate() {
         if is_any(token, &["SELECT", "WHERE"]) {
             return position;
         }
         // `UPDATE … FROM` first copies the new values of all rows to a temporary file.
-        if is_any(token, &["FROM"]) {
+        if is_any(token, &["FROM"]) && !is_any(previous, &["DISTINCT"]) {
             return 0;
         }
+        previous = token;
     }
     tokens.len()
 }
 
-/// Whether the placeholder that begins `rest` is the new value of a column, as it is or as JSON.
-fn is_assigned(before: &[&str], rest: &[&str]) -> bool {
-    let (before, next) = match before {
-        [before @ .., name, "("] if is_any(name, &["json", "jsonb"]) => (before, rest.get(2)),
-        _ => (before, rest.get(1)),
-    };
+/// The tokens before and after a placeholder, without a conversion to JSON around it.
+fn surroundings<'a>(tokens: &'a [&'a str], position: usize) -> (&'a [&'a str], &'a [&'a str]) {
+    match tokens.split_at(position) {
+        ([before @ .., name, "("], [_, ")", after @ ..]) if is_any(name, &["json", "jsonb"]) => {
+            (before, after)
+        }
+        (before, [_, after @ ..]) => (before, after),
+        (_, []) => unreachable!("the placeholder is one of the tokens"),
+    }
+}
+
+/// Whether the value between these tokens is the new value of a column.
+fn is_assigned(before: &[&str], after: &[&str]) -> bool {
+    let next = after.first();
     matches!(before, [.., start, _, "="] if is_any(start, &["SET", ","]))
         && next.is_none_or(|next| is_any(next, &[",", ";", "WHERE", "RETURNING"]))
 }

@@ -51,6 +51,8 @@ fn a_megabyte_can_be_stored_within_the_default_limit() {
         "UPDATE users SET photo = ? WHERE id = ? + 0",
         "update users set at = 1, photo = json(:a) where id = :b + 0 or id = :b",
         "DELETE FROM users WHERE id IN (SELECT value FROM json_each(?)) AND ?",
+        "UPDATE users SET photo = ?, at = (at IS DISTINCT FROM 1) WHERE id = ? + 0",
+        "INSERT INTO users (id) SELECT value FROM json_each(json(?)) WHERE ?",
     ] {
         write(&mut engine, sql, &[&document, "7"], 100_000_000).expect(sql);
     }
@@ -76,6 +78,22 @@ fn a_parameter_that_is_used_for_each_row_pays_for_its_length() {
 }
 
 #[test]
+fn a_free_parameter_pays_if_its_content_makes_each_row_slow() {
+    let (_dir, mut engine) = engine_with_users();
+    let one_element = format!("{:?}", [vec![1; 5_000]]);
+    let long_number = "0".repeat(20_000);
+    let search = "DELETE FROM users WHERE EXISTS (SELECT 1 FROM json_each(?) WHERE value = at)";
+
+    for (sql, hostile) in [
+        (search, one_element),
+        ("UPDATE users SET at = ?", long_number),
+    ] {
+        assert_too_many_steps(&write(&mut engine, sql, &[&hostile], 1_000_000));
+        write(&mut engine, sql, &["0"], 1_000_000).unwrap();
+    }
+}
+
+#[test]
 fn a_recursion_that_keeps_its_rows_pays_also_with_fts5() {
     let (_dir, mut engine) = new_engine();
     execute(&mut engine, "CREATE VIRTUAL TABLE f USING fts5(x)");
@@ -90,7 +108,7 @@ fn a_recursion_that_keeps_its_rows_pays_also_with_fts5() {
 fn indentation_is_paid_before_it_takes_memory() {
     let (_dir, mut engine) = new_engine();
     let deep = ["[".repeat(990), "1,".repeat(200_000), "]".repeat(990)].concat();
-    let flat = format!("{:?}", vec![[1, 2]; 10_000]);
+    let flat = format!("{:?}", vec![[1, 2]; 50_000]);
     let pretty = "SELECT length(json_pretty(?))";
 
     assert_too_many_steps(&write(&mut engine, pretty, &[&deep], 100_000_000));
