@@ -49,6 +49,12 @@ number!(
     NodeId
 );
 
+impl From<NodeId> for u64 {
+    fn from(id: NodeId) -> Self {
+        id.0
+    }
+}
+
 impl From<u64> for NodeId {
     fn from(id: u64) -> Self {
         Self(id)

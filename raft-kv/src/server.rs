@@ -6,14 +6,19 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use raft_core::NodeId;
-use raft_kv_api::NodeStatus;
-use raft_kv_client::{MemberChange, Members};
 use raft_kv_service::{KvService, StoreConfig, StoreConfigError};
 use raft_kv_store::backup::{BackupState, Summary};
 use raft_node_runtime::{Handle, ServeHttp};
 use tokio::sync::watch;
 
 use crate::{ClusterView, Exit, LogTail, NodeError, NodeStartError, ServerConfig};
+
+/// What a node says about itself.
+pub type NodeInfo = raft_node_client::NodeInfo<NodeId>;
+/// A change of the membership. The leader makes one at a time.
+pub type MemberChange = raft_node_client::MemberChange<NodeId>;
+/// The membership after a [`MemberChange`].
+pub type Members = raft_node_client::Members<NodeId>;
 
 /// A running node of the key-value store. A [`Client`](crate::client::Client) reads and writes its
 /// keys.
@@ -116,11 +121,11 @@ impl Server {
         Self(self.0.timeout(timeout))
     }
 
-    /// The status of this node. It is the same as in `raft-cli status`.
+    /// The status of this node.
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn status(&self) -> Result<NodeStatus, NodeError> {
+    pub async fn status(&self) -> Result<NodeInfo, NodeError> {
         self.0.control().status().await
     }
 

@@ -226,7 +226,7 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     // committed.
     let alone = 1 + found(async || admin.leader().await).await.node % 3;
     let address = nodes.cluster[&alone].clone();
-    let status = || async { soon(admin.status(&address)).await.unwrap() };
+    let status = || async { soon(raw::status(&admin, &address)).await.unwrap() };
     while status().await.first == 1 {
         sleep(Duration::from_millis(20)).await;
     }
@@ -617,7 +617,7 @@ async fn only_monitors_see_how_much_data_there_is() {
     let sees = async |name: &str| {
         let certificate = nodes.ca.user(name);
         let client = nodes.client(Some(certificate.clone()));
-        let status = soon(client.status(address)).await.unwrap();
+        let status = soon(raw::status(&client, address)).await.unwrap();
         assert_eq!(status.disk_bytes > 0, status.state_bytes > 0);
         let address = address.clone();
         let pages = spawn_blocking(move || tls::metrics_status(&certificate, &address));

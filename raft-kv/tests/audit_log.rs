@@ -123,7 +123,7 @@ async fn the_status_says_that_audit_records_were_lost() {
     client.put("key", "value").await.unwrap();
 
     let is_loss = |fault: String| fault.contains("audit records were lost");
-    until(async || client.overview().await.disk_faults().any(is_loss)).await;
+    until(async || raw::overview(&client).await.disk_faults().any(is_loss)).await;
 }
 
 #[test]

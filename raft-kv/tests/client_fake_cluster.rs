@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv::api::KeyRange;
-use raft_kv::client::{Cause, Client, EndpointState, Options, ReadError, WriteError};
+use raft_kv::client::{Cause, Client, EndpointState, Options, ReadError, WriteError, raw};
 use raft_kv::fake::{FakeCluster, Fault};
 use raft_node_machine::Sessions;
 use tokio::io::copy_bidirectional;
@@ -238,7 +238,7 @@ async fn the_overview_has_all_members_even_if_one_is_down() {
     cluster.stop(2);
     cluster.silence(3, true);
     let client = Client::connect([endpoints[0].clone()], options().timeout(HASTY)).unwrap();
-    let overview = tokio::time::timeout(WAIT_TIMEOUT, client.overview());
+    let overview = tokio::time::timeout(WAIT_TIMEOUT, raw::overview(&client));
     let overview = overview
         .await
         .expect("it waits for a node that says nothing");

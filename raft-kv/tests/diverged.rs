@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_kv::ServerConfig;
-use raft_kv::client::Client;
+use raft_kv::client::{Client, raw};
 use raft_kv_api::{NodeStatus, Operation, Put, wire};
 use raft_log::{Batch, Log, Record};
 use tokio::task::block_in_place;
@@ -53,7 +53,7 @@ fn falsify(config: &ServerConfig) {
 /// The hashes of the states of all nodes, after the newest entry for which all nodes report one.
 /// None if there is no such entry, or a node does not answer.
 async fn hashes(client: &Client) -> Option<BTreeMap<u64, u64>> {
-    let overview = client.overview().await;
+    let overview = raw::overview(&client).await;
     let nodes: Vec<_> = overview
         .members
         .iter()
@@ -106,5 +106,5 @@ async fn a_node_with_a_diverged_state_is_found_by_its_hashes() {
         };
         found(async || block_in_place(is_reported).then_some(())).await;
     }
-    assert_eq!(client.overview().await.different_data().count(), 3);
+    assert_eq!(raw::overview(&client).await.different_data().count(), 3);
 }

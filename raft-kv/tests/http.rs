@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use raft_kv::ServerConfig;
-use raft_kv::client::Client;
+use raft_kv::client::{Client, raw};
 use raft_node_client::member_row;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
@@ -72,7 +72,7 @@ async fn alone() -> (Nodes, Client, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_json_status_extends_that_of_the_command_line() {
     let (_nodes, client, address) = alone().await;
-    let overview = client.overview().await;
+    let overview = raw::overview(&client).await;
     let Value::Object(expected) = json!(member_row(&overview, &overview.members[0], None)) else {
         panic!("no row");
     };

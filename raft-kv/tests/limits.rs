@@ -11,6 +11,7 @@ use raft_kv_api::{
     QueryReply, Refusal, Reply, Request, RequestError, STEPS_MAX, SessionReply, SortBy, Step,
     Transaction, VALUE_BYTES_MAX,
 };
+use raft_kv_client::raw;
 use raft_net_tcp::{CloseReason, Link, Local, ProcessIdentity, Role};
 use raft_node_protocol::BACKUP_WINDOW;
 use raft_node_runtime::COMMAND_BYTES_MAX;
@@ -447,7 +448,7 @@ async fn a_revision_outlasts_as_many_changes_as_the_status_says() {
             client.put("k", value)
         };
         let revision = put().await.unwrap().revision;
-        let status = client.status(&address).await.unwrap();
+        let status = raw::status(&client, &address).await.unwrap();
         assert_eq!(status.store.unwrap().undo_bytes_max, mebibytes << 20);
 
         // Each change has an old and a new value.

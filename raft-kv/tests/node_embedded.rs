@@ -9,7 +9,7 @@ use raft_core::LogId;
 use raft_kv::client::WriteError;
 use raft_node::{
     ApplyError, COMMAND_BYTES_MAX, Encoded, JoinAs, MemberChange, NodeConfig, NodeError,
-    NodeHandle, RequestError, StartError, StateMachine, StateSnapshot,
+    NodeHandle, NodeId, RequestError, StartError, StateMachine, StateSnapshot,
 };
 
 use crate::http::get;
@@ -153,7 +153,7 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
     let first = start(&configs[..1], Counter::default).await.remove(0);
     let second = NodeHandle::start_without_waiting(configs[1].clone(), Counter::default()).await;
     let second = second.unwrap();
-    let learner = MemberChange::add(2, &configs[1].listen, JoinAs::Learner);
+    let learner = MemberChange::add(NodeId(2), &configs[1].listen, JoinAs::Learner);
     first.control().change_members(learner).await.unwrap();
     second.ready().await.unwrap();
     stop_node(&first).await;
@@ -180,12 +180,12 @@ async fn the_changes_of_a_removed_node_end() {
     let home = tempfile::tempdir().unwrap();
     let nodes = start(&configs(home.path(), 3), Counter::default).await;
     let leader = found(async || nodes[0].status().await.ok()?.leader).await;
-    let id = 1 + leader.node % 3;
+    let id = 1 + leader.0 % 3;
     let node = |id: u64| &nodes[id as usize - 1];
     let (_, mut changes) = node(id).follow(|_| ()).await.unwrap();
 
-    let remove = MemberChange::remove(id).force(true);
-    node(leader.node)
+    let remove = MemberChange::remove(NodeId(id)).force(true);
+    node(leader.0)
         .control()
         .change_members(remove)
         .await

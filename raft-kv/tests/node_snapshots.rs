@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raft_core::LogId;
 use raft_log::{OsFiles, SnapshotReader};
 use raft_node::{
-    ApplyError, Encoded, NodeConfig, NodeHandle, NodeStatus, StateMachine, StateSnapshot,
+    ApplyError, Encoded, NodeConfig, NodeHandle, NodeInfo, StateMachine, StateSnapshot,
 };
 use tokio::task::JoinSet;
 
@@ -107,7 +107,7 @@ async fn write(nodes: &Nodes, lines: usize) {
 }
 
 /// Waits until the status of a node is as wanted.
-async fn until(node: &NodeHandle<Lines>, is_wanted: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
+async fn until(node: &NodeHandle<Lines>, is_wanted: impl Fn(&NodeInfo) -> bool) -> NodeInfo {
     found(async || node.status().await.ok().filter(&is_wanted)).await
 }
 
@@ -180,7 +180,7 @@ async fn a_leader_replaces_a_damaged_snapshot() {
     write(&nodes, 500).await;
     for node in nodes.values() {
         until(node, |status| {
-            let taking = files(&configs[status.id as usize - 1].data_dir);
+            let taking = files(&configs[status.id.0 as usize - 1].data_dir);
             status.first > 300 && !taking.iter().any(|name| name.ends_with(".tmp"))
         })
         .await;

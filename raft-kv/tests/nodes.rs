@@ -5,11 +5,11 @@ use std::panic::Location;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv::api::{NodeStatus, ProblemKind, RequestError};
 use raft_kv::backup::{RestoreOptions, restore};
 use raft_kv::client::{AdminError, Client, Options, raw};
 use raft_kv::{Exit, NodeConfig, Server, ServerConfig};
 use raft_kv_api::Admin;
+use raft_kv_api::{NodeStatus, ProblemKind, RequestError};
 use raft_kv_command_line::advice;
 use raft_node::NodeControl;
 use tempfile::TempDir;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv::Exit;
-use raft_kv::client::{WriteError, WriteRefusal};
+use raft_kv::client::{WriteError, WriteRefusal, raw};
 use raft_kv_api::wire::{self, kind};
 use raft_kv_api::{
     Command, Freshness, Grant, KeyRange, KvReply, KvRequest, LeaseReply, LeaseRequest, Operation,
@@ -100,7 +100,7 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     let bystander = nodes.client();
     bystander.transaction().then(put("k0")).await.unwrap();
     assert!(bystander.get("k1").await.unwrap().kv.is_some());
-    let status = client.status(&address).await.unwrap();
+    let status = raw::status(&client, &address).await.unwrap();
     assert!(status.state_bytes >= status.state_max, "{status:?}");
     assert!(status.problems_text().contains("--state-max"), "{status:?}");
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv::api::{Advisor, KvStatus, NodeRole};
 use raft_kv::client::{Client, raw};
 use raft_kv::{Exit, Server, ServerConfig};
 use raft_kv_api::Admin;
 use raft_kv_api::wire::PROTOCOL;
+use raft_kv_api::{Advisor, KvStatus, NodeRole};
 use raft_net_tcp::{AdmitAll, Listener, Local, ProcessIdentity};
 use raft_node_replica::Fatal;
 use raft_node_replica::bootstrap::BootstrapError;
@@ -23,7 +23,7 @@ async fn until_it_says(client: &Client, address: &str, what: impl Fn(&str) -> bo
 }
 
 async fn until_well(client: &Client, address: &str) {
-    until(async || is_well(&client.status(address).await.unwrap())).await;
+    until(async || is_well(&raw::status(&client, address).await.unwrap())).await;
 }
 
 /// Settings for a node that has the membership in its directory, and so needs no list.
@@ -52,7 +52,7 @@ async fn a_single_node_is_a_cluster() {
     assert_eq!(found.kv.unwrap().value, "world");
     assert_eq!(found.header.revision, written.revision);
     assert!(found.header.applied >= written.header.applied);
-    let status = client.status(&nodes.cluster[&1]).await.unwrap();
+    let status = raw::status(&client, &nodes.cluster[&1]).await.unwrap();
     assert_eq!((status.role, status.keys()), (NodeRole::Leader, Some(1)));
     assert!(is_well(&status), "{status:?}");
     assert_eq!((status.members.len(), status.first, status.boot), (1, 1, 1));
@@ -98,7 +98,7 @@ async fn three_nodes_keep_the_writes_of_many_concurrent_clients() {
 
     let leader = &nodes.cluster[&nodes.leader(&client).await];
     until(async || {
-        let members = client.status(leader).await.unwrap().members;
+        let members = raw::status(&client, leader).await.unwrap().members;
         let has_all = members
             .iter()
             .filter(|member| member.voter && member.match_index > 500);
@@ -122,7 +122,7 @@ async fn three_nodes_keep_the_writes_of_many_concurrent_clients() {
 async fn syncs(client: &Client, cluster: &BTreeMap<u64, String>) -> u64 {
     let mut sum = 0;
     for address in cluster.values() {
-        sum += client.status(address).await.unwrap().syncs;
+        sum += raw::status(&client, address).await.unwrap().syncs;
     }
     sum
 }
@@ -306,7 +306,7 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     until_it_says(&client, &address, |error| error.contains(expected)).await;
     // They must not take the real member for lost.
     for address in nodes.cluster.values() {
-        let status = client.status(address).await.unwrap();
+        let status = raw::status(&client, address).await.unwrap();
         assert!(is_well(&status), "{status:?}");
     }
     client.put("k", "w").await.unwrap();
@@ -333,7 +333,7 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
     // The status has a row for both, and says which one to stop.
     let impostor = async |address: &str| {
         let all = nodes.cluster.values().cloned().chain([address.to_owned()]);
-        let overview = Client::connect(all, patient()).unwrap().overview().await;
+        let overview = raw::overview(&Client::connect(all, patient()).unwrap()).await;
         assert_eq!(overview.members.len(), 4, "{overview:?}");
         let name = format!("{address}: it has the id of member {id}, but is not a member");
         overview
@@ -505,7 +505,7 @@ impl FoundedOnLocalhost {
     }
 
     async fn until_both_vote(&self) {
-        until(async || self.client.overview().await.voters() == Some((2, 2))).await;
+        until(async || raw::overview(&self.client).await.voters() == Some((2, 2))).await;
     }
 }
 

@@ -222,7 +222,7 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
     let secure = nodes.client(Some(web));
     let count = secure.get("count").await.unwrap().kv.unwrap().value;
     assert_eq!(count, total.to_string());
-    until(async || is_well(&secure.status(&nodes.cluster[&1]).await.unwrap())).await;
+    until(async || is_well(&raw::status(&secure, &nodes.cluster[&1]).await.unwrap())).await;
 }
 
 /// The leader wants the certificate of the new node's id, whatever answers at the address.

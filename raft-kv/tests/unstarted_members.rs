@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{Incarnation, LogId, MemberId, Membership, NodeId};
 use raft_kv::ServerConfig;
-use raft_kv::api::MemberStatus;
 use raft_kv::client::{Client, raw};
+use raft_kv_api::MemberStatus;
 use raft_kv_api::{Admin, AdminReply};
 use raft_kv_command_line::advice;
 use raft_net_tcp::Role;
@@ -39,7 +39,7 @@ async fn change(client: &Client, admin: Admin) -> bool {
 /// Waits until the leader has a member that fulfils a condition.
 async fn member_when(client: &Client, id: u64, holds: fn(&MemberStatus) -> bool) -> MemberStatus {
     found(async || {
-        let overview = client.overview().await;
+        let overview = raw::overview(&client).await;
         let mut members = overview.leader()?.members.iter();
         members.find(|it| it.id == id && holds(it)).cloned()
     })
@@ -73,7 +73,7 @@ async fn a_member_counts_in_no_majority_until_its_node_has_joined() {
     nodes.stop(leader).await;
     client.put("k", "w").await.unwrap();
     member_when(&client, 4, MemberStatus::is_unstarted).await;
-    let notes = client.overview().await.notes(advice::STORE).join("\n");
+    let notes = raw::overview(&client).await.notes(advice::STORE).join("\n");
     let command = format!("raft-kv serve --id 4 --listen {address} --data-dir DIR --join");
     for part in ["not a voter yet", &command, "raft-cli member promote 4"] {
         assert!(notes.contains(part), "{notes}");

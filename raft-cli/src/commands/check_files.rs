@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use raft_kv_api::{DamagedFile, FileCheck, RequestError, bytes_text, counted};
-use raft_kv_client::{Client, EndpointState, Member};
+use raft_kv_client::raw::Member;
+use raft_kv_client::{Client, EndpointState};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use raft_kv_api::{NodeStatus, counted};
-use raft_kv_client::{Health, Overview};
+use raft_kv_client::raw::{self, Overview};
 use raft_kv_command_line::advice;
+use raft_node_client::Health;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -132,7 +133,7 @@ async fn ask_leader(context: &Context, overview: &Overview) -> Option<NodeStatus
     let id = overview.leader()?.id;
     let mut members = overview.members.iter();
     let leader = members.find(|member| member.id == Some(id))?;
-    context.client().status(&leader.address).await.ok()
+    raw::status(&context.client(), &leader.address).await.ok()
 }
 
 /// The members that do not answer the leader, those that do not catch up, and a store that is

@@ -1,7 +1,7 @@
 //! `leader`.
 
 use clap::{Args, Subcommand};
-use raft_kv_client::{Member, Overview};
+use raft_kv_client::raw::{Member, Overview};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use raft_kv_client::api::MemberStatus;
-use raft_kv_client::{JoinAs, MemberChange, Overview};
+use raft_kv_client::raw::Overview;
+use raft_kv_client::{JoinAs, MemberChange, MemberInfo, MemberKind};
+use raft_node_client::member_infos;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -124,7 +125,8 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             }
 
             // A voter that lost its disk becomes a voter again, also without --voter.
-            let promotable = |member: &MemberStatus| member.id == id && member.promotable;
+            let promotable =
+                |member: &MemberInfo| member.id == id && member.kind == MemberKind::Promotable;
             if voter || members.iter().any(promotable) {
                 wait_for_promotion(context, id, changed, members).await
             } else {
@@ -158,9 +160,10 @@ async fn list(context: &mut Context, changed: Option<bool>) -> Outcome {
     // Only the leader is sure to know the newest membership.
     let overview = wait_for_leader(context).await?;
     let members = overview.leader().map_or(&[][..], |leader| &leader.members);
-    print(context, changed, members)?;
+    let members = member_infos(members);
+    print(context, changed, &members)?;
 
-    let unstarted = members.iter().filter(|member| member.is_unstarted());
+    let unstarted = members.iter().filter(|member| member.incarnation.is_none());
     let advice = unstarted.map(|it| {
         format!(
             "node {}: {}",
@@ -193,7 +196,7 @@ async fn pause(context: &mut Context, time: Duration) -> Outcome {
 async fn change(
     context: &Context,
     change: MemberChange,
-) -> Result<(bool, Vec<MemberStatus>), Failure> {
+) -> Result<(bool, Vec<MemberInfo>), Failure> {
     let after = context.client().change_members(change).await?;
     Ok((after.changed, after.members))
 }
@@ -203,9 +206,9 @@ async fn change(
 async fn wait_for_start(
     context: &Context,
     id: u64,
-    mut members: Vec<MemberStatus>,
-) -> (Vec<MemberStatus>, Option<String>) {
-    let is_awaited = |member: &&MemberStatus| member.id == id && member.is_unstarted();
+    mut members: Vec<MemberInfo>,
+) -> (Vec<MemberInfo>, Option<String>) {
+    let is_awaited = |member: &&MemberInfo| member.id == id && member.incarnation.is_none();
     if !members.iter().any(|member| is_awaited(&member)) {
         return (members, None);
     }
@@ -214,7 +217,7 @@ async fn wait_for_start(
     loop {
         let overview = overview(context, context.status_timeout()).await;
         if let Some(leader) = overview.leader() {
-            members.clone_from(&leader.members);
+            members = member_infos(&leader.members);
         }
 
         let advice = members.iter().find(is_awaited);
@@ -232,17 +235,20 @@ async fn wait_for_promotion(
     context: &mut Context,
     id: u64,
     changed: bool,
-    mut members: Vec<MemberStatus>,
+    mut members: Vec<MemberInfo>,
 ) -> Outcome {
-    let votes =
-        |members: &[MemberStatus]| members.iter().any(|member| member.id == id && member.voter);
+    let votes = |members: &[MemberInfo]| {
+        members
+            .iter()
+            .any(|member| member.id == id && member.kind == MemberKind::Voter)
+    };
     let mut errors = String::new();
 
     while !votes(&members) && Instant::now() + RETRY_INTERVAL < context.deadline {
         sleep(RETRY_INTERVAL).await;
         let overview = overview(context, context.status_timeout()).await;
         if let Some(leader) = overview.leader() {
-            members.clone_from(&leader.members);
+            members = member_infos(&leader.members);
             // Only these two can know why the member does not catch up.
             errors = errors_of(&overview, [id, leader.id]);
         }
@@ -275,31 +281,28 @@ fn errors_of(overview: &Overview, nodes: [u64; 2]) -> String {
     }
 }
 
-fn role(member: &MemberStatus) -> &'static str {
-    if member.voter {
-        "voter"
-    } else if member.promotable {
-        "learner, becomes a voter when it has caught up"
-    } else if member.standby {
-        "standby"
-    } else {
-        "learner"
+fn role(member: &MemberInfo) -> &'static str {
+    match member.kind {
+        MemberKind::Voter => "voter",
+        MemberKind::Promotable => "learner, becomes a voter when it has caught up",
+        MemberKind::Standby => "standby",
+        _ => "learner",
     }
 }
 
-fn print(context: &mut Context, changed: Option<bool>, members: &[MemberStatus]) -> Outcome {
+fn print(context: &mut Context, changed: Option<bool>, members: &[MemberInfo]) -> Outcome {
     let output = &mut context.output;
     if output.is_json() {
-        let member = |member: &MemberStatus| {
+        let member = |member: &MemberInfo| {
             json!({
                 "id": member.id,
                 "address": member.address,
-                "voter": member.voter,
-                "promotable": member.promotable,
-                "standby": member.standby,
-                "started": !member.is_unstarted(),
+                "voter": member.kind == MemberKind::Voter,
+                "promotable": member.kind == MemberKind::Promotable,
+                "standby": member.kind == MemberKind::Standby,
+                "started": member.incarnation.is_some(),
                 // As text, because many programs read numbers of this size inexactly.
-                "incarnation": format!("{:016x}", member.incarnation),
+                "incarnation": format!("{:016x}", member.incarnation.unwrap_or(0)),
             })
         };
         let members: Vec<Value> = members.iter().map(member).collect();
@@ -311,9 +314,9 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberStatus])
         return Ok(());
     }
 
-    let row = |member: &MemberStatus| {
+    let row = |member: &MemberInfo| {
         let mut role = role(member).to_owned();
-        if member.is_unstarted() {
+        if member.incarnation.is_none() {
             role.insert_str(0, "unstarted ");
         }
         vec![member.id.to_string(), member.address.clone(), role]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raft_kv_api::{Advisor, KvStatus, Problem, bytes_text, counted};
-use raft_kv_client::{Member, Overview};
+use raft_kv_client::raw::{self, Member, Overview};
 use raft_kv_command_line::advice;
 use raft_node_client::{Column, member_cell, member_row};
 use serde_json::{Value, json};
@@ -90,7 +90,7 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
 /// Asks all members for their status. Takes at most `timeout`, and ends by the command's deadline.
 pub(super) async fn overview(context: &Context, timeout: Duration) -> Overview {
     let deadline = context.deadline.min(Instant::now() + timeout);
-    context.client().until(deadline).overview().await
+    raw::overview(&context.client().until(deadline)).await
 }
 
 /// The advice that suits the program of these nodes.
@@ -255,8 +255,8 @@ fn wrap(line: &str) -> String {
 mod tests {
     use raft_kv_api::NodeRole;
 
+    use raft_kv_api::{MemberStatus, NodeStatus};
     use raft_kv_client::EndpointState;
-    use raft_kv_client::api::{MemberStatus, NodeStatus};
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use raft_kv_client::{Client, Options};
+use raft_kv_client::{Client, Options, raw};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -439,7 +439,7 @@ impl Cluster<'_> {
     async fn view(&self, node: usize) -> Result<View> {
         let endpoint = self.endpoint(node);
         if let Some(asker) = &self.asker {
-            let status = asker.timeout(ASK_WITHIN).status(&endpoint).await;
+            let status = raw::status(&asker.timeout(ASK_WITHIN), &endpoint).await;
             let status = status.map_err(|answer| anyhow!("{endpoint}: {answer:?}"))?;
             return Ok(View {
                 leads: status.is_leader(),

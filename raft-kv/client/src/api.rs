@@ -21,9 +21,8 @@ pub use raft_kv_api::{
 
 // The cluster.
 pub use raft_kv_api::{
-    AccessMode, Activity, Advisor, Alarm, AlarmKind, DamagedFile, FileCheck, FileKind, KvStatus,
-    LeaderHint, MemberStatus, NodeRole, NodeStatus, PAUSE_MS_MAX, Problem, ProblemKind, QuotaUse,
-    Readability, StoreCounts,
+    Advisor, AlarmKind, DamagedFile, FileCheck, FileKind, LeaderHint, NodeRole, PAUSE_MS_MAX,
+    Problem, ProblemKind,
 };
 
 // Errors.

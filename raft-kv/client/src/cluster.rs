@@ -5,16 +5,25 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use raft_kv_api::{FileCheck, Kv, KvError, LeaderHint, NodeStatus};
+use raft_kv_api::{FileCheck, Kv, KvError, LeaderHint};
+use raft_node_client::node_info;
 
 use crate::machine::ReadsAndWatches;
 use crate::stream::{Steps, stream_until_error};
-use crate::{Client, Comparison, EndpointState, MemberChange, Members};
+use crate::{Client, EndpointState};
 
-/// The status of all known nodes, at about the same time.
-pub type Overview = raft_node_client::Overview<KvError>;
-/// The status of a node.
-pub type Member = raft_node_client::Member<KvError>;
+/// What a node says about itself.
+pub type NodeInfo = raft_node_client::NodeInfo<u64>;
+/// A member, as a node sees it.
+pub type MemberInfo = raft_node_client::MemberInfo<u64>;
+/// What all nodes have said at about the same time.
+pub type ClusterInfo = raft_node_client::ClusterInfo<u64>;
+/// A change of the membership. The leader makes one at a time.
+pub type MemberChange = raft_node_client::MemberChange<u64>;
+/// The membership after a [`MemberChange`].
+pub type Members = raft_node_client::Members<u64>;
+/// The hashes of the members' states after the same log entry.
+pub type Comparison = raft_node_client::Comparison<u64>;
 /// Why an operator's request failed.
 pub type AdminError = raft_node_client::AdminError<KvError>;
 /// Why a backup failed. Nothing in the cluster has changed.
@@ -27,14 +36,14 @@ impl Client {
     ///
     /// # Errors
     /// The state of the endpoint, if it did not answer.
-    pub async fn status(&self, address: &str) -> Result<NodeStatus, EndpointState> {
-        self.inner.status(address).await
+    pub async fn status(&self, address: &str) -> Result<NodeInfo, EndpointState> {
+        Ok(node_info(&self.inner.status(address).await?))
     }
 
     /// Asks all endpoints and members for their status, and every member that an answer names. Ends
     /// by the client's deadline, with the answers that there are by then.
-    pub async fn overview(&self) -> Overview {
-        self.inner.overview().await
+    pub async fn overview(&self) -> ClusterInfo {
+        self.inner.overview().await.info()
     }
 
     /// Finds the leader and its address.
@@ -75,8 +84,7 @@ impl Client {
     }
 
     /// Compares the states of all members that answer. They hash their states after the same log
-    /// entry, which the leader writes for this purpose. Without a leader, the newest earlier hashes
-    /// are compared.
+    /// entry, which the leader writes for this purpose.
     ///
     /// # Errors
     /// See [`ComparisonError`].

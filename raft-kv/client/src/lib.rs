@@ -45,7 +45,10 @@ mod write;
 
 pub use bytes::Bytes;
 pub use client::Client;
-pub use cluster::{AdminError, BackupFailure, BackupStream, ComparisonError, Member, Overview};
+pub use cluster::{
+    AdminError, BackupFailure, BackupStream, ClusterInfo, Comparison, ComparisonError,
+    MemberChange, MemberInfo, Members, NodeInfo,
+};
 pub use delete::{Delete, Deleted};
 pub use election::Observer;
 pub use error::{Cause, EndpointReport, EndpointState, Error, Failure};
@@ -54,9 +57,7 @@ pub use lease::{Lease, LeaseError, Revoked};
 pub use lock::{Acquire, Lock, LockError};
 pub use put::{Put, Written};
 pub use raft_node_client::machine::{Config as MachineConfig, ReadFrom};
-pub use raft_node_client::{
-    Comparison, ConnectError, Health, JoinAs, MemberChange, Members, Options,
-};
+pub use raft_node_client::{ConnectError, JoinAs, MemberKind, Options};
 pub use range::{Listed, Range};
 pub use read::ReadError;
 pub use transaction::{Transacted, Transaction};

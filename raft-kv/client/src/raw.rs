@@ -1,10 +1,10 @@
-//! Requests in the types of [`raft_kv_api`], for the etcd API and the simulator. This module
-//! has no stable API. Other programs use [`Client`].
+//! Requests in the types of [`raft_kv_api`], for raft-cli, the etcd API and the simulator. This
+//! module has no stable API. Other programs use [`Client`].
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use raft_kv_api::{Admin, AdminReply, Header, Kv, NodeStatus};
+use raft_kv_api::{Admin, AdminReply, Header, Kv, KvError, NodeStatus};
 use raft_net_tcp::Transport;
 use raft_node_client::LocalNode;
 
@@ -14,6 +14,11 @@ pub use crate::lock::key_changed;
 pub use crate::read::{NO_KEYS, Readable, read, read_first};
 pub use crate::write::write;
 use crate::{AdminError, Client, ConnectError, EndpointState, Options, Update, Watch, WatchError};
+
+/// The status of all known nodes, at about the same time.
+pub type Overview = raft_node_client::Overview<KvError>;
+/// The status of a node.
+pub type Member = raft_node_client::Member<KvError>;
 
 /// The queue of a lock or an election.
 pub mod lock_queue {
@@ -61,7 +66,20 @@ pub fn poll_watch(
     watch.poll_update(context)
 }
 
-/// Like [`Client::status`], with the header of the answer.
+/// Like [`Client::overview`], with all that the nodes have sent.
+pub async fn overview(client: &Client) -> Overview {
+    client.inner.overview().await
+}
+
+/// Like [`Client::status`], with all that the node has sent.
+///
+/// # Errors
+/// The state of the endpoint, if it did not answer.
+pub async fn status(client: &Client, address: &str) -> Result<NodeStatus, EndpointState> {
+    client.inner.status(address).await
+}
+
+/// Like [`status`], with the header of the answer.
 ///
 /// # Errors
 /// The state of the endpoint, if it did not answer.

@@ -10,7 +10,7 @@ use raft_kv_api::{
     Query, Readability, RevisionError, SetAlarm,
 };
 use raft_kv_client::raw::{NO_KEYS, admin, backup_first, read_first, status_with_header, write};
-use raft_kv_client::{BackupStream, Client, EndpointState, ReadError};
+use raft_kv_client::{BackupStream, Client, EndpointState, ReadError, raw};
 use raft_node_protocol::padding::etcd_padding;
 use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
@@ -182,7 +182,9 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
 async fn all_alarms(call: &Call) -> Result<BTreeSet<Alarm>, Status> {
     let (_, own) = own_status(&call.client).await?;
     let leader = match &own.leader {
-        Some(leader) if leader.node != own.id => call.client.status(&leader.address).await.ok(),
+        Some(leader) if leader.node != own.id => {
+            raw::status(&call.client, &leader.address).await.ok()
+        }
         _ => None,
     };
     // This node may not know the last changes of admins yet.

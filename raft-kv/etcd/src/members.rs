@@ -146,7 +146,7 @@ async fn leader_status(call: &Call) -> Result<NodeStatus, Status> {
     }
 
     let address = own.leader.ok_or(NO_LEADER)?.address;
-    let status = call.client.status(&address).await;
+    let status = raw::status(&call.client, &address).await;
     status.ok().filter(NodeStatus::is_leader).ok_or(NO_LEADER)
 }
 

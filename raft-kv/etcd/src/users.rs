@@ -6,7 +6,7 @@ use raft_kv_api::{
     Access, CommandReply, KeyGrant, KeyRange, Operation, Refusal, Rights, Role, SetAccess, User,
 };
 use raft_kv_client::raw::write;
-use raft_kv_client::{WriteError, WriteRefusal};
+use raft_kv_client::{WriteError, WriteRefusal, raw};
 use tokio::time::timeout_at;
 
 use crate::error::{
@@ -99,7 +99,7 @@ pub(crate) async fn enable(call: Call, _: EmptyRequest) -> Changed {
     }
 
     // A node that accepts connections without TLS may have no certificate, and would be cut off.
-    let members = call.client.overview().await.members;
+    let members = raw::overview(&call.client).await.members;
     let started = members.iter().filter(|member| !member.is_unstarted());
     let mut statuses = started.map(|member| member.status.as_ref());
     let takes_plain = !statuses.all(|status| status.is_ok_and(|status| !status.takes_plain));

@@ -47,7 +47,7 @@ macro_rules! common_methods {
         ///
         /// # Errors
         /// See [`NodeError`].
-        pub async fn status(&self) -> Result<$crate::NodeStatus, $crate::NodeError> {
+        pub async fn status(&self) -> Result<$crate::NodeInfo, $crate::NodeError> {
             self.control().status().await
         }
 

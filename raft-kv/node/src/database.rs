@@ -26,7 +26,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::common::common_methods;
-use crate::{NodeId, Overview, Release, Term};
+use crate::{ClusterInfo, NodeId, Release, Term};
 
 pub use crate::import::{Import, unpack};
 pub use raft_log::FileHandle;
@@ -314,23 +314,19 @@ impl<D: Database> DatabaseHandle<D> {
 }
 
 /// The error names a node whose answer is missing.
-fn releases(overview: &Overview) -> Result<BTreeMap<NodeId, String>, String> {
-    let leader = overview.leader().ok_or("no leader tells its release")?;
+fn releases(cluster: &ClusterInfo) -> Result<BTreeMap<NodeId, String>, String> {
+    let leader = cluster.leader.and_then(|id| cluster.nodes.get(&id));
+    let leader = leader.ok_or("no leader tells its release")?;
 
-    let mut releases = BTreeMap::new();
-    for member in &overview.members {
-        if let Ok(status) = &member.status
-            && overview.is_member(member) == Some(true)
-        {
-            releases.insert(NodeId(status.id), status.version.clone());
+    let is_short = |silence| silence <= leader.election_timeout;
+    for member in &leader.members {
+        if member.silent_for.is_some_and(is_short) && !cluster.nodes.contains_key(&member.id) {
+            return Err(format!("node {} does not tell its release", member.id));
         }
     }
 
-    let mut running = leader.members.iter().filter(|member| leader.hears(member));
-    match running.find(|member| !releases.contains_key(&NodeId(member.id))) {
-        Some(member) => Err(format!("node {} does not tell its release", member.id)),
-        None => Ok(releases),
-    }
+    let nodes = cluster.nodes.values();
+    Ok(nodes.map(|node| (node.id, node.release.clone())).collect())
 }
 
 /// Waits until the database has what a read has to see.

@@ -88,14 +88,25 @@ pub use raft_node_runtime::{CustomTransport, Remote, Tunnel};
 
 // Its cluster.
 pub use raft_core::{ClusterId, NodeId};
-pub use raft_node_client::{
-    Comparison, EndpointState, Health, JoinAs, Member, MemberChange, Members, Overview,
-};
+pub use raft_node_client::{JoinAs, MemberKind};
 pub use raft_node_protocol::{
-    AccessMode, Activity, Advisor, Alarm, AlarmKind, DamagedFile, FileCheck, FileKind, LeaderHint,
-    MemberStatus, NodeRole, NodeStatus, Problem, ProblemKind, QuotaUse, StateKind, StoreCounts,
+    Advisor, AlarmKind, DamagedFile, FileCheck, FileKind, LeaderHint, NodeRole, Problem,
+    ProblemKind, StateKind,
 };
 pub use raft_node_replica::Divergence;
+
+/// What a node says about itself.
+pub type NodeInfo = raft_node_client::NodeInfo<NodeId>;
+/// A member, as a node sees it.
+pub type MemberInfo = raft_node_client::MemberInfo<NodeId>;
+/// What all nodes have said at about the same time.
+pub type ClusterInfo = raft_node_client::ClusterInfo<NodeId>;
+/// A change of the membership. The leader makes one at a time.
+pub type MemberChange = raft_node_client::MemberChange<NodeId>;
+/// The membership after a [`MemberChange`].
+pub type Members = raft_node_client::Members<NodeId>;
+/// The hashes of the members' states after the same log entry.
+pub type Comparison = raft_node_client::Comparison<NodeId>;
 
 // Backups.
 pub use raft_node_machine::backup_file::{BackupError, JumpTooFar, Summary};

@@ -210,8 +210,9 @@ async fn a_state_without_a_stable_order_is_said_to_be_not_comparable() {
             .status()
             .await
             .ok()?
-            .problem(&ProblemKind::NotComparable)
-            .cloned()
+            .problems
+            .into_iter()
+            .find(|problem| problem.kind == ProblemKind::NotComparable)
     })
     .await;
     let error = nodes[0].compare_states().await.unwrap_err().to_string();

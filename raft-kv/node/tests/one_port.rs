@@ -81,7 +81,7 @@ fn two_clusters_share_three_ports_and_survive_the_end_of_a_program() {
     }
 
     let status = test.block_on(programs[0].1[0].status()).unwrap();
-    let leader = status.leader.map_or(1, |leader| leader.node);
+    let leader = status.leader.map_or(1, |leader| leader.0);
     drop(programs.remove(leader as usize - 1));
     assert_eq!(add(&programs[0].1), [4, 400]);
 

@@ -153,7 +153,7 @@ impl Reader {
     /// The status of this node, without what it hides from the visitor.
     pub(super) async fn status(&self) -> Option<NodeStatus> {
         let address = self.client.endpoints().first()?;
-        self.client.status(address).await.ok()
+        raw::status(&self.client, address).await.ok()
     }
 
     /// Whether the visitor's grants cover only some keys.

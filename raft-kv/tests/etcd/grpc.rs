@@ -11,7 +11,8 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::{HeaderMap, Request};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
-use raft_kv::api::KvStatus;
+use raft_kv_api::KvStatus;
+use raft_kv_client::raw;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, block_in_place};
@@ -480,7 +481,10 @@ async fn equal_watches_are_one_for_the_node_and_each_gets_all_events() {
     }
 
     assert_eq!(versions, vec![Vec::from_iter(1..=PUTS as i64); WATCHES]);
-    assert_eq!(client.status(&etcd.address).await.unwrap().watches(), 1);
+    assert_eq!(
+        raw::status(&client, &etcd.address).await.unwrap().watches(),
+        1
+    );
 }
 
 /// Otherwise the streams of closed watches would take all places.
@@ -609,7 +613,7 @@ async fn a_watch_ends_with_its_connection() {
     let client = nodes.client();
     let open = async |count: u64| {
         let reached = async {
-            while client.status(&etcd.address).await.unwrap().watches() != count {
+            while raw::status(&client, &etcd.address).await.unwrap().watches() != count {
                 sleep(Duration::from_millis(5)).await;
             }
         };

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use raft_kv::ServerConfig;
-use raft_kv::api::{KvStatus, Rights};
 use raft_kv_api::access::Token;
+use raft_kv_api::{KvStatus, Rights};
+use raft_kv_client::raw;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 use xtask_process::Process;
@@ -184,7 +185,7 @@ async fn users_may_do_only_what_is_granted() {
     // Any node may serve the watch.
     let mut addresses = nodes.cluster.values().cycle();
     let has_watch = async |address: &String| {
-        let status = soon(admin.status(address)).await;
+        let status = soon(raw::status(&admin, address)).await;
         status.is_ok_and(|status| status.watches() > 0)
     };
     while !has_watch(addresses.next().unwrap()).await {

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use raft_kv::ServerConfig;
 use raft_kv::api::{KeyRange, KeyValue};
-use raft_kv::client::Client;
+use raft_kv::client::{Client, raw};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 use xtask_fixtures::free_ports;
@@ -113,7 +113,7 @@ async fn members_are_added_before_their_nodes_run() {
     // With a voter away, neither one more nor one less would leave a majority.
     nodes.stop(3).await;
     let client = nodes.client();
-    until(async || client.overview().await.voters() == Some((3, 2))).await;
+    until(async || raw::overview(&client).await.voters() == Some((3, 2))).await;
     let unhealthy = "etcdserver: unhealthy cluster";
     assert_eq!(refused("add", json!({ "peerURLs": url(2) })), unhealthy);
     let head = "POST /v3/cluster/member/remove HTTP/1.1\r\nHost: localhost\r\nGrpc-Timeout: 1S";

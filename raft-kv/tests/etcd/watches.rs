@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv::ServerConfig;
-use raft_kv::api::KvStatus;
+use raft_kv_api::KvStatus;
+use raft_kv_client::raw;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
@@ -151,7 +152,7 @@ async fn watches_that_come_to_share_a_feed_get_each_event_once() {
 
     let client = nodes.client();
     soon(async {
-        while client.status(&etcd.address).await.unwrap().watches() != 1 {
+        while raw::status(&client, &etcd.address).await.unwrap().watches() != 1 {
             sleep(Duration::from_millis(5)).await;
         }
     })

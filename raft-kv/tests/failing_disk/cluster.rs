@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
 
-use raft_kv::api::NodeStatus;
-use raft_kv::client::Client;
+use raft_kv::client::{Client, raw};
+use raft_kv_api::NodeStatus;
 use tempfile::TempDir;
 use xtask_fixtures::free_ports;
 
@@ -138,13 +138,19 @@ impl Cluster {
     }
 
     pub(super) async fn status(&self, id: u64) -> NodeStatus {
-        found(async || self.client.status(&self.addresses[&id]).await.ok()).await
+        found(async || raw::status(&self.client, &self.addresses[&id]).await.ok()).await
     }
 
     /// Waits until the status, the health checks and a metric of a node show a fault.
     pub(super) async fn shows(&self, id: u64, words: &str, metric: &str) {
         let has_words = |fault: String| fault.contains(words);
-        until(async || self.client.overview().await.disk_faults().any(has_words)).await;
+        until(async || {
+            raw::overview(&self.client)
+                .await
+                .disk_faults()
+                .any(has_words)
+        })
+        .await;
         assert!(self.status(id).await.problems_text().contains(words));
 
         let address = &self.addresses[&id];

@@ -24,12 +24,12 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The hashes of the members' states after the same log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Comparison {
+pub struct Comparison<Id = u64> {
     /// The index of the entry.
     pub at: u64,
     /// The hash of each member that has answered, by id. Empty if the states could not be compared,
     /// but a member reports a difference.
-    pub hashes: Vec<(u64, u64)>,
+    pub hashes: Vec<(Id, u64)>,
     /// The number of members that have not answered.
     pub not_compared: usize,
     /// The differences that the members have found by themselves, also between outputs.
@@ -42,7 +42,7 @@ pub struct Comparison {
 pub enum ComparisonError<E: AppError = Never> {
     /// No member has answered.
     #[error("{}", .0.no_answer())]
-    NoAnswer(Overview<E>),
+    NoAnswer(#[doc(hidden)] Overview<E>),
     /// Only one of several members has answered.
     #[error("only node {0} answered: a comparison needs at least two")]
     OnlyOne(u64),
@@ -69,7 +69,18 @@ impl<E: AppError> fmt::Debug for ComparisonError<E> {
     }
 }
 
-impl Comparison {
+/// Converts the ids in a comparison.
+pub fn with_ids<Id: From<u64>>(compared: Comparison) -> Comparison<Id> {
+    let hashes = compared.hashes.into_iter();
+    Comparison {
+        at: compared.at,
+        hashes: hashes.map(|(id, hash)| (id.into(), hash)).collect(),
+        not_compared: compared.not_compared,
+        reported: compared.reported,
+    }
+}
+
+impl<Id> Comparison<Id> {
     /// Whether all members were compared, and none differs.
     #[must_use]
     pub fn is_equal(&self) -> bool {

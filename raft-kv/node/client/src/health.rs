@@ -9,6 +9,7 @@ use raft_node_protocol::{
 };
 
 use super::failure::EndpointState;
+use super::info::{MemberInfo, MemberKind, member_info};
 use super::status::{Member, Overview, is_same};
 
 /// Whether a cluster works, as its members have answered.
@@ -161,7 +162,7 @@ impl<E: AppError> Overview<E> {
         let address = || member.address.clone();
         let unwell = |text| Some(ProblemKind::MemberUnwell { address: address() }.with_text(text));
         if member.is_unstarted() {
-            let kind = self.unstarted(member).kind;
+            let kind = self.unstarted(&member_info(member)).kind;
             return Some(kind.with_text(format!("node {id} has not started yet")));
         }
 
@@ -229,14 +230,15 @@ impl<E: AppError> Overview<E> {
     }
 
     /// Says that the node of a member has not started yet.
-    pub fn unstarted(&self, member: &MemberStatus) -> Problem {
+    pub fn unstarted(&self, member: &MemberInfo<u64>) -> Problem {
+        let promotable = member.kind == MemberKind::Promotable;
         let kind = ProblemKind::MemberUnstarted {
             node: member.id,
             address: member.address.clone(),
             tls: self.uses_tls(),
-            promotable: member.promotable,
+            promotable,
         };
-        kind.with_text(if member.promotable {
+        kind.with_text(if promotable {
             "not a voter yet, because it has not started"
         } else {
             "not started yet"
@@ -283,7 +285,7 @@ impl<E: AppError> Overview<E> {
     /// itself.
     pub fn problems(&self, member: &Member<E>) -> Vec<Problem> {
         if let Some(seen) = member.seen.as_ref().filter(|seen| seen.is_unstarted()) {
-            return vec![self.unstarted(seen)];
+            return vec![self.unstarted(&member_info(seen))];
         }
 
         let known = self.leader().and_then(|leader| {

@@ -1,16 +1,17 @@
 //! Changes of the membership and of the leader, as programs ask for them.
 
+use std::marker::PhantomData;
 use std::time::Duration;
 
-use raft_node_protocol::{Admin, AdminReply, MemberStatus, Protocol, RequestError};
+use raft_node_protocol::{Admin, AdminReply, Protocol, RequestError};
 
 use crate::machine::Extension;
-use crate::{AdminError, Cause, Client};
+use crate::{AdminError, Cause, Client, MemberInfo, member_infos};
 
 /// A change of the membership. The leader makes one at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "pass it to `change_members`"]
-pub struct MemberChange(Admin);
+pub struct MemberChange<Id>(Admin, PhantomData<Id>);
 
 /// What a new member becomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,19 +28,23 @@ pub enum JoinAs {
 /// The membership after a [`MemberChange`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Members {
+pub struct Members<Id> {
     /// Whether it was different before.
     pub changed: bool,
     /// All members.
-    pub members: Vec<MemberStatus>,
+    pub members: Vec<MemberInfo<Id>>,
 }
 
-impl MemberChange {
+impl<Id: Into<u64>> MemberChange<Id> {
+    fn new(request: Admin) -> Self {
+        Self(request, PhantomData)
+    }
+
     /// Adds the node that runs at `address`, now or later. If a member with this id has lost its
     /// disk, the node replaces it, and must run already.
-    pub fn add(id: u64, address: impl Into<String>, role: JoinAs) -> Self {
-        Self(Admin::AddMember {
-            id,
+    pub fn add(id: Id, address: impl Into<String>, role: JoinAs) -> Self {
+        Self::new(Admin::AddMember {
+            id: id.into(),
             address: address.into(),
             voter: role == JoinAs::Voter,
             standby: role == JoinAs::Standby,
@@ -48,33 +53,39 @@ impl MemberChange {
     }
 
     /// Makes a learner a voter as soon as it has caught up.
-    pub fn promote(id: u64) -> Self {
-        Self(Admin::PromoteMember { id })
+    pub fn promote(id: Id) -> Self {
+        Self::new(Admin::PromoteMember { id: id.into() })
     }
 
     /// Makes a learner a standby, or an ordinary learner again.
-    pub fn set_standby(id: u64, standby: bool) -> Self {
-        Self(Admin::SetStandby { id, standby })
+    pub fn set_standby(id: Id, standby: bool) -> Self {
+        Self::new(Admin::SetStandby {
+            id: id.into(),
+            standby,
+        })
     }
 
     /// Changes the address of a member, which must already answer there.
-    pub fn set_address(id: u64, address: impl Into<String>) -> Self {
-        Self(Admin::UpdateMember {
-            id,
+    pub fn set_address(id: Id, address: impl Into<String>) -> Self {
+        Self::new(Admin::UpdateMember {
+            id: id.into(),
             address: address.into(),
             force: false,
         })
     }
 
     /// Removes a member. A majority of the remaining voters must answer.
-    pub fn remove(id: u64) -> Self {
-        Self(Admin::RemoveMember { id, force: false })
+    pub fn remove(id: Id) -> Self {
+        Self::new(Admin::RemoveMember {
+            id: id.into(),
+            force: false,
+        })
     }
 
     /// Lets no standby replace a voter for this time, at most a day. Zero ends a pause.
     pub fn pause_replacements(time: Duration) -> Self {
         let pause_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        Self(Admin::PauseReplacements { pause_ms })
+        Self::new(Admin::PauseReplacements { pause_ms })
     }
 
     /// Sets whether to make the change regardless of which members answer. Then [`add`](Self::add)
@@ -96,12 +107,15 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     ///
     /// # Errors
     /// See [`AdminError`].
-    pub async fn change_members(
+    pub async fn change_members<Id: From<u64>>(
         &self,
-        change: MemberChange,
-    ) -> Result<Members, AdminError<P::Error>> {
+        change: MemberChange<Id>,
+    ) -> Result<Members<Id>, AdminError<P::Error>> {
         match self.admin(change.0).await? {
-            AdminReply::Members { changed, members } => Ok(Members { changed, members }),
+            AdminReply::Members { changed, members } => Ok(Members {
+                changed,
+                members: member_infos(&members),
+            }),
             _ => Err(AdminError::Unknown(Cause::Protocol.into())),
         }
     }

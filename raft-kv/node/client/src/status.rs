@@ -730,6 +730,7 @@ mod tests {
             overview.notes(Advisor::default()),
             ["old:1: it has the id of member 3, but is not a member; stop this node"]
         );
+        assert_eq!(overview.info::<u64>().nodes[&3].role, NodeRole::Follower);
         // The member answers the leader, but not this client.
         assert_eq!(named(&rows(&leader, refused())), two);
         // If the member is gone, the node may have lost its disk.
@@ -754,6 +755,11 @@ mod tests {
         let members = overview.members.iter();
         let memberships: Vec<_> = members.map(|member| overview.is_member(member)).collect();
         assert_eq!(memberships, [Some(true), Some(true), Some(false), None]);
+
+        let info = overview.info::<u64>();
+        assert_eq!(info.leader, Some(1));
+        assert!(info.nodes.keys().eq(&[1, 2]));
+        assert_eq!(info.unreachable, ["n4:1"]);
     }
 
     #[test]

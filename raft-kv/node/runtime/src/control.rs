@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{NodeId, Term};
-use raft_node_client::{AdminError, Client, Comparison, JoinAs, MemberChange, Members, Overview};
-use raft_node_disk::WatchedFiles;
-use raft_node_protocol::{
-    AppError, FileCheck, MemberStatus, Never, NodeStatus, Opaque, Protocol, RequestError,
+use raft_node_client::{
+    AdminError, Client, ClusterInfo, Comparison, JoinAs, MemberChange, MemberInfo, Members,
+    NodeInfo, node_info, with_ids,
 };
+use raft_node_disk::WatchedFiles;
+use raft_node_protocol::{AppError, FileCheck, Never, Opaque, Protocol, RequestError};
 use raft_node_replica::{Divergence, Exit};
 use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
@@ -167,24 +168,25 @@ impl<P: Protocol> NodeControl<P> {
 
 /// The cluster. `raft-cli` can do all this, too.
 impl<P: Protocol> NodeControl<P> {
-    /// The status of this node. It is the same as in `raft-cli status`.
+    /// The status of this node.
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn status(&self) -> Result<NodeStatus, NodeError<P::Error>> {
+    pub async fn status(&self) -> Result<NodeInfo<NodeId>, NodeError<P::Error>> {
         let status = self.client().status(&self.node.address).await;
-        status.map_err(|why| self.not_applied(&why))
+        let status = status.map_err(|why| self.not_applied(&why))?;
+        Ok(node_info(&status))
     }
 
     /// The status of all members that answer.
     ///
     /// # Errors
     /// The node has stopped.
-    pub async fn overview(&self) -> Result<Overview<P::Error>, NodeError<P::Error>> {
+    pub async fn overview(&self) -> Result<ClusterInfo<NodeId>, NodeError<P::Error>> {
         let overview = self.client().overview().await;
         match self.exit() {
             Some(exit) => Err(NodeError::Stopped(exit)),
-            None => Ok(overview),
+            None => Ok(overview.info()),
         }
     }
 
@@ -205,8 +207,8 @@ impl<P: Protocol> NodeControl<P> {
         &self,
         id: impl Into<NodeId>,
         address: impl Into<String>,
-    ) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
-        let add = MemberChange::add(id.into().0, address, JoinAs::Voter);
+    ) -> Result<Vec<MemberInfo<NodeId>>, NodeError<P::Error>> {
+        let add = MemberChange::add(id.into(), address, JoinAs::Voter);
         Ok(self.change_members(add).await?.members)
     }
 
@@ -217,8 +219,8 @@ impl<P: Protocol> NodeControl<P> {
     pub async fn remove_member(
         &self,
         id: impl Into<NodeId>,
-    ) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
-        let remove = MemberChange::remove(id.into().0);
+    ) -> Result<Vec<MemberInfo<NodeId>>, NodeError<P::Error>> {
+        let remove = MemberChange::remove(id.into());
         Ok(self.change_members(remove).await?.members)
     }
 
@@ -230,8 +232,8 @@ impl<P: Protocol> NodeControl<P> {
         &self,
         id: impl Into<NodeId>,
         address: impl Into<String>,
-    ) -> Result<Vec<MemberStatus>, NodeError<P::Error>> {
-        let update = MemberChange::set_address(id.into().0, address);
+    ) -> Result<Vec<MemberInfo<NodeId>>, NodeError<P::Error>> {
+        let update = MemberChange::set_address(id.into(), address);
         Ok(self.change_members(update).await?.members)
     }
 
@@ -242,8 +244,8 @@ impl<P: Protocol> NodeControl<P> {
     /// See [`NodeError`].
     pub async fn change_members(
         &self,
-        change: MemberChange,
-    ) -> Result<Members, NodeError<P::Error>> {
+        change: MemberChange<NodeId>,
+    ) -> Result<Members<NodeId>, NodeError<P::Error>> {
         self.admin(self.client().change_members(change)).await
     }
 
@@ -299,8 +301,10 @@ impl<P: Protocol> NodeControl<P> {
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn compare_states(&self) -> Result<Comparison, NodeError<P::Error>> {
-        self.query(self.client().compare_states()).await
+    pub async fn compare_states(&self) -> Result<Comparison<NodeId>, NodeError<P::Error>> {
+        self.query(self.client().compare_states())
+            .await
+            .map(with_ids)
     }
 
     /// Runs a request that changes nothing, at most until the node ends.

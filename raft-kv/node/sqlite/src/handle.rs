@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use raft_node::database::{DatabaseHandle, ReadError};
 use raft_node::{
     ClusterView, Comparison, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeId,
-    NodeStatus, StartError, Summary, Term,
+    NodeInfo, StartError, Summary, Term,
 };
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, Row};
@@ -494,7 +494,7 @@ impl Sqlite {
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn status(&self) -> Result<NodeStatus, NodeError> {
+    pub async fn status(&self) -> Result<NodeInfo, NodeError> {
         self.node.status().await
     }
 

@@ -38,8 +38,7 @@ async fn a_rolling_upgrade_enables_a_function_and_compares_the_states() {
     assert_eq!(numbers(&last, "SELECT x FROM t").await, [42]);
 
     let compared = async {
-        let is_new = |&(index, _): &(u64, u64)| index > mixed_until;
-        while !db.status().await.unwrap().hashes.iter().any(is_new) {
+        while db.status().await.unwrap().hashed <= Some(mixed_until) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

@@ -8,7 +8,7 @@ use raft_node_protocol::{Admin, Opaque};
 use tokio::time::sleep;
 
 use super::{Cluster, ClusterError, PAUSE, wait_for};
-use crate::{NodeControl, NodeId, NodeStatus, ProblemKind};
+use crate::{NodeControl, NodeId, NodeInfo, ProblemKind};
 
 /// The most entries that the cluster writes to cause a snapshot.
 const FILLING_MAX: u64 = 1000;
@@ -138,7 +138,7 @@ impl Cluster {
 
             let is_upgrade_due = statuses.is_empty() && missing.is_empty();
             if !is_upgrade_due {
-                return Ok(statuses.iter().map(|status| NodeId(status.id)).collect());
+                return Ok(statuses.iter().map(|status| status.id).collect());
             }
             sleep(PAUSE).await;
         }
@@ -153,7 +153,7 @@ impl Cluster {
             let mut problems = status.problems.iter();
             if problems.any(|problem| problem.kind == ProblemKind::TaskFailed) {
                 return Err(ClusterError::Snapshot {
-                    node: NodeId(status.id),
+                    node: status.id,
                     why: status.problems_text(),
                 });
             }
@@ -185,7 +185,7 @@ impl Cluster {
         matches!(end, End::Replied { header, .. } if header.node == id.0)
     }
 
-    async fn statuses(&self, ids: &[NodeId]) -> Result<Vec<NodeStatus>, ClusterError> {
+    async fn statuses(&self, ids: &[NodeId]) -> Result<Vec<NodeInfo>, ClusterError> {
         let mut statuses = Vec::new();
         for node in ids.iter().filter_map(|id| self.running.get(id)) {
             let status = node.status().await;

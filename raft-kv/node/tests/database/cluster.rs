@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use raft_node::database::DatabaseHandle;
 use raft_node::testing::{self, ClusterError};
-use raft_node::{Exit, NodeConfig, NodeStatus, Problem, ProblemKind};
+use raft_node::{Exit, NodeConfig, NodeInfo, Problem, ProblemKind};
 use redb::{ReadableDatabase, ReadableTable};
 
 use super::example::{COUNTS, FILE};
@@ -151,12 +151,12 @@ impl Cluster {
         (code.parse().unwrap(), body.to_owned())
     }
 
-    pub(super) async fn status(&self, node: usize) -> NodeStatus {
+    pub(super) async fn status(&self, node: usize) -> NodeInfo {
         self.node(node).status().await.unwrap()
     }
 
     /// Waits until the status of a node is as wanted.
-    pub(super) async fn until(&self, node: usize, wanted: impl Fn(&NodeStatus) -> bool) {
+    pub(super) async fn until(&self, node: usize, wanted: impl Fn(&NodeInfo) -> bool) {
         found(async || wanted(&self.status(node).await).then_some(())).await;
     }
 

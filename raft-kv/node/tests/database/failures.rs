@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use raft_node::database::Fault;
-use raft_node::{Exit, Fatal, NodeStatus};
+use raft_node::{Exit, Fatal, NodeInfo};
 
 use super::cluster::Cluster;
 use super::faulty::Apply;
@@ -23,7 +23,7 @@ async fn a_leader_with_a_full_disk_transfers_leadership_and_catches_up_later() {
     // Only another leader can answer these.
     cluster.increment(full).await;
     cluster.increment(full).await;
-    cluster.until(full, NodeStatus::has_no_space).await;
+    cluster.until(full, |status| status.has_no_space).await;
     let status = cluster.status(full).await;
     assert!(
         status.problems_text().contains("free some space"),
@@ -44,7 +44,7 @@ async fn a_command_waits_while_the_only_disk_is_full() {
     cluster.faults[0].set_apply(Some(Apply::Fails(Fault::Full)));
     let node = cluster.node(0).clone();
     let waiting = tokio::spawn(async move { node.propose("n").await });
-    cluster.until(0, NodeStatus::has_no_space).await;
+    cluster.until(0, |status| status.has_no_space).await;
     assert!(!waiting.is_finished());
 
     cluster.faults[0].set_apply(None);
@@ -61,10 +61,10 @@ async fn a_node_that_starts_on_a_full_disk_asks_for_space_and_not_for_a_backup()
     faults.is_too_full_to_open.store(true, Ordering::Relaxed);
 
     cluster.start(0).await;
-    let asks_for_space = |status: &NodeStatus| status.problems_text().contains("free some space");
+    let asks_for_space = |status: &NodeInfo| status.problems_text().contains("free some space");
     cluster.until(0, asks_for_space).await;
     let status = cluster.status(0).await;
-    assert!(status.has_no_space(), "{status:?}");
+    assert!(status.has_no_space, "{status:?}");
     assert!(
         !status.problems_text().contains("restore a backup"),
         "{status:?}"
@@ -72,7 +72,7 @@ async fn a_node_that_starts_on_a_full_disk_asks_for_space_and_not_for_a_backup()
 
     faults.is_too_full_to_open.store(false, Ordering::Relaxed);
     cluster.increment(0).await;
-    cluster.until(0, |it| !it.has_no_space()).await;
+    cluster.until(0, |it| !it.has_no_space).await;
 }
 
 #[tokio::test]

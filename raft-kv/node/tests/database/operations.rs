@@ -129,7 +129,7 @@ async fn a_backup_counts_only_if_its_copy_has_all_entries() {
     let mut cluster = Cluster::new(1).started().await;
     let home = tempfile::tempdir().unwrap();
     let backup = home.path().join("backup.snap");
-    let last_backup = |status: &raft_node::NodeStatus| status.activity.last_backup_seconds;
+    let last_backup = |status: &raft_node::NodeInfo| status.last_backup;
 
     // An image without its journal is intact, but old.
     let old = cluster.faults[0].synced.lock().unwrap().clone();

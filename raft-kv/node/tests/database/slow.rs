@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_node::{Exit, NodeStatus};
+use raft_node::{Exit, NodeInfo};
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, count};
@@ -143,10 +143,7 @@ async fn a_leader_is_replaced_while_a_command_blocks_all_nodes() {
     cluster.until(follower, |it| it.commit > last).await;
 
     cluster.node(leader).stop();
-    let has_successor = |it: &NodeStatus| {
-        let hint = it.leader.as_ref();
-        hint.is_some_and(|hint| hint.node != leader as u64 + 1)
-    };
+    let has_successor = |it: &NodeInfo| it.leader.is_some_and(|id| id.0 != leader as u64 + 1);
     cluster.until(follower, has_successor).await;
 
     drop(gates);

@@ -131,7 +131,8 @@ async fn an_unfinished_upgrade_is_no_fault_and_can_be_undone() {
 
     assert_fails(new.timeout(SHORT_TIMEOUT).apply(1).await, "`State::needs`");
     let status = new.status().await.unwrap();
-    assert_eq!(status.disk_faults().count(), 0);
+    let mut problems = status.problems.iter();
+    assert!(problems.all(|it| it.kind.disk_fault().is_none()));
     assert!(status.problems_text().contains("snapshots wait"));
     new.backup(cluster.path().join("backup")).await.unwrap();
 

@@ -37,12 +37,7 @@ async fn a_new_migration_waits_for_the_end_of_an_upgrade() {
     db.migrate(&MIGRATIONS[..1]).await.unwrap();
     cluster.start(3, |it| start_old(it, &OPENED)).await.unwrap();
 
-    let notes = db
-        .control()
-        .overview()
-        .await
-        .unwrap()
-        .notes(Default::default());
+    let notes = db.control().overview().await.unwrap().notes;
     assert!(
         notes.concat().contains("(SQLite 3.1.0) on node 3"),
         "{notes:?}"
