@@ -116,7 +116,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has other results than another member"
-          description: "`raft-cli status` names the members and the log entries. Keep all data directories, and follow 'When members differ' in the guide to operations."
+          description: "`raft-cli status` names the members and the log entries. Keep all data directories, and follow 'When members differ' in docs/operations/troubleshooting.md."
 
       - alert: RaftKvStateNotComparable
         # The value may be 0 during each new attempt, and is 1 during a rolling upgrade.

@@ -1,4 +1,4 @@
-# Three nodes in Kubernetes 1.28 or newer. docs/operations.md explains how to use this file.
+# Three nodes in Kubernetes 1.28 or newer. docs/operations/containers.md explains this file.
 apiVersion: v1
 kind: Service
 metadata:
@@ -66,7 +66,7 @@ spec:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
           ports:
             - containerPort: 7101
-          # Enough for a million keys; see "Disk and memory" in docs/operations.md. A node does not
+          # Enough for a million keys; see docs/operations/capacity.md. A node does not
           # adapt to this limit. The processor has none, because a throttled leader delays everyone.
           resources:
             requests:

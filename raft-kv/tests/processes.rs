@@ -15,7 +15,7 @@ use crate::binary::Node;
 use crate::http::get;
 use crate::nodes::{found, patient};
 
-/// The longest round trip that `docs/operations.md` allows for the default settings.
+/// The longest round trip that `docs/operations/install.md` allows for the default settings.
 pub(crate) const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 
 /// Dropping this kills the processes.

@@ -63,7 +63,7 @@ impl From<ComparisonError> for Failure {
 
 /// A majority proves little, because a member may have copied its state from another one.
 const DIFFERENCE_HINT: &str = "stop writing, and keep a copy of all data directories. Members that agree may have copied the same \
-    fault, so find out which data is right before you replace any: see \"When members differ\" in docs/operations.md";
+    fault, so find out which data is right before you replace any: see \"When members differ\" in docs/operations/troubleshooting.md";
 
 /// The failure, unless all members were compared and are equal.
 fn failure(compared: &Comparison) -> Option<Failure> {

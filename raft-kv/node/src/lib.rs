@@ -28,7 +28,7 @@
 //! # }
 //! ```
 //!
-//! The README shows the whole way, with three processes and a rolling upgrade. For your own
+//! `GUIDE.md` leads from a first program through tests and upgrades to recovery. For your own
 //! encoding, implement [`StateMachine`], and start it with [`NodeHandle::start`].
 //!
 //! The handle of a node also changes the members ([`NodeControl`]) and saves backups
@@ -125,3 +125,8 @@ raft_node_protocol::debug_like_display!(RestoreError);
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
+
+/// Compiles the examples of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../GUIDE.md")]
+struct Guide;

@@ -636,31 +636,31 @@ fn squeeze(code: &str) -> String {
         .fold(code, |code, end| code.replace(end, &end[1..]))
 }
 
-/// The program at the beginning of the README.
-fn program_of_the_readme() -> &'static str {
-    let readme = include_str!("../README.md");
-    let begin = readme.find("#[derive(Default").unwrap();
-    let begin = readme[..begin].rfind("```").unwrap();
-    let (_, code) = readme[begin..].split_once('\n').unwrap();
+/// The program at the beginning of the guide.
+fn program_of_the_guide() -> &'static str {
+    let guide = include_str!("../GUIDE.md");
+    let begin = guide.find("#[derive(Default").unwrap();
+    let begin = guide[..begin].rfind("```").unwrap();
+    let (_, code) = guide[begin..].split_once('\n').unwrap();
     code.split_once("```").unwrap().0
 }
 
 #[test]
-fn the_program_of_the_readme_is_an_example_and_has_30_lines() {
-    let program = program_of_the_readme();
+fn the_program_of_the_guide_is_an_example_and_has_30_lines() {
+    let program = program_of_the_guide();
     assert!(program.lines().count() <= 30, "{program}");
     let example = include_str!("../examples/bank.rs").replace("pub(crate)", "");
     assert!(squeeze(&example).contains(&squeeze(program)));
 }
 
 #[test]
-fn the_tests_of_the_readme_are_among_ours() {
+fn the_tests_of_the_guide_are_among_ours() {
     let ours = squeeze(concat!(
         include_str!("../examples/bank.rs"),
         include_str!("replicated.rs")
     ));
-    let readme = include_str!("../README.md");
-    let tests: Vec<_> = readme.split("#[tokio::test]\n").skip(1).collect();
+    let guide = include_str!("../GUIDE.md");
+    let tests: Vec<_> = guide.split("#[tokio::test]\n").skip(1).collect();
 
     assert_eq!(tests.len(), 2);
     for test in tests {
@@ -672,7 +672,7 @@ fn the_tests_of_the_readme_are_among_ours() {
 #[path = "../examples/bank.rs"]
 mod bank;
 
-/// Not a test: `the_program_of_the_readme_runs_as_three_processes` starts it as a process.
+/// Not a test: `the_program_of_the_guide_runs_as_three_processes` starts it as a process.
 #[test]
 fn bank_process() {
     if std::env::var_os(IS_BANK).is_some() {
@@ -683,7 +683,7 @@ fn bank_process() {
 const IS_BANK: &str = "RAFT_KV_TEST_BANK";
 
 #[test]
-fn the_program_of_the_readme_runs_as_three_processes() {
+fn the_program_of_the_guide_runs_as_three_processes() {
     // It has fixed ports, which another run of this test may use at the moment.
     let lock = std::env::temp_dir().join("raft-kv-bank-example.lock");
     let lock = std::fs::File::create(lock).unwrap();

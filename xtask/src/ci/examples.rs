@@ -1,4 +1,4 @@
-//! Checks that the examples in the READMEs compile with the dependencies that each README lists.
+//! Checks that the examples in READMEs and guides compile with the dependencies that each lists.
 
 use std::fs;
 use std::path::Path;
@@ -7,18 +7,19 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cargo;
 
-/// The root of the repository, and the crates that other programs can use.
-const FOLDERS: [&str; 10] = [
-    ".",
-    "raft-core",
-    "raft-log",
-    "raft-log/sim",
-    "raft-net-tcp",
-    "raft-kv",
-    "raft-kv/client",
-    "raft-kv/node",
-    "raft-kv/node/sqlite",
-    "raft-kv/sim",
+/// The documents for the authors of other programs.
+const DOCUMENTS: [&str; 11] = [
+    "README.md",
+    "raft-core/README.md",
+    "raft-log/README.md",
+    "raft-log/sim/README.md",
+    "raft-net-tcp/README.md",
+    "raft-kv/README.md",
+    "raft-kv/client/README.md",
+    "raft-kv/node/README.md",
+    "raft-kv/node/sqlite/README.md",
+    "raft-kv/sim/README.md",
+    "raft-kv/node/GUIDE.md",
 ];
 
 /// An example may define items that it does not use. All other warnings are errors.
@@ -30,10 +31,9 @@ pub(super) fn check() -> Result<()> {
     let folder = root.join("target/examples");
     // An example may have been removed.
     let _ = fs::remove_dir_all(&folder);
-    for name in FOLDERS {
-        let readme = read(&root.join(name).join("README.md"))?;
-        let project =
-            Project::of_readme(&readme, &root).with_context(|| format!("{name}/README.md"))?;
+    for name in DOCUMENTS {
+        let text = read(&root.join(name))?;
+        let project = Project::of_readme(&text, &root).context(name)?;
         project.write(&folder, &package_name(name))?;
     }
 
@@ -45,15 +45,16 @@ pub(super) fn check() -> Result<()> {
     let place = ["--target-dir", "target", "--manifest-path", &manifest];
 
     // In one call for all, cargo would give each project the features of the others.
-    FOLDERS.into_iter().try_for_each(|name| {
+    DOCUMENTS.into_iter().try_for_each(|name| {
         let check = ["check", "--quiet", "--package", &package_name(name)];
         super::cargo_passes(&[&check[..], &place].concat(), &[])
     })
 }
 
-/// The name of the project for the README in a folder.
-fn package_name(folder: &str) -> String {
-    format!("examples-{}", folder.replace('/', "-").replace('.', "root"))
+/// The name of the project for a document.
+fn package_name(document: &str) -> String {
+    let name = document.trim_end_matches(".md").replace('/', "-");
+    format!("examples-{}", name.to_lowercase())
 }
 
 /// The manifest of a workspace with all projects, so that cargo checks a common dependency once.

@@ -11,9 +11,8 @@ use super::root::{Root, read};
 use super::{Release, architecture, output};
 use crate::cargo::workspace_root;
 
-/// Documents for operators. They refer to each other.
-const DOCUMENTS: [&str; 7] = [
-    "operations.md",
+/// Documents for operators, besides those in `docs/operations`. They refer to each other.
+const DOCUMENTS: [&str; 6] = [
     "users.md",
     "metrics.md",
     "etcd.md",
@@ -107,6 +106,11 @@ fn add_documents(release: &Release, root: &Root, version: &str) -> Result<()> {
             &format!("{folder}/{document}"),
             read(source.join("docs").join(document))?,
         )?;
+    }
+    for page in fs::read_dir(source.join("docs/operations"))? {
+        let page = page?;
+        let name = format!("{folder}/operations/{}", page.file_name().display());
+        root.write(&name, read(page.path())?)?;
     }
 
     root.write(

@@ -172,7 +172,8 @@ fn recover(cluster: &TestCluster, dir: &Path, more: &[&str]) -> CliOutput {
     offline(&[&["recover"], &arguments[..], more].concat())
 }
 
-/// Two of three nodes are lost. `docs/operations.md` has the next steps, and its test runs them.
+/// Two of three nodes are lost. `docs/operations/recovery.md` has the next steps, and its test runs
+/// them.
 fn the_rest_of_a_cluster_becomes_a_backup(cluster: &TestCluster, dir: &Path) {
     let before = content(dir);
     let gone = recover(cluster, &cluster.path("gone"), &[]);

@@ -1,5 +1,5 @@
-//! The limits on disk space and memory in `docs/operations.md`. They hold however much is written,
-//! and however slow another node is.
+//! The limits on disk space and memory in `docs/operations/capacity.md`. They hold however much is
+//! written, and however slow another node is.
 
 use std::process::Command;
 
@@ -22,7 +22,7 @@ const SEGMENT_BYTES: u64 = 128 * KIB;
 /// The history for watches. It is compacted after every 16th write.
 const HISTORY_BYTES: u64 = 17 * (VALUE_BYTES + KIB);
 
-/// From "Disk and memory" in `docs/operations.md`: the entries of two snapshots and a tail, four
+/// From `docs/operations/capacity.md`: the entries of two snapshots and a tail, four
 /// segments, and the writes during a snapshot, which are at most as many as between two. The state
 /// is too small to make snapshots rarer.
 const LOG_BYTES_MAX: u64 = 3 * SNAPSHOT_BYTES + SNAPSHOT_BYTES / 4 + 4 * SEGMENT_BYTES;

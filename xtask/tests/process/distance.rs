@@ -11,7 +11,7 @@ use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, eventually, prepared_w
 use crate::observe::put;
 use crate::tls::create;
 
-/// The longest round trip that `docs/operations.md` allows for the default settings.
+/// The longest round trip that `docs/operations/install.md` allows for the default settings.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 
 fn prepared_at(round_trip: Duration) -> TestCluster {

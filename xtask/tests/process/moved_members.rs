@@ -61,7 +61,7 @@ impl Nodes {
         Client::new(&binaries().client, self.addresses.clone()).with_timeout(WAIT_TIMEOUT)
     }
 
-    /// Changes the address of a node as in `docs/operations.md`, without a pause.
+    /// Changes the address of a node as in `docs/operations/members.md`, without a pause.
     fn relocate(&mut self, node: usize, address: String) {
         self.nodes[node].ask_to_stop().unwrap();
         assert!(self.nodes[node].wait(WAIT_TIMEOUT).unwrap().success());

@@ -1,10 +1,10 @@
-//! Runs the commands in `docs/operations.md`, and then those in `docs/users.md`: every block marked
-//! `sh`, in order.
+//! Runs the commands in `docs/operations` and `docs/users.md`: every block marked `sh`, in order.
 //!
-//! They run in one shell, in their own directory, with the built programs in PATH. The first error
+//! Each page gets its own shell and directory, with the built programs in PATH. The first error
 //! ends the shell.
 
 use std::fs;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ use xtask::local::wait_for;
 
 use crate::harness::{WAIT_TIMEOUT, binaries, default_ports};
 
-/// Joins all blocks.
-fn script(runbook: &str) -> String {
-    let blocks = runbook.split("```sh\n").skip(1);
+/// Joins all blocks of a page.
+fn script(page: &Path) -> String {
+    let text = fs::read_to_string(page).unwrap();
+    let blocks = text.split("```sh\n").skip(1);
     let blocks = blocks.map(|rest| rest.split_once("```").expect("a block has an end").0);
-    blocks.collect::<Vec<_>>().join("\n")
+    blocks.collect()
 }
 
 /// Known fault F-O2.
@@ -25,11 +26,28 @@ fn script(runbook: &str) -> String {
 #[ignore = "needs curl"]
 fn the_commands_in_the_operations_guide_work() {
     let _ports = default_ports();
-    let runbook = ["docs/operations.md", "docs/users.md"]
-        .map(|document| fs::read_to_string(workspace_root().join(document)).unwrap());
-    let script = script(&runbook.concat());
+    let docs = workspace_root().join("docs");
+    let index = docs.join("operations/README.md");
+
+    // Each page begins with the cluster that the index starts.
+    let mut output = String::new();
+    for page in fs::read_dir(docs.join("operations")).unwrap() {
+        let page = page.unwrap().path();
+        let commands = script(&page);
+        if page != index && !commands.is_empty() {
+            println!("{}", page.display());
+            output += &run(&(script(&index) + &commands));
+        }
+    }
+    assert!(output.contains("\nred\n"), "{output}");
+
+    let output = run(&script(&docs.join("users.md")));
+    assert!(output.contains("\nred\n"), "{output}");
+}
+
+/// Runs each line of a script, stops its nodes, and returns its output.
+fn run(script: &str) -> String {
     let commands: Vec<&str> = script.lines().filter(|line| !line.is_empty()).collect();
-    assert!(commands.len() > 20, "{commands:?}");
     let home = tempfile::tempdir().unwrap();
     let programs = binaries();
     let folder = programs.server.parent().unwrap();
@@ -73,17 +91,18 @@ fn the_commands_in_the_operations_guide_work() {
     let wrong = String::from_utf8_lossy(&output.stderr).into_owned();
     println!("{message}\n{wrong}");
     assert!(message.ends_with("done\n"), "{message}\n{wrong}");
-    assert!(message.contains("\nred\n"), "{message}");
+
     // No process is left.
     wait_for(
         "the ports to be free",
         WAIT_TIMEOUT.min(Duration::from_secs(10)),
         || {
-            for port in [7101, 7103, 7104, 7112, 7201, 7204] {
+            for port in [7101, 7102, 7103, 7104, 7112, 7201] {
                 std::net::TcpListener::bind(("127.0.0.1", port))?;
             }
             Ok(())
         },
     )
     .unwrap();
+    message
 }

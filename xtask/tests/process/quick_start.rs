@@ -37,7 +37,7 @@ fn the_quick_start_of_the_readme_works() {
     let [first, second, ..] = &blocks[..] else {
         panic!("the README has no quick start: {blocks:?}");
     };
-    assert_eq!(first[..], ["cargo xtask cluster"]);
+    assert_eq!(first[..], ["cargo xtask cluster", "cargo test"]);
 
     // With `exec`, the signal goes to the command and not to the shell.
     let mut cluster = ClusterCommand::spawn(shell(&format!("exec {}", first[0])));

@@ -112,8 +112,8 @@ impl Nodes {
         }
     }
 
-    /// Moves a node as described in `docs/operations.md`: stop it, change the membership, start it
-    /// again.
+    /// Moves a node as described in `docs/operations/members.md`: stop it, change the membership,
+    /// start it again.
     fn relocate(&mut self, script: &mut Script, node: usize) {
         let left = std::mem::take(&mut self.addresses[node]);
         if self.leader == node {

@@ -102,7 +102,7 @@ impl Systemd {
     }
 }
 
-/// Follows `docs/operations.md` for a cluster of one node: certificates, service and backup.
+/// Follows `docs/operations` for a cluster of one node: certificates, service and backup.
 pub(super) fn runs_services(machine: &Machine) -> Result<()> {
     let example = machine.read(SETTINGS)?;
     let settings = configure(machine, 1, "1=localhost:7101")?;
@@ -189,7 +189,7 @@ fn ends_soon(systemd: &Systemd) -> Result<()> {
     Ok(())
 }
 
-/// Restores a backup as `docs/operations.md` says.
+/// Restores a backup as `docs/operations/backups.md` says.
 fn restores(systemd: &Systemd) -> Result<()> {
     systemd.run(&format!("{CLIENT} put colour blue"))?;
     let backup = only_backup(systemd)?;

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 pub use deterministic::{assert_convertible, assert_deterministic};
 pub use machine::{Machine, OldState, StateError};
 
-/// The state of a program, which is the same on every node. The README of `raft-node` has a
+/// The state of a program, which is the same on every node. The guide of `raft-node` has a
 /// complete program.
 ///
 /// All nodes apply the same commands in the same order, and must reach the same state. So
@@ -71,59 +71,7 @@ pub use machine::{Machine, OldState, StateError};
 /// old programs could not read them. Afterwards each node takes one. So a version has to convert
 /// only the one before it, and those of the backups that you keep.
 ///
-/// This version of the program in the README adds transfers between accounts, and counts them:
-///
-/// ```
-/// # use raft_node_machine as raft_node;
-/// use raft_node::{OldState, State, StateError};
-/// use serde::{Deserialize, Serialize};
-/// use std::collections::BTreeMap;
-///
-/// #[derive(Default, Serialize, Deserialize)]
-/// struct Bank {
-///     accounts: BTreeMap<String, i64>,
-///     transfers: u64,
-/// }
-///
-/// #[derive(Serialize, Deserialize)]
-/// enum Command {
-///     Deposit { account: String, amount: i64 },
-///     Transfer { from: String, to: String, amount: i64 },
-/// }
-///
-/// impl State for Bank {
-///     type Command = Command;
-///     type Output = i64;
-///     const VERSION: u16 = 2;
-///
-///     fn apply(&mut self, command: Command) -> i64 {
-///         let (account, amount) = match command {
-///             Command::Deposit { account, amount } => (account, amount),
-///             Command::Transfer { from, to, amount } => {
-///                 self.transfers += 1;
-///                 *self.accounts.entry(from).or_default() -= amount;
-///                 (to, amount)
-///             }
-///         };
-///         let balance = self.accounts.entry(account).or_default();
-///         *balance += amount;
-///         *balance
-///     }
-///
-///     /// The version that brought each command.
-///     fn needs(command: &Command) -> u16 {
-///         match command {
-///             Command::Deposit { .. } => 1,
-///             Command::Transfer { .. } => 2,
-///         }
-///     }
-///
-///     /// Reads the state of version 1, which had only the accounts.
-///     fn convert(old: &OldState<'_>) -> Result<Self, StateError> {
-///         Ok(Self { accounts: old.decode()?, transfers: 0 })
-///     }
-/// }
-/// ```
+/// `GUIDE.md` of `raft-node` shows a second version of a program, and a test of the upgrade.
 pub trait State: Default + Serialize + DeserializeOwned + Send + 'static {
     /// What can be done with the state. Make it an enum, even with one variant: no other type can
     /// get new commands later.

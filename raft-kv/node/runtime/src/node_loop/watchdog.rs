@@ -1,7 +1,7 @@
 //! The watchdog for the disk. It tells the core how long requests have waited for a call that does
 //! not return, and the core decides whether a leader steps down.
 //!
-//! `docs/operations.md` lists all waits.
+//! `docs/operations/troubleshooting.md` lists all waits.
 
 use raft_node_disk::{Call, ThreadRole};
 use raft_node_protocol::{Problem, ProblemKind};
