@@ -142,19 +142,19 @@ fn missing_newer_and_damaged_backups_have_different_errors() {
 }
 
 #[test]
-fn an_older_backup_is_refused_by_its_head_whatever_its_state() {
+fn a_newer_backup_is_refused_by_its_head_whatever_its_state() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("backup.snap");
     std::fs::write(&file, bytes()).unwrap();
     let mut head = wire::encode_snapshot_head(&Backup::read(&file).unwrap().head).to_vec();
-    head[0] = 1;
+    head[0] += 1;
     let mut encoder = SnapshotEncoder::new(3, 1, Vec::new()).unwrap();
     encoder.write_all(&head).unwrap();
     std::fs::write(&file, encoder.finish().unwrap().1).unwrap();
 
-    let older = Backup::read(&file).map(drop);
+    let newer = Backup::read(&file).map(drop);
 
-    assert!(matches!(older, Err(BackupError::Older { .. })), "{older:?}");
+    assert!(matches!(newer, Err(BackupError::Newer { .. })), "{newer:?}");
 }
 
 #[test]

@@ -401,5 +401,9 @@ fn a_log_of_another_program_is_intact_but_not_accepted() {
         .close()
         .unwrap();
     let dir = home.path().display().to_string();
-    refused(&["log", "verify", &dir], 3, &["upgrade this node"]);
+    refused(
+        &["log", "verify", &dir],
+        3,
+        &["use the release that wrote it"],
+    );
 }

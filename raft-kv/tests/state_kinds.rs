@@ -76,11 +76,7 @@ async fn the_directory_of_a_state_machine_can_only_be_verified() {
 
 #[test]
 fn other_kinds_are_refused_without_a_snapshot_and_despite_damage() {
-    for kind in [
-        StateKind::Database,
-        StateKind::Unknown(0),
-        StateKind::Unknown(9),
-    ] {
+    for kind in [StateKind::Database, StateKind::Unknown(9)] {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("node");
         let identity = DirectoryIdentity {
@@ -124,7 +120,7 @@ fn an_sqlite_file_is_not_called_damaged() {
 
 #[test]
 fn other_versions_are_refused_without_a_snapshot_and_despite_damage() {
-    for (version, reason) in [(1, "version 1 is too old"), (9, "version 9 is unknown")] {
+    for (version, reason) in [(1, "version 1 is unknown"), (9, "version 9 is unknown")] {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("node");
         let identity = DirectoryIdentity {

@@ -51,7 +51,7 @@ pub enum OpenError {
         given: Vec<u8>,
     },
     /// Another version of this crate has written the file, in a format that this one cannot read.
-    #[error("{}: format version {found}, but {}", file.display(), version_advice(*found, *known))]
+    #[error("{}: format version {found}, but this program supports version {known}; use the version of the program that wrote it", file.display())]
     UnknownVersion {
         /// The file.
         file: PathBuf,
@@ -74,19 +74,6 @@ pub enum OpenError {
     /// A file operation failed.
     #[error(transparent)]
     Io(#[from] Failure),
-}
-
-fn version_advice(found: u32, known: u32) -> String {
-    if found > known {
-        return format!(
-            "this program supports versions up to {known}; use a newer version of this program"
-        );
-    }
-
-    format!(
-        "this program reads only version {known}; save a backup with the program that wrote the \
-         file and restore it with this one, or replace the node"
-    )
 }
 
 impl OpenError {

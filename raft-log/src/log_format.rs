@@ -361,5 +361,5 @@
 //!
 //! The superblock and each segment have a version. A reader refuses a version that it does not
 //! know, with an error that says so. Every change of the meaning of a byte needs a new version, and
-//! so does a new record type. A build reads and writes only version 2. It refuses version 1, which
-//! had no flag 2 and was never released, and changes no file.
+//! so does a new record type. A build reads all versions from 2 on. When it refuses a log, it
+//! changes no file.

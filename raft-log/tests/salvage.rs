@@ -851,13 +851,13 @@ fn a_repair_hides_no_entries_of_later_boots_than_it_knows() {
 }
 
 #[test]
-fn a_log_of_version_1_is_neither_opened_nor_repaired() {
+fn a_log_of_a_newer_version_is_neither_opened_nor_repaired() {
     let disk = SimDisk::new();
     three_segments(&disk);
     for file in disk.files() {
         disk.rot(&file, |bytes| {
             for block in bytes.chunks_mut(4096).filter(|it| it.starts_with(b"RLOG")) {
-                block[8] = 1;
+                block[8] = 3;
                 seal_block(block);
             }
         });
@@ -865,8 +865,8 @@ fn a_log_of_version_1_is_neither_opened_nor_repaired() {
     let before = (contents(&disk), content(&disk, &superblock()));
 
     let check = |error: OpenError| {
-        assert_matches!(error, OpenError::UnknownVersion { found: 1, .. });
-        assert!(error.to_string().contains("save a backup"), "{error}");
+        assert_matches!(error, OpenError::UnknownVersion { found: 3, .. });
+        assert!(error.to_string().contains("that wrote it"), "{error}");
     };
     check(try_open(&disk).unwrap_err());
     check(salvage(&disk).unwrap_err());

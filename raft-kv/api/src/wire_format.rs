@@ -105,10 +105,11 @@
 //!
 //! # Output
 //!
-//! The output of a command is packed. The variants 0 and 10 are unused.
+//! The output of a command is packed.
 //!
 //! | variant | reply to a command | fields |
 //! |---|---|---|
+//! | 0 | the remaining times of leases are recorded | |
 //! | 1 | refused | 0 no such lease, 1 no such key, 2 too many leases, 3 a future revision, 4 the answer does not fit into one reply, 5 too many keys to sort or filter, 6 forbidden: a denial, 7 the access document has another version: `u64`, 8 the new access document lacks a user: text, 9 the access document cannot be decoded, 10 too many keys to delete, 11 too many keys of the lease, 12 too many values to sort, 13 the lease exists, 14 an alarm: its kind, 15 too many alarms, 16 the new access document removes a user and keeps it: text |
 //! | 2 | condition failed | current `Option` of key-value, revision `u64` |
 //! | 3 | put | revision `u64`, previous `Option` of key-value |
@@ -118,9 +119,8 @@
 //! | 7 | revoked | count `u64`, revision `u64` |
 //! | 8 | compacted | oldest revision `u64`, whether this command discarded anything `bool` |
 //! | 9 | cluster version | `u16` |
+//! | 10 | the alarm is set | changed `bool` |
 //! | 11 | the access document is replaced | its version `u64` |
-//! | 12 | the remaining times of leases are recorded | |
-//! | 13 | the alarm is set | changed `bool` |
 //!
 //! The reply of a step is 0 put: previous `Option` of key-value; 1 deleted: count `u64`, list of
 //! key-values; 2 got: list of key-values, count `u64`, more `bool`; 3 transaction: its conditions

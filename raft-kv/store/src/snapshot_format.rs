@@ -217,4 +217,4 @@
 //!
 //! Any change of these bytes needs a new version at byte 0, and so does a new tag. A node writes
 //! the new version only under a cluster version that requires it, so every member can read it. A
-//! release reads all versions from 2 on. It refuses version 1, which was never released.
+//! release reads all versions from 2 on.

@@ -289,7 +289,7 @@ fn impossible_states_are_refused_with_a_reason() {
     // The keys and values have the lengths 1 and 3, and 1 and 6.
     for (at, number, reason) in [
         (0, 0, "head, byte 1: there is no such version"),
-        (0, 1, "format version 1 is too old"),
+        (0, 1, "head, byte 1: there is no such version"),
         (48, u64::MAX, "no log leads to such a revision"),
         (56, 0, "the oldest revision is above the newest"),
         (56, 9, "the oldest revision is above the newest"),

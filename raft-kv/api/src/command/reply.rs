@@ -1,18 +1,18 @@
 //! The replies to commands.
 
-use std::fmt;
-
 use raft_node_protocol::Protocol;
-use serde::de::{Error as _, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use super::{CompactReply, DeleteReply, GrantReply, PutReply, RevokeReply, TransactionReply};
 use crate::wire::{DecodeError, Encoded, packed};
 use crate::{AlarmKind, Denied, DeniedAction, KeyValue, Kv, Revision};
 
 /// The reply to a command. It is the same on every replica and for every retry.
-#[derive(Clone, PartialEq, Eq, Debug)]
+// Snapshots hold encoded replies, so the order of the variants must not change.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CommandReply {
+    /// The remaining times of leases are recorded.
+    LeasesRecorded,
     /// The state does not allow the command. Nothing has changed.
     Refused(Refusal),
     /// A condition is false. Nothing has changed.
@@ -36,15 +36,13 @@ pub enum CommandReply {
     Compacted(CompactReply),
     /// The cluster version in force.
     ClusterVersion(u16),
-    /// The access document is replaced. Contains its new version.
-    AccessSet(u64),
-    /// The remaining times of leases are recorded.
-    LeasesRecorded,
     /// The alarm is raised or disarmed.
     AlarmSet {
         /// False if it was already so.
         changed: bool,
     },
+    /// The access document is replaced. Contains its new version.
+    AccessSet(u64),
 }
 
 /// Why the state does not allow a valid command.
@@ -151,73 +149,4 @@ impl CommandReply {
     pub fn decode(encoded: &Encoded) -> Result<Self, DecodeError> {
         Kv::decode_output(encoded.whole())
     }
-}
-
-/// The number of the variant, then its fields. Snapshots hold encoded replies, so the numbers must
-/// not change. A derived encoding could not leave out 0 and 10, which are unused.
-impl Serialize for CommandReply {
-    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        match self {
-            Self::Refused(reply) => (1_u32, reply).serialize(out),
-            Self::ConditionFailed { current, revision } => {
-                (2_u32, (current, revision)).serialize(out)
-            }
-            Self::Put(reply) => (3_u32, reply).serialize(out),
-            Self::Deleted(reply) => (4_u32, reply).serialize(out),
-            Self::Transaction(reply) => (5_u32, reply).serialize(out),
-            Self::Granted(reply) => (6_u32, reply).serialize(out),
-            Self::Revoked(reply) => (7_u32, reply).serialize(out),
-            Self::Compacted(reply) => (8_u32, reply).serialize(out),
-            Self::ClusterVersion(reply) => (9_u32, reply).serialize(out),
-            Self::AccessSet(reply) => (11_u32, reply).serialize(out),
-            Self::LeasesRecorded => (12_u32, ()).serialize(out),
-            Self::AlarmSet { changed } => (13_u32, changed).serialize(out),
-        }
-    }
-}
-
-impl<'a> Deserialize<'a> for CommandReply {
-    fn deserialize<D: Deserializer<'a>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(2, Numbered)
-    }
-}
-
-/// Decodes a [`CommandReply`].
-struct Numbered;
-
-impl<'a> Visitor<'a> for Numbered {
-    type Value = CommandReply;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the number of a reply, and its fields")
-    }
-
-    fn visit_seq<A: SeqAccess<'a>>(self, mut from: A) -> Result<CommandReply, A::Error> {
-        let number: u32 = next(&mut from)?;
-        Ok(match number {
-            1 => CommandReply::Refused(next(&mut from)?),
-            2 => {
-                let (current, revision) = next(&mut from)?;
-                CommandReply::ConditionFailed { current, revision }
-            }
-            3 => CommandReply::Put(next(&mut from)?),
-            4 => CommandReply::Deleted(next(&mut from)?),
-            5 => CommandReply::Transaction(next(&mut from)?),
-            6 => CommandReply::Granted(next(&mut from)?),
-            7 => CommandReply::Revoked(next(&mut from)?),
-            8 => CommandReply::Compacted(next(&mut from)?),
-            9 => CommandReply::ClusterVersion(next(&mut from)?),
-            11 => CommandReply::AccessSet(next(&mut from)?),
-            12 => next(&mut from).map(|()| CommandReply::LeasesRecorded)?,
-            13 => CommandReply::AlarmSet {
-                changed: next(&mut from)?,
-            },
-            _ => return Err(A::Error::custom("an unknown reply")),
-        })
-    }
-}
-
-fn next<'a, A: SeqAccess<'a>, T: Deserialize<'a>>(from: &mut A) -> Result<T, A::Error> {
-    let element = from.next_element()?;
-    element.ok_or_else(|| A::Error::custom("a reply without its fields"))
 }

@@ -170,12 +170,8 @@ pub fn open_with<D: BackendFiles<F>, F: Files>(
 /// Whether the identity of a directory does not decode because another release has written it.
 #[must_use]
 pub fn is_other_version(error: &DecodeError) -> bool {
-    match error {
-        DecodeError::OldVersion { .. } => true,
-        // The identity of another program can begin with any byte. A low one is probably a version.
-        DecodeError::UnknownVersion { version, .. } => (1..b' ').contains(version),
-        _ => false,
-    }
+    // The identity of another program can begin with any byte. A low one is probably a version.
+    matches!(error, DecodeError::UnknownVersion { version, .. } if (1..b' ').contains(version))
 }
 
 /// Decodes the identity of a directory, which must be that of node `given` with this kind of state.

@@ -15,7 +15,7 @@ pub enum StateKind {
     Store,
     /// A state machine on disk.
     Database,
-    /// A kind of a newer release, or 0 in a file from before kinds were recorded.
+    /// A kind of a newer release.
     Unknown(u8),
 }
 
@@ -47,7 +47,6 @@ impl fmt::Display for StateKind {
             Self::Machine => f.write_str("a program's own state machine"),
             Self::Store => f.write_str("the key-value store"),
             Self::Database => f.write_str("a database"),
-            Self::Unknown(0) => f.write_str("a state in an older format"),
             Self::Unknown(byte) => write!(f, "a state of the unknown kind {byte}"),
         }
     }

@@ -60,6 +60,9 @@
 //! - **The cluster version determines the version of a store snapshot**, not the newest version
 //!   that the node supports. Equal states must have equal bytes on nodes of different releases, and
 //!   every member must be able to read them.
+//! - **A node stores a new format only under a cluster version that includes it.** Until then, an
+//!   operator can return to the previous release. The file `members`, history files and data files
+//!   count as damaged if they cannot be decoded. So a new format of these needs a new file name.
 //! - **No extra bytes.** A decoder refuses bytes after the end. Reserved bytes must be 0.
 //! - **Limits before memory.** Counts and lengths are checked against their limit and against the
 //!   received bytes before anything is allocated. The lists of a request have at most 4,096

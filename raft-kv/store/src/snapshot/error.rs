@@ -18,14 +18,6 @@ pub enum StoreSnapshotError {
         /// The error of the reader.
         source: io::Error,
     },
-    /// An earlier release has written the snapshot, in a format that is no longer supported.
-    #[error(
-        "snapshot of the store: format version {version} is too old for this release; use the release that wrote it"
-    )]
-    OldVersion {
-        /// The format version.
-        version: u8,
-    },
     /// A later release has written the snapshot in a newer format.
     #[error(
         "snapshot of the store: its format is version {version}, and this release, {RELEASE}, reads up to \

@@ -282,10 +282,10 @@ struct Front {
 /// Reads the fields that all versions have. Nothing else of a newer version can be read.
 fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, StoreSnapshotError> {
     let version = from.u8()?;
-    from.check(version > 0, "there is no such version")?;
-    if version < STORE_SNAPSHOT_VERSION {
-        return Err(StoreSnapshotError::OldVersion { version });
-    }
+    from.check(
+        version >= STORE_SNAPSHOT_VERSION,
+        "there is no such version",
+    )?;
 
     let name_bytes = usize::from(from.u8()?);
     let name_fits = name_bytes <= RELEASE_BYTES_MAX;

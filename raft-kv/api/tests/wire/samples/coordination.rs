@@ -134,12 +134,12 @@ pub(super) fn replies() -> Vec<Sample> {
         (
             "alarm is set",
             reply(CommandReply::AlarmSet { changed: true }),
-            "0100 636c75737465722d6964656e7469747901020304 0d01",
+            "0100 636c75737465722d6964656e7469747901020304 0a01",
         ),
         (
             "leases are recorded",
             reply(CommandReply::LeasesRecorded),
-            "0100 636c75737465722d6964656e7469747901020304 0c",
+            "0100 636c75737465722d6964656e7469747901020304 00",
         ),
         (
             "revoked",

@@ -93,14 +93,6 @@ pub enum BackupError {
         /// What this release does not support.
         what: String,
     },
-    /// An older release has created the file, in a format that is no longer supported.
-    #[error("{}: {what}", file.display())]
-    Older {
-        /// The file.
-        file: PathBuf,
-        /// What this release does not support.
-        what: String,
-    },
     /// The file cannot be read.
     #[error("{}: {what}", file.display())]
     Io {
@@ -171,8 +163,10 @@ pub fn read_error(path: &Path, error: io::Error) -> BackupError {
         Err(inner) => inner,
     };
     match inner.downcast_ref::<DecodeError>() {
-        Some(DecodeError::UnknownVersion { .. }) => BackupError::Newer { file, what },
-        Some(DecodeError::OldVersion { .. }) => BackupError::Older { file, what },
+        Some(DecodeError::UnknownVersion { what, version, .. }) => BackupError::Newer {
+            file,
+            what: format!("{what}: format version {version} is unknown to this release"),
+        },
         Some(_) => BackupError::Content { file, what },
         None if is_content => BackupError::Content { file, what },
         None => BackupError::Io { file, what },

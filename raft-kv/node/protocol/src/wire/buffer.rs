@@ -105,11 +105,6 @@ impl Reader {
         let mut reader = Self::part(what, bytes);
         match reader.u8()? {
             version if version == known => Ok(reader),
-            version if (1..known).contains(&version) => Err(DecodeError::OldVersion {
-                what,
-                version,
-                oldest: known,
-            }),
             version => Err(DecodeError::UnknownVersion {
                 what,
                 version,

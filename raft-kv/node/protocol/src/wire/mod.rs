@@ -79,7 +79,7 @@ pub const LIST_MAX: usize = 4096;
 pub enum DecodeError {
     /// A newer release, or another program, has encoded the bytes.
     #[error(
-        "{what}: format version {version} is unknown to this release (it knows up to {newest}); upgrade this node"
+        "{what}: format version {version} is unknown to this release (its newest is {newest}); use the release that wrote it"
     )]
     UnknownVersion {
         /// The kind of message or value.
@@ -88,18 +88,6 @@ pub enum DecodeError {
         version: u8,
         /// The newest version that this release decodes.
         newest: u8,
-    },
-    /// An older release has encoded the bytes, in a format that is no longer supported.
-    #[error(
-        "{what}: format version {version} is too old for this release (it needs {oldest}); use the release that wrote it"
-    )]
-    OldVersion {
-        /// The kind of message or value.
-        what: &'static str,
-        /// The version found.
-        version: u8,
-        /// The oldest version that this release decodes.
-        oldest: u8,
     },
     /// The number of the message's kind is unknown.
     #[error("{what}: kind {kind} is unknown")]
