@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use raft_sqlite::Sqlite;
 use raft_sqlite::testing::Cluster;
+use tokio::time::timeout;
 
 use crate::nodes::{numbers, single};
 
@@ -71,4 +73,33 @@ async fn a_single_node_with_a_damaged_table_serves_the_others() {
 
     let problems = db.status().await.unwrap().problems_text();
     assert!(problems.contains("is damaged"), "{problems}");
+}
+
+/// SQLite has no checksums, so only the comparison of the members can find this.
+#[tokio::test]
+async fn a_flipped_bit_in_a_value_is_served_and_reported() {
+    let mut cluster = Cluster::new(2).without_snapshots();
+    let nodes = cluster.start_all(Sqlite::start).await.unwrap();
+    let schema = "CREATE TABLE prices (price TEXT)";
+    nodes[1].migrate(&[schema]).await.unwrap();
+    let insert = "INSERT INTO prices VALUES ('100 euros')";
+    nodes[1].execute(insert, ()).await.unwrap();
+    let price = "SELECT CAST(price AS INTEGER) FROM prices";
+    assert_eq!(numbers(&nodes[1], price).await, [100]);
+    cluster.check().await.unwrap();
+
+    cluster.stop(2).await;
+    let main = file(&cluster, 2, "data.sqlite");
+    let mut content = fs::read(&main).unwrap();
+    let at = content.windows(9).position(|it| it == b"100 euros");
+    content[at.unwrap()] ^= 0b1000;
+    fs::write(main, content).unwrap();
+    let db = cluster.start(2, Sqlite::start).await.unwrap();
+
+    assert_eq!(numbers(&db, price).await, [900]);
+    cluster.check().await.unwrap_err();
+    for node in [&nodes[0], &db] {
+        let reported = timeout(Duration::from_mins(1), node.control().diverged()).await;
+        assert!(!reported.unwrap().unwrap().has_different_outputs);
+    }
 }
