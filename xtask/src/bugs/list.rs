@@ -1,7 +1,7 @@
 //! The list of deliberate bugs: reads it, and puts the bugs into the source.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
@@ -141,6 +141,11 @@ pub(super) fn read(root: &Path) -> Result<Vec<Bug>> {
     }
 
     Ok(bugs)
+}
+
+/// Returns the names of all bugs.
+pub(crate) fn names(root: &Path) -> Result<BTreeSet<String>> {
+    Ok(read(root)?.into_iter().map(|bug| bug.name).collect())
 }
 
 /// Returns a line for each bug that no longer fits the source.

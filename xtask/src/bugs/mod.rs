@@ -20,7 +20,7 @@ use crate::cargo;
 use crate::sim::Programs;
 
 pub(crate) use self::copy::{SWITCH, copy_source};
-pub(crate) use self::list::faults;
+pub(crate) use self::list::{faults, names};
 
 /// How many other seeds to try if the one in the list no longer finds a bug, and how many variants
 /// of that one.

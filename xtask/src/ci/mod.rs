@@ -6,6 +6,7 @@
 
 mod alone;
 mod bare;
+mod evidence;
 mod examples;
 mod graph;
 pub(crate) mod packages;

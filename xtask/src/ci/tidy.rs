@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
+use super::evidence::Evidence;
 use super::references;
 use crate::cargo;
 
@@ -95,6 +96,7 @@ pub(super) fn check() -> Result<()> {
     let mut files = Vec::new();
     text_files(&root, &mut files)?;
     let mut tested_faults = BTreeSet::new();
+    let mut evidence = Evidence::new(crate::bugs::names(&root)?);
     for path in files {
         let text =
             fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -119,6 +121,7 @@ pub(super) fn check() -> Result<()> {
             continue;
         }
         wrong.extend(file_faults(&name, &text));
+        evidence.add_source(&name, &text);
         let lines = text.lines().count();
         if lines > LINES_BEFORE_A_WARNING {
             println!(
@@ -129,6 +132,7 @@ pub(super) fn check() -> Result<()> {
     let known_faults = fs::read_to_string(root.join(references::KNOWN_FAULTS))
         .with_context(|| format!("cannot read {}", references::KNOWN_FAULTS))?;
     wrong.extend(references::untested_faults(&known_faults, &tested_faults));
+    wrong.extend(evidence.faults(&root)?);
     if !wrong.is_empty() {
         bail!("{}", wrong.join("\n"));
     }

@@ -29,7 +29,7 @@ pub(crate) fn create(certificates: &Path, arguments: &[&str]) {
 }
 
 impl Secured {
-    /// The certificate of the node ends in five days.
+    /// The certificate of the node expires in five days.
     fn start() -> Secured {
         let certificates = tempfile::tempdir().unwrap();
         create(certificates.path(), &["ca"]);
