@@ -9,6 +9,7 @@ mod bare;
 mod evidence;
 mod examples;
 mod graph;
+mod links;
 pub(crate) mod packages;
 mod programs;
 mod references;

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use super::evidence::Evidence;
-use super::references;
+use super::{links, references};
 use crate::cargo;
 
 /// Files that must exist and must not be empty.
@@ -111,6 +111,7 @@ pub(super) fn check() -> Result<()> {
             wrong.extend(references::outdated_quotes(&text, read));
         }
         if name.ends_with(".md") {
+            wrong.extend(links::broken(&root, &name, &text));
             continue;
         }
         tested_faults.extend(references::fault_ids(&text).map(str::to_owned));
