@@ -26,7 +26,7 @@ jobs:
           cache: false
       - run: >-
           apt-get update && apt-get install -y --no-install-recommends
-          default-jre-headless python3-pip valgrind
+          default-jre-headless etcd-client python3-pip valgrind
           wine wine64 gcc-mingw-w64-x86-64-win32 qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
       - run: rustup component add clippy
       - run: >-

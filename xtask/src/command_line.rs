@@ -6,6 +6,7 @@ use xtask_cluster::demo;
 
 use crate::{
     bench, bugs, ci, kubernetes, long, package, portability, robustness, search, sim, spec, test,
+    year,
 };
 
 /// Development commands for this repository
@@ -29,6 +30,7 @@ enum Verb {
     Bugs(bugs::Arguments),
     Kubernetes(kubernetes::Arguments),
     Robustness(robustness::Arguments),
+    Year(year::Arguments),
     Package(package::Arguments),
     Portability(portability::Arguments),
 }
@@ -42,6 +44,7 @@ impl Verb {
                 | Verb::Bench(_)
                 | Verb::Kubernetes(_)
                 | Verb::Robustness(_)
+                | Verb::Year(_)
                 | Verb::Package(_)
                 | Verb::Portability(_)
         )
@@ -71,6 +74,7 @@ pub fn run() -> Result<()> {
         Verb::Bugs(arguments) => bugs::run(&arguments),
         Verb::Kubernetes(arguments) => kubernetes::run(&arguments),
         Verb::Robustness(arguments) => robustness::run(&arguments),
+        Verb::Year(arguments) => year::run(&arguments),
         Verb::Package(arguments) => package::run(&arguments),
         Verb::Portability(arguments) => portability::run(&arguments),
     }

@@ -3,6 +3,7 @@
 // On Windows, there is only `cargo xtask cluster`, which is a program of its own.
 #![cfg(unix)]
 
+mod abort;
 pub mod bench;
 pub mod bugs;
 mod checks;
@@ -10,6 +11,7 @@ pub mod ci;
 pub mod command_line;
 mod git;
 mod go;
+mod https;
 pub mod kubernetes;
 pub mod long;
 pub mod package;
@@ -20,5 +22,6 @@ pub mod sim;
 pub mod spec;
 pub mod test;
 pub mod writers;
+pub mod year;
 
 pub use xtask_cluster::{cargo, local};

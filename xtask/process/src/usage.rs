@@ -1,5 +1,5 @@
-//! The processor time and the memory of a process. Each function fails if there is no process with
-//! this id, and on other systems than Linux.
+//! The processor time, memory, threads and descriptors of a process. Each function fails if there
+//! is no process with this id, and on other systems than Linux.
 
 use std::time::Duration;
 use std::{fs, io};
@@ -38,6 +38,25 @@ pub fn resident_kib(id: u32) -> io::Result<u64> {
 /// The most resident memory that a process has ever had.
 pub fn peak_resident_kib(id: u32) -> io::Result<u64> {
     status_kib(id, "VmHWM:")
+}
+
+/// The resident memory of a process, without the code of its program and other files.
+pub fn anonymous_kib(id: u32) -> io::Result<u64> {
+    status_kib(id, "RssAnon:")
+}
+
+/// The number of threads of a process.
+pub fn threads(id: u32) -> io::Result<u64> {
+    count_entries(id, "task")
+}
+
+/// The number of open file descriptors of a process.
+pub fn descriptors(id: u32) -> io::Result<u64> {
+    count_entries(id, "fd")
+}
+
+fn count_entries(id: u32, folder: &str) -> io::Result<u64> {
+    Ok(fs::read_dir(format!("/proc/{id}/{folder}"))?.count() as u64)
 }
 
 fn status_kib(id: u32, label: &str) -> io::Result<u64> {

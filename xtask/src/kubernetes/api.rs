@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::abort;
-use super::https::{Https, JSON, Response};
 use super::object::{Kind, Object, Objects, content, fields, first, text};
+use crate::abort;
+use crate::https::{Https, JSON, Response};
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 

@@ -3,9 +3,9 @@
 
 use anyhow::{Result, ensure};
 
-use super::abort;
 use super::api::{Api, Change};
 use super::object::{self, Kind, Object, Objects};
+use crate::abort;
 
 pub(super) struct Informer {
     kind: &'static Kind,

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::abort::{self, WAIT_TIMEOUT};
 use super::api::Api;
 use super::informer::Informer;
 use super::object::{EVENT, Kind, LEASE, NAMESPACE, NODE, Object, Objects, POD};
+use crate::abort::{self, WAIT_TIMEOUT};
 
 /// The number of threads that write the objects of one kind. Each object belongs to one of them.
 const WRITERS: usize = 8;

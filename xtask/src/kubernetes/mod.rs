@@ -3,9 +3,7 @@
 //! No kubelet, scheduler or controller runs. They never talk to the store, and `load` makes the
 //! API server as busy as they would.
 
-mod abort;
 mod api;
-mod https;
 mod informer;
 mod load;
 mod object;
@@ -27,7 +25,7 @@ use self::load::{Ledger, Load};
 use self::processes::{ApiServer, Store};
 use self::table::Table;
 use crate::cargo::Binaries;
-use crate::go;
+use crate::{abort, go};
 
 /// Run kube-apiserver on a store of three nodes, put load on it, and kill nodes
 ///

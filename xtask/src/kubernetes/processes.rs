@@ -9,11 +9,11 @@ use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
 use xtask_process::usage;
 
-use super::abort;
 use super::api::Api;
-use super::https::{Https, JSON};
 use super::object::{LEASE, NODE, POD};
+use crate::abort;
 use crate::cargo::Binaries;
+use crate::https::{Https, JSON};
 use crate::local::{Client, Journal, Node, free_ports};
 
 /// Creates all certificates in `folder`, and returns their directory.
@@ -198,7 +198,7 @@ impl Store {
 
     pub(super) fn wait_until_healthy(&mut self) -> Result<()> {
         self.nodes.iter_mut().try_for_each(|node| {
-            let https = Https::new(node.port, &self.certs)?;
+            let https = Https::new(node.port, &self.certs.join("admin"))?;
             abort::retry("a node to be healthy", || {
                 node.all_well()?;
                 https.send("GET /health", JSON, &[])?.success().map(drop)
@@ -209,7 +209,7 @@ impl Store {
     /// The index of the leader.
     pub(super) fn leader(&self) -> Result<usize> {
         let leads = |node: &Server| {
-            let https = Https::new(node.port, &self.certs)?;
+            let https = Https::new(node.port, &self.certs.join("admin"))?;
             let status = https.send("POST /v3/maintenance/status", JSON, b"{}")?;
             let status: Value = serde_json::from_slice(&status.success()?)?;
             anyhow::Ok(status.get("leader") == status.pointer("/header/member_id"))
@@ -223,7 +223,10 @@ impl Store {
 
     /// Whether the first write is no longer in the history.
     pub(super) fn is_compacted(&self) -> Result<bool> {
-        let https = Https::new(self.nodes.first().context("no node")?.port, &self.certs)?;
+        let https = Https::new(
+            self.nodes.first().context("no node")?.port,
+            &self.certs.join("admin"),
+        )?;
         let read = https.send(
             "POST /v3/kv/range",
             JSON,
@@ -294,7 +297,7 @@ impl ApiServer {
     /// Starts the API server, and waits until it has filled its caches.
     pub(super) fn start(&mut self) -> Result<Api> {
         self.process.start()?;
-        let api = Api::new(Https::new(self.process.port, &self.certs)?);
+        let api = Api::new(Https::new(self.process.port, &self.certs.join("admin"))?);
 
         let cached = |path| format!("{path}?resourceVersion=0&labelSelector=none");
         let lists = [NODE.path, LEASE.path, POD.path].map(cached);

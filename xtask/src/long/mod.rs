@@ -14,7 +14,7 @@ use clap::Args;
 use self::record::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
-use crate::{bench, cargo, ci, git, kubernetes, portability, robustness};
+use crate::{bench, cargo, ci, git, kubernetes, portability, robustness, year};
 
 /// Run the checks that CI leaves out, which takes hours
 ///
@@ -48,7 +48,7 @@ const ADVISORIES: &str = "advisories";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 16] = [
+const PARTS: [LongPart; 17] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -126,6 +126,11 @@ const PARTS: [LongPart; 16] = [
             let Seeds { first, count } = seeds.divided_by(20);
             needs::run_with("etcd's validation", "go", || robustness::long(first, count))
         },
+    },
+    Part {
+        name: "year",
+        what: "a cluster grows old for an hour, loses nothing, and stops growing",
+        run: |seeds| needs::run_with("a year in an hour", "etcdctl", || year::long(seeds.first)),
     },
     Part {
         name: "portability",

@@ -76,10 +76,7 @@ impl TestCluster {
     /// The resident memory of a node, without the code of its program, which is large in tests.
     pub(crate) fn memory_bytes(&mut self, id: u8) -> u64 {
         let pid = self.node(id).unwrap().pid().unwrap();
-        let text = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let line = text.lines().find_map(|line| line.strip_prefix("RssAnon:"));
-        let kib = line.unwrap().trim().trim_end_matches(" kB");
-        kib.parse::<u64>().unwrap() * 1024
+        xtask_process::usage::anonymous_kib(pid).unwrap() * 1024
     }
 
     /// The names of a node's files.

@@ -25,6 +25,7 @@ pub struct Client {
     binary: PathBuf,
     endpoints: Vec<String>,
     timeout: Duration,
+    tls_dir: Option<PathBuf>,
 }
 
 /// The result of a `raft-cli` process.
@@ -75,6 +76,7 @@ impl Client {
             binary: binary.to_path_buf(),
             endpoints,
             timeout: Duration::from_secs(5),
+            tls_dir: None,
         }
     }
 
@@ -96,6 +98,15 @@ impl Client {
         }
     }
 
+    /// A client with the certificate in `tls_dir`.
+    #[must_use]
+    pub fn with_tls(&self, tls_dir: PathBuf) -> Client {
+        Client {
+            tls_dir: Some(tls_dir),
+            ..self.clone()
+        }
+    }
+
     /// The command line up to the options, for callers that start the process themselves.
     #[must_use]
     pub fn command(&self) -> Command {
@@ -104,6 +115,10 @@ impl Client {
         command
             .arg("--timeout")
             .arg(format!("{}ms", self.timeout.as_millis()));
+        if let Some(tls_dir) = &self.tls_dir {
+            command.arg("--tls-dir").arg(tls_dir);
+        }
+
         command
             .env_remove("RAFT_ENDPOINTS")
             .env_remove("RAFT_TLS_DIR")

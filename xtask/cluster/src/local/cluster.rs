@@ -95,8 +95,11 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Adds a node, and its connections to the others.
-    fn insert(&mut self, id: u8) -> Result<()> {
+    /// Adds a node, and its connections to the others, without starting it.
+    ///
+    /// # Errors
+    /// If the forwarder cannot listen, or the node's log cannot be written.
+    pub fn insert(&mut self, id: u8) -> Result<()> {
         let others = IDS.zip(self.settings.ports.clone());
         for (to, port) in others.filter(|(to, _)| *to != id && self.settings.forwarded) {
             let target = SocketAddr::from((Ipv4Addr::LOCALHOST, port));

@@ -28,7 +28,7 @@ pub struct Node {
     /// The output of its processes.
     pub journal: Journal,
     /// Gets the lines of standard output instead of the journal.
-    pub(super) output: Option<SyncSender<String>>,
+    pub output: Option<SyncSender<String>>,
     /// Its standard input stays open, because a node started with `--exit-with-stdin` ends when
     /// that closes. That also happens if this process is killed.
     process: Option<Process>,

@@ -13,13 +13,13 @@ use signal_hook::iterator::Signals;
 use crate::local::wait_for;
 
 /// How long anything may take that must happen, on a busy machine.
-pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 const INTERRUPTED: &str = "interrupted";
 
 static REASON: OnceLock<String> = OnceLock::new();
 
-pub(super) fn on_signals() -> Result<()> {
+pub(crate) fn on_signals() -> Result<()> {
     let signals = Signals::new([SIGHUP, SIGINT, SIGTERM]);
     let mut signals = signals.context("cannot watch for signals")?;
     thread::spawn(move || {
@@ -29,22 +29,22 @@ pub(super) fn on_signals() -> Result<()> {
     Ok(())
 }
 
-pub(super) fn was_interrupted() -> bool {
+pub(crate) fn was_interrupted() -> bool {
     REASON.get().is_some_and(|reason| reason == INTERRUPTED)
 }
 
 /// Aborts the run if `outcome` is an error, and returns the first error of any thread instead.
-pub(super) fn on_error<T>(outcome: Result<T>) -> Result<T> {
+pub(crate) fn on_error<T>(outcome: Result<T>) -> Result<T> {
     outcome.map_err(|error| anyhow!(REASON.get_or_init(|| format!("{error:#}"))))
 }
 
 /// Fails if the run was aborted.
-pub(super) fn check() -> Result<()> {
+pub(crate) fn check() -> Result<()> {
     REASON.get().map_or(Ok(()), |reason| Err(anyhow!(reason)))
 }
 
 /// Sleeps, unless the run is aborted.
-pub(super) fn sleep(time: Duration) -> Result<()> {
+pub(crate) fn sleep(time: Duration) -> Result<()> {
     let begun = Instant::now();
     while let Some(left) = time.checked_sub(begun.elapsed()) {
         check()?;
@@ -54,7 +54,7 @@ pub(super) fn sleep(time: Duration) -> Result<()> {
 }
 
 /// Repeats `ask` until it succeeds, unless the run is aborted.
-pub(super) fn retry<T>(what: &str, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) fn retry<T>(what: &str, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
     wait_for(what, WAIT_TIMEOUT, || match check() {
         Ok(()) => ask().map(Ok),
         Err(reason) => Ok(Err(reason)),
@@ -62,7 +62,7 @@ pub(super) fn retry<T>(what: &str, mut ask: impl FnMut() -> Result<T>) -> Result
 }
 
 /// Runs `work` on each item, each on its own thread.
-pub(super) fn in_parallel<I: Send, T: Send>(
+pub(crate) fn in_parallel<I: Send, T: Send>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> Result<T> + Sync,
 ) -> Result<Vec<T>> {

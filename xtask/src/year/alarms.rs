@@ -1,0 +1,134 @@
+//! Decides from the metrics of a node whether it raises a false alarm.
+//!
+//! Alarms about slow nodes and disks are not judged, because they may be true on a busy machine.
+//! Nor are those about elections and broken transfers, which the faults cause.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+
+use crate::https::Https;
+
+/// No event of a run gives a reason for these.
+const ALWAYS_FALSE: [&str; 3] = [
+    "raft_kv_diverged_members",
+    "raft_kv_budget_shortages_total",
+    r#"raft_kv_task_failures_total{task="files"}"#,
+];
+
+/// Only damage to the node's own files gives a reason for these.
+const ABOUT_DAMAGE: [&str; 8] = [
+    "raft_kv_repaired",
+    "raft_kv_repairs_total",
+    "raft_kv_damaged_files",
+    "raft_kv_entries_lost",
+    r#"raft_kv_task_failures_total{task="check"}"#,
+    r#"raft_kv_task_failures_total{task="receive"}"#,
+    r#"raft_kv_task_failures_total{task="snapshot"}"#,
+    r#"raft_kv_task_failures_total{task="state"}"#,
+];
+
+/// The metrics of a node that are whole numbers, by name with labels.
+pub(super) struct Metrics(BTreeMap<String, u64>);
+
+/// What the run has done to the files of a process.
+pub(super) enum Damage {
+    None,
+    Unrepaired,
+    /// The metrics after the last repair. Counters keep their values.
+    Repaired(Metrics),
+}
+
+impl Metrics {
+    pub(super) fn fetch(port: u16, tls_dir: &Path) -> Result<Metrics> {
+        let response = Https::new(port, tls_dir)?.send("GET /metrics", "text/plain", &[])?;
+        Ok(Metrics::parse(str::from_utf8(&response.success()?)?))
+    }
+
+    fn parse(text: &str) -> Metrics {
+        let lines = text.lines().filter(|line| line.starts_with("raft_kv_"));
+        let series = lines.filter_map(|line| {
+            let (name, value) = line.rsplit_once(' ')?;
+            Some((name.to_owned(), value.parse().ok()?))
+        });
+        Metrics(series.collect())
+    }
+
+    /// The value of a series, or the sum over all labels. Fails if there is no such metric, so that
+    /// a new name cannot turn a check off.
+    pub(super) fn sum(&self, name: &str) -> Result<u64> {
+        let labelled = format!("{name}{{");
+        let series = self
+            .0
+            .iter()
+            .filter(|(series, _)| *series == name || series.starts_with(&labelled));
+        let values: Vec<u64> = series.map(|(_, value)| *value).collect();
+
+        ensure!(!values.is_empty(), "there is no metric {name}");
+        Ok(values.iter().sum())
+    }
+
+    pub(super) fn ensure_zero(&self, name: &str) -> Result<()> {
+        let value = self.sum(name)?;
+        ensure!(value == 0, "{name} is {value}");
+        Ok(())
+    }
+
+    /// Fails if there is an alarm that `damage` does not explain.
+    pub(super) fn check_alarms(&self, damage: &Damage) -> Result<()> {
+        for name in ALWAYS_FALSE {
+            self.ensure_zero(name)?;
+        }
+
+        for name in ABOUT_DAMAGE {
+            match damage {
+                Damage::None => self.ensure_zero(name)?,
+                Damage::Unrepaired => {}
+                Damage::Repaired(earlier) => {
+                    let before = earlier.sum(name)?;
+                    let now = self.sum(name)?;
+                    ensure!(
+                        now <= before,
+                        "{name} has risen from {before} to {now} since the last repair"
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// All alarms are 0, except in this line.
+    fn metrics(line: &str) -> Metrics {
+        let names = [&ALWAYS_FALSE[..], &ABOUT_DAMAGE].concat();
+        Metrics::parse(&format!("{} 0\n{line}", names.join(" 0\n")))
+    }
+
+    #[test]
+    fn a_repair_needs_new_damage() {
+        let repairs = |count| metrics(&format!("raft_kv_repairs_total{{kind=\"data\"}} {count}"));
+        assert!(repairs(0).check_alarms(&Damage::None).is_ok());
+        assert!(repairs(1).check_alarms(&Damage::None).is_err());
+        assert!(repairs(1).check_alarms(&Damage::Unrepaired).is_ok());
+
+        let repaired = Damage::Repaired(repairs(1));
+        assert!(repairs(1).check_alarms(&repaired).is_ok());
+        assert!(repairs(2).check_alarms(&repaired).is_err());
+    }
+
+    #[test]
+    fn damage_does_not_explain_different_members() {
+        let diverged = metrics("raft_kv_diverged_members 1");
+        assert!(diverged.check_alarms(&Damage::Unrepaired).is_err());
+    }
+
+    #[test]
+    fn a_missing_metric_is_a_failure() {
+        assert!(Metrics::parse("").check_alarms(&Damage::None).is_err());
+    }
+}

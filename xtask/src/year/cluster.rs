@@ -1,0 +1,255 @@
+//! Three monitored nodes with TLS, at a distance from each other.
+//!
+//! A restart hides a leak of memory, and a replacement hides one of disk space. So while growth is
+//! measured, one node keeps its process, and a second one keeps its directory.
+
+use std::fs;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use fastrand::Rng;
+use serde_json::Value;
+
+use super::alarms::Metrics;
+use super::cases::Cases;
+use super::certificates::Certificates;
+use super::monitor::{Monitor, Target};
+use super::wait_until;
+use crate::abort::WAIT_TIMEOUT;
+use crate::cargo::Binaries;
+use crate::local::{Client, Echo, LocalCluster, Settings, free_ports};
+
+/// The ids of three members, and one for a successor.
+pub(super) const IDS: RangeInclusive<u8> = 1..=4;
+/// The node that keeps its process.
+pub(super) const NEVER_STOPPED: u8 = 1;
+/// The node that is killed and restarted, but keeps its directory.
+pub(super) const NEVER_REPLACED: u8 = 2;
+
+const ROUND_TRIP: Duration = Duration::from_millis(30);
+/// How long `raft-cli` may try a command, on a busy machine.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Dropping it kills the nodes.
+pub(super) struct Cluster {
+    /// Comes first, so that it stops before the nodes do.
+    pub(super) monitor: Monitor,
+    pub(super) local: LocalCluster,
+    /// The server is for the next start of a node.
+    pub(super) binaries: Binaries,
+    /// Further arguments for the next start of a node.
+    pub(super) arguments: Vec<String>,
+    pub(super) certificates: Certificates,
+    pub(super) cases: Cases,
+    pub(super) folder: PathBuf,
+    /// One for each of [`IDS`].
+    pub(super) ports: Vec<u16>,
+    /// For a node outside of the cluster, such as a restored one.
+    pub(super) spare_port: u16,
+    pub(super) random: Rng,
+    pub(super) begun: Instant,
+}
+
+impl Cluster {
+    /// Starts the nodes, and waits until they are healthy. `users` get certificates.
+    pub(super) fn form(
+        binaries: Binaries,
+        arguments: Vec<String>,
+        users: &[&'static str],
+        folder: &Path,
+        seed: u64,
+    ) -> Result<Cluster> {
+        let mut ports = free_ports(IDS.len() + 1)?;
+        let spare_port = ports.pop().expect("there are ports");
+        let local = LocalCluster::new(Settings {
+            binaries: binaries.clone(),
+            data_dir: folder.to_path_buf(),
+            nodes: 3,
+            ports: ports.clone(),
+            serve_arguments: Vec::new(),
+            forwarded: true,
+            echo: Echo::Files,
+        })?;
+        local.network().delay(ROUND_TRIP / 2);
+
+        let cli = local.client().with_timeout(COMMAND_TIMEOUT);
+        let certificates = Certificates::create(cli, folder.join("certs"), users)?;
+        let mut cluster = Cluster {
+            monitor: Monitor::start(certificates.of_user("admin")),
+            local,
+            binaries,
+            arguments,
+            certificates,
+            cases: Cases::default(),
+            folder: folder.to_path_buf(),
+            ports,
+            spare_port,
+            random: Rng::with_seed(seed),
+            begun: Instant::now(),
+        };
+
+        for id in cluster.local.ids() {
+            cluster.start(id)?;
+        }
+        cluster.wait_healthy()?;
+        Ok(cluster)
+    }
+
+    /// Prints an event with the time since the start.
+    pub(super) fn announce(&self, event: &str) {
+        let seconds = self.begun.elapsed().as_secs();
+        println!("{:3}:{:02}  {event}", seconds / 60, seconds % 60);
+    }
+
+    /// A client that also knows the addresses of future members.
+    pub(super) fn client(&self, user: &str) -> Client {
+        let endpoints = IDS.map(|id| self.local.endpoint(id)).collect();
+        Client::new(&self.binaries.client, endpoints)
+            .with_tls(self.certificates.of_user(user))
+            .with_timeout(COMMAND_TIMEOUT)
+    }
+
+    /// Runs a command of `raft-cli` as `admin`. It must succeed.
+    pub(super) fn admin(&self, line: &str) -> Result<Value> {
+        let client = self.client("admin").with_endpoints(self.local.endpoints());
+        ask(&client, &line.split(' ').collect::<Vec<_>>())
+    }
+
+    pub(super) fn start(&mut self, id: u8) -> Result<()> {
+        let mut arguments = self.local.serve_arguments(id);
+        let tls_dir = self.certificates.of_node(id);
+        arguments.push(format!("--tls-dir={}", tls_dir.display()));
+        arguments.extend(self.arguments.iter().cloned());
+
+        let port = self.port(id);
+        let data_dir = self.local.data_dir(id);
+        let node = self.local.node(id)?;
+        node.start(&self.binaries.server, &arguments)?;
+
+        let pid = node.pid().expect("it has just started");
+        let journal = node.journal.clone();
+        self.monitor.watch(Target {
+            id,
+            pid,
+            port,
+            data_dir,
+            journal,
+        });
+        Ok(())
+    }
+
+    pub(super) fn kill(&mut self, id: u8) -> Result<()> {
+        self.monitor.release(id)?;
+        self.cases.add("kills", 1);
+        self.local.node(id)?.kill()
+    }
+
+    /// Stops a node with SIGTERM.
+    pub(super) fn stop(&mut self, id: u8) -> Result<()> {
+        self.monitor.release(id)?;
+
+        let node = self.local.node(id)?;
+        node.ask_to_stop()?;
+        let status = node.wait(WAIT_TIMEOUT)?;
+        ensure!(status.success(), "n{id} has stopped with {status}");
+        Ok(())
+    }
+
+    /// Waits until all members have caught up, and no alarm is left.
+    pub(super) fn wait_healthy(&self) -> Result<()> {
+        wait_until("all members to be healthy", || {
+            self.admin("health --all --wait 5s").map(drop)
+        })
+    }
+
+    /// Lets the members compare their whole states.
+    pub(super) fn compare_members(&self) -> Result<()> {
+        let check = wait_until("all members to be compared", || {
+            let check = self.client("admin").json(&["check"])?;
+            ensure!(check.get("not_compared") == Some(&0.into()), "{check}");
+            Ok(check)
+        })?;
+
+        ensure!(
+            check.get("equal") == Some(&true.into()),
+            "the members differ: {check}"
+        );
+        self.cases.add("comparisons of all members", 1);
+        Ok(())
+    }
+
+    pub(super) fn make_leader(&self, id: u8) -> Result<()> {
+        wait_until(&format!("n{id} to lead"), || {
+            self.admin(&format!("leader move {id}")).map(drop)
+        })
+    }
+
+    /// Replaces all certificates, and waits until the nodes have noticed that by themselves.
+    pub(super) fn renew_certificates(&mut self) -> Result<()> {
+        const EXPIRY: &str = "raft_kv_certificate_expiry_seconds";
+        self.announce("renew the certificates");
+
+        let mut expiries = Vec::new();
+        for id in self.local.ids() {
+            expiries.push((id, self.metrics(id)?.sum(EXPIRY)?));
+        }
+        self.certificates.renew()?;
+
+        for (id, old_expiry) in expiries {
+            wait_until(&format!("n{id} to load its certificate"), || {
+                let metrics = self.metrics(id)?;
+                ensure!(metrics.sum(EXPIRY)? > old_expiry, "it uses the old one");
+                metrics.ensure_zero("raft_kv_certificates_failed")
+            })?;
+        }
+        self.cases.add("renewals of all certificates", 1);
+        Ok(())
+    }
+
+    pub(super) fn metrics(&self, id: u8) -> Result<Metrics> {
+        wait_until(&format!("the metrics of n{id}"), || {
+            Metrics::fetch(self.port(id), &self.certificates.of_user("admin"))
+        })
+    }
+
+    /// Stops all nodes. Then counts the snapshots in their logs, which must have no error.
+    pub(super) fn finish(&mut self) -> Result<()> {
+        for id in self.local.ids() {
+            self.stop(id)?;
+        }
+
+        for file in IDS
+            .map(|id| self.local.log_file(id))
+            .filter(|file| file.exists())
+        {
+            for line in fs::read_to_string(&file)?.lines() {
+                ensure!(!line.contains(" ERROR "), "{}: {line}", file.display());
+                if line.contains("snapshot taken") {
+                    self.cases.add("snapshots taken", 1);
+                } else if line.contains("snapshot installed") {
+                    self.cases.add("snapshots installed", 1);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn port(&self, id: u8) -> u16 {
+        *self
+            .ports
+            .get(usize::from(id) - 1)
+            .expect("each id has a port")
+    }
+}
+
+/// Runs a command of `raft-cli` that must succeed, and returns its JSON.
+pub(super) fn ask(client: &Client, arguments: &[&str]) -> Result<Value> {
+    let output = client.run(&[&["-o", "json"], arguments].concat())?;
+    let reply = output.json();
+    output
+        .success()
+        .with_context(|| format!("`{}`", arguments.join(" ")))?;
+    reply
+}

@@ -1,0 +1,206 @@
+//! Judges whether memory, descriptors, threads and disk stop growing.
+//!
+//! Caches fill during the first third of a run. The last third may then use only a little more than
+//! the second. Snapshots and repairs cause peaks, but a leak raises the floor between them. So the
+//! *level* of a third is its lower quartile.
+
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::{Result, ensure};
+use xtask_process::usage;
+
+use super::cluster::{NEVER_REPLACED, NEVER_STOPPED};
+
+/// With fewer samples in a third, its level would be an accident.
+const SAMPLES_MIN: usize = 10;
+
+/// What a node uses at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct Usage {
+    memory_kib: u64,
+    descriptors: u64,
+    threads: u64,
+    disk_bytes: u64,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Sample {
+    /// The time since the start of the run.
+    pub(super) at: Duration,
+    pub(super) node: u8,
+    pub(super) pid: u32,
+    pub(super) usage: Usage,
+}
+
+pub(super) struct Resource {
+    pub(super) name: &'static str,
+    pub(super) amount: fn(&Usage) -> f64,
+    /// By how much a level may rise.
+    tolerance: fn(f64) -> f64,
+    /// The nodes on which a leak would add up.
+    nodes: &'static [u8],
+}
+
+pub(super) const RESOURCES: [Resource; 4] = [
+    Resource {
+        name: "Memory in MiB",
+        amount: |usage| usage.memory_kib as f64 / 1024.0,
+        tolerance: |level| level * 0.1,
+        nodes: &[NEVER_STOPPED],
+    },
+    Resource {
+        name: "Disk in MiB",
+        amount: |usage| usage.disk_bytes as f64 / 1024.0 / 1024.0,
+        tolerance: |level| level * 0.15,
+        nodes: &[NEVER_STOPPED, NEVER_REPLACED],
+    },
+    Resource {
+        name: "File descriptors",
+        amount: |usage| usage.descriptors as f64,
+        tolerance: |_| 5.0,
+        nodes: &[NEVER_STOPPED],
+    },
+    Resource {
+        name: "Threads",
+        amount: |usage| usage.threads as f64,
+        tolerance: |_| 2.0,
+        nodes: &[NEVER_STOPPED],
+    },
+];
+
+impl Usage {
+    /// Fails if the process has ended.
+    pub(super) fn measure(pid: u32, data_dir: &Path) -> io::Result<Usage> {
+        Ok(Usage {
+            memory_kib: usage::anonymous_kib(pid)?,
+            descriptors: usage::descriptors(pid)?,
+            threads: usage::threads(pid)?,
+            disk_bytes: bytes_in(data_dir),
+        })
+    }
+}
+
+/// Leaves out the files that the node removes meanwhile.
+fn bytes_in(folder: &Path) -> u64 {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let sizes = entries.map(|entry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
+    });
+    sizes.sum()
+}
+
+/// Prints the levels, and fails if one keeps rising.
+pub(super) fn judge(samples: &[Sample]) -> Result<()> {
+    let of_node = |node: u8| samples.iter().filter(move |sample| sample.node == node);
+    let mut pids: Vec<u32> = of_node(NEVER_STOPPED).map(|sample| sample.pid).collect();
+    pids.dedup();
+    ensure!(
+        pids.len() == 1,
+        "n{NEVER_STOPPED} must keep its process, because a restart hides leaks"
+    );
+
+    println!("\nThe level in each third of the run:");
+    let mut growing = Vec::new();
+    for resource in &RESOURCES {
+        for node in resource.nodes {
+            let amounts = of_node(*node).map(|sample| (resource.amount)(&sample.usage));
+            let [first, second, last] = levels(amounts.collect())?;
+
+            let name = format!("{} of n{node}", resource.name);
+            println!("{name:>24} {first:8.1} {second:8.1} {last:8.1}");
+            if last > second + (resource.tolerance)(second) {
+                growing.push(format!("{name}, from {second:.1} to {last:.1}"));
+            }
+        }
+    }
+
+    ensure!(growing.is_empty(), "still growing: {}", growing.join("; "));
+    Ok(())
+}
+
+fn levels(mut amounts: Vec<f64>) -> Result<[f64; 3]> {
+    let length = amounts.len() / 3;
+    ensure!(
+        length >= SAMPLES_MIN,
+        "{} samples are too few to judge growth",
+        amounts.len()
+    );
+
+    let mut levels = [0.0; 3];
+    for (level, third) in levels.iter_mut().zip(amounts.chunks_mut(length)) {
+        let (_, quartile, _) = third.select_nth_unstable_by(length / 4, f64::total_cmp);
+        *level = *quartile;
+    }
+    Ok(levels)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Judges an hour with caches that fill, and with peaks. `change` also gets the minute.
+    fn verdict(change: fn(&mut Sample, u64)) -> Result<()> {
+        let mut samples = Vec::new();
+        for minute in 0..60 {
+            for node in [NEVER_STOPPED, NEVER_REPLACED] {
+                let amount = 25 + minute.min(15) + minute % 2 * minute;
+                let usage = Usage {
+                    memory_kib: amount << 10,
+                    descriptors: amount,
+                    threads: amount,
+                    disk_bytes: amount << 20,
+                };
+                let mut sample = Sample {
+                    at: Duration::from_secs(minute * 60),
+                    node,
+                    pid: 7,
+                    usage,
+                };
+                change(&mut sample, minute);
+                samples.push(sample);
+            }
+        }
+        judge(&samples)
+    }
+
+    #[track_caller]
+    fn assert_fails(part: &str, change: fn(&mut Sample, u64)) {
+        let error = verdict(change).unwrap_err().to_string();
+        assert!(error.contains(part), "{error}");
+    }
+
+    #[test]
+    fn caches_and_peaks_are_no_growth() {
+        verdict(|_, _| {}).unwrap();
+    }
+
+    #[test]
+    fn a_slow_leak_of_each_resource_is_found() {
+        assert_fails("Memory", |it, minute| it.usage.memory_kib += minute * 300);
+        assert_fails("Disk", |it, minute| it.usage.disk_bytes += minute << 19);
+        assert_fails("descriptors", |it, minute| {
+            it.usage.descriptors += minute / 3
+        });
+        assert_fails("Threads", |it, minute| it.usage.threads += minute / 6);
+    }
+
+    #[test]
+    fn files_that_kills_leave_behind_are_found() {
+        assert_fails("Disk in MiB of n2", |it, minute| {
+            if it.node == NEVER_REPLACED {
+                it.pid = minute as u32;
+                it.usage.disk_bytes += minute << 19;
+            }
+        });
+    }
+
+    #[test]
+    fn samples_that_could_hide_a_leak_are_refused() {
+        assert_fails("restart", |it, minute| it.pid = minute as u32 / 30);
+        assert_fails("too few", |it, minute| it.node += minute as u8 / 5 * 2);
+    }
+}

@@ -1,0 +1,136 @@
+//! A client whose keys must last as long as their leases, and must end with them.
+//!
+//! It counts the time to live from before its request, and looks at the clock after a reply. So a
+//! slow machine cannot make a lease seem short.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use fastrand::Rng;
+
+use super::clients::{Clients, Workload};
+use super::protocol::Protocol;
+use crate::abort;
+
+pub(super) const PREFIX: &str = "app/leased/";
+
+const TTL: Duration = Duration::from_secs(3);
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The time for which a client may rely on a lease.
+pub(super) struct Promise(Instant);
+
+impl Promise {
+    /// Call this before the request. Like our client, it leaves a margin of 2 %.
+    pub(super) fn new(ttl: Duration) -> Promise {
+        Promise(Instant::now() + ttl.mul_f64(0.98))
+    }
+
+    /// Call this when the lease of `key` has ended.
+    pub(super) fn ensure_kept(&self, key: &str) -> Result<()> {
+        let left = self.0.saturating_duration_since(Instant::now());
+        ensure!(
+            left.is_zero(),
+            "the lease of {key} has ended {left:.1?} too early"
+        );
+        Ok(())
+    }
+}
+
+pub(super) struct Tenant {
+    store: Box<dyn Protocol>,
+    random: Rng,
+}
+
+#[derive(Clone, Copy)]
+enum End {
+    Revoke,
+    Expire,
+}
+
+impl Tenant {
+    pub(super) fn new(store: Box<dyn Protocol>, random: Rng) -> Tenant {
+        Tenant { store, random }
+    }
+
+    /// Follows a new key from the grant of its lease to the end.
+    fn rent(&mut self, ttl: Duration, renewals: u8, end: End) -> Result<()> {
+        let mut promise = Promise::new(ttl);
+        let lease = self.store.grant(ttl)?;
+        let key = format!("{PREFIX}{lease}");
+        if !self.store.attach(&key, &lease)? {
+            return promise.ensure_kept(&key);
+        }
+
+        for _ in 0..renewals {
+            abort::sleep(PAUSE)?;
+            let next = Promise::new(ttl);
+            if !self.store.renew(&lease)? {
+                return promise.ensure_kept(&key);
+            }
+            promise = next;
+        }
+
+        match end {
+            End::Revoke => {
+                self.store.revoke(&lease)?;
+                ensure!(
+                    self.store.get(&key)?.is_none(),
+                    "{key} has outlived its revoked lease"
+                );
+                Ok(())
+            }
+            End::Expire => {
+                let begun = Instant::now();
+                while self.store.get(&key)?.is_some() {
+                    ensure!(
+                        begun.elapsed() < abort::WAIT_TIMEOUT,
+                        "the lease of {key} does not expire"
+                    );
+                    abort::sleep(PAUSE)?;
+                }
+                promise.ensure_kept(&key)
+            }
+        }
+    }
+}
+
+impl Workload for Tenant {
+    fn step(&mut self, clients: &Clients) -> Result<Duration> {
+        let renewals = self.random.u8(..5);
+        if self.random.u8(..4) == 0 {
+            self.rent(TTL, renewals, End::Expire)?;
+            clients.cases.add("leases expired", 1);
+        } else {
+            self.rent(TTL, renewals, End::Revoke)?;
+            clients.cases.add("leases revoked", 1);
+        }
+        Ok(Duration::ZERO)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fake::{Fake, assert_violation};
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    #[test]
+    fn a_key_may_only_vanish_after_its_time() {
+        let mut tenant = Tenant::new(Box::<Fake>::default(), Rng::with_seed(1));
+
+        tenant.rent(Duration::ZERO, 0, End::Expire).unwrap();
+        assert_violation(tenant.rent(DAY, 0, End::Expire), "too early");
+        assert_violation(tenant.rent(DAY, 1, End::Revoke), "too early");
+    }
+
+    #[test]
+    fn a_key_that_survives_a_revocation_is_found() {
+        let store = Fake::default();
+        store.state().keeps_leases = true;
+        let mut tenant = Tenant::new(Box::new(store), Rng::with_seed(1));
+
+        assert_violation(tenant.rent(DAY, 0, End::Revoke), "outlived");
+    }
+}

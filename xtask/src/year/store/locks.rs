@@ -1,0 +1,194 @@
+//! `raft-cli lock` and `etcdctl lock` compete for one lock.
+//!
+//! Each holder leaves its key and its token in a register, and works for a while. A holder that
+//! still has its key must not find another one there that has its key too, nor a higher token. That
+//! needs no clock.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use fastrand::Rng;
+use serde_json::Value;
+
+use super::clients::{Clients, Workload};
+use super::etcd::{self, Etcd};
+use super::leases::Promise;
+use super::program::Program;
+use super::protocol::{Condition, NoReply, Protocol, list, number, text};
+use crate::abort;
+use crate::local::Client;
+
+const NAME: &str = "app/lock";
+pub(super) const QUEUE: &str = "app/lock/";
+const REGISTER: &str = "app/holder";
+
+const TTL: Duration = Duration::from_secs(5);
+const WAIT_MAX: Duration = Duration::from_secs(20);
+/// Long enough for the other client to enter the queue.
+const WORK: Duration = Duration::from_millis(600);
+
+/// The program that acquires the lock, and holds it until a signal.
+pub(super) enum Locker {
+    RaftCli(Client),
+    Etcdctl(Etcd),
+}
+
+struct Holder {
+    key: String,
+    token: u64,
+}
+
+impl Locker {
+    fn start(&self) -> Result<Program> {
+        let ttl = TTL.as_secs();
+        match self {
+            Locker::RaftCli(client) => Program::start(client.command().args([
+                "-o",
+                "json",
+                "lock",
+                NAME,
+                &format!("--ttl={ttl}s"),
+            ])),
+            Locker::Etcdctl(etcd) => {
+                Program::start(etcd.etcdctl().args(["lock", NAME, &format!("--ttl={ttl}")]))
+            }
+        }
+    }
+
+    fn wait(&self, program: &mut Program) -> Result<Holder> {
+        let line: Value = program.read(WAIT_MAX)?.context("the lock stays taken")?;
+        match self {
+            Locker::RaftCli(_) => Ok(Holder {
+                key: text(&line, "/key")?.to_owned(),
+                token: number(&line, "/token")?,
+            }),
+            Locker::Etcdctl(_) => {
+                let item = etcd::item(list(&line, "/kvs").first().context("no key")?)?;
+                Ok(Holder {
+                    key: item.key,
+                    token: item.create_revision,
+                })
+            }
+        }
+    }
+}
+
+impl Holder {
+    /// Writes to the register, and checks what was there. Returns whether the lock is still held.
+    fn sign(&self, store: &mut dyn Protocol) -> Result<bool> {
+        let Holder { key, token } = self;
+        let signature = format!("{key} {token}");
+
+        let mut rival = None;
+        if let Some(register) = store.get(REGISTER)?
+            && register.value != signature
+        {
+            let (other_key, other_token) = register.value.split_once(' ').context("no token")?;
+            if other_token.parse::<u64>()? >= *token || store.get(other_key)?.is_some() {
+                rival = Some(register.value);
+            }
+        }
+
+        // If the key exists now, it has existed during the reads.
+        let holds = store.put_if(
+            Condition::CreateRevision(key, *token),
+            &[(REGISTER, &signature)],
+        )?;
+        if let Some(rival) = rival {
+            ensure!(
+                !holds,
+                "two clients have held the lock: {signature} and {rival}"
+            );
+        }
+        Ok(holds)
+    }
+}
+
+pub(super) struct Contender {
+    locker: Locker,
+    store: Box<dyn Protocol>,
+    random: Rng,
+}
+
+impl Contender {
+    pub(super) fn new(locker: Locker, store: Box<dyn Protocol>, random: Rng) -> Contender {
+        Contender {
+            locker,
+            store,
+            random,
+        }
+    }
+
+    /// Returns whether the lock was held to the end.
+    fn work(&mut self, holder: &Holder) -> Result<bool> {
+        holder.sign(&mut *self.store)?;
+        abort::sleep(WORK)?;
+        holder.sign(&mut *self.store)
+    }
+}
+
+impl Workload for Contender {
+    fn step(&mut self, clients: &Clients) -> Result<Duration> {
+        // A program that cannot renew its lease gives the lock up before the lease ends.
+        let promise = Promise::new(TTL / 2);
+        let mut program = self.locker.start()?;
+        let holder = self.locker.wait(&mut program).map_err(NoReply::because)?;
+
+        if !self.work(&holder)? {
+            promise.ensure_kept(&holder.key)?;
+            return Err(NoReply::because("the lock was lost"));
+        }
+        clients.cases.add("locks held", 1);
+
+        if self.random.u8(..40) == 0 {
+            drop(program);
+            clients.cases.add("locks abandoned", 1);
+        } else {
+            program.stop().map_err(NoReply::because)?;
+        }
+        Ok(Duration::ZERO)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fake::{Fake, assert_violation};
+    use super::*;
+
+    fn queue(store: &Fake) -> [Holder; 2] {
+        ["a", "b"].map(|key| Holder {
+            key: key.to_owned(),
+            token: store.state().put(key, ""),
+        })
+    }
+
+    #[test]
+    fn a_holder_may_lose_the_lock_to_the_next_one() {
+        let mut store = Fake::default();
+        let [first, second] = queue(&store);
+        assert!(first.sign(&mut store).unwrap());
+
+        store.state().items.remove(&first.key);
+        assert!(second.sign(&mut store).unwrap());
+        assert!(!first.sign(&mut store).unwrap());
+    }
+
+    #[test]
+    fn two_holders_are_found() {
+        let mut store = Fake::default();
+        let [first, second] = queue(&store);
+        first.sign(&mut store).unwrap();
+
+        assert_violation(second.sign(&mut store), "two clients");
+    }
+
+    #[test]
+    fn a_second_holder_that_has_left_already_is_found() {
+        let mut store = Fake::default();
+        let [first, second] = queue(&store);
+        second.sign(&mut store).unwrap();
+        store.state().items.remove(&second.key);
+
+        assert_violation(first.sign(&mut store), "two clients");
+    }
+}

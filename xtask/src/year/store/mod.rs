@@ -1,0 +1,275 @@
+//! The year of the key-value store: its settings, its events, and what it must have reached.
+
+mod backup;
+mod clients;
+mod compactor;
+mod etcd;
+#[cfg(test)]
+mod fake;
+mod leases;
+mod ledger;
+mod locks;
+mod native;
+mod program;
+mod protocol;
+mod users;
+mod watches;
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+
+use self::clients::Clients;
+use self::etcd::Etcd;
+use self::protocol::{list, number};
+use super::cases::Cases;
+use super::cluster::{Cluster, NEVER_REPLACED, NEVER_STOPPED};
+use super::damage::{self, FileKind};
+use super::growth::{self, Sample};
+use super::members::Replacement;
+use super::{chart, wait_until};
+use crate::abort::{self, WAIT_TIMEOUT};
+use crate::cargo::Binaries;
+use crate::writers::Writers;
+
+/// Small limits, so that a light load causes many snapshots, data files and history files.
+const SETTINGS: [&str; 6] = [
+    "--snapshot-every=500",
+    "--snapshot-bytes=2MiB",
+    "--segment-bytes=1MiB",
+    "--value-memory=1MiB",
+    "--history-max=60MiB",
+    "--replace-after=10s",
+];
+
+const FILE_KINDS: [FileKind; 5] = [
+    damage::SEGMENTS,
+    damage::SNAPSHOTS,
+    damage::MEMBERS,
+    FileKind {
+        label: "data",
+        has_name: |name| name.starts_with("data-") && !name.contains('.'),
+    },
+    FileKind {
+        label: "history",
+        has_name: |name| name.starts_with("history-") && !name.contains('.'),
+    },
+];
+
+const REPLACEMENTS: [Replacement; 3] = [
+    Replacement::NewNode,
+    Replacement::EmptyDisk,
+    Replacement::Standby,
+];
+
+/// In a shorter run, caches still fill after the first third, and rare cases may be missing.
+const FULL_RUN_MIN: Duration = Duration::from_secs(20 * 60);
+
+#[derive(Clone, Copy)]
+enum Event {
+    KillOne,
+    KillMajority,
+    Isolate,
+    Pause,
+    Damage(FileKind),
+    Replace(Replacement),
+    RenewCertificates,
+    RevokeToken,
+    Backup,
+}
+
+/// Runs rounds of events for `duration`, and then replaces the oldest members.
+pub(super) fn run(
+    binaries: Binaries,
+    folder: &Path,
+    seed: u64,
+    duration: Duration,
+    chart: Option<&Path>,
+) -> Result<()> {
+    let settings = SETTINGS.map(str::to_owned).to_vec();
+    let mut cluster = Cluster::form(binaries, settings, &users::WITH_CERTIFICATES, folder, seed)?;
+    users::define(&cluster)?;
+
+    let samples = clients::run_beside(&mut cluster, |cluster, clients| {
+        for replacement in REPLACEMENTS.into_iter().cycle() {
+            round(cluster, clients, replacement)?;
+            if cluster.begun.elapsed() >= duration {
+                break;
+            }
+        }
+
+        let samples = cluster.monitor.samples();
+        retire_oldest(cluster, clients)?;
+        Ok(samples)
+    })?;
+    wait_for_end_of_leases(&cluster)?;
+    cluster.finish()?;
+
+    cluster.cases.print();
+    if let Some(file) = chart {
+        let svg = chart::draw(&samples, &caption(&cluster.cases));
+        fs::write(file, svg).with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    conclude(&cluster.cases, &samples, duration)
+}
+
+/// Has each kind of event, in a random order. After each one, every client must make progress.
+fn round(cluster: &mut Cluster, clients: &Clients, replacement: Replacement) -> Result<()> {
+    let mut events = vec![
+        Event::KillOne,
+        Event::KillOne,
+        Event::KillMajority,
+        Event::Isolate,
+        Event::Pause,
+        Event::Replace(replacement),
+        Event::RenewCertificates,
+        Event::RevokeToken,
+        Event::Backup,
+    ];
+    events.extend(FILE_KINDS.map(Event::Damage));
+    cluster.random.shuffle(&mut events);
+
+    for event in events {
+        abort::check()?;
+        cause(event, cluster, clients)?;
+        clients.wait_for_progress()?;
+    }
+    inspect(cluster, clients)
+}
+
+fn cause(event: Event, cluster: &mut Cluster, clients: &Clients) -> Result<()> {
+    let ids = cluster.local.ids();
+    let youngest = *ids.last().expect("there are three members");
+    let stoppable = [NEVER_REPLACED, youngest];
+    let mut choose = |ids: &[u8]| *cluster.random.choice(ids).expect("there are members");
+    let any = choose(&ids);
+    let victim = choose(&stoppable);
+
+    // Otherwise, the node that never stops would lead most of the time.
+    let leader = choose(&ids);
+    cluster.make_leader(leader)?;
+
+    match event {
+        Event::KillOne => cluster.crash(&[victim]),
+        Event::KillMajority => cluster.crash(&stoppable),
+        Event::Isolate => cluster.isolate(any),
+        Event::Pause => cluster.pause(any),
+        Event::Damage(kind) => cluster.damage(any, kind),
+        Event::Replace(way) => cluster.replace(youngest, way).map(drop),
+        Event::RenewCertificates => cluster.renew_certificates(),
+        Event::RevokeToken => users::issue_and_revoke_token(cluster),
+        Event::Backup => backup::restore_and_compare(cluster, clients),
+    }
+}
+
+/// Checks the data, the watches and the alarms of a healthy cluster.
+fn inspect(cluster: &Cluster, clients: &Clients) -> Result<()> {
+    cluster.announce("inspect the cluster");
+    cluster.compare_members()?;
+
+    let acknowledged = clients.acknowledged();
+    let range = cluster.admin(&format!("range --prefix {}", ledger::PREFIX))?;
+    ledger::audit(&native::items(&range)?, &acknowledged)?;
+    clients.wait_for_watches(number(&range, "/revision")?)?;
+
+    let mut etcd = Etcd::new(cluster, "admin");
+    let reply = wait_until("the list of alarms", || {
+        etcd.call("maintenance/alarm", &json!({}))
+    })?;
+    ensure!(list(&reply, "/alarms").is_empty(), "a false alarm: {reply}");
+
+    wait_until("a status without problems", || {
+        let status = cluster.admin("status")?;
+        for member in list(&status, "/members") {
+            ensure!(member["error"].is_null(), "{member}");
+        }
+        Ok(())
+    })
+}
+
+/// The events that would have hidden leaks. Growth no longer counts, so writers may add keys.
+fn retire_oldest(cluster: &mut Cluster, clients: &Clients) -> Result<()> {
+    let admin = cluster.client("admin");
+    let writers = Writers::start(&admin, "new/", 2)?;
+    writers.wait_acknowledged(10, WAIT_TIMEOUT)?;
+
+    cluster.crash(&cluster.local.ids())?;
+    for id in [NEVER_STOPPED, NEVER_REPLACED] {
+        clients.wait_for_progress()?;
+        cluster.make_leader(id)?;
+        cluster.replace(id, Replacement::NewNode)?;
+    }
+
+    clients.wait_for_progress()?;
+    writers.check(&admin)?;
+    backup::restore_and_compare(cluster, clients)?;
+    inspect(cluster, clients)
+}
+
+/// The clients have abandoned many leases during faults. None of them may be left.
+fn wait_for_end_of_leases(cluster: &Cluster) -> Result<()> {
+    wait_until("all leases to end", || {
+        let leases = cluster.admin("lease list")?;
+        ensure!(leases.get("leases") == Some(&json!([])), "{leases}");
+        Ok(())
+    })?;
+
+    for prefix in [leases::PREFIX, locks::QUEUE] {
+        let range = cluster.admin(&format!("range --prefix {prefix}"))?;
+        ensure!(
+            number(&range, "/count")? == 0,
+            "keys have outlived their leases: {range}"
+        );
+    }
+    Ok(())
+}
+
+fn caption(cases: &Cases) -> String {
+    let shown = [
+        "transactions",
+        "snapshots taken",
+        "compactions",
+        "kills",
+        "members replaced",
+    ];
+    let counts = shown.map(|case| format!("{} {case}", cases.count(case)));
+    format!("In the whole cluster: {}.", counts.join(", "))
+}
+
+fn conclude(cases: &Cases, samples: &[Sample], duration: Duration) -> Result<()> {
+    let minutes = duration.as_secs() / 60;
+    for (case, least) in [
+        ("transactions", 500 * minutes),
+        ("watched changes", 1500 * minutes),
+        ("locks held", 10 * minutes),
+        ("leases expired", minutes),
+        ("leases revoked", minutes),
+        ("snapshots taken", 5 * minutes),
+        ("compactions", 4 * minutes),
+        ("kills", minutes / 2),
+        ("snapshots installed", 2 + minutes / 10),
+        ("members replaced", 3 + minutes / 10),
+        ("backups restored", 2 + minutes / 10),
+        ("renewals of all certificates", 1 + minutes / 10),
+    ] {
+        cases.require(case, least)?;
+    }
+
+    if duration < FULL_RUN_MIN {
+        let least = FULL_RUN_MIN.as_secs() / 60;
+        println!("\nPassed, without a verdict on growth: that needs {least} minutes.");
+        return Ok(());
+    }
+
+    growth::judge(samples)?;
+    for kind in FILE_KINDS {
+        cases.require(&kind.case(), 1)?;
+    }
+    cases.require("locks abandoned", 1)?;
+    cases.require("requests without a reply", 1)?;
+    println!("\nPassed.");
+    Ok(())
+}
