@@ -251,9 +251,10 @@ impl Cluster<'_> {
     }
 
     fn raft_kv_arguments(&self, node: usize) -> Vec<String> {
+        // With `--dial-override`, the requests that a follower passes on would bypass the link.
         let members: Vec<String> = (1..)
             .zip(&self.nodes)
-            .map(|(id, node)| format!("{id}=127.0.0.1:{}", node.client_port))
+            .map(|(id, node)| format!("{id}={}", node.peer_address))
             .collect();
         let mut arguments = vec![
             "serve".to_owned(),
@@ -266,12 +267,6 @@ impl Cluster<'_> {
         } else {
             "--join".to_owned()
         });
-        if self.run.has_link() {
-            let links = (1..).zip(&self.nodes);
-            let links = links.map(|(id, node)| format!("{id}={}", node.peer_address));
-            let links = Vec::from_iter(links).join(",");
-            arguments.push(format!("--dial-override={links}"));
-        }
         arguments.extend(self.options.iter().cloned());
         if self.side == Side::Tls {
             let dir = self.run.certificate(&format!("node-{}", node + 1));
@@ -516,4 +511,35 @@ fn free_ports(count: usize) -> Result<Vec<u16>> {
         .context("cannot find free ports")?;
     let port = |listener: &TcpListener| Ok(listener.local_addr()?.port());
     listeners.iter().map(port).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[test]
+    fn a_node_knows_no_address_that_bypasses_the_link() {
+        let run = Run::parse_from(["bench", "--raft-kv=x", "--raft-cli=x", "--round-trip=50"]);
+        let link = Link::new(&run);
+        let nodes = [[701, 702], [703, 704]].map(|it| Node::new(Side::RaftKv, &it, &link).unwrap());
+        let cluster = Cluster {
+            run: &run,
+            side: Side::RaftKv,
+            dir: PathBuf::new(),
+            nodes: nodes.into(),
+            link,
+            initial_nodes: 2,
+            options: Vec::new(),
+            large_values: false,
+            asker: None,
+        };
+
+        let arguments = cluster.raft_kv_arguments(0).join(",");
+        let words: Vec<&str> = arguments.split([',', '=']).collect();
+
+        assert!(words.contains(&&*cluster.nodes[1].peer_address.to_string()));
+        assert!(!words.contains(&&*cluster.endpoint(1)), "{arguments}");
+    }
 }
