@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_node::{
-    ApplyError, Encoded, LogId, NodeHandle, NodeConfig, NodeError, Replicated, State, StateMachine,
+    ApplyError, Encoded, LogId, NodeConfig, NodeError, NodeHandle, Replicated, State, StateMachine,
     StateSnapshot,
 };
 use serde::{Deserialize, Serialize};

@@ -51,8 +51,9 @@ async fn main() -> Result<()> {
 async fn measure(run: &Run, part: Part, table: &mut Table) -> Result<()> {
     for turn in 0..run.turns {
         match part {
-            // It keeps its clusters, and so it takes all turns itself.
+            // These keep their clusters, and so they take all turns themselves.
             Part::Clients => return clients::measure(run, table).await,
+            Part::Distance => return clients::measure_distances(run, table).await,
             Part::Load | Part::Nodes | Part::Values | Part::Keys => {
                 cells::measure(run, part, turn, table).await?;
             }

@@ -13,7 +13,7 @@ const GO_HINT: &str = "install Go 1.26 or newer from https://go.dev/dl/";
 const C_HINT: &str = "install a C compiler, such as the Debian package gcc";
 
 /// The paths of the programs.
-#[derive(Args)]
+#[derive(Args, Clone)]
 #[command(next_help_heading = "Programs")]
 pub(crate) struct Programs {
     /// Measure this raft-kv [default: a release build of the repository]

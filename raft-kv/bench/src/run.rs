@@ -17,7 +17,7 @@ const CLIENTS: &str = "Options of the part \"clients\"";
 const OTHERS: &str = "Options of the other parts";
 
 /// Measure clusters on this machine
-#[derive(Parser)]
+#[derive(Clone, Parser)]
 #[command(bin_name = "cargo xtask bench cluster")]
 pub(crate) struct Run {
     /// Compare raft-kv with this
@@ -35,7 +35,7 @@ pub(crate) struct Run {
     /// Seconds of load before each measurement
     #[arg(long, value_name = "SECONDS", default_value = "0.5", value_parser = seconds)]
     pub(crate) warm_up: Duration,
-    /// Round trip between the nodes in milliseconds; clients have none
+    /// Round trip between the nodes in milliseconds; clients have none; not for "distance"
     #[arg(long, value_name = "MS", default_value_t = 0)]
     pub(crate) round_trip: u32,
     /// Megabits a second of one link that all nodes share [default: no limit]
@@ -44,14 +44,14 @@ pub(crate) struct Run {
     /// Directory for the data of the servers, not on a tmpfs
     #[arg(long, default_value = "target/bench")]
     dir: PathBuf,
+    /// Write the charts into this directory [default: --dir]
+    #[arg(long, value_name = "DIR")]
+    charts: Option<PathBuf>,
 
     /// Loads to measure, separated by commas [default: all]
     #[arg(long, help_heading = CLIENTS, value_delimiter = ',', value_enum)]
     #[arg(default_values_t = Load::value_variants().to_vec(), hide_default_value = true)]
     pub(crate) loads: Vec<Load>,
-    /// Write the chart to this file [default: compared-with-etcd.svg in --dir]
-    #[arg(long, help_heading = CLIENTS, value_name = "PATH")]
-    chart: Option<PathBuf>,
 
     /// Numbers of clients, separated by commas
     #[arg(long, help_heading = OTHERS, value_delimiter = ',', default_value = "1,16,64,256,1000", value_parser = value_parser!(u32).range(1..))]
@@ -77,7 +77,7 @@ pub(crate) struct Run {
 enum Against {
     /// etcd, with its default settings
     Etcd,
-    /// raft-kv with TLS; not for the part "clients"
+    /// raft-kv with TLS; not for the parts "clients" and "distance"
     Tls,
     /// Nothing, except for --before
     None,
@@ -88,6 +88,8 @@ enum Against {
 pub(crate) enum Part {
     /// etcd's Go client at all nodes, and raft-kv's own client next to the physical limit
     Clients,
+    /// etcd's Go client, with round trips of 0, 10 and 50 ms between the nodes
+    Distance,
     /// Each operation with each number of clients, and the limits of the machine
     Load,
     /// The longest time without an acknowledged write around a SIGKILL of the leader
@@ -151,6 +153,10 @@ impl Run {
         self.round_trip > 0 || self.bandwidth.is_some()
     }
 
+    fn uses_go_client(&self) -> bool {
+        self.only.contains(&Part::Clients) || self.only.contains(&Part::Distance)
+    }
+
     /// The program that a side runs.
     pub(crate) fn program(&self, side: Side) -> PathBuf {
         match side {
@@ -169,9 +175,8 @@ impl Run {
         self.programs.path(tool, &self.dir)
     }
 
-    pub(crate) fn chart_path(&self) -> PathBuf {
-        let default = || self.dir.join("compared-with-etcd.svg");
-        self.chart.clone().unwrap_or_else(default)
+    pub(crate) fn charts_dir(&self) -> &Path {
+        self.charts.as_ref().unwrap_or(&self.dir)
     }
 
     /// The directory with the files of all servers.
@@ -194,12 +199,15 @@ impl Run {
             "--seconds must be at least 0.001"
         );
         ensure!(
-            self.against != Against::Tls || !self.only.contains(&Part::Clients),
-            "the part \"clients\" does not use TLS\nhint: choose other parts, such as `--only load`"
+            self.against != Against::Tls || !self.uses_go_client(),
+            "the parts \"clients\" and \"distance\" do not use TLS\n\
+             hint: choose other parts, such as `--only load`"
         );
 
+        for dir in [self.charts_dir(), &self.dir] {
+            fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        }
         let dir = self.dir.display();
-        fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {dir}"))?;
         ensure!(
             rustix::fs::statfs(&self.dir)?.f_type as i64 != TMPFS,
             "{dir} is a tmpfs, where a sync costs nothing; choose a directory on a disk with --dir"
@@ -224,7 +232,7 @@ impl Run {
 
     fn build_tools(&self) -> Result<()> {
         let mut tools = Vec::new();
-        if self.only.contains(&Part::Clients) {
+        if self.uses_go_client() {
             tools.extend(clients::tools(self));
         }
         // Last, because it takes minutes. An error should not wait for that.
@@ -249,7 +257,9 @@ impl Run {
             text += &format!("- {side}: {}\n", self.version(side)?);
         }
 
-        text += &format!("- round trip between the nodes: {} ms\n", self.round_trip);
+        if self.round_trip > 0 {
+            text += &format!("- round trip between the nodes: {} ms\n", self.round_trip);
+        }
         if let Some(megabits) = self.bandwidth {
             text += &format!("- bandwidth of all nodes together: {megabits} Mbit/s\n");
         }

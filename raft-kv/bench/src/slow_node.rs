@@ -13,7 +13,6 @@ use crate::load::{Keys, Load, Op};
 use crate::run::Run;
 use crate::table::{Sample, Table, quantiles};
 
-const CLIENTS: [u32; 2] = [16, 64];
 const SYNC_DELAYS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(50)];
 /// A slow process runs for a tenth of each period.
 const PERIODS: [Duration; 4] = [
@@ -29,7 +28,7 @@ const ELECTED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Measures one turn.
 pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
-    for clients in CLIENTS {
+    for &clients in &run.clients {
         for side in run.sides(turn) {
             let (cluster, keys) = Shape::of(run).filled(run, side).await?;
             let mut puts = Puts {

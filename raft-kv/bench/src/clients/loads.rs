@@ -109,4 +109,8 @@ impl Load {
         let value = self.to_possible_value().expect("no load is hidden");
         value.get_help().expect("each load has help").to_string()
     }
+
+    pub(super) fn title_at(self, round_trip_ms: u32) -> String {
+        format!("{round_trip_ms} ms: {}", self.title())
+    }
 }

@@ -5,9 +5,10 @@
 //! changes. The other clusters are idle meanwhile. They are not suspended, because that would move
 //! their background work from one load into the next.
 
-mod chart;
+mod charts;
 mod generators;
 mod loads;
+mod svg;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,11 +18,14 @@ use anyhow::{Context, Result};
 
 pub(crate) use self::loads::Load;
 use self::loads::{Generator, LARGE_VALUE_BYTES, LISTS};
+use self::svg::Chart;
 use crate::backend::Etcd;
 use crate::cluster::{Cluster, Side};
 use crate::programs::Tool;
 use crate::run::{self, Run};
 use crate::table::{Sample, Table};
+
+const ROUND_TRIPS_MS: [u32; 3] = [0, 10, 50];
 
 /// The tools that the chosen loads need.
 pub(crate) fn tools(run: &Run) -> Vec<Tool> {
@@ -33,8 +37,28 @@ pub(crate) fn tools(run: &Run) -> Vec<Tool> {
     tools
 }
 
-/// Measures all turns, and draws the chart.
+/// Measures the chosen loads, and draws their charts.
 pub(crate) async fn measure(run: &Run, table: &mut Table) -> Result<()> {
+    take_turns(run, table, Load::title).await?;
+
+    write_chart(run, "compared-with-etcd.svg", charts::rates(table))?;
+    write_chart(run, "processor-and-latency.svg", charts::costs(table))
+}
+
+/// Measures three loads on new clusters for each round trip, and draws their chart.
+pub(crate) async fn measure_distances(run: &Run, table: &mut Table) -> Result<()> {
+    let mut distant = run.clone();
+    distant.loads = vec![Load::Put64, Load::Get64, Load::Renew];
+    for round_trip in ROUND_TRIPS_MS {
+        distant.round_trip = round_trip;
+        take_turns(&distant, table, |load| load.title_at(round_trip)).await?;
+    }
+
+    write_chart(run, "at-a-distance.svg", charts::distance(table))
+}
+
+/// Measures all turns of each load. `title` names its rows.
+async fn take_turns(run: &Run, table: &mut Table, title: impl Fn(Load) -> String) -> Result<()> {
     let mut clusters = BTreeMap::new();
     for side in run.sides(0) {
         let cluster = Cluster::start(run, side, 3, LARGE_VALUE_BYTES).await?;
@@ -56,13 +80,12 @@ pub(crate) async fn measure(run: &Run, table: &mut Table) -> Result<()> {
                     Some(operation) if side == Side::Limit => generators::floor(run, operation),
                     _ => generate(run, &clusters[&side], load),
                 };
-                let sample = sample.with_context(|| format!("{}, {side}", load.title()))?;
-                table.add(&load.title(), side, sample);
+                let sample = sample.with_context(|| format!("{}, {side}", title(load)))?;
+                table.add(&title(load), side, sample);
             }
         }
     }
-
-    write_chart(run, table)
+    Ok(())
 }
 
 /// etcd's client would wait for a minute, and then report only a timeout.
@@ -95,9 +118,13 @@ fn generate(run: &Run, cluster: &Cluster<'_>, load: Load) -> Result<Sample> {
     }
 }
 
-fn write_chart(run: &Run, table: &Table) -> Result<()> {
-    let Some(panels) = chart::panels(table) else {
-        eprintln!("There is no chart. It needs etcd, and the puts and gets of both protocols.");
+fn write_chart(run: &Run, name: &str, chart: Option<Chart>) -> Result<()> {
+    if run.has_link() {
+        eprintln!("There is no {name}. It would not show --round-trip or --bandwidth.");
+        return Ok(());
+    }
+    let Some(chart) = chart else {
+        eprintln!("There is no {name}. It needs etcd, and all of its loads.");
         return Ok(());
     };
 
@@ -106,13 +133,9 @@ fn write_chart(run: &Run, table: &Table) -> Result<()> {
     let etcd = version.replace(" Version:", "");
     let cores = std::thread::available_parallelism()?.get();
 
-    let path = run.chart_path();
-    let written = fs::write(&path, chart::draw(&panels, &etcd, cores));
+    let path = run.charts_dir().join(name);
+    let written = fs::write(&path, chart.draw(&etcd, cores));
     written.with_context(|| format!("cannot write {}", path.display()))?;
-    println!(
-        "\nThe chart is in {}. Its alternative text:\n",
-        path.display()
-    );
-    println!("{}", chart::describe(&panels));
+    eprintln!("Wrote {}", path.display());
     Ok(())
 }
