@@ -20,17 +20,17 @@
 //!
 //! # Results
 //!
-//! These searches completed without a violation. Any message may be lost. Logs hold at most two
-//! entries, except in the third row.
+//! These searches completed without a violation, on commits before version 0.1.0. Any message may
+//! be lost. Logs hold at most two entries, except in the third row.
 //!
-//! | start | terms | messages in flight | crashes | duplicates | states |
-//! | --- | --- | --- | --- | --- | --- |
-//! | three empty nodes | 3 | 3 | 0 | 0 | 5,144,199 |
-//! | three empty nodes | 2 | 3 | 1 | 1 | 6,870,270 |
-//! | two voters, and a learner that becomes a voter | 2 | 2 | 1 | 0 | 1,801,755 |
-//! | three empty nodes, `--bound combined` | 3 | 3 | 1 | 1 | 110,714,398 |
+//! | start | terms | messages in flight | crashes | duplicates |
+//! | --- | --- | --- | --- | --- |
+//! | three empty nodes | 3 | 3 | 0 | 0 |
+//! | three empty nodes | 2 | 3 | 1 | 1 |
+//! | two voters, and a learner that becomes a voter | 2 | 2 | 1 | 0 |
+//! | three empty nodes, `--bound combined` | 3 | 3 | 1 | 1 |
 //!
-//! The first three take ten minutes and 565 MiB on two cores, the last one an hour and 9 GiB.
+//! Plan minutes for the first three, and at least an hour and 10 GiB of memory for the last one.
 //!
 //! # What the model simplifies
 //!

@@ -32,8 +32,8 @@ use flags::{Cli, LogVerb, Verb};
 use settings::Settings;
 use system::StopSignals;
 
-// Every put allocates and frees memory. With many clients, mimalloc is 11 % faster than the
-// allocator of glibc, and needs as much memory. See docs/decisions.md.
+// Every put allocates and frees memory. With many clients, mimalloc is faster than the allocator
+// of glibc. See docs/decisions.md.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

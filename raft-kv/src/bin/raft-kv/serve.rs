@@ -31,8 +31,8 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
     system::prepare_for_node();
 
     // Connections and the node loop share one thread. They wait for each other most of the time,
-    // and waking another thread would take longer than its work. See docs/performance.md. The log
-    // and snapshots have their own threads.
+    // and waking another thread would take longer than its work. The log and snapshots have their
+    // own threads.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

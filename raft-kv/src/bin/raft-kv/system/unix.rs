@@ -18,8 +18,8 @@ pub(crate) fn with_large_stack<T>(program: fn() -> T) -> T {
 
 /// Changes the settings of this process that do not suit a node.
 pub(crate) fn prepare_for_node() {
-    // With huge pages, the store needs up to 40 % more memory and is not faster. If an old kernel
-    // refuses, it only costs memory.
+    // With huge pages, the store needs more memory and is not faster. If an old kernel refuses,
+    // it only costs memory.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 
