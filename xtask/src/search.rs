@@ -20,7 +20,7 @@ pub struct Arguments {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Bound {
-    /// All faults combined: 110 million states, an hour, 9 GiB of memory
+    /// All faults combined: plan at least an hour, and 10 GiB of memory
     Combined,
     /// Minutes
     Full,
