@@ -47,6 +47,24 @@ enum Tree<T> {
     },
 }
 
+/// Otherwise, members of two releases would report a difference during an upgrade.
+#[test]
+fn the_hash_of_a_value_does_not_change() {
+    let old = Old {
+        id: 300,
+        name: "name".into(),
+    };
+    let job = (
+        "job".to_owned(),
+        old,
+        Some((-1_i64, 0.5_f64, true, BTreeSet::from(['a', 'b']))),
+    );
+    let jobs = [(IpAddr::from([10, 0, 0, 1]), vec![job])].into();
+    let tree = Tree::Fork(Tree::Empty.into(), Tree::Leaf { jobs }.into());
+
+    assert_eq!(hash_value(&tree), Some(7_497_026_096_081_643_755));
+}
+
 #[test]
 fn the_order_of_maps_and_sets_does_not_count() {
     let random: HashMap<u8, HashSet<u8>> = (0..30).map(|n| (n, (0..n).collect())).collect();

@@ -46,6 +46,28 @@ fn inventory() -> impl Strategy<Value = Inventory> {
     })
 }
 
+#[test]
+fn an_inventory_has_these_bytes() {
+    let inventory = Inventory {
+        runs: vec![EntryRun {
+            term: 3,
+            first: 4,
+            last: 300,
+            term_before: Some(2),
+        }],
+        snapshots: vec![ListedSnapshot {
+            index: 5,
+            term: 6,
+            bytes: 7,
+            checksum: 8,
+        }],
+    };
+
+    let bytes = wire::encode_inventory(&inventory);
+
+    assert_eq!(bytes[..], [1, 3, 4, 0xac, 2, 1, 2, 1, 5, 6, 7, 8]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 

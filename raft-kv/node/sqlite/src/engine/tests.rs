@@ -241,6 +241,20 @@ fn time_and_random_numbers_come_from_the_command() {
     }
 }
 
+/// Otherwise, members of two releases would report a difference during an upgrade. Even the text
+/// that creates our own tables counts.
+#[test]
+fn the_form_of_the_content_does_not_change() {
+    let (_dir, mut engine) = new_engine();
+    execute(&mut engine, "CREATE TABLE t (a, b, c, d, e)");
+    execute(
+        &mut engine,
+        "INSERT INTO t VALUES (NULL, -1, 0.5, 'text', x'00ff')",
+    );
+
+    assert_eq!(crc32c::crc32c(&content(&mut engine)), 503_330_226);
+}
+
 #[test]
 fn the_content_tells_databases_apart() {
     let changes = [
