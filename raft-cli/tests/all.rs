@@ -22,6 +22,8 @@ mod keys;
 mod lock;
 mod locks;
 mod past;
+#[cfg(feature = "tls")]
+mod releases;
 mod replicated;
 mod sqlite;
 mod status;

@@ -32,7 +32,7 @@ fn configs(home: &Path, count: u64) -> Vec<NodeConfig> {
     (1..=count).map(config).collect()
 }
 
-async fn start(config: NodeConfig) -> Sqlite {
+pub(crate) async fn start(config: NodeConfig) -> Sqlite {
     let started = tokio::time::timeout(WAIT_TIMEOUT, Sqlite::start(config)).await;
     started.unwrap().unwrap().timeout(WAIT_TIMEOUT)
 }
@@ -49,7 +49,7 @@ async fn start_all(configs: &[NodeConfig]) -> Vec<Sqlite> {
     nodes
 }
 
-async fn stop(db: &Sqlite) {
+pub(crate) async fn stop(db: &Sqlite) {
     db.stop();
     db.ended().await;
 }

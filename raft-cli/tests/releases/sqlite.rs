@@ -1,0 +1,74 @@
+//! An SQLite database as after a power cut: some rows are in its main file, some in its WAL, and
+//! some only in the log. Those must get the same times and random numbers as at first.
+
+use std::fs;
+
+use raft_sqlite::Sqlite;
+use serde_json::Value;
+
+use super::fixture::{DATA, Fixture, copy_tree};
+use crate::sqlite::{start, stop};
+
+const MIGRATIONS: [&str; 2] = [
+    "CREATE TABLE notes (id INTEGER PRIMARY KEY, body, weight, picture, author, noise, at)",
+    "CREATE INDEX bodies ON notes (body)",
+];
+const ROWS: &str = "rows.jsonl";
+
+pub(super) async fn write() -> Fixture {
+    let fixture = Fixture::empty();
+    let database = fixture.path(DATA).join("database");
+    let earlier = fixture.path("earlier");
+
+    // No migration comes later, because another version of SQLite would refuse to run it.
+    let db = start(fixture.compacting_config()).await;
+    db.migrate(&MIGRATIONS).await.unwrap();
+    for _ in 0..10 {
+        insert(&db, "in the main file").await;
+    }
+    fixture.data_file(".snap");
+    stop(&db).await;
+
+    let db = start(fixture.config(DATA)).await;
+    insert(&db, "in the WAL").await;
+    copy_tree(&database, &earlier);
+    fs::remove_file(earlier.join("data.sqlite-shm")).unwrap();
+    assert!(earlier.join("data.sqlite-wal").metadata().unwrap().len() > 0);
+
+    insert(&db, "in the log").await;
+    fixture.record(ROWS, &rows(&db).await);
+    db.backup(fixture.backup()).await.unwrap();
+    stop(&db).await;
+
+    fs::remove_dir_all(&database).unwrap();
+    fs::rename(earlier, database).unwrap();
+    fixture
+}
+
+pub(super) async fn check(fixture: &Fixture) {
+    let restored = fixture.config("restored");
+    raft_sqlite::restore(&restored, fixture.backup()).unwrap();
+
+    for config in [fixture.config(DATA), restored] {
+        let db = start(config).await;
+        fixture.assert_recorded(ROWS, &rows(&db).await);
+
+        // They would fail if they ran again.
+        db.migrate(&MIGRATIONS).await.unwrap();
+        insert(&db, "after the upgrade").await;
+        stop(&db).await;
+    }
+}
+
+async fn insert(db: &Sqlite, body: &str) {
+    let sql = "INSERT INTO notes VALUES (NULL, ?, ?, ?, ?, random() / ?, datetime('now'))";
+    let params = (body, 1.5, vec![0_u8, 255], None::<i64>, -3);
+    db.execute(sql, params).await.unwrap();
+}
+
+async fn rows(db: &Sqlite) -> Vec<Value> {
+    let sql = "SELECT json_array(id, body, weight, hex(picture), author, noise, at)
+        FROM notes ORDER BY id";
+    let rows: Vec<String> = db.query(sql, (), |row| row.get(0)).await.unwrap();
+    rows.iter().map(|row| row.parse().unwrap()).collect()
+}

@@ -1,0 +1,245 @@
+//! The store, with a history, leases, users and large values.
+
+use std::fs::{self, File, Permissions};
+use std::io::Write;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::Path;
+
+use raft_kv::backup::{RestoreOptions, recover, restore};
+use raft_kv::{Server, ServerConfig};
+use raft_kv_api::Command;
+use raft_kv_store::backup::Backup;
+use raft_kv_store::{Settings, StoreSessions, with_sessions};
+use raft_log::SnapshotEncoder;
+use raft_node::{LogId, NodeConfig, StateMachine};
+use raft_node_machine::wire::encode_snapshot_head;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::fixture::{DATA, Fixture};
+use crate::common::{Ran, WAIT_TIMEOUT, command, run, words};
+
+const CONTENT: &str = "content.jsonl";
+const HISTORY: &str = "history.jsonl";
+/// The file with the token of the user `early`.
+const TOKEN: &str = "token";
+
+/// A store whose snapshot contains everything.
+pub(super) async fn write_in_memory() -> Fixture {
+    let fixture = Fixture::empty();
+    fill(&fixture, fixture.compacting_config().into()).await;
+    fixture
+}
+
+/// A store whose items are in data files, and whose older changes are only in history files.
+pub(super) async fn write_with_files(any_backup: &Path) -> Fixture {
+    let fixture = Fixture::empty();
+    let empty = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&empty, backup_with_short_history(any_backup)).unwrap();
+    restore_into(&fixture.config(DATA), empty.path());
+
+    // A restore creates a large segment. These entries fill it, so that a snapshot removes it.
+    let node = Node::start(fixture.config(DATA).into()).await;
+    let large = "x".repeat(fixture.data_file("01.seg").metadata().unwrap().len() as usize / 8);
+    for _ in 0..8 {
+        run(&mut node.command("put absent - --if-rev 1"), &large).exits(4);
+    }
+    node.stop().await;
+
+    let mut config = ServerConfig::from(fixture.compacting_config());
+    config.value_memory = 0;
+    fill(&fixture, config).await;
+
+    fixture.data_file("data-");
+    fixture.data_file("history-");
+    fixture
+}
+
+/// A backup of an empty store that keeps only a few revisions in memory, instead of 50,000.
+fn backup_with_short_history(any_backup: &Path) -> Vec<u8> {
+    let head = Backup::read(any_backup).unwrap().head;
+    let LogId { index, term } = head.snapshot.last;
+
+    let mut store = with_sessions(Settings {
+        history_revisions_max: 4,
+        ..Settings::default()
+    });
+    for index in 1..=index.0 {
+        let at = LogId::new(index, term.0);
+        store
+            .apply_command(at, &Command::register_session())
+            .unwrap();
+    }
+
+    let mut file = SnapshotEncoder::new(index.0, term.0, Vec::new()).unwrap();
+    file.write_all(&encode_snapshot_head(&head)).unwrap();
+    store.snapshot().write_to(&mut file).unwrap();
+    file.finish().unwrap().1
+}
+
+/// Makes the same changes before the last snapshot and after it.
+async fn fill(fixture: &Fixture, compacting: ServerConfig) {
+    let node = Node::start(compacting).await;
+    node.admin("put compacted 1");
+    let oldest = node.admin("put compacted 2")[0]["revision"].take();
+    change(&node, "early");
+    let token = node.admin("user token early")[0]["token"].take();
+    fs::write(fixture.path(TOKEN), token.as_str().unwrap()).unwrap();
+    node.admin("access close");
+    node.with_token(fixture, "put early/own value").exits(0);
+
+    let last = node.server.status().await.unwrap().last;
+    while node.server.status().await.unwrap().first <= last {
+        node.admin("delete absent");
+    }
+    node.stop().await;
+
+    let node = Node::start(fixture.config(DATA).into()).await;
+    change(&node, "late");
+    node.admin(&format!("compact {oldest}"));
+    fixture.record(CONTENT, &node.content());
+    fixture.record(HISTORY, &node.history());
+    node.server.backup(fixture.backup()).await.unwrap();
+    node.stop().await;
+}
+
+/// Uses each kind of command, for keys and users with this name.
+fn change(node: &Node, name: &str) {
+    let large = "0123456789".repeat(60);
+    for line in [
+        format!("role add {name} --allow rw:{name}/*"),
+        format!("user add {name} --role {name} --allow r:[a,c)"),
+        format!("user limit {name} 60"),
+        format!("user add {name}-removed"),
+        format!("user remove {name}-removed"),
+        format!("put {name}/large first-{large}"),
+        format!("put {name}/large second-{large}"),
+        format!("put {name}/leased value --ttl 300d"),
+        format!("put {name}/deleted value --if-absent"),
+        format!("delete {name}/deleted"),
+    ] {
+        node.admin(&line);
+    }
+
+    let lease = node.admin(&format!("put {name}/revoked value --ttl 1d"))[0]["lease"].take();
+    node.admin(&format!("lease revoke {}", lease.as_str().unwrap()));
+
+    let transaction = json!({
+        "if": [{"key": format!("{name}/large"), "version": 2}],
+        "then": [
+            {"put": format!("{name}/binary"), "value": {"base64": "AP8="}},
+            {"txn": {"then": [{"put": format!("{name}/empty"), "value": ""}]}},
+        ],
+        "else": [{"delete": name, "prefix": true}],
+    });
+    run(&mut node.command("txn"), &transaction.to_string()).exits(0);
+}
+
+pub(super) async fn check(fixture: &Fixture) {
+    // First, because a start changes the directory.
+    let recovered = fixture.path("recovered-backup");
+    recover_despite_damage(fixture, &recovered);
+
+    let node = Node::start(fixture.config(DATA).into()).await;
+    fixture.assert_recorded(HISTORY, &node.history());
+    assert_eq!(node.admin("check --files")[0]["members"][0]["damaged"], 0);
+    check_content(fixture, node).await;
+
+    for (directory, backup) in [("restored", fixture.backup()), ("recovered", recovered)] {
+        let config = fixture.config(directory);
+        restore_into(&config, &backup);
+        check_content(fixture, Node::start(config.into()).await).await;
+    }
+}
+
+/// Only this reads the trailer of a snapshot.
+fn recover_despite_damage(fixture: &Fixture, backup: &Path) {
+    let damaged = Fixture::copy_of(&fixture.path(""));
+    let snapshot = File::options().write(true).open(damaged.data_file(".snap"));
+    snapshot.unwrap().write_all_at(&[0xff; 4096], 4096).unwrap();
+
+    recover(&[damaged.path(DATA)], backup, false).unwrap();
+}
+
+async fn check_content(fixture: &Fixture, node: Node) {
+    fixture.assert_recorded(CONTENT, &node.content());
+
+    node.with_token(fixture, "put early/new value").exits(0);
+    node.with_token(fixture, "put late/new value").exits(9);
+    node.stop().await;
+}
+
+fn restore_into(config: &NodeConfig, backup: &Path) {
+    let cluster = config.cluster.clone();
+    let mut options = RestoreOptions::new(backup, 1, &config.data_dir, cluster);
+    // Otherwise, this clock would have to be after the one that wrote the fixture.
+    options.revision_jump = Some(1);
+    restore(&options).unwrap();
+}
+
+/// A running node. Its certificates are new, because those in a fixture would expire.
+struct Node {
+    server: Server,
+    certificates: TempDir,
+}
+
+impl Node {
+    async fn start(mut config: ServerConfig) -> Self {
+        let certificates = tempfile::tempdir().unwrap();
+        for line in ["certs ca", "certs node 1", "certs client admin"] {
+            let mut create = command();
+            create
+                .args(words(line))
+                .arg("--dir")
+                .arg(certificates.path());
+            run(&mut create, "").exits(0);
+        }
+        config.node.tls_dir = Some(certificates.path().join("node-1"));
+
+        let server = Server::start(config).await.unwrap().timeout(WAIT_TIMEOUT);
+        let ready = tokio::time::timeout(WAIT_TIMEOUT, server.ready()).await;
+        ready.unwrap().unwrap();
+        Self {
+            server,
+            certificates,
+        }
+    }
+
+    async fn stop(self) {
+        self.server.stop();
+        self.server.ended().await;
+    }
+
+    fn command(&self, line: &str) -> std::process::Command {
+        let mut command = command();
+        command.env("RAFT_ENDPOINTS", self.server.local_addr().to_string());
+        command.env("RAFT_TLS_DIR", self.certificates.path().join("admin"));
+        command.args(["-o", "json"]).args(words(line));
+        command
+    }
+
+    #[track_caller]
+    fn admin(&self, line: &str) -> Vec<Value> {
+        run(&mut self.command(line), "").exits(0).json()
+    }
+
+    fn with_token(&self, fixture: &Fixture, line: &str) -> Ran {
+        // raft-cli demands this mode, which git does not keep.
+        let file = fixture.path(TOKEN);
+        fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
+        run(self.command(line).env("RAFT_TOKEN_FILE", file), "")
+    }
+
+    /// The keys, leases, users and roles. A restore keeps these.
+    fn content(&self) -> Vec<Value> {
+        let mut content = self.admin("range")[0]["kvs"].as_array().unwrap().clone();
+        for line in ["lease list", "user list", "role list"] {
+            content.extend(self.admin(line));
+        }
+        content
+    }
+
+    fn history(&self) -> Vec<Value> {
+        self.admin("history --all --prev")
+    }
+}
