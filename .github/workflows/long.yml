@@ -18,6 +18,9 @@ jobs:
       CARGO_INCREMENTAL: 0
     steps:
       - uses: actions/checkout@v4
+        with:
+          # Two parts need the tag of the newest release.
+          fetch-depth: 0
       # The checkout belongs to a user outside of the container, which git refuses otherwise.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-go@v5
@@ -32,7 +35,7 @@ jobs:
       - run: >-
           rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu thumbv7em-none-eabihf
           wasm32-unknown-unknown x86_64-pc-windows-gnu x86_64-pc-windows-msvc
-      - run: cargo install --locked cargo-deny@0.19.0
+      - run: cargo install --locked cargo-deny@0.19.0 cargo-semver-checks@0.51.0
       - run: cargo xtask long
       - name: Show the table in the summary
         if: ${{ always() }}

@@ -19,7 +19,7 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 21] = [
+const NEEDS: [Need; 22] = [
     Need {
         name: "aarch64-gcc",
         probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
@@ -29,6 +29,11 @@ const NEEDS: [Need; 21] = [
         name: "cargo-deny",
         probe: "cargo deny --version",
         advice: "run `cargo install --locked cargo-deny`",
+    },
+    Need {
+        name: "cargo-semver-checks",
+        probe: "cargo semver-checks --version",
+        advice: "run `cargo install --locked cargo-semver-checks`",
     },
     Need {
         name: "chromedriver",

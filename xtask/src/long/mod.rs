@@ -3,6 +3,7 @@
 //! The parts run one after the other. Each result is saved at once (`record.rs`), so the same
 //! command continues an interrupted run.
 
+mod baseline;
 mod builds;
 mod record;
 mod seeds;
@@ -41,14 +42,21 @@ pub struct Arguments {
     /// First seed [default: that of a failed or interrupted attempt, or else a random one]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(..1 << 62))]
     first: Option<u64>,
+    /// Commit that the parts `upgrade` and `interfaces` compare with [default: the newest release tag]
+    #[arg(long, value_name = "COMMIT")]
+    baseline: Option<String>,
 }
 
 /// This part is never skipped, because its result changes without a commit.
 const ADVISORIES: &str = "advisories";
 
+// These parts need a baseline.
+const UPGRADE: &str = "upgrade";
+const INTERFACES: &str = "interfaces";
+
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 17] = [
+const PARTS: [LongPart; 19] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -68,6 +76,21 @@ const PARTS: [LongPart; 17] = [
         name: "packages",
         what: "each crate compiles from its package",
         run: |_| ci::packages::verify(),
+    },
+    Part {
+        name: INTERFACES,
+        what: "the public interfaces are compatible with those of the baseline",
+        run: |_| {
+            baseline::run_with(
+                "the comparison of the interfaces",
+                baseline::interfaces::check,
+            )
+        },
+    },
+    Part {
+        name: UPGRADE,
+        what: "a rolling upgrade from the baseline, under load",
+        run: |_| baseline::run_with("the rolling upgrade", baseline::upgrade::check),
     },
     Part {
         name: "counts",
@@ -162,6 +185,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
     let _lock = record::lock(&folder())?;
     let mut record = Record::read(&folder())?;
+    baseline::export(baseline::find(arguments.baseline.as_deref())?.as_deref())?;
 
     let mut outcomes = Vec::new();
     for part in parts {
@@ -178,7 +202,7 @@ fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
 }
 
 fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Result<Outcome> {
-    let commit = git::commit()?;
+    let commit = source_of(part)?;
     let may_skip = !arguments.again && arguments.first.is_none() && part.name != ADVISORIES;
     if may_skip && let Some(outcome) = record.passed(part.name, &commit, arguments.seeds) {
         println!(
@@ -201,10 +225,24 @@ fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Resu
     if let Some(error) = &mut outcome.error {
         let name = part.name;
         *error += &format!("\nOn another machine: cargo xtask long --only {name} {first} {count}");
+        if let Some(baseline) = &arguments.baseline {
+            *error += &format!(" --baseline={baseline}");
+        }
     }
 
-    record.end(&outcome, &git::commit()?)?;
+    record.end(&outcome, &source_of(part)?)?;
     Ok(outcome)
+}
+
+/// Names the commits for which the result of a part holds.
+fn source_of(part: &LongPart) -> Result<String> {
+    let commit = git::commit()?;
+    if [UPGRADE, INTERFACES].contains(&part.name)
+        && let Some(baseline) = baseline::exported()
+    {
+        return Ok(format!("{commit} against {baseline}"));
+    }
+    Ok(commit)
 }
 
 fn print_table(parts: &[&LongPart], record: &Record) -> Result<()> {
