@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 35] = [
+const LAYERS: [(&str, &[&str]); 36] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -80,6 +80,7 @@ const LAYERS: [(&str, &[&str]); 35] = [
     ),
     ("xtask-testing", &[]),
     ("xtask-fixtures", &["raft-core", "raft-node-protocol"]),
+    ("xtask-notes", &["raft-sqlite"]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
     ("xtask", &["xtask-cluster"]),
