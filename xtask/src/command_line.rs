@@ -31,6 +31,7 @@ enum Verb {
     Kubernetes(kubernetes::Arguments),
     Robustness(robustness::Arguments),
     Year(year::Arguments),
+    YearOf(year::programs::Arguments),
     Package(package::Arguments),
     Portability(portability::Arguments),
 }
@@ -45,6 +46,7 @@ impl Verb {
                 | Verb::Kubernetes(_)
                 | Verb::Robustness(_)
                 | Verb::Year(_)
+                | Verb::YearOf(_)
                 | Verb::Package(_)
                 | Verb::Portability(_)
         )
@@ -75,6 +77,7 @@ pub fn run() -> Result<()> {
         Verb::Kubernetes(arguments) => kubernetes::run(&arguments),
         Verb::Robustness(arguments) => robustness::run(&arguments),
         Verb::Year(arguments) => year::run(&arguments),
+        Verb::YearOf(arguments) => year::programs::run(&arguments),
         Verb::Package(arguments) => package::run(&arguments),
         Verb::Portability(arguments) => portability::run(&arguments),
     }

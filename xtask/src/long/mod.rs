@@ -15,6 +15,7 @@ use clap::Args;
 use self::record::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
+use crate::year::programs::Kind;
 use crate::{bench, cargo, ci, git, kubernetes, portability, robustness, year};
 
 /// Run the checks that CI leaves out, which takes hours
@@ -154,6 +155,16 @@ const PARTS: [LongPart; 19] = [
         name: "year",
         what: "a cluster grows old for an hour, loses nothing, and stops growing",
         run: |seeds| needs::run_with("a year in an hour", "etcdctl", || year::long(seeds.first)),
+    },
+    Part {
+        name: "year-of-state",
+        what: "a program with a `State` grows old, and its types change",
+        run: |seeds| year::programs::long(Kind::State, seeds.first),
+    },
+    Part {
+        name: "year-of-sqlite",
+        what: "a program with SQLite grows old, and its schema changes",
+        run: |seeds| year::programs::long(Kind::Sqlite, seeds.first),
     },
     Part {
         name: "portability",

@@ -98,7 +98,7 @@ impl Cluster {
     }
 }
 
-fn spoil_all(folder: &Path, kind: FileKind, random: &mut Rng) -> io::Result<()> {
+pub(super) fn spoil_all(folder: &Path, kind: FileKind, random: &mut Rng) -> io::Result<()> {
     // The number of files depends on timing, and must not change later events.
     let mut random = random.fork();
 
@@ -118,7 +118,7 @@ fn spoil_all(folder: &Path, kind: FileKind, random: &mut Rng) -> io::Result<()> 
 }
 
 /// Overwrites up to 4 KiB at a random position.
-pub(super) fn spoil(path: &Path, random: &mut Rng) -> io::Result<()> {
+fn spoil(path: &Path, random: &mut Rng) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     let length = file.metadata()?.len();
     if length == 0 {

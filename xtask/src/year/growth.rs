@@ -16,6 +16,11 @@ use super::cluster::{NEVER_REPLACED, NEVER_STOPPED};
 /// With fewer samples in a third, its level would be an accident.
 const SAMPLES_MIN: usize = 10;
 
+/// SQLite's write-ahead log fills again after each start, and would hide the growth of all other
+/// files. So only what exceeds its usual size counts.
+const WAL: &str = "data.sqlite-wal";
+const WAL_BYTES_USUAL: u64 = 10 << 20;
+
 /// What a node uses at one moment.
 #[derive(Clone, Copy)]
 pub(super) struct Usage {
@@ -87,6 +92,7 @@ fn bytes_in(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => bytes_in(&entry.path()),
+        Ok(metadata) if entry.file_name() == WAL => metadata.len().saturating_sub(WAL_BYTES_USUAL),
         Ok(metadata) => metadata.len(),
         Err(_) => 0,
     });

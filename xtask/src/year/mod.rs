@@ -4,6 +4,8 @@
 //! `cluster` runs the nodes, `faults`, `damage` and `members` are what happens to them, and
 //! `monitor` watches their `alarms` and their `growth`.
 //!
+//! `programs` is the shorter form for a `State` and for SQLite.
+//!
 //! The first failure of any thread ends the run, and its files stay.
 
 mod alarms;
@@ -16,6 +18,7 @@ mod faults;
 mod growth;
 mod members;
 mod monitor;
+pub mod programs;
 mod store;
 
 use std::path::{Path, PathBuf};
