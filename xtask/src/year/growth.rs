@@ -52,7 +52,8 @@ pub(super) const RESOURCES: [Resource; 4] = [
     Resource {
         name: "Memory in MiB",
         amount: |usage| usage.memory_kib as f64 / 1024.0,
-        tolerance: |level| level * 0.1,
+        // In a small process, the allocator alone causes more than a tenth.
+        tolerance: |level| (level * 0.1).max(2.0),
         nodes: &[NEVER_STOPPED],
     },
     Resource {
