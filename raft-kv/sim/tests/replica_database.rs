@@ -1,7 +1,9 @@
 //! The race between the log and a transfer: both can bring a follower the state that it lacks. The
-//! transfer must not win with an older database.
+//! transfer must not win with an older database. Nor must it fail because its sources are a little
+//! behind.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,19 +12,20 @@ use raft_kv_sim::scripted::ScriptedNode;
 use raft_kv_sim::{Chain, DatabaseWorkload};
 use raft_log::Options;
 use raft_log_sim::SimDisk;
-use raft_node_database::{DATABASE_DIR, Database, DatabaseBackend, DatabaseFiles, Host};
+use raft_node_database::{
+    DATABASE_DIR, Database, DatabaseBackend, DatabaseFiles, Host, ReadAccess,
+};
 use raft_node_disk::{load_state, open_with};
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, Custom};
 use raft_node_replica::objects::Object;
 use raft_node_replica::wire::{FetchMessage, SnapshotMessage};
-use raft_node_replica::{Action, Origin, PeerMessage, ReplicaConfig};
+use raft_node_replica::{Action, Origin, PeerMessage, ReplicaConfig, WithSessions};
 
 use crate::replica_harness::initial_members;
 
 const TICK: Duration = Duration::from_millis(10);
-/// No test keeps the log from the follower for that long.
 const ELECTION_TICKS: u32 = 100;
 
 fn dir() -> &'static Path {
@@ -64,6 +67,10 @@ impl Node {
         self.scripted.replica.identity().member
     }
 
+    fn read_access(&self) -> Option<ReadAccess> {
+        self.scripted.replica.backend().read_access()
+    }
+
     /// The number of sessions in the database on its disk.
     fn sessions(&self) -> usize {
         let database = Chain::open(&self.disk.fork(), &dir().join(DATABASE_DIR), 0);
@@ -96,15 +103,15 @@ struct Cluster {
     network: VecDeque<Packet>,
     /// Messages of the core are delayed if they were sent after this time.
     log_delayed_after: Option<u32>,
+    /// Delays all messages of the core once the leader has applied a session.
+    is_commit_delayed: bool,
     is_transfer_delayed: bool,
     /// The announced snapshots. Their files never arrive, but the database needs none of them.
     snapshots: Vec<SnapshotFile>,
 }
 
 impl Cluster {
-    /// The follower has no session. It has asked for a database, and the leader has made an image
-    /// with one session. Both the log and the transfer are delayed.
-    fn with_transfer() -> Self {
+    fn with_leader() -> Self {
         let mut cluster = Self {
             nodes: (1..=3).map(Node::start).collect(),
             ..Self::default()
@@ -114,6 +121,28 @@ impl Cluster {
         let leads = |node: &Node| node.scripted.replica.view().role == RoleName::Leader;
         cluster.leader = cluster.nodes.iter().position(leads).unwrap();
         cluster.follower = (cluster.leader + 1) % 3;
+        cluster
+    }
+
+    /// Only the leader has applied a session. Then a read has found damage in its database.
+    fn with_damaged_leader() -> Self {
+        let mut cluster = Self::with_leader();
+        cluster.is_commit_delayed = true;
+        cluster.open_session();
+        assert_eq!(cluster.nodes.iter().map(Node::sessions).sum::<usize>(), 1);
+
+        let access = cluster.leader().read_access().unwrap();
+        let read = access.read::<<Chain as DatabaseWorkload>::Database, ()>(|_| {
+            Err(ErrorKind::InvalidData.into())
+        });
+        read.unwrap().unwrap_err();
+        cluster
+    }
+
+    /// The follower has no session. It has asked for a database, and the leader has made an image
+    /// with one session. Both the log and the transfer are delayed.
+    fn with_transfer() -> Self {
+        let mut cluster = Self::with_leader();
         cluster.log_delayed_after = Some(cluster.now);
         cluster.is_transfer_delayed = true;
 
@@ -211,6 +240,9 @@ impl Cluster {
     fn is_delayed(&self, packet: &Packet) -> bool {
         let is_to_follower = packet.to == self.follower().member().node;
         match &packet.message {
+            PeerMessage::Raft(_) if self.is_commit_delayed => {
+                self.leader().scripted.replica.backend().session_count() > 0
+            }
             PeerMessage::Raft(_) if is_to_follower => {
                 (self.log_delayed_after).is_some_and(|time| packet.sent_at > time)
             }
@@ -263,4 +295,29 @@ fn a_transfer_asks_for_a_newer_image_when_the_follower_needs_a_later_snapshot() 
 
     cluster.finish_transfer();
     assert_eq!(cluster.follower().sessions(), 3);
+}
+
+#[test]
+fn a_damaged_leader_serves_nothing_while_its_followers_catch_up() {
+    let mut cluster = Cluster::with_damaged_leader();
+    let damaged = cluster.leader().salt();
+
+    cluster.run(ELECTION_TICKS / 4);
+    assert!(cluster.leader().read_access().is_none());
+
+    cluster.is_commit_delayed = false;
+    cluster.run(ELECTION_TICKS / 2);
+    assert_ne!(cluster.leader().salt(), damaged);
+    assert!(cluster.leader().read_access().is_some());
+}
+
+#[test]
+fn a_damaged_node_serves_reads_if_the_others_stay_behind() {
+    let mut cluster = Cluster::with_damaged_leader();
+    let damaged = cluster.leader().salt();
+
+    cluster.run(4 * ELECTION_TICKS);
+
+    assert_eq!(cluster.leader().salt(), damaged);
+    assert!(cluster.leader().read_access().is_some());
 }

@@ -29,6 +29,8 @@ pub(super) struct Replacement {
     sources: VecDeque<MemberId>,
     /// When it was first asked, in ticks.
     asked_at: Option<u64>,
+    /// When this attempt began, in ticks.
+    begun_at: u64,
     has_closed: bool,
     stage: Stage,
 }
@@ -51,11 +53,12 @@ enum Stage {
 }
 
 impl Replacement {
-    pub(super) fn new(needed: Index, sources: Vec<MemberId>) -> Self {
+    pub(super) fn new(needed: Index, sources: Vec<MemberId>, begun_at: u64) -> Self {
         Self {
             needed,
             sources: sources.into(),
             asked_at: None,
+            begun_at,
             has_closed: false,
             stage: Stage::Pausing(0),
         }
@@ -175,6 +178,7 @@ impl Replacement {
         let now = context.ticks();
         let asked_at = self.asked_at.expect("the member was asked");
         let gives_up_at = asked_at + context.timeouts(READING_TIMEOUTS);
+        let pause = Stage::Pausing(now + context.timeouts(1) / 20 + 1);
 
         self.stage = match answer {
             Some(Answer::Ready(offer)) if self.has_closed => {
@@ -187,8 +191,13 @@ impl Replacement {
                 Work::Replace(Step::Survey { block_bytes }).start(context);
                 Stage::Surveying(now)
             }
-            Some(Answer::Ready(_) | Answer::Preparing) if now < gives_up_at => {
-                Stage::Pausing(now + context.timeouts(1) / 20 + 1)
+            Some(Answer::Ready(_) | Answer::Preparing) if now < gives_up_at => pause,
+            // The member may be about to apply the entry. Under load, each follower is behind its
+            // leader. Giving up now would let a damaged database serve reads.
+            None if now < self.begun_at + context.repair_timeout_ticks() => {
+                self.sources.rotate_left(1);
+                self.asked_at = None;
+                pause
             }
             Some(_) | None => {
                 self.sources.pop_front();
