@@ -1,6 +1,7 @@
-//! A `State` with each kind of value that serde has, in its snapshot and in its commands.
+//! A `State` with each kind of value that serde has, in its backup and in its commands.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::net::IpAddr;
 
 use bytes::Bytes;
@@ -63,7 +64,7 @@ fn items() -> Vec<Item> {
 pub(super) async fn write() -> Fixture {
     let fixture = Fixture::empty();
 
-    // Twice, because the last entries may come after the snapshot.
+    // The snapshot has the first of these items.
     let list = start(fixture.compacting_config()).await;
     push_items(&list).await;
     push_items(&list).await;
@@ -82,12 +83,21 @@ pub(super) async fn check(fixture: &Fixture) {
     let restored = fixture.config("restored");
     raft_node::restore(&restored, fixture.backup()).unwrap();
 
+    // If a node cannot read these, it repairs itself from its log, and has the right content too.
+    let files = [fixture.data_file("members"), fixture.data_file(".snap")];
+    let read_files = || files.each_ref().map(|file| fs::read(file).ok());
+    let before = read_files();
+
     for config in [fixture.config(DATA), restored] {
         let list = start(config).await;
         assert_eq!(list.read(|it| it.items.clone()).await.unwrap(), expected);
         assert_eq!(list.apply(Item::Unit).await.unwrap(), expected.len() + 1);
         stop(list).await;
     }
+    assert!(
+        read_files() == before,
+        "the node has replaced one of {files:?}"
+    );
 }
 
 async fn push_items(list: &Replicated<List>) {
