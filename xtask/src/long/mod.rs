@@ -57,7 +57,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 19] = [
+const PARTS: [LongPart; 21] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
