@@ -31,9 +31,7 @@
 
 use std::cell::Cell;
 use std::fmt;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, IsTerminal, Read};
-use std::path::Path;
+use std::io::{self, BufRead, BufReader, Read};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
@@ -42,10 +40,8 @@ use raft_kv_client::api::{KeyValue, LeaseId, Revision};
 use serde::Deserialize;
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{DisplayKey, bytes_json};
-use crate::progress;
 use crate::values::{format_lease_id, parse_lease_id};
 
 const FORMAT: &str = "raft-kv-export";
@@ -95,34 +91,8 @@ fn line(json: String) -> String {
     escape_json(json) + "\n"
 }
 
-/// Reads a file to its end, or standard input for `-`, and passes each record to `accept`.
-///
-/// Only success shows that the input is complete. So `accept` must not do anything final. If the
-/// input has exactly one export, the result is its prefix.
-pub(crate) fn read(
-    context: &Context,
-    path: &Path,
-    accept: impl FnMut(Record) -> Outcome,
-) -> Result<Option<Bytes>, Failure> {
-    context.check_input(path)?;
-    if path == Path::new("-") {
-        if io::stdin().is_terminal() {
-            let failure = Failure::usage("there are no keys to read");
-            return Err(failure.hint("name a file that `export` wrote, or use a pipe"));
-        }
-        // No bar, because an `export` at the other end of the pipe shows its own.
-        return parse(io::stdin().lock(), "standard input", accept);
-    }
-
-    let name = path.display().to_string();
-    let unopened = |error| Failure::usage(format!("cannot open {name}: {error}"));
-    let file = File::open(path).map_err(unopened)?;
-    let bar = progress::bytes("reading", file.metadata().map_err(unopened)?.len());
-    parse(bar.wrap_read(file), &name, accept)
-}
-
 /// Parses `source` to its end. Errors call it `name`.
-fn parse(
+pub(crate) fn parse(
     source: impl Read,
     name: &str,
     mut accept: impl FnMut(Record) -> Outcome,

@@ -7,7 +7,8 @@
 //! - `command_line` is the parser, with hints for common mistakes.
 //! - `commands` has one file for each command.
 //! - `confirm` asks the user a question at a terminal.
-//! - `key_file` is the format of `export`, which `import` and `diff` read.
+//! - `key_source` opens what `import` and `diff` read.
+//! - `key_file` is its format, which `export` writes.
 //! - `context` is what all commands share: the client, the deadline, the output and Ctrl-C.
 //! - `many_keys` divides long reads and large transactions.
 //! - `spool` keeps a list that may not fit into memory.
@@ -25,6 +26,7 @@ mod confirm;
 mod context;
 mod failure;
 mod key_file;
+mod key_source;
 mod many_keys;
 mod output;
 mod progress;

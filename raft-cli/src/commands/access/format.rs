@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 /// Parses a grant in an argument.
-pub(in crate::commands) fn grant() -> impl TypedValueParser<Value = KeyGrant> {
+pub(crate) fn grant() -> impl TypedValueParser<Value = KeyGrant> {
     OsStringValueParser::new().try_map(|text: OsString| {
         KeyGrant::parse(text.as_encoded_bytes())
             .ok_or("expected r:, w: or rw: and a key, such as 'rw:/app/*'")
@@ -30,13 +30,13 @@ pub(super) fn rights(read: bool, write: bool) -> Option<Rights> {
 }
 
 /// Formats grants in one cell of a table.
-pub(in crate::commands) fn format_grants(grants: &[KeyGrant]) -> String {
+pub(crate) fn format_grants(grants: &[KeyGrant]) -> String {
     let texts: Vec<String> = grants.iter().map(KeyGrant::to_string).collect();
     texts.join("  ")
 }
 
 /// Formats the limit on the data of a user or a role.
-pub(in crate::commands) fn format_limit(percent: Option<u8>) -> String {
+pub(crate) fn format_limit(percent: Option<u8>) -> String {
     percent.map_or_else(|| "–".to_owned(), |percent| format!("{percent} %"))
 }
 
@@ -126,7 +126,7 @@ fn parse_grants(texts: &[String]) -> Result<Vec<KeyGrant>, String> {
 }
 
 /// Converts the document to JSON.
-pub(super) fn to_json(access: &Access) -> Value {
+pub(crate) fn to_json(access: &Access) -> Value {
     let grants = |grants: &Vec<KeyGrant>| grants.iter().map(KeyGrant::to_string).collect();
     let token = |token: &AccessToken| JsonToken {
         sha256: token.hash.to_hex(),
@@ -164,7 +164,7 @@ pub(super) fn to_json(access: &Access) -> Value {
 
 /// Reads the document from JSON, to replace the `known` one. Also returns the version that it was
 /// made from, if it names one.
-pub(super) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u64>), String> {
+pub(crate) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u64>), String> {
     let document: JsonAccess = serde_json::from_slice(text).map_err(|error| error.to_string())?;
 
     let token = |token: JsonToken| {

@@ -28,6 +28,7 @@ use super::past::undo::{Capacity, history_bytes, is_compacted};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::key_file;
+use crate::key_source;
 use crate::output::{DisplayKey, note};
 use crate::progress;
 use crate::values::{note_no_match, optional_prefix};
@@ -127,7 +128,7 @@ fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Fail
     let mut leased = 0;
     let mut first_leased = None;
 
-    key_file::read(context, &args.file, |record| {
+    key_source::read(context, &args.file, |record| {
         if !record.key.starts_with(&prefix) {
             return Ok(());
         }

@@ -13,6 +13,7 @@ use super::{check_exists, newest_revision};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::key_file;
+use crate::key_source;
 use crate::output::{DisplayKey, note};
 use crate::spool::{Spool, SpoolReader};
 use crate::values::revision;
@@ -124,7 +125,7 @@ fn read_sorted(
     let mut is_sorted = true;
     let mut bytes = 0;
 
-    let exported = key_file::read(context, path, |record| {
+    let exported = key_source::read(context, path, |record| {
         if !keys.contains(&record.key) {
             return Ok(());
         }

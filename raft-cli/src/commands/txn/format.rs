@@ -17,7 +17,7 @@ use crate::key_file::JsonBytes;
 use crate::values::{key_range, parse_lease_id};
 
 /// Parses a transaction. The error says what is wrong, and where.
-pub(super) fn parse(text: &[u8]) -> Result<Transaction, String> {
+pub(crate) fn parse(text: &[u8]) -> Result<Transaction, String> {
     let mut json = serde_json::Deserializer::from_slice(text);
     let parsed = serde_path_to_error::deserialize(&mut json);
     let JsonTransaction(transaction) = parsed.map_err(|error| {
