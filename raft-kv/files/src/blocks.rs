@@ -47,7 +47,7 @@ const PLAIN_BLOCKS: u32 = 15;
 /// Files from other nodes must not fill the memory. A block ends after about 16 KiB, so only its
 /// last element can be large.
 const ORIGINAL_BYTES_MAX: usize = 64 << 20;
-const ELEMENTS_MAX: usize = 1 << 16;
+pub(super) const ELEMENTS_MAX: usize = 1 << 16;
 const WRITE_BYTES: usize = 256 << 10;
 /// A sync of the log may have to wait for this much of a large file.
 const SYNC_BYTES: u64 = 8 << 20;
@@ -447,7 +447,7 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use raft_log::{Files, OsFiles};
 
     use super::*;
@@ -463,6 +463,19 @@ mod tests {
         let open: Arc<Open> = Arc::new(|path| Ok(Arc::new(OsFiles.open_read(path)?)));
         let file = BlockFile::new(path, "file", bytes, open);
         file.decode(&file.read_compressed(block)?)
+    }
+
+    /// A file with correct checksums, whose table has these fields.
+    pub(crate) fn file_with_table(table: &impl Serialize) -> BlockFile {
+        let handle = Arc::new(tempfile::tempfile().unwrap());
+        let out = BlockWriter::new(&*handle, "file", &|| false);
+        let bytes = out.finish(table).unwrap();
+        BlockFile::new(
+            "file".into(),
+            "file",
+            bytes,
+            Arc::new(move |_| Ok(handle.clone())),
+        )
     }
 
     /// The content of a compressed block of zeros, which claims an original length.

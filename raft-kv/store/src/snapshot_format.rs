@@ -84,7 +84,7 @@
 //!
 //! | Bytes | What |
 //! |---|---|
-//! | 8 | version: how often the document was changed |
+//! | 8 | version: how often the document was changed; below 2⁶³ - 1 |
 //! | 4 | length of the document; at most 1 MiB |
 //! | … | the access document (`raft-kv/api/src/wire_format.rs`), with the shortest form of each number |
 //!

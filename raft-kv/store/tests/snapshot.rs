@@ -295,6 +295,7 @@ fn impossible_states_are_refused_with_a_reason() {
         (56, 9, "the oldest revision is above the newest"),
         (80, 9, "the compacted revision is above the oldest"),
         (64, 1 << 20, "more leases than the settings allow"),
+        (88, u64::MAX, "no log leads to such a version"),
         (
             96,
             u64::MAX,

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_kv_store::large_value::{ValueAddress, ValueDigest, ValueFile};
-use raft_kv_store::{Item, ItemId, ItemIds, Metadata};
+use raft_kv_store::{Item, ItemId, ItemIds, Metadata, STORE_SNAPSHOT_ITEM_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::blocks::{Block, BlockFile, BlockWriter, as_bytes};
@@ -197,6 +197,9 @@ impl DataFile {
         let mut end = block.end();
         for mut record in self.blocks.decode::<Record<'_>>(content)? {
             if let Value::InBlock { offset, length, .. } = &mut record.value {
+                if *length > STORE_SNAPSHOT_ITEM_BYTES_MAX {
+                    return Err(self.blocks.damaged("a value is longer than it can be"));
+                }
                 *offset = end;
                 end = Block::with_content(end, *length).end();
             }
@@ -304,4 +307,35 @@ pub(super) fn item_bytes(item: &Item) -> u64 {
     /// The numbers and the lengths.
     const OVERHEAD_BYTES: usize = 16;
     (item.key().len() + item.owner().len() + item.value_len() + OVERHEAD_BYTES) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::blocks::tests::file_with_table;
+
+    /// The store adds these lengths up, without reading the values.
+    #[test]
+    fn a_forged_length_of_a_value_is_damage() {
+        let item = Item::new(b"a", b"", b"", Metadata::from_all([2, 2, 1, 0], 0));
+        let table = Table {
+            blocks: Vec::new(),
+            ids: Bytes::new(),
+        };
+
+        for (length, is_damaged) in [(1000, false), (usize::MAX, true)] {
+            let file = DataFile::open(file_with_table(&table));
+            let value = Value::InBlock {
+                offset: 0,
+                length,
+                hash: 0,
+            };
+            let content = postcard::to_stdvec(&Record::of(&item, value)).unwrap();
+
+            let decoded = file.decode_records(Block::with_content(0, 0), &content, |_| {});
+
+            assert_eq!(decoded.is_err(), is_damaged);
+            assert_eq!(file.is_damaged(), is_damaged);
+        }
+    }
 }

@@ -28,7 +28,7 @@ use raft_kv_store::{Item, ItemId, Metadata};
 use raft_log::FileHandle;
 use serde::{Deserialize, Serialize};
 
-use crate::blocks::{Block, BlockFile, BlockWriter, as_bytes, is_damage};
+use crate::blocks::{Block, BlockFile, BlockWriter, ELEMENTS_MAX, as_bytes, is_damage};
 
 /// The names of all files of the history begin with this, also those of incomplete ones.
 pub(super) const PREFIX: &str = "history-";
@@ -466,7 +466,12 @@ impl HistoryFile {
         if let Some(table) = self.table.get() {
             return Ok(table);
         }
-        let table = self.read_table()?;
+
+        let table: Table = self.read_table()?;
+        let is_possible = |index: &IndexBlock| index.added.unsigned_abs() <= ELEMENTS_MAX as u64;
+        if !table.index.iter().all(is_possible) {
+            return Err(self.damaged("its table counts more keys than a block can have"));
+        }
         Ok(self.table.get_or_init(|| table))
     }
 
@@ -481,5 +486,28 @@ impl HistoryFile {
             self.decode::<IndexEntry<'_>>(&self.read(index.block)?)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::blocks::tests::file_with_table;
+
+    /// Queries add these numbers up.
+    #[test]
+    fn a_forged_count_of_keys_is_damage() {
+        for (added, is_damaged) in [(-128, false), (i64::MIN, true), (i64::MAX, true)] {
+            let mut table = Table::default();
+            table.index.push(IndexBlock {
+                block: Block::with_content(0, 0),
+                first_key: "a".into(),
+                last_key: "z".into(),
+                added,
+            });
+            let file = HistoryFile::new(Span { first: 1, last: 2 }, file_with_table(&table));
+
+            assert_eq!(file.table().is_err_and(|it| is_damage(&it)), is_damaged);
+        }
     }
 }

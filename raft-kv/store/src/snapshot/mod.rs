@@ -398,6 +398,7 @@ fn read_settings(
 fn read_access(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), StoreSnapshotError> {
     from.at("access", 0);
     let version = from.u64()?;
+    from.check(version < NUMBERS_END, "no log leads to such a version")?;
     let encoded = from.counted()?;
 
     let access = Access::decode(&encoded).ok();
