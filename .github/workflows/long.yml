@@ -12,6 +12,11 @@ jobs:
   long:
     runs-on: ubuntu-latest
     timeout-minutes: 350
+    # Fuzzing takes two hours, so it has a job of its own.
+    strategy:
+      fail-fast: false
+      matrix:
+        parts: ["--skip fuzz", "--only fuzz"]
     # The counts are comparable only with the compiler that their file names.
     container: rust:1.95.0-bookworm
     env:
@@ -36,7 +41,7 @@ jobs:
           rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu thumbv7em-none-eabihf
           wasm32-unknown-unknown x86_64-pc-windows-gnu x86_64-pc-windows-msvc
       - run: cargo install --locked cargo-deny@0.19.0 cargo-semver-checks@0.51.0
-      - run: cargo xtask long
+      - run: cargo xtask long ${{ matrix.parts }}
       - name: Show the table in the summary
         if: ${{ always() }}
-        run: (echo '```'; cargo xtask long --status; echo '```') >>"$GITHUB_STEP_SUMMARY"
+        run: (echo '```'; cargo xtask long --status ${{ matrix.parts }}; echo '```') >>"$GITHUB_STEP_SUMMARY"

@@ -5,8 +5,8 @@ use clap::{Parser, Subcommand};
 use xtask_cluster::demo;
 
 use crate::{
-    bench, bugs, ci, kubernetes, long, package, portability, robustness, search, sim, spec, test,
-    year,
+    bench, bugs, ci, fuzz, kubernetes, long, package, portability, robustness, search, sim, spec,
+    test, year,
 };
 
 /// Development commands for this repository
@@ -28,6 +28,7 @@ enum Verb {
     Sim(sim::Arguments),
     Spec(spec::Arguments),
     Bugs(bugs::Arguments),
+    Fuzz(fuzz::Arguments),
     Kubernetes(kubernetes::Arguments),
     Robustness(robustness::Arguments),
     Year(year::Arguments),
@@ -74,6 +75,7 @@ pub fn run() -> Result<()> {
         Verb::Sim(arguments) => sim::run(&arguments),
         Verb::Spec(arguments) => spec::run(&arguments),
         Verb::Bugs(arguments) => bugs::run(&arguments),
+        Verb::Fuzz(arguments) => fuzz::run(&arguments),
         Verb::Kubernetes(arguments) => kubernetes::run(&arguments),
         Verb::Robustness(arguments) => robustness::run(&arguments),
         Verb::Year(arguments) => year::run(&arguments),

@@ -9,6 +9,7 @@ pub mod bugs;
 mod checks;
 pub mod ci;
 pub mod command_line;
+pub mod fuzz;
 mod git;
 mod go;
 mod https;

@@ -19,11 +19,16 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 22] = [
+const NEEDS: [Need; 23] = [
     Need {
         name: "aarch64-gcc",
         probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
         advice: "run `apt-get install gcc-aarch64-linux-gnu libc6-dev-arm64-cross`",
+    },
+    Need {
+        name: "c++",
+        probe: "command -v c++",
+        advice: "install a C++ compiler, such as the package g++",
     },
     Need {
         name: "cargo-deny",

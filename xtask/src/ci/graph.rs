@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 36] = [
+const LAYERS: [(&str, &[&str]); 37] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -80,6 +80,7 @@ const LAYERS: [(&str, &[&str]); 36] = [
     ),
     ("xtask-testing", &[]),
     ("xtask-fixtures", &["raft-core", "raft-node-protocol"]),
+    ("xtask-fuzz", &["raft-kv", "raft-kv-sim", "raft-sqlite"]),
     ("xtask-notes", &["raft-sqlite"]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),

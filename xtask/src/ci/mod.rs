@@ -146,8 +146,8 @@ const PARTS: [Part; 24] = [
     },
     Part {
         name: "fuzz",
-        what: "the fuzz targets compile",
-        run: fuzz,
+        what: "the fuzz targets compile, and their seeds are valid",
+        run: crate::fuzz::ci,
     },
     Part {
         name: "examples",
@@ -321,14 +321,6 @@ pub(crate) fn package_compiles(manifest: &str, environment: &[(&str, &str)]) -> 
         manifest,
     ];
     cargo_passes(&arguments, environment)
-}
-
-fn fuzz() -> Result<()> {
-    // Skip the C++ code of the fuzzer, which would take most of the time. Nothing is linked, so the
-    // library need not exist.
-    let library = [("CUSTOM_LIBFUZZER_PATH", "/not/linked/libfuzzer.a")];
-    package_compiles("raft-core/fuzz/Cargo.toml", &library)?;
-    package_compiles("raft-log/fuzz/Cargo.toml", &library)
 }
 
 /// Builds the programs without test-only features. Then something may be unused that the tests

@@ -16,7 +16,7 @@ use self::record::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
 use crate::year::programs::Kind;
-use crate::{bench, cargo, ci, git, kubernetes, portability, robustness, year};
+use crate::{bench, cargo, ci, fuzz, git, kubernetes, portability, robustness, year};
 
 /// Run the checks that CI leaves out, which takes hours
 ///
@@ -57,7 +57,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 21] = [
+const PARTS: [LongPart; 22] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -132,6 +132,11 @@ const PARTS: [LongPart; 21] = [
         name: "rusqlite",
         what: "the oldest and the newest rusqlite work, and one fits sqlx and diesel",
         run: |_| sqlite::versions(),
+    },
+    Part {
+        name: "fuzz",
+        what: "each fuzz target runs for ten minutes",
+        run: |_| fuzz::long(),
     },
     Part {
         name: "traces",

@@ -1,0 +1,248 @@
+//! The target `backups`: all that becomes the state of a node. An accepted state must be usable.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
+use raft_kv_api::wire::{decode_command, encode_command};
+use raft_kv_api::{Command, KeyValue, TTL_MS_MAX};
+use raft_kv_etcd::proto::etcdserverpb as etcd;
+use raft_kv_store::backup::{Backup, BackupState};
+use raft_kv_store::{Import, Store, StoreSnapshotError};
+use raft_node_database::{Image, offline};
+use raft_node_machine::backup_file::BackupContent;
+use raft_node_machine::wire::{self, SnapshotHead};
+use raft_node_machine::{
+    Machine, SessionSettings, SessionTable, Sessions, StateMachine, StateSnapshot,
+};
+use raft_node_protocol::StateKind;
+use raft_node_protocol::access::check_name;
+use tempfile::{NamedTempFile, tempdir};
+
+use crate::decoders::state::{self, Journal};
+use crate::decoders::wire::store as samples;
+use crate::parser::Parser;
+use crate::{input, store};
+
+pub(crate) const PARSERS: &[Parser] = &[
+    Parser {
+        name: "backup",
+        check: restore,
+        seeds: payloads,
+        fixed_bytes: 32 << 20,
+    },
+    Parser {
+        name: "entries",
+        check: apply_entries,
+        seeds: entries,
+        fixed_bytes: 4 << 20,
+    },
+    Parser {
+        name: "from-etcd",
+        check: import_page,
+        seeds: pages,
+        fixed_bytes: 4 << 20,
+    },
+];
+
+/// The input is the payload of a backup of any kind of state.
+fn restore(input: &[u8]) -> Option<()> {
+    let mut state = input;
+    let last = wire::read_snapshot_head(&mut state).ok()?.snapshot.last;
+    let mut payload = input.to_vec();
+    if let Some(hash) = correct_hash(last, state) {
+        *payload.last_chunk_mut()? = hash.to_le_bytes();
+    }
+
+    let mut file = NamedTempFile::new().unwrap();
+    file.write_all(&input::snapshot_file(last, &payload)?)
+        .unwrap();
+
+    match Backup::read(file.path()).ok()?.state {
+        BackupState::Store(store) => store::check_backup(store)?,
+        BackupState::Other(state) if state.kind() == StateKind::Database => {
+            unpack(&mut state.reader().unwrap())?;
+        }
+        BackupState::Other(state) => {
+            let mut machine = Machine::<Journal>::default();
+            machine.restore(last, &mut state.reader().unwrap()).ok()?;
+            state::check_snapshot(&machine);
+        }
+    }
+    Some(())
+}
+
+/// The hash with which a store should end, if it has another one.
+fn correct_hash(last: LogId, mut state: &[u8]) -> Option<u64> {
+    SessionTable::read_before_state(last.index, StateKind::Store, &mut state).ok()?;
+    match Store::read_from(&mut state) {
+        Err(StoreSnapshotError::HashDiffers { read, .. }) => Some(read),
+        _ => None,
+    }
+}
+
+fn unpack(state: &mut dyn io::Read) -> Option<()> {
+    let home = tempdir().unwrap();
+    let dir = home.path().join("database");
+    fs::create_dir(&dir).unwrap();
+
+    let unpacked = offline::unpack(state, &dir);
+    assert_eq!(
+        fs::read_dir(&home).unwrap().count(),
+        1,
+        "a file is outside of the directory"
+    );
+    unpacked.ok()
+}
+
+fn payloads() -> Vec<Vec<u8>> {
+    let mut payloads = vec![state_payload(), database_payload()];
+    for command in sample_commands() {
+        let mut store = store::empty();
+        store::apply(&mut store, store::commands());
+        if store.apply(store::next_entry(&store), &command).is_ok() {
+            let mut payload = payload(store.applied(), store.snapshot());
+            // So the seed is accepted only as long as the repair of the hash works.
+            *payload.last_chunk_mut().unwrap() = [0; 8];
+            payloads.push(payload);
+        }
+    }
+    payloads
+}
+
+fn state_payload() -> Vec<u8> {
+    let mut machine = Machine::<Journal>::default();
+    for command in state::commands() {
+        machine.apply(LogId::new(1, 1), &command).unwrap();
+    }
+
+    let mut state = Sessions::of_any(machine, SessionSettings::default());
+    state.restart_at(Index(1));
+    payload(Index(1), state.backup())
+}
+
+fn database_payload() -> Vec<u8> {
+    let file: Arc<File> = Arc::new(tempfile::tempfile().unwrap());
+    file.set_len(3).unwrap();
+
+    let image = Image::new()
+        .with_file("first", file.clone(), 3)
+        .with_file("second", file, 1);
+    payload(Index(1), offline::pack(image, Index(1)).unwrap().state)
+}
+
+fn payload(applied: Index, state: StateSnapshot) -> Vec<u8> {
+    let member = MemberId {
+        node: NodeId(1),
+        incarnation: Incarnation(1),
+    };
+    let membership = Membership::of_voters([(member, "a:1".into())]).unwrap();
+    let head = SnapshotHead {
+        cluster: wire::cluster_id(&membership),
+        initial_membership: membership.clone(),
+        snapshot: Snapshot {
+            last: LogId::new(applied.0, 1),
+            membership,
+            membership_at: LogId::new(1, 1),
+        },
+    };
+
+    let mut payload = wire::encode_snapshot_head(&head).to_vec();
+    state.write_to(&mut payload).unwrap();
+    payload
+}
+
+/// The input has commands of the store. One that no leader admits may cause an error, at once or
+/// at the next snapshot.
+fn apply_entries(input: &[u8]) -> Option<()> {
+    let mut store = store::empty();
+    store::apply(&mut store, store::commands());
+
+    let mut are_admitted = true;
+    for entry in input::split(input).into_iter().map(Bytes::copy_from_slice) {
+        if let Some(command) = decode_command(entry.clone()).ok().filter(is_admitted) {
+            store::apply(&mut store, [command]);
+        } else {
+            are_admitted = false;
+            store.apply(store::next_entry(&store), &entry).ok()?;
+        }
+    }
+
+    if are_admitted {
+        store::check_usable(store);
+    } else {
+        store::read_and_write(&mut store);
+    }
+    Some(())
+}
+
+/// A command must name the user of its connection, whose name the handshake has checked.
+fn is_admitted(command: &Command) -> bool {
+    let user = String::from_utf8_lossy(&command.principal);
+    raft_kv_api::validate_command(command).is_ok() && (user.is_empty() || check_name(&user).is_ok())
+}
+
+fn entries() -> Vec<Vec<u8>> {
+    sample_commands().windows(2).map(input::join).collect()
+}
+
+/// The samples, in the session that [`store::commands`] opens.
+fn sample_commands() -> Vec<Bytes> {
+    let mut commands = Vec::new();
+    for (sequence, (_, value, _)) in (1..).zip(samples::samples()) {
+        if let samples::Value::Command(command) = value {
+            commands.push(encode_command(&Command {
+                session: 1,
+                sequence,
+                first_outstanding: 1,
+                principal: Bytes::new(),
+                ..command
+            }));
+        }
+    }
+    commands
+}
+
+/// The input is a page of keys from etcd.
+fn import_page(input: &[u8]) -> Option<()> {
+    let page = etcd::RangeResponse::decode(input).ok()?;
+    let mut import = Import::new(page.header?.revision.cast_unsigned()).ok()?;
+    import.add_lease(1, TTL_MS_MAX, 1000).unwrap();
+
+    for kv in page.kvs {
+        let kv = KeyValue {
+            key: kv.key,
+            value: kv.value,
+            create_revision: kv.create_revision.cast_unsigned(),
+            mod_revision: kv.mod_revision.cast_unsigned(),
+            version: kv.version.cast_unsigned(),
+            lease: kv.lease.cast_unsigned(),
+        };
+        import.add_key(&kv).ok()?;
+    }
+
+    restore(&payload(Import::INDEX, import.finish().backup()))
+}
+
+fn pages() -> Vec<Vec<u8>> {
+    let key_value = |key: &'static str| etcd::KeyValue {
+        key: key.into(),
+        value: "v".into(),
+        create_revision: 2,
+        mod_revision: 5,
+        version: 2,
+        lease: 1,
+    };
+    let page = etcd::RangeResponse {
+        header: Some(etcd::ResponseHeader {
+            revision: 9,
+            ..Default::default()
+        }),
+        kvs: vec![key_value("a"), key_value("b")],
+        ..Default::default()
+    };
+    vec![page.encode_to_vec()]
+}

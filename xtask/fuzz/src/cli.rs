@@ -1,0 +1,23 @@
+//! The file formats of raft-cli, and the modules that they use. It is no library, so they are
+//! compiled again here.
+
+#![allow(dead_code, unused_imports, reason = "only the parsers are called")]
+
+#[path = "../../../raft-cli/src/commands/access/format.rs"]
+pub(crate) mod access_format;
+#[path = "../../../raft-cli/src/cluster_options.rs"]
+pub(crate) mod cluster_options;
+#[path = "../../../raft-cli/src/failure/mod.rs"]
+pub(crate) mod failure;
+#[path = "../../../raft-cli/src/key_file.rs"]
+pub(crate) mod key_file;
+#[path = "../../../raft-cli/src/output.rs"]
+pub(crate) mod output;
+#[path = "../../../raft-cli/src/commands/txn/strict.rs"]
+pub(crate) mod strict;
+#[path = "../../../raft-cli/src/system/mod.rs"]
+pub(crate) mod system;
+#[path = "../../../raft-cli/src/commands/txn/format.rs"]
+pub(crate) mod txn_format;
+#[path = "../../../raft-cli/src/values.rs"]
+pub(crate) mod values;

@@ -1,0 +1,87 @@
+//! The fuzz targets of the node, the store and the programs. `xtask/fuzz/README.md` lists them.
+//!
+//! As `cargo xtask fuzz` builds it, this program is libFuzzer. In any other build, it replays an
+//! input, or checks the seeds.
+
+#![cfg_attr(fuzzing, no_main)]
+#![allow(unexpected_cfgs, reason = "`fuzzing`, and the features of raft-cli")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a panic is a finding"
+)]
+
+mod backups;
+mod cli;
+mod decoders;
+mod input;
+mod parser;
+mod peers;
+mod port;
+mod running;
+mod scripted;
+mod sqlite;
+mod store;
+mod store_files;
+
+// The modules of raft-cli expect each other here.
+use cli::{cluster_options, failure, key_file, output, system, values};
+use parser::Parser;
+
+/// The first byte of an input chooses among the parsers of its target.
+const TARGETS: [(&str, &[Parser]); 6] = [
+    ("decoders", decoders::PARSERS),
+    ("port", port::PARSERS),
+    ("peers", peers::PARSERS),
+    ("store-files", store_files::PARSERS),
+    ("backups", backups::PARSERS),
+    ("sqlite", sqlite::PARSERS),
+];
+
+fn parsers_of(target: &str) -> &'static [Parser] {
+    let found = TARGETS.iter().find(|(name, _)| *name == target);
+    found.expect("there is such a target").1
+}
+
+/// Returns none if the input was refused.
+fn run(parsers: &[Parser], input: &[u8]) -> Option<()> {
+    let (&number, input) = input.split_first()?;
+    parsers.get(usize::from(number))?.run(input)
+}
+
+#[cfg(fuzzing)]
+mod fuzzer {
+    use std::sync::LazyLock;
+    use std::{env, fs};
+
+    use super::{Parser, parsers_of, run};
+
+    static PARSERS: LazyLock<&[Parser]> =
+        LazyLock::new(|| parsers_of(&env::var("RAFT_FUZZ_TARGET").unwrap()));
+
+    fn write_seeds() {
+        let corpus = env::var("RAFT_FUZZ_CORPUS").unwrap();
+        for (number, parser) in (0..).zip(*PARSERS) {
+            for (nth, seed) in (parser.seeds)().iter().enumerate() {
+                let file = format!("{corpus}/seed-{}-{nth}", parser.name);
+                fs::write(file, [&[number], &seed[..]].concat()).unwrap();
+            }
+        }
+    }
+
+    libfuzzer_sys::fuzz_target!(init: write_seeds(), |input: &[u8]| {
+        run(*PARSERS, input);
+    });
+}
+
+#[cfg(not(fuzzing))]
+fn main() {
+    match &Vec::from_iter(std::env::args().skip(1))[..] {
+        [target] => parsers_of(target).iter().for_each(Parser::check_seeds),
+        [target, file] => match run(parsers_of(target), &std::fs::read(file).unwrap()) {
+            Some(()) => println!("the input was accepted"),
+            None => println!("the input was refused"),
+        },
+        _ => panic!("name a target to check its seeds, or a target and a file to replay it"),
+    }
+}

@@ -1,0 +1,141 @@
+//! The target `port`: what clients send to a running node of the store, in all of its protocols.
+
+mod etcd;
+
+use std::net::SocketAddr;
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use raft_kv::{Exit, NodeConfig, Server};
+use raft_kv_api::wire::encode_request;
+use raft_kv_api::{Command, Kv, Request};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::decoders::wire::{node, store};
+use crate::input;
+use crate::parser::Parser;
+use crate::running::{FIXED_BYTES, Node, Running, soon};
+
+pub(crate) const PARSERS: &[Parser] = &[
+    Parser {
+        name: "requests",
+        check: send_requests,
+        seeds: request_seeds,
+        fixed_bytes: FIXED_BYTES,
+    },
+    Parser {
+        name: "http",
+        check: send_http,
+        seeds: http_seeds,
+        fixed_bytes: FIXED_BYTES,
+    },
+    etcd::GRPC,
+    etcd::JSON,
+];
+
+static SERVER: Mutex<Option<Running<Server>>> = Mutex::new(None);
+
+impl Node for Server {
+    type Protocol = Kv;
+
+    async fn start(config: NodeConfig) -> Self {
+        let server = Server::start(config).await.unwrap();
+        server.ready().await.unwrap();
+        server
+    }
+
+    fn address(&self) -> SocketAddr {
+        self.local_addr()
+    }
+
+    fn stop(&self) {
+        Server::stop(self);
+    }
+
+    async fn ended(&self) -> Exit {
+        Server::ended(self).await
+    }
+}
+
+fn send_requests(input: &[u8]) -> Option<()> {
+    let bodies = input::split(input).into_iter().map(Bytes::copy_from_slice);
+    Running::with(&SERVER, async |server| server.send(bodies).await)
+}
+
+fn request_seeds() -> Vec<Vec<u8>> {
+    let write = |command| {
+        let command = Command {
+            session: 1,
+            principal: Bytes::new(),
+            ..command
+        };
+        encode_request(&Request::Write(command)).concat()
+    };
+
+    let mut seeds = vec![input::join(crate::store::commands().into_iter().map(write))];
+    for (_, value, _) in store::samples() {
+        match value {
+            store::Value::Command(command) => seeds.push(write(command)),
+            store::Value::Request(request) => seeds.push(encode_request(&request).concat()),
+            store::Value::Response(_) => {}
+        }
+    }
+    for (_, value, _) in node::samples() {
+        if let node::Value::Request(request) = value {
+            seeds.push(encode_request(&request).concat());
+        }
+    }
+    seeds
+}
+
+async fn connect(server: &Running<Server>) -> TcpStream {
+    let stream = TcpStream::connect(server.node.address()).await.unwrap();
+    stream.set_nodelay(true).unwrap();
+    // Otherwise, closed connections would soon hold all ports of the machine.
+    stream.set_zero_linger().unwrap();
+    stream
+}
+
+/// The input is all that a client sends on a connection.
+fn send_http(input: &[u8]) -> Option<()> {
+    Running::with(&SERVER, async |server| {
+        let mut stream = connect(server).await;
+        // An unfinished head would only wait for the timeout.
+        soon(stream.write_all(&[input, b"\r\n\r\n"].concat())).await?;
+
+        let mut response = Vec::new();
+        soon(stream.read_buf(&mut response)).await?;
+        response.strip_prefix(b"HTTP/1.1 200").map(drop)
+    })
+}
+
+fn http_seeds() -> Vec<Vec<u8>> {
+    let get = |path| format!("GET {path} HTTP/1.1\r\nHost: localhost:1");
+    let post = |path, header, body: &str| {
+        let length = body.len();
+        format!(
+            "POST {path} HTTP/1.1\r\nHost: [::1]\r\n{header}\r\nContent-Length: {length}\r\n\r\n{body}"
+        )
+    };
+
+    let requests = [
+        get("/"),
+        get("/metrics"),
+        get("/status.json") + "\r\nAuthorization: Basic YTpi",
+        get("/health?serializable=true&exclude=NOSPACE"),
+        get("/readyz?verbose"),
+        get("/keys?folder=a%2F"),
+        get("/keys?key=a&revision=2&history=3"),
+        get("/keys?search=a&from=b"),
+        get("/locks?from=a"),
+        post("/v3/kv/range", "grpc-timeout: 5S", r#"{"key":"YQ=="}"#),
+        post("/v3/auth/status", "Authorization: Bearer a.b", "{}"),
+        post(
+            "/etcdserverpb.KV/Range",
+            "Content-Type: application/grpc",
+            "\0\0\0\0\x03\n\x01a",
+        ),
+    ];
+    requests.map(Vec::from).into()
+}

@@ -1,0 +1,148 @@
+//! A real node on 127.0.0.1, and a client of our own protocol. No input may stop the node.
+
+use std::net::SocketAddr;
+use std::sync::{LazyLock, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use raft_kv::{Exit, NodeConfig};
+use raft_net_tcp::{Client, Dial, Local, NetworkConfig, ProcessIdentity, Role};
+use raft_node_protocol::wire::{self, kind};
+use raft_node_protocol::{
+    Command, Protocol, Reply, Request, RequestError, SessionId, SessionReply,
+};
+use tempfile::TempDir;
+use tokio::runtime::{Builder, Runtime};
+
+/// The memory for a node and its buffers.
+pub(crate) const FIXED_BYTES: usize = 256 << 20;
+/// A start takes longer than many inputs. But the state must stay small, so that a finding seldom
+/// depends on earlier inputs.
+const INPUTS_FOR_A_NODE: usize = if cfg!(fuzzing) { 200 } else { 1 };
+/// Some requests rightly wait for ever, such as a watch.
+const TIMEOUT: Duration = Duration::from_millis(if cfg!(fuzzing) { 20 } else { 500 });
+
+pub(crate) static RUNTIME: LazyLock<Runtime> =
+    LazyLock::new(|| Builder::new_current_thread().enable_all().build().unwrap());
+
+/// A server of the store, or of SQLite.
+pub(crate) trait Node: Sized {
+    type Protocol: Protocol;
+
+    /// Returns when it is ready.
+    async fn start(config: NodeConfig) -> Self;
+    fn address(&self) -> SocketAddr;
+    fn stop(&self);
+    async fn ended(&self) -> Exit;
+}
+
+pub(crate) struct Running<N> {
+    pub(crate) node: N,
+    pub(crate) home: TempDir,
+    inputs: usize,
+}
+
+impl<N: Node> Running<N> {
+    pub(crate) async fn start() -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let config = config(&home);
+        Self {
+            node: N::start(config).await,
+            home,
+            inputs: 0,
+        }
+    }
+
+    pub(crate) async fn stop(self) {
+        self.node.stop();
+        self.node.ended().await;
+    }
+
+    /// Runs one input on the node that `kept` has, or on a new one.
+    pub(crate) fn with(
+        kept: &Mutex<Option<Self>>,
+        input: impl AsyncFnOnce(&Self) -> Option<()>,
+    ) -> Option<()> {
+        let mut kept = kept.lock().unwrap();
+        let mut running = kept
+            .take()
+            .unwrap_or_else(|| RUNTIME.block_on(Self::start()));
+
+        let accepted = RUNTIME.block_on(input(&running));
+        if let Some(exit) = running.node.ended().now_or_never() {
+            panic!("the node has stopped: {exit}");
+        }
+
+        running.inputs += 1;
+        if running.inputs < INPUTS_FOR_A_NODE {
+            *kept = Some(running);
+        } else {
+            RUNTIME.block_on(running.stop());
+        }
+        accepted
+    }
+
+    /// Sends the bodies of requests. Their commands move to a session that exists. Returns none
+    /// if the last one is invalid, or has no response.
+    pub(crate) async fn send(&self, bodies: impl IntoIterator<Item = Bytes>) -> Option<()> {
+        let local = || Local::new(wire::PROTOCOL, ProcessIdentity::default());
+        let dial = Dial::new(NetworkConfig::default(), Role::Client, local);
+        let client = Client::connect(&self.node.address().to_string(), &dial)
+            .await
+            .ok()?;
+        let request = async |body: Vec<Bytes>| {
+            let frame = soon(client.request(kind::REQUEST, body)).await?;
+            let response = wire::decode_response::<N::Protocol>(frame.body).unwrap();
+            Some(response.body)
+        };
+
+        let register = Request::<N::Protocol>::Write(Command::register_session());
+        let mut reply = request(wire::encode_request(&register)).await;
+        let Some(Ok(Reply::Session(SessionReply::Registered { session }))) = reply else {
+            return None;
+        };
+
+        for (sequence, body) in (1..).zip(bodies) {
+            reply = request(vec![in_session(&body, session, sequence).unwrap_or(body)]).await;
+        }
+        match reply? {
+            Err(RequestError::Invalid(_)) => None,
+            _ => Some(()),
+        }
+    }
+}
+
+/// Replaces the numbers of a command that has a session. The log gets the client's own bytes, so
+/// all others stay as they are.
+fn in_session(body: &Bytes, session: SessionId, sequence: u64) -> Option<Bytes> {
+    const COMMAND_HEADER_BYTES: usize = 3;
+    if !wire::is_write(body) {
+        return None;
+    }
+
+    let start = body.len() - wire::command_in(body).len() + COMMAND_HEADER_BYTES;
+    let (head, rest) = body.split_at_checked(start)?;
+    let Ok(((1.., 1.., _), rest)) = postcard::take_from_bytes::<(u64, u64, u64)>(rest) else {
+        return None;
+    };
+    let numbers = postcard::to_stdvec(&[session, sequence, 1]).unwrap();
+    Some([head, &numbers, rest].concat().into())
+}
+
+/// The settings of the only node of a cluster.
+pub(crate) fn config(home: &TempDir) -> NodeConfig {
+    let mut config = NodeConfig::new(1, home.path().join("data"), [(1, "127.0.0.1:1")]);
+    config.listen = "127.0.0.1:0".into();
+    // The start of a node waits for these.
+    config.heartbeat = Duration::from_millis(10);
+    config.election_timeout = Duration::from_millis(50);
+    config.segment_bytes = 1 << 20;
+    config.snapshot_every = 100;
+    config
+}
+
+/// Returns none after an error, or after a short time.
+pub(crate) async fn soon<T, E>(work: impl Future<Output = Result<T, E>>) -> Option<T> {
+    tokio::time::timeout(TIMEOUT, work).await.ok()?.ok()
+}

@@ -1,0 +1,224 @@
+//! The target `sqlite`: commands, SQL, and the files that raft-sqlite imports. Only our own code
+//! guides the fuzzer, and not that of SQLite.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{LazyLock, Mutex};
+
+use raft_node_database::DATABASE_DIR;
+use raft_node_protocol::wire::encode_request;
+use raft_node_protocol::{Command, Custom, Opaque, Request};
+use raft_sqlite::rusqlite::{self, Connection};
+use raft_sqlite::{Error, Exit, NodeConfig, Source, Sqlite};
+use tempfile::{NamedTempFile, tempdir};
+
+use crate::input::{self, numbered, overwrite, split_number};
+use crate::parser::Parser;
+use crate::running::{self, FIXED_BYTES, Node, RUNTIME, Running};
+
+pub(crate) const PARSERS: &[Parser] = &[
+    Parser {
+        name: "command",
+        check: send_command,
+        seeds: command_seeds,
+        fixed_bytes: FIXED_BYTES,
+    },
+    Parser {
+        name: "sql",
+        check: run_sql,
+        seeds: || {
+            scripts()
+                .map(|script| input::join(script.lines()))
+                .collect()
+        },
+        fixed_bytes: FIXED_BYTES,
+    },
+    Parser {
+        name: "file",
+        check: import_file,
+        seeds: || scripts().map(file_of).collect(),
+        fixed_bytes: FIXED_BYTES,
+    },
+    Parser {
+        name: "directory",
+        check: import_directory,
+        seeds: directory_seeds,
+        fixed_bytes: FIXED_BYTES,
+    },
+];
+
+/// With higher limits, an input could rightly take minutes.
+const STEPS_MAX: u32 = 100_000;
+const QUOTA_BYTES: u64 = 8 << 20;
+/// The part of a node's file that one input replaces.
+const CHUNK_BYTES: usize = 512;
+
+static NODE: Mutex<Option<Running<Sqlite>>> = Mutex::new(None);
+
+/// The names and contents of the files that a node has left in a crash.
+static CRASHED: LazyLock<Vec<(String, Vec<u8>)>> = LazyLock::new(|| {
+    let running = RUNTIME.block_on(Running::<Sqlite>::start());
+    RUNTIME
+        .block_on(running.node.migrate(&["CREATE TABLE t (x)"]))
+        .unwrap();
+
+    let dir = running::config(&running.home).data_dir.join(DATABASE_DIR);
+    let names = ["", "-wal", "-checkpoint"].map(|suffix| format!("data.sqlite{suffix}"));
+    let read = |name: String| Some((name.clone(), fs::read(dir.join(name)).ok()?));
+    let files = names.into_iter().filter_map(read).collect();
+
+    RUNTIME.block_on(running.stop());
+    files
+});
+
+impl Node for Sqlite {
+    type Protocol = Opaque;
+
+    async fn start(config: NodeConfig) -> Self {
+        Sqlite::start(config)
+            .await
+            .unwrap()
+            .step_limit(STEPS_MAX)
+            .quota(QUOTA_BYTES)
+    }
+
+    fn address(&self) -> SocketAddr {
+        self.control().local_addr()
+    }
+
+    fn stop(&self) {
+        Sqlite::stop(self);
+    }
+
+    async fn ended(&self) -> Exit {
+        Sqlite::ended(self).await
+    }
+}
+
+/// Each has a statement on a line.
+fn scripts() -> impl Iterator<Item = &'static str> {
+    include_str!("../seeds/scripts.sql").split("\n\n")
+}
+
+/// The input is a command without the limits at its end.
+fn send_command(input: &[u8]) -> Option<()> {
+    // A node must stop at a command that enables a function which it lacks.
+    const ENABLE: u32 = 2;
+    if postcard::from_bytes(input) == Ok(ENABLE) {
+        return None;
+    }
+
+    let command = postcard::to_extend(&(STEPS_MAX, QUOTA_BYTES), input.to_vec()).unwrap();
+    let operation = Custom {
+        version: 1,
+        command: command.into(),
+    };
+    let request = Request::<Opaque>::Write(Command {
+        session: 1,
+        ..Command::without_session(operation)
+    });
+
+    let body = encode_request(&request).concat().into();
+    Running::with(&NODE, async |node| node.send([body]).await)
+}
+
+/// See `raft-kv/node/sqlite/src/command.rs`.
+fn command_seeds() -> Vec<Vec<u8>> {
+    let sql = "SELECT ?, ?, ?, ?, ?, datetime('now'), random()";
+    let params = (
+        5_u8,
+        0_u8,
+        (1_u8, -2_i64),
+        (2_u8, 0.5_f64),
+        (3_u8, "t"),
+        (4_u8, "b"),
+    );
+    let transaction = postcard::to_stdvec(&(0_u8, vec![(sql, params, Some(1_u64))]));
+    let migration = |script| postcard::to_stdvec(&(1_u8, 1_u32, script, rusqlite::version()));
+
+    let time_and_seed = (1_u64 << 40, [7_u8; 16]);
+    let work = [transaction].into_iter().chain(scripts().map(migration));
+    work.map(|work| postcard::to_extend(&time_and_seed, work.unwrap()).unwrap())
+        .collect()
+}
+
+/// The input has statements. Each is run as a read and as a write.
+fn run_sql(input: &[u8]) -> Option<()> {
+    Running::with(&NODE, async |running| {
+        let mut accepted = None;
+        for sql in input::split(input).into_iter().map(String::from_utf8_lossy) {
+            let read = running.node.query(&sql, (), |_| Ok(())).await;
+            let written = running.node.execute(&sql, ()).await;
+            assert!(!matches!(written, Err(Error::Node(_))), "{written:?}");
+            accepted = read.map(drop).or(written.map(drop)).ok();
+        }
+        accepted
+    })
+}
+
+fn import_file(input: &[u8]) -> Option<()> {
+    let file = NamedTempFile::new().unwrap();
+    fs::write(&file, input).unwrap();
+    import(file.path(), input)
+}
+
+fn file_of(script: &str) -> Vec<u8> {
+    let file = NamedTempFile::new().unwrap();
+    let script = format!("PRAGMA page_size = 512; {script}");
+    Connection::open(&file)
+        .unwrap()
+        .execute_batch(&script)
+        .unwrap();
+    fs::read(file).unwrap()
+}
+
+/// The input is the number of a chunk in the files of a node, and its content.
+fn import_directory(input: &[u8]) -> Option<()> {
+    let (number, new) = split_number(input)?;
+    let mut files = CRASHED.clone();
+    let mut chunks = files
+        .iter_mut()
+        .flat_map(|(_, content)| content.chunks_mut(CHUNK_BYTES));
+    overwrite(chunks.nth(number)?, new);
+
+    let dir = tempdir().unwrap();
+    for (name, content) in files {
+        fs::write(dir.path().join(name), content).unwrap();
+    }
+    import(dir.path(), input)
+}
+
+fn directory_seeds() -> Vec<Vec<u8>> {
+    let chunks = CRASHED
+        .iter()
+        .flat_map(|(_, content)| content.chunks(CHUNK_BYTES));
+    let used = chunks
+        .enumerate()
+        .filter(|(_, chunk)| chunk.iter().any(|&byte| byte != 0));
+    used.map(|(number, chunk)| numbered(number, chunk))
+        .collect()
+}
+
+/// Checks that a node can start with an accepted database, write to it and save it.
+fn import(source: &Path, input: &[u8]) -> Option<()> {
+    let home = tempdir().unwrap();
+    let config = running::config(&home);
+    Source::new(source).restore(&config).ok()?;
+
+    // A new cluster waits for as long as dozens of imports take, so the fuzzer starts only some.
+    if cfg!(fuzzing) && !crc32c::crc32c(input).is_multiple_of(32) {
+        return Some(());
+    }
+
+    RUNTIME.block_on(async {
+        let node = Sqlite::start(config).await.unwrap();
+        node.execute("CREATE TABLE IF NOT EXISTS added (x)", ())
+            .await
+            .unwrap();
+        node.backup(home.path().join("backup")).await.unwrap();
+        node.stop();
+        node.ended().await;
+    });
+    Some(())
+}

@@ -1,0 +1,242 @@
+//! The target `store-files`: the files of a store, with any content and correct checksums.
+//!
+//! An input replaces a part of a small data directory. Then a node starts on it, and reads and
+//! writes. `verify` and `recover` read it too.
+
+use std::fs;
+use std::io::Read;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use crc32c::{crc32c, crc32c_append};
+use raft_core::LogId;
+use raft_kv_sim::scripted::ScriptedNode;
+use raft_kv_store::SNAPSHOT_TRAILER_MAGIC;
+use raft_kv_store::backup::{Backup, BackupState};
+use raft_log::SnapshotReader;
+use raft_log_sim::SimDisk;
+use raft_node_disk::members_file;
+
+use crate::input::{numbered, overwrite, snapshot_file, split_number};
+use crate::parser::Parser;
+use crate::scripted::{self, Kind, OfStore, STEP};
+use crate::store;
+
+pub(crate) const PARSERS: &[Parser] = &[
+    Parser {
+        name: "block",
+        check: replace_block,
+        seeds: block_seeds,
+        fixed_bytes: FIXED_BYTES,
+    },
+    Parser {
+        name: "checkpoint",
+        check: replace_checkpoint,
+        seeds: checkpoint_seeds,
+        fixed_bytes: FIXED_BYTES,
+    },
+    Parser {
+        name: "members",
+        check: replace_members,
+        seeds: members_seeds,
+        fixed_bytes: FIXED_BYTES,
+    },
+];
+
+const FIXED_BYTES: usize = 32 << 20;
+
+static ORIGINAL: LazyLock<SimDisk> = LazyLock::new(|| {
+    let disk = SimDisk::new();
+    write(&mut scripted::start(&disk, 1, 1).unwrap()).unwrap();
+    disk
+});
+
+static BLOCKS: LazyLock<Vec<Block>> = LazyLock::new(|| {
+    let files = [files_with("data-"), files_with("history-")].concat();
+    files.iter().flat_map(|file| blocks_of(file)).collect()
+});
+
+/// A block of a data file or of a history file.
+struct Block {
+    file: PathBuf,
+    content: Range<usize>,
+    is_table: bool,
+}
+
+fn name(file: &Path) -> &str {
+    file.file_name().unwrap().to_str().unwrap()
+}
+
+fn files_with(text: &str) -> Vec<PathBuf> {
+    let mut files = ORIGINAL.files();
+    files.retain(|file| name(file).contains(text));
+    assert!(!files.is_empty(), "no file has {text} in its name");
+    files
+}
+
+/// As `raft-kv/files/src/blocks.rs` specifies it.
+fn checksum(file: &Path, offset: usize, content: &[u8]) -> [u8; 4] {
+    let position = crc32c_append(
+        crc32c(name(file).as_bytes()),
+        &(offset as u64).to_le_bytes(),
+    );
+    crc32c_append(position, content).to_le_bytes()
+}
+
+/// Finds the blocks by their checksums.
+fn blocks_of(file: &Path) -> Vec<Block> {
+    let bytes = ORIGINAL.content(file).unwrap();
+    let mut blocks = Vec::new();
+    let mut start = 0;
+    while start < bytes.len() {
+        let is_end =
+            |&end: &usize| bytes[end..].starts_with(&checksum(file, start, &bytes[start..end]));
+        let end = (start..bytes.len())
+            .find(is_end)
+            .expect("the checksum is as specified");
+        blocks.push(Block {
+            file: file.to_owned(),
+            content: start..end,
+            is_table: false,
+        });
+        start = end + 4;
+    }
+
+    blocks.iter_mut().nth_back(1).unwrap().is_table = true;
+    blocks
+}
+
+/// The input is the number of a block, and its content. Only a table may change its length.
+fn replace_block(input: &[u8]) -> Option<()> {
+    let (number, new) = split_number(input)?;
+    let Block {
+        file,
+        content,
+        is_table,
+    } = BLOCKS.get(number)?;
+
+    let disk = ORIGINAL.fork();
+    disk.rot(file, |bytes| {
+        if *is_table {
+            bytes.truncate(content.start);
+            for block in [new, &(content.start as u64).to_le_bytes()] {
+                bytes.extend([block, &checksum(file, bytes.len(), block)].concat());
+            }
+        } else {
+            overwrite(&mut bytes[content.clone()], new);
+            let checksum = checksum(file, content.start, &bytes[content.clone()]);
+            overwrite(&mut bytes[content.end..], &checksum);
+        }
+    });
+    recover(&disk).and(run_node(&disk))
+}
+
+fn block_seeds() -> Vec<Vec<u8>> {
+    let seed = |(number, block): (usize, &Block)| {
+        numbered(
+            number,
+            &ORIGINAL.content(&block.file).unwrap()[block.content.clone()],
+        )
+    };
+    BLOCKS.iter().enumerate().map(seed).collect()
+}
+
+/// The input is the number of a file to damage as well, and the payload of the checkpoint.
+fn replace_checkpoint(input: &[u8]) -> Option<()> {
+    let (damaged, payload) = split_number(input)?;
+    let (file, reader) = checkpoint();
+    let content = snapshot_file(LogId::new(reader.id().index, reader.id().term), payload)?;
+
+    let disk = ORIGINAL.fork();
+    disk.rot(&file, |bytes| *bytes = content);
+    // The log would let `recover` do without the checkpoint.
+    files_with(".seg")
+        .iter()
+        .for_each(|segment| disk.lose(segment));
+    if let Some(file) = disk.files().get(damaged) {
+        disk.rot(file, |bytes| {
+            bytes
+                .iter_mut()
+                .skip(20)
+                .step_by(1000)
+                .take(2)
+                .for_each(|byte| *byte ^= 0xff)
+        });
+    }
+    recover(&disk)
+}
+
+fn checkpoint() -> (PathBuf, SnapshotReader<SimDisk>) {
+    let file = files_with(".snap").pop().unwrap();
+    let reader = SnapshotReader::open_file(&*ORIGINAL, &file).unwrap();
+    (file, reader)
+}
+
+fn checkpoint_seeds() -> Vec<Vec<u8>> {
+    let mut payload = Vec::new();
+    checkpoint().1.read_to_end(&mut payload).unwrap();
+    // In the whole payload, most changes would hit the parity.
+    let trailer = payload
+        .windows(8)
+        .position(|it| it == SNAPSHOT_TRAILER_MAGIC);
+    let content = &payload[..trailer.unwrap()];
+
+    let seeds = |damaged| [numbered(damaged, &payload), numbered(damaged, content)];
+    (0..=ORIGINAL.files().len()).flat_map(seeds).collect()
+}
+
+/// The input is a half of the file `members`, after its checksum.
+fn replace_members(input: &[u8]) -> Option<()> {
+    let half = [&crc32c(input).to_le_bytes(), input].concat();
+    let disk = ORIGINAL.fork();
+    disk.rot(&files_with(members_file::NAME)[0], |bytes| {
+        *bytes = half.repeat(2)
+    });
+
+    members_file::read(&disk, scripted::dir())?;
+    run_node(&disk)
+}
+
+fn members_seeds() -> Vec<Vec<u8>> {
+    let content = ORIGINAL.content(&files_with(members_file::NAME)[0]);
+    vec![content.unwrap()[4..64].to_vec()]
+}
+
+fn run_node(disk: &SimDisk) -> Option<()> {
+    let mut node = scripted::start(disk, 1, 1)?;
+    wait(&mut node)?;
+    scripted::read_history(&node).and(write(&mut node))
+}
+
+fn write(node: &mut ScriptedNode<OfStore>) -> Option<()> {
+    wait(node)?;
+    let commands = OfStore::commands().into_iter().map(|command| (command, ()));
+    node.replica.write(commands.collect());
+    wait(node)
+}
+
+fn wait(node: &mut ScriptedNode<OfStore>) -> Option<()> {
+    (0..12).try_for_each(|_| {
+        node.advance(STEP);
+        node.settle(|_, _| {}).ok()
+    })
+}
+
+/// Checks that what `recover` saves is a usable backup.
+fn recover(disk: &SimDisk) -> Option<()> {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("data");
+    fs::create_dir(&dir).unwrap();
+    for file in disk.files() {
+        fs::write(dir.join(name(&file)), disk.content(&file).unwrap()).unwrap();
+    }
+    drop(raft_kv_files::verify(&dir, None));
+
+    let backup = home.path().join("backup");
+    raft_kv_recover::recover(&[dir], &backup, false).ok()?;
+    let BackupState::Store(store) = Backup::read(&backup).unwrap().state else {
+        panic!("the backup has no store");
+    };
+    store::check_backup(store)
+}
