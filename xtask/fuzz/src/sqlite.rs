@@ -103,9 +103,7 @@ fn scripts() -> impl Iterator<Item = &'static str> {
 
 /// The input is a command without the limits at its end.
 fn send_command(input: &[u8]) -> Option<()> {
-    // A node must stop at a command that enables a function which it lacks.
-    const ENABLE: u32 = 2;
-    if postcard::from_bytes(input) == Ok(ENABLE) {
+    if is_for_another_program(input) {
         return None;
     }
 
@@ -121,6 +119,20 @@ fn send_command(input: &[u8]) -> Option<()> {
 
     let body = encode_request(&request).concat().into();
     Running::with(&NODE, async |node| node.send([body]).await)
+}
+
+/// A node must not get past a migration for another SQLite, or past enabling a function that it
+/// lacks.
+fn is_for_another_program(command: &[u8]) -> bool {
+    const MIGRATION: u32 = 1;
+    const ENABLE: u32 = 2;
+
+    match postcard::take_from_bytes(command) {
+        Ok((MIGRATION, fields)) => postcard::from_bytes::<(u32, &str, &str)>(fields)
+            .is_ok_and(|(_, _, version)| version != rusqlite::version()),
+        Ok((ENABLE, _)) => true,
+        _ => false,
+    }
 }
 
 /// See `raft-kv/node/sqlite/src/command.rs`.
