@@ -52,8 +52,8 @@ pub use params::Params;
 #[cfg(feature = "testing")]
 pub use raft_node::testing;
 pub use raft_node::{
-    self, ClusterView, Divergence, Exit, Leadership, NodeConfig, NodeControl, NodeError, NodeId,
-    StartError, Summary, Term,
+    self, ClusterView, Comparison, Divergence, Exit, Leadership, NodeConfig, NodeControl,
+    NodeError, NodeId, NodeInfo, StartError, Summary, Term,
 };
 pub use rusqlite;
 pub use statement::{Column, Executed, ReturnedRow, Statement};

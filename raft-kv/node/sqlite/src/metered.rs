@@ -145,7 +145,7 @@ fn indentation_max(context: &Context<'_>) -> u64 {
     let containers = count(b"[{");
     let lines = count(b",") + 2 * containers;
     let depth = match context.get_raw(0) {
-        ValueRef::Text(text) => json::outline(text).map_or(containers, |it| it.depth),
+        ValueRef::Text(text) => json::depth(text).unwrap_or(containers),
         _ => containers,
     };
 

@@ -3,21 +3,20 @@
 //! SQLite recurses over patterns, expressions, subqueries and triggers, and their depths multiply.
 //! The threads that call it belong to the node, to tokio or to the program, and usually have 2 MiB.
 
-use std::cell::Cell;
+use std::sync::{Mutex, PoisonError};
 
 use corosensei::stack::DefaultStack;
 
-/// This is address space. Only the pages that SQLite has touched take memory, until the thread ends.
+/// This is address space. Only the pages that SQLite has touched take memory.
 const STACK_BYTES: usize = if usize::BITS < 64 {
     32 << 20
 } else {
     256 << 20
 };
 
-thread_local! {
-    /// Mapping a stack takes about as long as a small statement, so a thread keeps its own.
-    static UNUSED: Cell<Option<DefaultStack>> = const { Cell::new(None) };
-}
+/// Mapping a stack takes about as long as a small statement. So they are kept: as many as were ever
+/// in use at once.
+static UNUSED: Mutex<Vec<DefaultStack>> = Mutex::new(Vec::new());
 
 /// Runs `work` on this thread, with another stack.
 ///
@@ -25,9 +24,11 @@ thread_local! {
 /// If the process has no address space left.
 pub(crate) fn run<T>(work: impl FnOnce() -> T) -> T {
     let new = || DefaultStack::new(STACK_BYTES).expect("there is address space for SQLite's stack");
-    let mut stack = UNUSED.take().unwrap_or_else(new);
+    let unused = || UNUSED.lock().unwrap_or_else(PoisonError::into_inner);
+    let kept = unused().pop();
+    let mut stack = kept.unwrap_or_else(new);
 
     let result = corosensei::on_stack(&mut stack, work);
-    UNUSED.set(Some(stack));
+    unused().push(stack);
     result
 }

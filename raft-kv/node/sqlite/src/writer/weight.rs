@@ -3,12 +3,11 @@
 //! One step may copy, compare or parse a whole value. So a statement that may do that to a long
 //! value for each row gets fewer steps. These rules are part of the format of commands.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rusqlite::types::ValueRef;
 
 use crate::command::{Value, size_of_value};
-use crate::json;
 use crate::tokens::{keyword, tokens};
 
 /// Values up to this size cost nothing. It is more than SQLite's lookaside buffers have, in which
@@ -18,7 +17,6 @@ const BYTES_PER_WEIGHT: u64 = 512;
 
 /// These parse their argument once for all the rows that they return.
 const JSON_TABLES: [&str; 4] = ["json_each", "json_tree", "jsonb_each", "jsonb_tree"];
-const JSON_EACH: [&str; 2] = ["json_each", "jsonb_each"];
 
 /// The weight of steps that handle values of this size.
 pub(super) fn of_size(bytes: u64) -> u64 {
@@ -38,57 +36,30 @@ pub(super) fn of_params(sql: &str, params: &[Value]) -> u64 {
     let tokens: Vec<&str> = tokens(sql).collect();
     let is_insert = matches!(keyword(sql).as_str(), "INSERT" | "REPLACE");
     let search_at = start_of_search(&tokens);
+    // `EXISTS` parses the argument of a table again for each row, and may stop at its first element.
+    let exists_at = tokens.iter().position(|token| is_any(token, &["EXISTS"]));
 
-    let mut highest = 1;
-    let mut measured = BTreeSet::new();
+    let mut highest = params.iter().map(of_number).max().unwrap_or(1);
     for (position, index) in placeholders(&tokens) {
-        let Some(value) = params.get(index) else {
-            continue;
-        };
-
-        let usage = match surroundings(&tokens, position) {
-            ([.., name, "("], [")", ..]) if is_any(name, &JSON_EACH) => Usage::Split,
-            ([.., name, "("], _) if is_any(name, &JSON_TABLES) => continue,
-            (before, after)
-                if position < search_at && (is_insert || is_assigned(before, after)) =>
-            {
-                Usage::Stored
-            }
-            _ => Usage::Other,
-        };
-        // A statement can name a long parameter thousands of times.
-        if measured.insert((index, usage)) {
-            highest = highest.max(of_size(usage.bytes_per_row(value.as_sql())));
+        let (before, after) = surroundings(&tokens, position);
+        let is_stored = position < search_at && (is_insert || is_assigned(before, after));
+        let is_split = matches!(before, [.., name, "("] if is_any(name, &JSON_TABLES))
+            && exists_at.is_none_or(|exists_at| position < exists_at);
+        if !is_stored && !is_split {
+            highest = highest.max(params.get(index).map_or(1, weight));
         }
     }
     highest
 }
 
-/// What a statement does with a parameter.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Usage {
-    /// The quota limits the copies. But a long number is converted for each row, and takes no space.
-    Stored,
-    /// It becomes a row for each element. A join may parse it again for each row of another table.
-    Split,
-    Other,
-}
-
-impl Usage {
-    fn bytes_per_row(self, value: ValueRef<'_>) -> u64 {
-        let is_numeric = |byte: &&u8| b"0123456789+-.eE \t\n\x0b\x0c\r".contains(byte);
-
-        match (self, value) {
-            (Self::Stored, ValueRef::Text(text)) => {
-                text.iter().take_while(is_numeric).count() as u64
-            }
-            (Self::Split, ValueRef::Text(text)) => {
-                text.len() as u64 / json::outline(text).map_or(1, |it| it.elements)
-            }
-            (Self::Stored | Self::Split, _) => 0,
-            (Self::Other, _) => size_of_value(value) as u64,
-        }
-    }
+/// The weight of the number with which a text begins. SQLite may convert it for each row, and the
+/// quota does not notice that.
+fn of_number(value: &Value) -> u64 {
+    let ValueRef::Text(text) = value.as_sql() else {
+        return 1;
+    };
+    let is_numeric = |byte: &&u8| b"0123456789+-.eE \t\n\x0b\x0c\r".contains(byte);
+    of_size(text.iter().take_while(is_numeric).count() as u64)
 }
 
 /// Whether the text has a `UNION` without `ALL`, which keeps all its rows in a temporary file.

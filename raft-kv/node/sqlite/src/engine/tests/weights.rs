@@ -78,7 +78,7 @@ fn a_parameter_that_is_used_for_each_row_pays_for_its_length() {
 }
 
 #[test]
-fn a_free_parameter_pays_if_its_content_makes_each_row_slow() {
+fn a_parameter_that_is_parsed_for_each_row_pays_for_its_length() {
     let (_dir, mut engine) = engine_with_users();
     let one_element = format!("{:?}", [vec![1; 5_000]]);
     let long_number = "0".repeat(20_000);
