@@ -41,7 +41,7 @@ pub use raft_node_runtime::monitoring::LogTail;
 pub use raft_node_runtime::{
     AddressError, ClusterView, NodeConfig, NodeConfigError, StartError as NodeStartError,
 };
-pub use server::{MemberChange, Members, NodeInfo, Server, StartError};
+pub use server::{MemberChange, MemberInfo, Members, NodeInfo, Server, StartError};
 
 /// Why a request to a [`Server`] failed.
 pub type NodeError = raft_node_runtime::NodeError<api::KvError>;

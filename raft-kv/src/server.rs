@@ -15,6 +15,8 @@ use crate::{ClusterView, Exit, LogTail, NodeError, NodeStartError, ServerConfig}
 
 /// What a node says about itself.
 pub type NodeInfo = raft_node_client::NodeInfo<NodeId>;
+/// A member, as a node sees it.
+pub type MemberInfo = raft_node_client::MemberInfo<NodeId>;
 /// A change of the membership. The leader makes one at a time.
 pub type MemberChange = raft_node_client::MemberChange<NodeId>;
 /// The membership after a [`MemberChange`].

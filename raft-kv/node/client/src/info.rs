@@ -24,6 +24,8 @@ pub struct NodeInfo<Id> {
     pub role: NodeRole,
     /// The leader, if the node knows one.
     pub leader: Option<Id>,
+    /// The address of that leader.
+    pub leader_address: Option<String>,
     /// The current term.
     pub term: u64,
     /// The commit index.
@@ -81,6 +83,7 @@ pub struct MemberInfo<Id> {
 /// The part that a member has in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
+#[serde(rename_all = "lowercase")]
 pub enum MemberKind {
     /// It counts towards a majority.
     Voter,
@@ -130,6 +133,7 @@ pub fn node_info<Id: From<u64>>(status: &NodeStatus) -> NodeInfo<Id> {
         id: status.id.into(),
         role: status.role,
         leader: status.leader.as_ref().map(|leader| leader.node.into()),
+        leader_address: status.leader.as_ref().map(|leader| leader.address.clone()),
         term: status.term,
         commit: status.commit,
         applied: status.applied,

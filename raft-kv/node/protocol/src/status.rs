@@ -22,6 +22,7 @@ pub enum Readability {
 /// The role of a node, as it reports it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
+#[serde(rename_all = "lowercase")]
 pub enum NodeRole {
     /// It belongs to no cluster yet.
     Forming,
