@@ -161,7 +161,7 @@ fn replace_checkpoint(input: &[u8]) -> Option<()> {
                 .skip(20)
                 .step_by(1000)
                 .take(2)
-                .for_each(|byte| *byte ^= 0xff)
+                .for_each(|byte| *byte ^= 0xff);
         });
     }
     recover(&disk)
@@ -191,7 +191,7 @@ fn replace_members(input: &[u8]) -> Option<()> {
     let half = [&crc32c(input).to_le_bytes(), input].concat();
     let disk = ORIGINAL.fork();
     disk.rot(&files_with(members_file::NAME)[0], |bytes| {
-        *bytes = half.repeat(2)
+        *bytes = half.repeat(2);
     });
 
     members_file::read(&disk, scripted::dir())?;
