@@ -53,7 +53,7 @@ fn falsify(config: &ServerConfig) {
 /// The hashes of the states of all nodes, after the newest entry for which all nodes report one.
 /// None if there is no such entry, or a node does not answer.
 async fn hashes(client: &Client) -> Option<BTreeMap<u64, u64>> {
-    let overview = raw::overview(&client).await;
+    let overview = raw::overview(client).await;
     let nodes: Vec<_> = overview
         .members
         .iter()

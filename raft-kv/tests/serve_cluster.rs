@@ -23,7 +23,7 @@ async fn until_it_says(client: &Client, address: &str, what: impl Fn(&str) -> bo
 }
 
 async fn until_well(client: &Client, address: &str) {
-    until(async || is_well(&raw::status(&client, address).await.unwrap())).await;
+    until(async || is_well(&raw::status(client, address).await.unwrap())).await;
 }
 
 /// Settings for a node that has the membership in its directory, and so needs no list.
@@ -122,7 +122,7 @@ async fn three_nodes_keep_the_writes_of_many_concurrent_clients() {
 async fn syncs(client: &Client, cluster: &BTreeMap<u64, String>) -> u64 {
     let mut sum = 0;
     for address in cluster.values() {
-        sum += raw::status(&client, address).await.unwrap().syncs;
+        sum += raw::status(client, address).await.unwrap().syncs;
     }
     sum
 }

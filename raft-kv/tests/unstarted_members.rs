@@ -39,7 +39,7 @@ async fn change(client: &Client, admin: Admin) -> bool {
 /// Waits until the leader has a member that fulfils a condition.
 async fn member_when(client: &Client, id: u64, holds: fn(&MemberStatus) -> bool) -> MemberStatus {
     found(async || {
-        let overview = raw::overview(&client).await;
+        let overview = raw::overview(client).await;
         let mut members = overview.leader()?.members.iter();
         members.find(|it| it.id == id && holds(it)).cloned()
     })
