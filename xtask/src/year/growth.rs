@@ -190,7 +190,7 @@ mod tests {
         assert_fails("Memory", |it, minute| it.usage.memory_kib += minute * 300);
         assert_fails("Disk", |it, minute| it.usage.disk_bytes += minute << 19);
         assert_fails("descriptors", |it, minute| {
-            it.usage.descriptors += minute / 3
+            it.usage.descriptors += minute / 3;
         });
         assert_fails("Threads", |it, minute| it.usage.threads += minute / 6);
     }
