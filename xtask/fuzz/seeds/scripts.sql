@@ -1,6 +1,6 @@
 CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, x TEXT COLLATE nocase CHECK (x != 'no'));
 INSERT INTO t (x) VALUES ('a'), (x'00ff'), (1.5), (NULL);
-CREATE UNIQUE INDEX i ON t (lower(x)) WHERE id > 1;
+CREATE UNIQUE INDEX added ON t (lower(x)) WHERE id > 1;
 UPDATE OR REPLACE t SET x = x || id;
 
 CREATE TABLE "u" (k PRIMARY KEY, [v] DEFAULT (date('now')), w AS (abs(k))) WITHOUT ROWID;

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +13,9 @@ use raft_kv_api::{Command, KeyValue, TTL_MS_MAX};
 use raft_kv_etcd::proto::etcdserverpb as etcd;
 use raft_kv_store::backup::{Backup, BackupState};
 use raft_kv_store::{Import, Store, StoreSnapshotError};
+use raft_log_sim::SimDisk;
 use raft_node_database::{Image, offline};
+use raft_node_disk::{NotRestored, restore_with};
 use raft_node_machine::backup_file::BackupContent;
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_machine::{
@@ -25,12 +28,12 @@ use tempfile::{NamedTempFile, tempdir};
 use crate::decoders::state::{self, Journal};
 use crate::decoders::wire::store as samples;
 use crate::parser::Parser;
-use crate::{input, store};
+use crate::{input, scripted, sessions, store};
 
 pub(crate) const PARSERS: &[Parser] = &[
     Parser {
         name: "backup",
-        check: restore,
+        check: forge_backup,
         seeds: payloads,
         fixed_bytes: 32 << 20,
     },
@@ -49,19 +52,49 @@ pub(crate) const PARSERS: &[Parser] = &[
 ];
 
 /// The input is the payload of a backup of any kind of state.
-fn restore(input: &[u8]) -> Option<()> {
-    let mut state = input;
+fn forge_backup(input: &[u8]) -> Option<()> {
+    let mut payload = sessions::repair_hash(input).unwrap_or_else(|| input.to_vec());
+    let mut state = &payload[..];
     let last = wire::read_snapshot_head(&mut state).ok()?.snapshot.last;
-    let mut payload = input.to_vec();
     if let Some(hash) = correct_hash(last, state) {
         *payload.last_chunk_mut()? = hash.to_le_bytes();
     }
 
-    let mut file = NamedTempFile::new().unwrap();
-    file.write_all(&input::snapshot_file(last, &payload)?)
-        .unwrap();
+    let file = backup_file(last, &payload)?;
+    let backup = Backup::read(file.path()).ok()?;
+    restore(file.path()).and(check_state(last, backup.state))
+}
 
-    match Backup::read(file.path()).ok()?.state {
+fn backup_file(last: LogId, payload: &[u8]) -> Option<NamedTempFile> {
+    let mut file = NamedTempFile::new().unwrap();
+    file.write_all(&input::snapshot_file(last, payload)?)
+        .unwrap();
+    Some(file)
+}
+
+/// Checks that a valid backup becomes a data directory, and that a node loads that of a store.
+/// Returns none if its numbers are too high for a new cluster.
+fn restore(file: &Path) -> Option<()> {
+    let backup = Backup::read(file).unwrap();
+    let is_store = backup.state.store().is_some();
+
+    let disk = SimDisk::new();
+    let node = (1, Incarnation(1));
+    let log = scripted::log_options();
+    let members = [(NodeId(1), "node:1".to_owned())].into();
+    match restore_with(&disk, scripted::dir(), node, log, backup, &members, 1) {
+        Err(NotRestored::Jump(_)) => return None,
+        restored => restored.unwrap(),
+    };
+
+    if is_store {
+        scripted::load_store(&disk).unwrap();
+    }
+    Some(())
+}
+
+fn check_state(last: LogId, state: BackupState) -> Option<()> {
+    match state {
         BackupState::Store(store) => store::check_backup(store)?,
         BackupState::Other(state) if state.kind() == StateKind::Database => {
             unpack(&mut state.reader().unwrap())?;
@@ -107,6 +140,7 @@ fn payloads() -> Vec<Vec<u8>> {
             let mut payload = payload(store.applied(), store.snapshot());
             // So the seed is accepted only as long as the repair of the hash works.
             *payload.last_chunk_mut().unwrap() = [0; 8];
+            assert_eq!(sessions::repair_hash(&payload).as_ref(), Some(&payload));
             payloads.push(payload);
         }
     }
@@ -206,7 +240,7 @@ fn sample_commands() -> Vec<Bytes> {
     commands
 }
 
-/// The input is a page of keys from etcd.
+/// The input is a page of keys from etcd. If they are accepted, their backup must be valid.
 fn import_page(input: &[u8]) -> Option<()> {
     let page = etcd::RangeResponse::decode(input).ok()?;
     let mut import = Import::new(page.header?.revision.cast_unsigned()).ok()?;
@@ -224,7 +258,10 @@ fn import_page(input: &[u8]) -> Option<()> {
         import.add_key(&kv).ok()?;
     }
 
-    restore(&payload(Import::INDEX, import.finish().backup()))
+    let last = LogId::new(Import::INDEX.0, 1);
+    let file = backup_file(last, &payload(last.index, import.finish().backup())).unwrap();
+    restore(file.path())?;
+    check_state(last, Backup::read(file.path()).unwrap().state)
 }
 
 fn pages() -> Vec<Vec<u8>> {

@@ -20,16 +20,20 @@ pub(crate) fn join(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8>
 pub(crate) fn split(mut input: &[u8]) -> Vec<&[u8]> {
     let mut parts = Vec::new();
     while parts.len() < PARTS_MAX
-        && let Some(end) = input
-            .windows(SEPARATOR.len())
-            .position(|it| it == SEPARATOR)
+        && let Some((part, rest)) = split_once(input, SEPARATOR)
     {
-        parts.push(&input[..end]);
-        input = &input[end + SEPARATOR.len()..];
+        parts.push(part);
+        input = rest;
     }
 
     parts.push(input);
     parts
+}
+
+/// The bytes before and after the first `mark`.
+pub(crate) fn split_once<'a>(input: &'a [u8], mark: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let at = input.windows(mark.len()).position(|it| it == mark)?;
+    Some((&input[..at], &input[at + mark.len()..]))
 }
 
 /// An input that names one of several things, and has bytes for it.

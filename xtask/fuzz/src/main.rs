@@ -20,6 +20,7 @@ mod peers;
 mod port;
 mod running;
 mod scripted;
+mod sessions;
 mod sqlite;
 mod store;
 mod store_files;

@@ -1,6 +1,6 @@
-//! A real node on 127.0.0.1, and a client of our own protocol. No input may stop the node.
+//! A real node on 127.0.0.1, and a client of our own protocol. No input may stop the node, or
+//! make it hang.
 
-use std::net::SocketAddr;
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use raft_node_protocol::{
 };
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
+use tokio::time::{sleep, timeout};
 
 /// The memory for a node and its buffers.
 pub(crate) const FIXED_BYTES: usize = 256 << 20;
@@ -22,17 +23,15 @@ pub(crate) const FIXED_BYTES: usize = 256 << 20;
 const INPUTS_FOR_A_NODE: usize = if cfg!(fuzzing) { 200 } else { 1 };
 /// Some requests rightly wait for ever, such as a watch.
 const TIMEOUT: Duration = Duration::from_millis(if cfg!(fuzzing) { 20 } else { 500 });
+/// For what must happen, even on a busy machine.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_current_thread().enable_all().build().unwrap());
 
 /// A server of the store, or of SQLite.
-pub(crate) trait Node: Sized {
-    type Protocol: Protocol;
-
-    /// Returns when it is ready.
-    async fn start(config: NodeConfig) -> Self;
-    fn address(&self) -> SocketAddr;
+pub(crate) trait Node {
+    async fn tells_status(&self) -> bool;
     fn stop(&self);
     async fn ended(&self) -> Exit;
 }
@@ -44,72 +43,102 @@ pub(crate) struct Running<N> {
 }
 
 impl<N: Node> Running<N> {
-    pub(crate) async fn start() -> Self {
+    pub(crate) async fn start(start: impl AsyncFnOnce(NodeConfig) -> N) -> Self {
         let home = tempfile::tempdir().unwrap();
         let config = config(&home);
         Self {
-            node: N::start(config).await,
+            node: start(config).await,
             home,
             inputs: 0,
         }
     }
 
-    pub(crate) async fn stop(self) {
-        self.node.stop();
-        self.node.ended().await;
-    }
-
     /// Runs one input on the node that `kept` has, or on a new one.
     pub(crate) fn with(
         kept: &Mutex<Option<Self>>,
-        input: impl AsyncFnOnce(&Self) -> Option<()>,
+        start: impl AsyncFnOnce(NodeConfig) -> N,
+        input: impl AsyncFnOnce(&N) -> Option<()>,
     ) -> Option<()> {
         let mut kept = kept.lock().unwrap();
         let mut running = kept
             .take()
-            .unwrap_or_else(|| RUNTIME.block_on(Self::start()));
+            .unwrap_or_else(|| RUNTIME.block_on(Self::start(start)));
 
-        let accepted = RUNTIME.block_on(input(&running));
-        if let Some(exit) = running.node.ended().now_or_never() {
-            panic!("the node has stopped: {exit}");
-        }
+        let accepted = RUNTIME.block_on(input(&running.node));
+        RUNTIME.block_on(check_alive(&running.node));
 
         running.inputs += 1;
         if running.inputs < INPUTS_FOR_A_NODE {
             *kept = Some(running);
         } else {
-            RUNTIME.block_on(running.stop());
+            RUNTIME.block_on(stop(&running.node));
         }
         accepted
     }
+}
 
-    /// Sends the bodies of requests. Their commands move to a session that exists. Returns none
-    /// if the last one is invalid, or has no response.
-    pub(crate) async fn send(&self, bodies: impl IntoIterator<Item = Bytes>) -> Option<()> {
-        let local = || Local::new(wire::PROTOCOL, ProcessIdentity::default());
-        let dial = Dial::new(NetworkConfig::default(), Role::Client, local);
-        let client = Client::connect(&self.node.address().to_string(), &dial)
-            .await
-            .ok()?;
-        let request = async |body: Vec<Bytes>| {
-            let frame = soon(client.request(kind::REQUEST, body)).await?;
-            let response = wire::decode_response::<N::Protocol>(frame.body).unwrap();
-            Some(response.body)
-        };
-
-        let register = Request::<N::Protocol>::Write(Command::register_session());
-        let mut reply = request(wire::encode_request(&register)).await;
-        let Some(Ok(Reply::Session(SessionReply::Registered { session }))) = reply else {
-            return None;
-        };
-
-        for (sequence, body) in (1..).zip(bodies) {
-            reply = request(vec![in_session(&body, session, sequence).unwrap_or(body)]).await;
+async fn check_alive(node: &impl Node) {
+    let status = async {
+        while !node.tells_status().await {
+            if let Some(exit) = node.ended().now_or_never() {
+                panic!("the node has stopped: {exit}");
+            }
+            sleep(TIMEOUT).await;
         }
-        match reply? {
-            Err(RequestError::Invalid(_)) => None,
-            _ => Some(()),
-        }
+    };
+    timeout(HANG_TIMEOUT, status)
+        .await
+        .expect("the node tells its status");
+}
+
+pub(crate) async fn stop(node: &impl Node) {
+    node.stop();
+    let exit = timeout(HANG_TIMEOUT, node.ended())
+        .await
+        .expect("the node stops");
+    assert!(matches!(exit, Exit::Stopped), "the node has failed: {exit}");
+}
+
+/// `hello` names the user. It is empty without TLS.
+pub(crate) fn dial(hello: Bytes) -> Dial {
+    Dial::new(NetworkConfig::default(), Role::Client, move || {
+        let mut local = Local::new(wire::PROTOCOL, ProcessIdentity::default());
+        local.application = hello.clone();
+        local
+    })
+}
+
+/// Sends the bodies of requests. Their commands move to a new session, if the user gets one.
+/// Returns none if the last one is invalid, or has no response.
+pub(crate) async fn send<P: Protocol>(
+    client: &Client,
+    user: &'static str,
+    bodies: impl IntoIterator<Item = Bytes>,
+    check_response: impl Fn(&[u8]),
+) -> Option<()> {
+    let request = async |body: Vec<Bytes>| {
+        let frame = soon(client.request(kind::REQUEST, body)).await?;
+        check_response(&frame.body);
+        Some(wire::decode_response::<P>(frame.body).unwrap().body)
+    };
+
+    let register = Request::<P>::Write(Command {
+        principal: user.into(),
+        ..Command::register_session()
+    });
+    let session = match request(wire::encode_request(&register)).await? {
+        Ok(Reply::Session(SessionReply::Registered { session })) => Some(session),
+        _ => None,
+    };
+
+    let mut reply = None;
+    for (sequence, body) in (1..).zip(bodies) {
+        let moved = session.and_then(|session| in_session(&body, session, sequence));
+        reply = request(vec![moved.unwrap_or(body)]).await;
+    }
+    match reply? {
+        Err(RequestError::Invalid(_)) => None,
+        _ => session.map(drop),
     }
 }
 
@@ -144,5 +173,5 @@ pub(crate) fn config(home: &TempDir) -> NodeConfig {
 
 /// Returns none after an error, or after a short time.
 pub(crate) async fn soon<T, E>(work: impl Future<Output = Result<T, E>>) -> Option<T> {
-    tokio::time::timeout(TIMEOUT, work).await.ok()?.ok()
+    timeout(TIMEOUT, work).await.ok()?.ok()
 }

@@ -16,7 +16,7 @@ use raft_kv_sim::{Chain, DatabaseWorkload};
 use raft_log::Options;
 use raft_log_sim::SimDisk;
 use raft_node_database::{DatabaseBackend, DatabaseFiles, Host};
-use raft_node_disk::{BackendFiles, load};
+use raft_node_disk::{BackendFiles, DirectoryError, load};
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, Custom};
 use raft_node_replica::{Origin, ReplicaConfig};
@@ -72,18 +72,36 @@ pub(crate) fn dir() -> &'static Path {
 
 /// Starts a node of a cluster with this number of members. None if it refuses its directory.
 pub(crate) fn start<K: Kind>(disk: &SimDisk, id: u64, members: u64) -> Option<ScriptedNode<K>> {
-    let mut options = Options::default();
-    options.segment_bytes = 16 << 10;
-    options.record_bytes_max = 8 << 10;
-    options.background = false;
     let mut backend = K::backend(disk, id);
-    let (directory, _) = load(disk, dir(), id, options, Incarnation(id), &mut backend).ok()?;
+    let (directory, _) = load(
+        disk,
+        dir(),
+        id,
+        log_options(),
+        Incarnation(id),
+        &mut backend,
+    )
+    .ok()?;
 
     let addresses = (1..=members).map(|id| (NodeId(id), format!("node:{id}")));
     let origin = Origin::Bootstrap(addresses.collect());
     let mut node = ScriptedNode::start(directory, origin, config(id), backend).ok()?;
     node.start_worker(disk.clone(), dir());
     Some(node)
+}
+
+/// Only reads the directory of node 1, as its start does.
+pub(crate) fn load_store(disk: &SimDisk) -> Result<(), DirectoryError> {
+    let mut backend = OfStore::backend(disk, 1);
+    load::<OfStore, _>(disk, dir(), 1, log_options(), Incarnation(1), &mut backend).map(drop)
+}
+
+pub(crate) fn log_options() -> Options {
+    let mut options = Options::default();
+    options.segment_bytes = 16 << 10;
+    options.record_bytes_max = 8 << 10;
+    options.background = false;
+    options
 }
 
 fn config(id: u64) -> ReplicaConfig {

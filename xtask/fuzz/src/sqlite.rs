@@ -2,13 +2,15 @@
 //! guides the fuzzer, and not that of SQLite.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{LazyLock, Mutex};
 
+use bytes::Bytes;
+use raft_net_tcp::Client;
 use raft_node_database::DATABASE_DIR;
 use raft_node_protocol::wire::encode_request;
 use raft_node_protocol::{Command, Custom, Opaque, Request};
+use raft_sqlite::rusqlite::limits::Limit;
 use raft_sqlite::rusqlite::{self, Connection};
 use raft_sqlite::{Error, Exit, NodeConfig, Source, Sqlite};
 use tempfile::{NamedTempFile, tempdir};
@@ -51,6 +53,8 @@ pub(crate) const PARSERS: &[Parser] = &[
 /// With higher limits, an input could rightly take minutes.
 const STEPS_MAX: u32 = 100_000;
 const QUOTA_BYTES: u64 = 8 << 20;
+/// A read may rightly hold many values of 256 MiB, which is more than libFuzzer allows.
+const READ_VALUE_BYTES_MAX: i32 = 64 << 10;
 /// The part of a node's file that one input replaces.
 const CHUNK_BYTES: usize = 512;
 
@@ -58,7 +62,7 @@ static NODE: Mutex<Option<Running<Sqlite>>> = Mutex::new(None);
 
 /// The names and contents of the files that a node has left in a crash.
 static CRASHED: LazyLock<Vec<(String, Vec<u8>)>> = LazyLock::new(|| {
-    let running = RUNTIME.block_on(Running::<Sqlite>::start());
+    let running = RUNTIME.block_on(Running::start(start));
     RUNTIME
         .block_on(running.node.migrate(&["CREATE TABLE t (x)"]))
         .unwrap();
@@ -68,23 +72,18 @@ static CRASHED: LazyLock<Vec<(String, Vec<u8>)>> = LazyLock::new(|| {
     let read = |name: String| Some((name.clone(), fs::read(dir.join(name)).ok()?));
     let files = names.into_iter().filter_map(read).collect();
 
-    RUNTIME.block_on(running.stop());
+    RUNTIME.block_on(running::stop(&running.node));
     files
 });
 
+async fn start(config: NodeConfig) -> Sqlite {
+    let node = Sqlite::start(config).await.unwrap();
+    node.step_limit(STEPS_MAX).quota(QUOTA_BYTES)
+}
+
 impl Node for Sqlite {
-    type Protocol = Opaque;
-
-    async fn start(config: NodeConfig) -> Self {
-        Sqlite::start(config)
-            .await
-            .unwrap()
-            .step_limit(STEPS_MAX)
-            .quota(QUOTA_BYTES)
-    }
-
-    fn address(&self) -> SocketAddr {
-        self.control().local_addr()
+    async fn tells_status(&self) -> bool {
+        self.status().await.is_ok()
     }
 
     fn stop(&self) {
@@ -107,6 +106,11 @@ fn send_command(input: &[u8]) -> Option<()> {
         return None;
     }
 
+    // Such a byte could begin the varint of the step limit, and so multiply it.
+    if *input.last()? >= 0x80 {
+        return None;
+    }
+
     let command = postcard::to_extend(&(STEPS_MAX, QUOTA_BYTES), input.to_vec()).unwrap();
     let operation = Custom {
         version: 1,
@@ -118,7 +122,13 @@ fn send_command(input: &[u8]) -> Option<()> {
     });
 
     let body = encode_request(&request).concat().into();
-    Running::with(&NODE, async |node| node.send([body]).await)
+    Running::with(&NODE, start, async |node| {
+        let address = node.control().local_addr().to_string();
+        let client = Client::connect(&address, &running::dial(Bytes::new()))
+            .await
+            .ok()?;
+        running::send::<Opaque>(&client, "", [body], |_| {}).await
+    })
 }
 
 /// A node must not get past a migration for another SQLite, or past enabling a function that it
@@ -157,11 +167,16 @@ fn command_seeds() -> Vec<Vec<u8>> {
 
 /// The input has statements. Each is run as a read and as a write.
 fn run_sql(input: &[u8]) -> Option<()> {
-    Running::with(&NODE, async |running| {
+    Running::with(&NODE, start, async |node| {
         let mut accepted = None;
         for sql in input::split(input).into_iter().map(String::from_utf8_lossy) {
-            let read = running.node.query(&sql, (), |_| Ok(())).await;
-            let written = running.node.execute(&sql, ()).await;
+            // One read runs at a time, so the query gets the same connection.
+            let limited =
+                node.read(|it| it.set_limit(Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX));
+            limited.await.unwrap();
+
+            let read = node.query(&sql, (), |_| Ok(())).await;
+            let written = node.execute(&sql, ()).await;
             assert!(!matches!(written, Err(Error::Node(_))), "{written:?}");
             accepted = read.map(drop).or(written.map(drop)).ok();
         }
@@ -225,12 +240,13 @@ fn import(source: &Path, input: &[u8]) -> Option<()> {
 
     RUNTIME.block_on(async {
         let node = Sqlite::start(config).await.unwrap();
-        node.execute("CREATE TABLE IF NOT EXISTS added (x)", ())
+        // The name is random, so that the database has nothing with it.
+        let table = home.path().file_name().unwrap().display();
+        node.execute(&format!("CREATE TABLE [{table}] (x)"), ())
             .await
             .unwrap();
         node.backup(home.path().join("backup")).await.unwrap();
-        node.stop();
-        node.ended().await;
+        running::stop(&node).await;
     });
     Some(())
 }

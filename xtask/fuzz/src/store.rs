@@ -1,6 +1,7 @@
 //! Commands that fill a store, and what every accepted store must be able to do.
 
 use raft_core::{LogId, Term};
+use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Compact, Delete, Grant, KeyRange, Operation, Put, Query, Revoke};
 use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
 use raft_node_machine::{Sessions, StateMachine};
@@ -107,6 +108,7 @@ pub(crate) fn read_and_write(store: &mut Sessions<Store>) {
             store.apply(next_entry(store), &command).unwrap();
         }
     }
+    use_sessions(store);
     apply(store, commands());
 
     let removals = [
@@ -117,6 +119,27 @@ pub(crate) fn read_and_write(store: &mut Sessions<Store>) {
         }),
     ];
     apply(store, removals.map(Command::without_session));
+}
+
+/// Sends new commands and retries in the first sessions, and ends them.
+fn use_sessions(store: &mut Sessions<Store>) {
+    let sessions = Vec::from_iter((1..128).filter(|&id| store.table().contains(id)));
+    for session in sessions {
+        let command = |(sequence, first_outstanding)| Command {
+            session,
+            sequence,
+            first_outstanding,
+            ..Command::without_session(delete("e".into()))
+        };
+        let commands = [(1, 1), (2, 1), (1 << 20, 1), (200, 199)].map(command);
+
+        // A forged reply may be any bytes, so it is not decoded.
+        for command in commands.iter().chain([&Command::end_session(session)]) {
+            store
+                .apply(next_entry(store), &encode_command(command))
+                .unwrap();
+        }
+    }
 }
 
 fn check_snapshot(store: &Sessions<Store>) {

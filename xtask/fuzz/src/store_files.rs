@@ -12,16 +12,16 @@ use std::sync::LazyLock;
 use crc32c::{crc32c, crc32c_append};
 use raft_core::LogId;
 use raft_kv_sim::scripted::ScriptedNode;
-use raft_kv_store::SNAPSHOT_TRAILER_MAGIC;
 use raft_kv_store::backup::{Backup, BackupState};
+use raft_kv_store::{SNAPSHOT_TRAILER_MAGIC, StoreSnapshotError};
 use raft_log::SnapshotReader;
 use raft_log_sim::SimDisk;
-use raft_node_disk::members_file;
+use raft_node_disk::{DirectoryError, members_file};
 
-use crate::input::{numbered, overwrite, snapshot_file, split_number};
+use crate::input::{numbered, overwrite, snapshot_file, split_number, split_once};
 use crate::parser::Parser;
 use crate::scripted::{self, Kind, OfStore, STEP};
-use crate::store;
+use crate::{sessions, store};
 
 pub(crate) const PARSERS: &[Parser] = &[
     Parser {
@@ -40,6 +40,12 @@ pub(crate) const PARSERS: &[Parser] = &[
         name: "members",
         check: replace_members,
         seeds: members_seeds,
+        fixed_bytes: FIXED_BYTES,
+    },
+    Parser {
+        name: "start",
+        check: start_on_checkpoint,
+        seeds: start_seeds,
         fixed_bytes: FIXED_BYTES,
     },
 ];
@@ -145,8 +151,9 @@ fn block_seeds() -> Vec<Vec<u8>> {
 /// The input is the number of a file to damage as well, and the payload of the checkpoint.
 fn replace_checkpoint(input: &[u8]) -> Option<()> {
     let (damaged, payload) = split_number(input)?;
+    let payload = sessions::repair_hash(payload).unwrap_or_else(|| payload.to_vec());
     let (file, reader) = checkpoint();
-    let content = snapshot_file(LogId::new(reader.id().index, reader.id().term), payload)?;
+    let content = snapshot_file(LogId::new(reader.id().index, reader.id().term), &payload)?;
 
     let disk = ORIGINAL.fork();
     disk.rot(&file, |bytes| *bytes = content);
@@ -173,17 +180,58 @@ fn checkpoint() -> (PathBuf, SnapshotReader<SimDisk>) {
     (file, reader)
 }
 
-fn checkpoint_seeds() -> Vec<Vec<u8>> {
+fn checkpoint_payload() -> Vec<u8> {
     let mut payload = Vec::new();
     checkpoint().1.read_to_end(&mut payload).unwrap();
+    payload
+}
+
+fn checkpoint_seeds() -> Vec<Vec<u8>> {
+    let payload = checkpoint_payload();
     // In the whole payload, most changes would hit the parity.
-    let trailer = payload
-        .windows(8)
-        .position(|it| it == SNAPSHOT_TRAILER_MAGIC);
-    let content = &payload[..trailer.unwrap()];
+    let (content, _) = split_once(&payload, &SNAPSHOT_TRAILER_MAGIC).unwrap();
 
     let seeds = |damaged| [numbered(damaged, &payload), numbered(damaged, content)];
     (0..=ORIGINAL.files().len()).flat_map(seeds).collect()
+}
+
+/// The input is the payload of the checkpoint, up to the hash with which the store ends.
+fn start_on_checkpoint(input: &[u8]) -> Option<()> {
+    let content = sessions::repair_hash(input).unwrap_or_else(|| input.to_vec());
+    let with_hash = |hash: u64| with_checkpoint(&[&content[..], &hash.to_le_bytes()].concat());
+
+    let Err(DirectoryError::Snapshot { source, .. }) = scripted::load_store(&with_hash(0)) else {
+        return None;
+    };
+    let Ok(StoreSnapshotError::HashDiffers { read, .. }) = source.downcast() else {
+        return None;
+    };
+    run_node(&with_hash(read))
+}
+
+fn start_seeds() -> Vec<Vec<u8>> {
+    let payload = checkpoint_payload();
+    let (content, _) = split_once(&payload, &SNAPSHOT_TRAILER_MAGIC).unwrap();
+    vec![content[..content.len() - size_of::<u64>()].to_vec()]
+}
+
+/// The log has the length and the CRC of the checkpoint. Nodes skip the trailer, so it can keep
+/// both as they were.
+fn with_checkpoint(content: &[u8]) -> SimDisk {
+    let mut payload = checkpoint_payload();
+    let (start, end) = payload.split_last_chunk_mut().unwrap();
+    let old_crc = crc32c(start);
+    overwrite(start, &[content, &SNAPSHOT_TRAILER_MAGIC].concat());
+    // A CRC is linear, so the next four bytes can cancel its change.
+    *end = (u32::from_le_bytes(*end) ^ old_crc ^ crc32c(start)).to_le_bytes();
+
+    let (file, reader) = checkpoint();
+    let last = LogId::new(reader.id().index, reader.id().term);
+    let disk = ORIGINAL.fork();
+    disk.rot(&file, |bytes| {
+        *bytes = snapshot_file(last, &payload).unwrap()
+    });
+    disk
 }
 
 /// The input is a half of the file `members`, after its checksum.

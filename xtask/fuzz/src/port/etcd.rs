@@ -1,91 +1,140 @@
-//! The etcd API. An input has several requests, each a path, a newline and a message. A complete
-//! response must be well-formed.
+//! The etcd API. A complete response must be well-formed.
+//!
+//! Each part of an input has a line, and then a message:
+//!
+//! | line | meaning |
+//! | --- | --- |
+//! | a path | a new request; an `authorization` may follow after a space |
+//! | `+` | another message for the last request |
+//! | `=` | more bytes for the last request, without the frame of gRPC |
+//!
+//! In a message, the bytes between two `^^^` are repeated. So a small input makes a large request.
 
-use base64::prelude::{BASE64_STANDARD, Engine};
+use std::time::Duration;
+
 use bytes::{Buf, Bytes};
 use h2::RecvStream;
 use hyper::{Request, Response};
-use prost::encoding;
-use prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
-use serde_json::Value;
 
-use super::{SERVER, connect};
+use super::etcd_seeds::seeds;
+use super::senders::{self, Sender};
 use crate::input;
 use crate::parser::Parser;
-use crate::running::{FIXED_BYTES, Running, soon};
+use crate::running::{FIXED_BYTES, soon};
 
 pub(super) const GRPC: Parser = Parser {
     name: "grpc",
     check: |input| send(Format::Grpc, input),
-    seeds: || seeds(Format::Grpc),
+    seeds: || senders::seeds(|_| seeds(Format::Grpc)),
     fixed_bytes: FIXED_BYTES,
 };
 
 pub(super) const JSON: Parser = Parser {
     name: "json",
     check: |input| send(Format::Json, input),
-    seeds: || seeds(Format::Json),
+    seeds: || senders::seeds(|_| seeds(Format::Json)),
     fixed_bytes: FIXED_BYTES,
 };
 
-/// A paragraph for each seed. A line has the path for JSON, the method of gRPC and the message.
-const SEEDS: &str = include_str!("../../seeds/etcd.txt");
-const DESCRIPTORS: &[u8] = include_bytes!("../../../../raft-kv/etcd/src/proto/descriptors.bin");
+const REPEAT: &[u8] = b"^^^";
+/// Above the sizes at which the node refuses a message of a stream, or decodes on another thread.
+const REPEATED_BYTES: usize = 160 << 10;
 
 #[derive(Clone, Copy)]
-enum Format {
+pub(super) enum Format {
     Grpc,
     Json,
 }
 
 /// Returns none unless the last request has succeeded.
 fn send(format: Format, input: &[u8]) -> Option<()> {
-    let requests = input::split(input)
-        .into_iter()
-        .map(|it| request(format, it));
-    let requests: Vec<_> = requests.collect::<Option<_>>()?;
+    let (sender, input) = Sender::split(input)?;
+    let requests = requests(format, input)?;
 
-    Running::with(&SERVER, async |server| {
-        let (mut client, connection) = soon(h2::client::handshake(connect(server).await)).await?;
+    sender.with_node(async |node| {
+        let stream = node.connect_http("h2").await;
+        let (mut client, connection) = soon(h2::client::handshake(stream)).await?;
         tokio::spawn(connection);
 
         // Watches stay open while the later requests change keys.
         let mut open = Vec::new();
         let mut accepted = None;
-        for (head, body) in requests {
-            let (response, mut stream) = client.send_request(head, false).ok()?;
-            stream.send_data(body, true).ok()?;
+        for request in requests {
+            let (head, chunks) = request.into_parts();
+            let (response, mut stream) = client
+                .send_request(Request::from_parts(head, ()), false)
+                .ok()?;
+            for (number, chunk) in (1..).zip(&chunks) {
+                if number > 1 {
+                    // Lets the node see the earlier chunks without this one.
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+                stream
+                    .send_data(chunk.clone(), number == chunks.len())
+                    .ok()?;
+            }
 
             let mut response = soon(response).await?;
-            accepted = check_response(format, &mut response).await;
+            accepted = check_response(format, sender, &mut response).await;
             open.push(response);
         }
         accepted
     })
 }
 
-fn request(format: Format, input: &[u8]) -> Option<(Request<()>, Bytes)> {
-    let mut lines = input.splitn(2, |&byte| byte == b'\n');
-    let head = Request::post([b"http://localhost/", lines.next()?].concat());
-    let message = lines.next()?;
-
-    let (content_type, body) = match format {
-        Format::Grpc => {
-            let length = (message.len() as u32).to_be_bytes();
-            ("application/grpc", [&[0], &length[..], message].concat())
+fn requests(format: Format, input: &[u8]) -> Option<Vec<Request<Vec<Bytes>>>> {
+    let mut requests = Vec::new();
+    for part in input::split(input) {
+        let (line, message) = input::split_once(part, b"\n")?;
+        if line != b"+" && line != b"=" {
+            requests.push(empty_request(format, line)?);
         }
-        Format::Json => ("application/json", message.to_vec()),
-    };
-    Some((
-        head.header("content-type", content_type).body(()).ok()?,
-        body.into(),
-    ))
+
+        let mut chunk = expand(message).unwrap_or_else(|| message.to_vec());
+        if matches!(format, Format::Grpc) && line != b"=" {
+            let length = (chunk.len() as u32).to_be_bytes();
+            chunk = [&[0], &length[..], &chunk].concat();
+        }
+        requests.last_mut()?.body_mut().push(chunk.into());
+    }
+    Some(requests)
 }
 
-async fn check_response(format: Format, response: &mut Response<RecvStream>) -> Option<()> {
+fn empty_request(format: Format, line: &[u8]) -> Option<Request<Vec<Bytes>>> {
+    let mut words = line.splitn(2, |&byte| byte == b' ');
+    let mut head = Request::post([b"http://localhost/", words.next()?].concat());
+    if let Some(token) = words.next() {
+        head = head.header("authorization", token);
+    }
+
+    let content_type = match format {
+        Format::Grpc => "application/grpc",
+        Format::Json => "application/json",
+    };
+    head.header("content-type", content_type)
+        .body(Vec::new())
+        .ok()
+}
+
+/// None if the message has nothing to repeat.
+fn expand(message: &[u8]) -> Option<Vec<u8>> {
+    let (before, rest) = input::split_once(message, REPEAT)?;
+    let (unit, after) = input::split_once(rest, REPEAT)?;
+    let repeated = unit.repeat(REPEATED_BYTES.checked_div(unit.len())?);
+    Some([before, &repeated, after].concat())
+}
+
+async fn check_response(
+    format: Format,
+    sender: Sender,
+    response: &mut Response<RecvStream>,
+) -> Option<()> {
     let mut body = Vec::new();
     while let Some(chunk) = soon(async { response.body_mut().data().await.transpose() }).await? {
+        let window = response.body_mut().flow_control();
+        window.release_capacity(chunk.len()).ok()?;
         body.extend(chunk);
+        sender.check_may_read(&body);
     }
     if !response.status().is_success() || body.is_empty() {
         return None;
@@ -109,59 +158,4 @@ async fn check_response(format: Format, response: &mut Response<RecvStream>) -> 
         _ => return None,
     }
     Some(())
-}
-
-fn seeds(format: Format) -> Vec<Vec<u8>> {
-    let descriptors = DescriptorPool::decode(DESCRIPTORS).unwrap();
-    let request = |line: &str| {
-        let (path, rest) = line.split_once(' ').unwrap();
-        let (name, json) = rest.split_once(' ').unwrap();
-        if let Format::Json = format {
-            return format!("v3/{path}\n{json}").into_bytes();
-        }
-
-        let named = |service: prost_reflect::ServiceDescriptor| {
-            service.methods().find(|it| it.name() == name)
-        };
-        let method = descriptors.services().find_map(named).expect(name);
-        let path = format!("{}/{name}\n", method.parent_service().full_name());
-        [
-            path.into_bytes(),
-            encode(&method.input(), &json.parse().unwrap()),
-        ]
-        .concat()
-    };
-    SEEDS
-        .split("\n\n")
-        .map(|seed| input::join(seed.lines().map(request)))
-        .collect()
-}
-
-fn encode(message: &MessageDescriptor, json: &Value) -> Vec<u8> {
-    let mut out = Vec::new();
-    for (name, value) in json.as_object().unwrap() {
-        encode_field(
-            &message.get_field_by_name(name).expect(name),
-            value,
-            &mut out,
-        );
-    }
-    out
-}
-
-fn encode_field(field: &FieldDescriptor, value: &Value, out: &mut Vec<u8>) {
-    let tag = field.number();
-    match (field.kind(), value) {
-        (_, Value::Array(list)) => list.iter().for_each(|it| encode_field(field, it, out)),
-        (Kind::Message(inner), _) => encoding::bytes::encode(tag, &encode(&inner, value), out),
-        (Kind::Bytes, Value::String(text)) => {
-            encoding::bytes::encode(tag, &BASE64_STANDARD.decode(text).unwrap(), out);
-        }
-        (Kind::Enum(values), Value::String(name)) => {
-            encoding::int32::encode(tag, &values.get_value_by_name(name).unwrap().number(), out);
-        }
-        (_, Value::String(text)) => encoding::string::encode(tag, text, out),
-        (_, Value::Bool(flag)) => encoding::bool::encode(tag, flag, out),
-        _ => encoding::int64::encode(tag, &value.as_i64().unwrap(), out),
-    }
 }

@@ -1,73 +1,55 @@
 //! The target `port`: what clients send to a running node of the store, in all of its protocols.
 
 mod etcd;
+mod etcd_seeds;
+mod senders;
 
-use std::net::SocketAddr;
-use std::sync::Mutex;
-
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use raft_kv::{Exit, NodeConfig, Server};
 use raft_kv_api::wire::encode_request;
 use raft_kv_api::{Command, Kv, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::decoders::wire::{node, store};
 use crate::input;
 use crate::parser::Parser;
-use crate::running::{FIXED_BYTES, Node, Running, soon};
+use crate::running::{self, FIXED_BYTES, soon};
+use senders::{Sender, TOKEN};
 
 pub(crate) const PARSERS: &[Parser] = &[
     Parser {
         name: "requests",
         check: send_requests,
-        seeds: request_seeds,
+        seeds: || senders::seeds(request_seeds),
         fixed_bytes: FIXED_BYTES,
     },
     Parser {
         name: "http",
         check: send_http,
-        seeds: http_seeds,
+        seeds: || senders::seeds(|_| http_seeds()),
         fixed_bytes: FIXED_BYTES,
     },
     etcd::GRPC,
     etcd::JSON,
 ];
 
-static SERVER: Mutex<Option<Running<Server>>> = Mutex::new(None);
-
-impl Node for Server {
-    type Protocol = Kv;
-
-    async fn start(config: NodeConfig) -> Self {
-        let server = Server::start(config).await.unwrap();
-        server.ready().await.unwrap();
-        server
-    }
-
-    fn address(&self) -> SocketAddr {
-        self.local_addr()
-    }
-
-    fn stop(&self) {
-        Server::stop(self);
-    }
-
-    async fn ended(&self) -> Exit {
-        Server::ended(self).await
-    }
-}
-
 fn send_requests(input: &[u8]) -> Option<()> {
+    let (sender, input) = Sender::split(input)?;
     let bodies = input::split(input).into_iter().map(Bytes::copy_from_slice);
-    Running::with(&SERVER, async |server| server.send(bodies).await)
+    sender.with_node(async |node| {
+        let client = node.connect().await?;
+        running::send::<Kv>(&client, sender.user(), bodies, |it| {
+            sender.check_may_read(it)
+        })
+        .await
+    })
 }
 
-fn request_seeds() -> Vec<Vec<u8>> {
+fn request_seeds(sender: Sender) -> Vec<Vec<u8>> {
     let write = |command| {
         let command = Command {
             session: 1,
-            principal: Bytes::new(),
+            principal: sender.user().into(),
             ..command
         };
         encode_request(&Request::Write(command)).concat()
@@ -89,23 +71,17 @@ fn request_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-async fn connect(server: &Running<Server>) -> TcpStream {
-    let stream = TcpStream::connect(server.node.address()).await.unwrap();
-    stream.set_nodelay(true).unwrap();
-    // Otherwise, closed connections would soon hold all ports of the machine.
-    stream.set_zero_linger().unwrap();
-    stream
-}
-
 /// The input is all that a client sends on a connection.
 fn send_http(input: &[u8]) -> Option<()> {
-    Running::with(&SERVER, async |server| {
-        let mut stream = connect(server).await;
+    let (sender, input) = Sender::split(input)?;
+    sender.with_node(async |node| {
+        let mut stream = node.connect_http("http/1.1").await;
         // An unfinished head would only wait for the timeout.
         soon(stream.write_all(&[input, b"\r\n\r\n"].concat())).await?;
 
-        let mut response = Vec::new();
+        let mut response = Vec::with_capacity(64 << 10);
         soon(stream.read_buf(&mut response)).await?;
+        sender.check_may_read(&response);
         response.strip_prefix(b"HTTP/1.1 200").map(drop)
     })
 }
@@ -119,6 +95,7 @@ fn http_seeds() -> Vec<Vec<u8>> {
         )
     };
 
+    let login = BASE64_STANDARD.encode(format!("limited:{TOKEN}"));
     let requests = [
         get("/"),
         get("/metrics"),
@@ -128,6 +105,8 @@ fn http_seeds() -> Vec<Vec<u8>> {
         get("/keys?folder=a%2F"),
         get("/keys?key=a&revision=2&history=3"),
         get("/keys?search=a&from=b"),
+        get("/keys?key=secret"),
+        get("/keys?key=a") + "\r\nAuthorization: Basic " + &login,
         get("/locks?from=a"),
         post("/v3/kv/range", "grpc-timeout: 5S", r#"{"key":"YQ=="}"#),
         post("/v3/auth/status", "Authorization: Bearer a.b", "{}"),
