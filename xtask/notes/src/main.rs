@@ -1,5 +1,5 @@
-//! A program as a user would write it, for `cargo xtask year`. It numbers the notes of each writer,
-//! and keeps the newest ones in a `State` or in SQLite.
+//! A program as a user would write it, for `cargo xtask year-of`. It numbers the notes of each
+//! writer, and keeps the newest ones in a `State` or in SQLite.
 //!
 //! It contains four releases, so that an upgrade needs no build. Its arguments have the names of
 //! those of `raft-kv`, so that the same code can run clusters of both.
@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
+use peak_alloc::PeakAlloc;
 use raft_node::{NodeConfig, Replicated};
 use raft_sqlite::Sqlite;
 
@@ -23,6 +24,10 @@ use crate::state::{v1, v2, v3, v4};
 
 /// How many notes of each writer are kept.
 const NOTES_KEPT: u32 = 64;
+
+/// Counts the allocations of Rust code. Those of SQLite bypass it.
+#[global_allocator]
+static HEAP: PeakAlloc = PeakAlloc;
 
 #[derive(Parser)]
 struct Arguments {

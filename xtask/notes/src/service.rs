@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `add WRITER NOTE` | `ok` and the position of the note, from 1 |
 //! | `list WRITER` | `ok`, the position of the last note, and the kept notes, oldest first |
+//! | `heap` | `ok` and the number of bytes that are allocated |
 //!
 //! After an error, the response is `refused` or `unknown`, and a reason. It is `failed` if no fault
 //! of a node explains the error.
@@ -21,7 +22,7 @@ use raft_node::{Exit, NodeConfig, NodeControl, NodeError};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::Arguments;
+use crate::{Arguments, HEAP};
 
 const HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
@@ -113,7 +114,8 @@ async fn execute(notes: &impl Notes, request: &str) -> Result<String> {
             let Listing { count, kept } = notes.list(writer.parse()?).await?;
             Ok(format!("{count} {}", kept.join(" ")))
         }
-        _ => bail!("this is no request"),
+        ["heap"] => Ok(HEAP.current_usage().to_string()),
+        _ => bail!("unknown request"),
     }
 }
 

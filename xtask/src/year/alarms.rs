@@ -1,7 +1,7 @@
 //! Decides from the metrics of a node whether it raises a false alarm.
 //!
-//! Alarms about slow nodes and disks are not judged, because they may be true on a busy machine.
-//! Nor are those about elections and broken transfers, which the faults cause.
+//! The alarms are those of `docs/alerts.yml`. Not judged are those about elections, latencies and
+//! use of limits, which the faults and a busy machine make true, and those that need days.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,6 +29,17 @@ const ABOUT_DAMAGE: [&str; 8] = [
     r#"raft_kv_task_failures_total{task="state"}"#,
 ];
 
+/// Only mixed releases, or damage to the node's own state, give a reason for this.
+pub(super) const NOT_COMPARABLE: &str = "raft_kv_state_not_comparable";
+
+/// An event or a busy machine may give a reason for these, but they must end again.
+const TEMPORARY: [&str; 4] = [
+    NOT_COMPARABLE,
+    "raft_kv_certificates_failed",
+    "raft_kv_disk_hanging_seconds",
+    "raft_kv_task_failing",
+];
+
 /// The metrics of a node that are whole numbers, by name with labels.
 pub(super) struct Metrics(BTreeMap<String, u64>);
 
@@ -38,6 +49,14 @@ pub(super) enum Damage {
     Unrepaired,
     /// The metrics after the last repair. Counters keep their values.
     Repaired(Metrics),
+}
+
+/// Which releases the members run.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Releases {
+    #[default]
+    Equal,
+    Mixed,
 }
 
 impl Metrics {
@@ -75,10 +94,18 @@ impl Metrics {
         Ok(())
     }
 
-    /// Fails if there is an alarm that `damage` does not explain.
-    pub(super) fn check_alarms(&self, damage: &Damage) -> Result<()> {
+    pub(super) fn check_alarms_ended(&self) -> Result<()> {
+        TEMPORARY.iter().try_for_each(|name| self.ensure_zero(name))
+    }
+
+    /// Fails if there is an alarm that neither `damage` nor `releases` explains.
+    pub(super) fn check_alarms(&self, damage: &Damage, releases: Releases) -> Result<()> {
         for name in ALWAYS_FALSE {
             self.ensure_zero(name)?;
+        }
+
+        if releases == Releases::Equal && !matches!(damage, Damage::Unrepaired) {
+            self.ensure_zero(NOT_COMPARABLE)?;
         }
 
         for name in ABOUT_DAMAGE {
@@ -101,34 +128,50 @@ impl Metrics {
 
 #[cfg(test)]
 mod tests {
+    use super::Releases::{Equal, Mixed};
     use super::*;
 
     /// All alarms are 0, except in this line.
     fn metrics(line: &str) -> Metrics {
-        let names = [&ALWAYS_FALSE[..], &ABOUT_DAMAGE].concat();
+        let names = [&ALWAYS_FALSE[..], &ABOUT_DAMAGE, &TEMPORARY].concat();
         Metrics::parse(&format!("{} 0\n{line}", names.join(" 0\n")))
     }
 
     #[test]
     fn a_repair_needs_new_damage() {
         let repairs = |count| metrics(&format!("raft_kv_repairs_total{{kind=\"data\"}} {count}"));
-        assert!(repairs(0).check_alarms(&Damage::None).is_ok());
-        assert!(repairs(1).check_alarms(&Damage::None).is_err());
-        assert!(repairs(1).check_alarms(&Damage::Unrepaired).is_ok());
+        assert!(repairs(0).check_alarms(&Damage::None, Equal).is_ok());
+        assert!(repairs(1).check_alarms(&Damage::None, Equal).is_err());
+        assert!(repairs(1).check_alarms(&Damage::Unrepaired, Equal).is_ok());
 
         let repaired = Damage::Repaired(repairs(1));
-        assert!(repairs(1).check_alarms(&repaired).is_ok());
-        assert!(repairs(2).check_alarms(&repaired).is_err());
+        assert!(repairs(1).check_alarms(&repaired, Equal).is_ok());
+        assert!(repairs(2).check_alarms(&repaired, Equal).is_err());
     }
 
     #[test]
     fn damage_does_not_explain_different_members() {
         let diverged = metrics("raft_kv_diverged_members 1");
-        assert!(diverged.check_alarms(&Damage::Unrepaired).is_err());
+        assert!(diverged.check_alarms(&Damage::Unrepaired, Equal).is_err());
+    }
+
+    #[test]
+    fn a_state_must_be_comparable_except_during_an_upgrade_or_a_repair() {
+        let alarm = metrics("raft_kv_state_not_comparable 1");
+        assert!(alarm.check_alarms(&Damage::None, Equal).is_err());
+        assert!(alarm.check_alarms(&Damage::None, Mixed).is_ok());
+        assert!(alarm.check_alarms(&Damage::Unrepaired, Equal).is_ok());
+
+        assert!(alarm.check_alarms_ended().is_err());
+        assert!(metrics("").check_alarms_ended().is_ok());
     }
 
     #[test]
     fn a_missing_metric_is_a_failure() {
-        assert!(Metrics::parse("").check_alarms(&Damage::None).is_err());
+        assert!(
+            Metrics::parse("")
+                .check_alarms(&Damage::None, Equal)
+                .is_err()
+        );
     }
 }

@@ -16,6 +16,10 @@ impl Cases {
         *lock(&self.0).entry(case.to_owned()).or_default() += count;
     }
 
+    pub(super) fn set(&self, case: &str, count: u64) {
+        lock(&self.0).insert(case.to_owned(), count);
+    }
+
     pub(super) fn count(&self, case: &str) -> u64 {
         lock(&self.0).get(case).copied().unwrap_or(0)
     }

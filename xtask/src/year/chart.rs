@@ -1,5 +1,10 @@
 //! Draws the resources of the nodes over time, as an SVG for light and dark pages.
 
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
 use super::cluster::{NEVER_REPLACED, NEVER_STOPPED};
 use super::growth::{RESOURCES, Resource, Sample};
 
@@ -23,26 +28,31 @@ struct Point {
 }
 
 /// `caption` is one line of plain text.
-pub(super) fn draw(samples: &[Sample], caption: &str) -> String {
+pub(super) fn save(file: &Path, samples: &[Sample], caption: &str) -> Result<()> {
+    fs::write(file, draw(samples, caption))
+        .with_context(|| format!("cannot write {}", file.display()))
+}
+
+fn draw(samples: &[Sample], caption: &str) -> String {
     let mut panels = String::new();
     for (number, resource) in RESOURCES.iter().enumerate() {
         let x = 56 + number % 2 * 368;
-        let y = 50 + number / 2 * 166;
+        let y = 50 + number / 2 * 172;
         let panel = panel(samples, resource);
         panels += &format!("<g transform=\"translate({x} {y})\">\n{panel}</g>\n");
     }
 
     format!(
-        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 760 406" font-family="system-ui, -apple-system, Segoe UI, Helvetica, Arial, sans-serif" font-size="12" role="img">
+        r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 760 418" font-family="system-ui, -apple-system, Segoe UI, Helvetica, Arial, sans-serif" font-size="12" role="img">
 <!-- Made by `cargo xtask year`. -->
 <title>Memory, disk, file descriptors and threads of two nodes over time</title>
 <style>
   {STYLE}
 </style>
-<rect class="card" x="0.5" y="0.5" width="759" height="405" rx="10"/>
-{panels}<path class="kept" d="M24 360h24"/><text x="56" y="364">a node without restarts</text>
-<path class="killed" d="M230 360h24"/><text x="262" y="364">a node that is killed and restarted</text>
-<text class="soft" x="24" y="386">{caption}</text>
+<rect class="card" x="0.5" y="0.5" width="759" height="417" rx="10"/>
+{panels}<path class="kept" d="M24 370h24"/><text x="56" y="374">a node that never restarts</text>
+<path class="killed" d="M250 370h24"/><text x="282" y="374">a node that is killed and restarted</text>
+<text class="soft" x="24" y="398">{caption}</text>
 </svg>
 "#
     )
@@ -56,7 +66,7 @@ fn panel(samples: &[Sample], resource: &Resource) -> String {
         .chain(&kept)
         .map(|point| point.amount)
         .fold(1.0, f64::max);
-    let top = (highest / 10.0).ceil() * 10.0;
+    let top = (highest / 20.0).ceil() * 20.0;
     let minutes = samples.last().map_or(1.0, minute);
     let x = |minute: f64| minute / minutes * PLOT_WIDTH;
     let y = |amount: f64| (1.0 - amount / top) * PLOT_HEIGHT;
@@ -72,7 +82,8 @@ fn panel(samples: &[Sample], resource: &Resource) -> String {
             r#"<text class="soft" x="-8" y="{y}" dy="4" text-anchor="end">{amount}</text>"#
         ));
     }
-    for minute in (0..=minutes as usize).step_by((minutes as usize / 4).max(1)) {
+    let step = (minutes as usize / 25 + 1) * 5;
+    for minute in (0..=minutes as usize).step_by(step) {
         let x = x(minute as f64);
         elements.push(format!(r#"<text class="soft" x="{x:.1}" y="{PLOT_HEIGHT}" dy="17" text-anchor="middle">{minute} min</text>"#));
     }

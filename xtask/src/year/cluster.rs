@@ -3,9 +3,9 @@
 //! A restart hides a leak of memory, and a replacement hides one of disk space. So while growth is
 //! measured, one node keeps its process, and a second one keeps its directory.
 
-use std::fs;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -76,13 +76,14 @@ impl Cluster {
 
         let cli = local.client().with_timeout(COMMAND_TIMEOUT);
         let certificates = Certificates::create(cli, folder.join("certs"), users)?;
+        let cases = Cases::default();
         let mut cluster = Cluster {
-            monitor: Monitor::start(certificates.of_user("admin")),
+            monitor: Monitor::start(certificates.of_user("admin"), cases.clone()),
             local,
             binaries,
             arguments,
             certificates,
-            cases: Cases::default(),
+            cases,
             folder: folder.to_path_buf(),
             ports,
             spare_port,
@@ -123,10 +124,14 @@ impl Cluster {
         arguments.push(format!("--tls-dir={}", tls_dir.display()));
         arguments.extend(self.arguments.iter().cloned());
 
+        // glibc retains free memory in each of many arenas, which looks like a leak.
+        let mut command = Command::new(&self.binaries.server);
+        command.args(arguments).env("MALLOC_ARENA_MAX", "1");
+
         let port = self.port(id);
         let data_dir = self.local.data_dir(id);
         let node = self.local.node(id)?;
-        node.start(&self.binaries.server, &arguments)?;
+        node.start_command(&mut command)?;
 
         let pid = node.pid().expect("it has just started");
         let journal = node.journal.clone();
@@ -141,14 +146,14 @@ impl Cluster {
     }
 
     pub(super) fn kill(&mut self, id: u8) -> Result<()> {
-        self.monitor.release(id)?;
+        self.monitor.unwatch(id)?;
         self.cases.add("kills", 1);
         self.local.node(id)?.kill()
     }
 
     /// Stops a node with SIGTERM.
     pub(super) fn stop(&mut self, id: u8) -> Result<()> {
-        self.monitor.release(id)?;
+        self.monitor.unwatch(id)?;
 
         let node = self.local.node(id)?;
         node.ask_to_stop()?;
@@ -164,8 +169,21 @@ impl Cluster {
         })
     }
 
+    /// Checks the states, the alarms and the logs of a healthy cluster.
+    pub(super) fn inspect(&self) -> Result<()> {
+        self.announce("inspect the cluster");
+        self.compare_members()?;
+
+        for id in self.local.ids() {
+            wait_until(&format!("n{id} to end its alarms"), || {
+                self.metrics(id)?.check_alarms_ended()
+            })?;
+        }
+        self.check_logs()
+    }
+
     /// Lets the members compare their whole states.
-    pub(super) fn compare_members(&self) -> Result<()> {
+    fn compare_members(&self) -> Result<()> {
         let check = wait_until("all members to be compared", || {
             let check = self.client("admin").json(&["check"])?;
             ensure!(check.get("not_compared") == Some(&0.into()), "{check}");
@@ -214,26 +232,13 @@ impl Cluster {
         })
     }
 
-    /// Stops all nodes. Then counts the snapshots in their logs, which must have no error.
+    /// Stops all nodes, and checks their last metrics and log lines.
     pub(super) fn finish(&mut self) -> Result<()> {
         for id in self.local.ids() {
             self.stop(id)?;
         }
-
-        for file in IDS
-            .map(|id| self.local.log_file(id))
-            .filter(|file| file.exists())
-        {
-            for line in fs::read_to_string(&file)?.lines() {
-                ensure!(!line.contains(" ERROR "), "{}: {line}", file.display());
-                if line.contains("snapshot taken") {
-                    self.cases.add("snapshots taken", 1);
-                } else if line.contains("snapshot installed") {
-                    self.cases.add("snapshots installed", 1);
-                }
-            }
-        }
-        Ok(())
+        self.check_logs()?;
+        self.monitor.require_checks()
     }
 
     fn port(&self, id: u8) -> u16 {

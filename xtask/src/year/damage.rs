@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use fastrand::Rng;
 
+use super::alarms::NOT_COMPARABLE;
 use super::cluster::{Cluster, NEVER_STOPPED};
 use super::wait_until;
 use crate::abort;
@@ -68,7 +69,7 @@ impl Cluster {
         };
 
         self.monitor.expect_damage(id);
-        spoil_all(&self.local.data_dir(id), kind, &mut self.random)?;
+        corrupt_files(&self.local.data_dir(id), kind, &mut self.random)?;
         if stops {
             self.start(id)?;
         }
@@ -91,6 +92,7 @@ impl Cluster {
             let metrics = self.metrics(id)?;
             metrics.ensure_zero("raft_kv_damaged_files")?;
             metrics.ensure_zero("raft_kv_entries_lost")?;
+            metrics.ensure_zero(NOT_COMPARABLE)?;
             Ok(metrics)
         })?;
         self.monitor.end_damage(id, metrics);
@@ -98,7 +100,7 @@ impl Cluster {
     }
 }
 
-pub(super) fn spoil_all(folder: &Path, kind: FileKind, random: &mut Rng) -> io::Result<()> {
+pub(super) fn corrupt_files(folder: &Path, kind: FileKind, random: &mut Rng) -> io::Result<()> {
     // The number of files depends on timing, and must not change later events.
     let mut random = random.fork();
 
@@ -108,7 +110,7 @@ pub(super) fn spoil_all(folder: &Path, kind: FileKind, random: &mut Rng) -> io::
             continue;
         }
 
-        match spoil(&entry.path(), &mut random) {
+        match corrupt_file(&entry.path(), &mut random) {
             // The node has just removed it.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             outcome => outcome?,
@@ -118,7 +120,7 @@ pub(super) fn spoil_all(folder: &Path, kind: FileKind, random: &mut Rng) -> io::
 }
 
 /// Overwrites up to 4 KiB at a random position.
-fn spoil(path: &Path, random: &mut Rng) -> io::Result<()> {
+fn corrupt_file(path: &Path, random: &mut Rng) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     let length = file.metadata()?.len();
     if length == 0 {

@@ -2,10 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::cluster::Cluster;
+use super::logs::{SNAPSHOT_INSTALLED, SNAPSHOT_TAKEN};
+use super::wait_until;
 use crate::abort;
+
+/// Unlike a new member, an old one has a state to replace, and clients that use it.
+pub(super) const INSTALLED: &str = "snapshots installed on old members";
 
 impl Cluster {
     /// Kills these nodes, and starts them again after a while.
@@ -36,6 +41,34 @@ impl Cluster {
 
         self.cases.add("partitions", 1);
         self.wait_healthy()
+    }
+
+    /// Disconnects a node until the others have compacted their logs, so that it needs a snapshot.
+    pub(super) fn leave_behind(&mut self, id: u8) -> Result<()> {
+        self.announce(&format!("isolate n{id} until it needs a snapshot"));
+        let installed_before = self.logged(id, SNAPSHOT_INSTALLED)?.len();
+        self.local.isolate(id)?;
+
+        // A log keeps some entries before its snapshot, so one snapshot is not enough.
+        let mut goals = Vec::new();
+        for other in self.local.ids().into_iter().filter(|other| *other != id) {
+            goals.push((other, self.logged(other, SNAPSHOT_TAKEN)?.len() + 2));
+        }
+        for (other, goal) in goals {
+            wait_until(&format!("n{other} to take snapshots"), || {
+                let taken = self.logged(other, SNAPSHOT_TAKEN)?.len();
+                ensure!(taken >= goal, "it has taken {taken} of {goal}");
+                Ok(())
+            })?;
+        }
+
+        self.local.network().break_connections(id);
+        self.local.network().heal();
+        self.wait_healthy()?;
+
+        let installed = self.logged(id, SNAPSHOT_INSTALLED)?.len() - installed_before;
+        self.cases.add(INSTALLED, installed as u64);
+        Ok(())
     }
 
     /// Stops the process of a node for a while, with SIGSTOP.

@@ -2,7 +2,7 @@
 //!
 //! Caches fill during the first third of a run. The last third may then use only a little more than
 //! the second. Snapshots and repairs cause peaks, but a leak raises the floor between them. So the
-//! *level* of a third is its lower quartile.
+//! *level* of a third is its lower quartile, or for the heap its minimum.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,6 +15,9 @@ use super::cluster::{NEVER_REPLACED, NEVER_STOPPED};
 
 /// With fewer samples in a third, its level would be an accident.
 const SAMPLES_MIN: usize = 10;
+
+/// By how much the level of allocated memory may rise.
+const HEAP_TOLERANCE_KIB: f64 = 128.0;
 
 /// SQLite's write-ahead log fills again after each start, and would hide the growth of all other
 /// files. So only what exceeds its usual size counts.
@@ -52,7 +55,7 @@ pub(super) const RESOURCES: [Resource; 4] = [
     Resource {
         name: "Memory in MiB",
         amount: |usage| usage.memory_kib as f64 / 1024.0,
-        // In a small process, the allocator alone causes more than a tenth.
+        // This includes free memory that the allocator retains. `judge_heap` is stricter.
         tolerance: |level| (level * 0.1).max(2.0),
         nodes: &[NEVER_STOPPED],
     },
@@ -65,7 +68,7 @@ pub(super) const RESOURCES: [Resource; 4] = [
     Resource {
         name: "File descriptors",
         amount: |usage| usage.descriptors as f64,
-        tolerance: |_| 5.0,
+        tolerance: |level| (level * 0.08).max(3.0),
         nodes: &[NEVER_STOPPED],
     },
     Resource {
@@ -111,25 +114,42 @@ pub(super) fn judge(samples: &[Sample]) -> Result<()> {
     );
 
     println!("\nThe level in each third of the run:");
-    let mut growing = Vec::new();
+    let mut verdict = Ok(());
     for resource in &RESOURCES {
         for node in resource.nodes {
-            let amounts = of_node(*node).map(|sample| (resource.amount)(&sample.usage));
-            let [first, second, last] = levels(amounts.collect())?;
-
             let name = format!("{} of n{node}", resource.name);
-            println!("{name:>24} {first:8.1} {second:8.1} {last:8.1}");
-            if last > second + (resource.tolerance)(second) {
-                growing.push(format!("{name}, from {second:.1} to {last:.1}"));
-            }
+            let amounts = of_node(*node).map(|sample| (resource.amount)(&sample.usage));
+            let levels = levels(amounts.collect(), 25)?;
+            verdict = verdict.and(judge_levels(&name, levels, resource.tolerance));
         }
     }
+    verdict
+}
 
-    ensure!(growing.is_empty(), "still growing: {}", growing.join("; "));
+/// Like [`judge`], for the bytes that a program has allocated and not freed.
+pub(super) fn judge_heap(bytes: &[u64]) -> Result<()> {
+    let name = format!("Heap in KiB of n{NEVER_STOPPED}");
+    let amounts = bytes.iter().map(|bytes| *bytes as f64 / 1024.0);
+
+    // The heap may stay 512 KiB above its floor for a whole round, which could raise a quartile.
+    let minima = levels(amounts.collect(), 0)?;
+    judge_levels(&name, minima, |_| HEAP_TOLERANCE_KIB)
+}
+
+fn judge_levels(name: &str, levels: [f64; 3], tolerance: fn(f64) -> f64) -> Result<()> {
+    let [first, second, last] = levels;
+    let limit = second + tolerance(second);
+    println!("{name:>24} {first:8.2} {second:8.2} {last:8.2}  (at most {limit:.2})");
+
+    ensure!(
+        last <= limit,
+        "still growing: {name}, from {second:.2} to {last:.2}"
+    );
     Ok(())
 }
 
-fn levels(mut amounts: Vec<f64>) -> Result<[f64; 3]> {
+/// A percentile of each third.
+fn levels(mut amounts: Vec<f64>, percentile: usize) -> Result<[f64; 3]> {
     let length = amounts.len() / 3;
     ensure!(
         length >= SAMPLES_MIN,
@@ -139,8 +159,9 @@ fn levels(mut amounts: Vec<f64>) -> Result<[f64; 3]> {
 
     let mut levels = [0.0; 3];
     for (level, third) in levels.iter_mut().zip(amounts.chunks_mut(length)) {
-        let (_, quartile, _) = third.select_nth_unstable_by(length / 4, f64::total_cmp);
-        *level = *quartile;
+        let (_, amount, _) =
+            third.select_nth_unstable_by(length * percentile / 100, f64::total_cmp);
+        *level = *amount;
     }
     Ok(levels)
 }
@@ -193,6 +214,14 @@ mod tests {
             it.usage.descriptors += minute / 3;
         });
         assert_fails("Threads", |it, minute| it.usage.threads += minute / 6);
+    }
+
+    #[test]
+    fn a_small_leak_of_the_heap_is_found() {
+        let heap =
+            |leak: u64| -> Vec<u64> { (0..84).map(|event| (3 << 20) + event * leak).collect() };
+        assert!(judge_heap(&heap(0)).is_ok());
+        assert!(judge_heap(&heap(5 << 10)).is_err());
     }
 
     #[test]

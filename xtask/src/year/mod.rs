@@ -16,6 +16,7 @@ mod cluster;
 mod damage;
 mod faults;
 mod growth;
+mod logs;
 mod members;
 mod monitor;
 pub mod programs;
@@ -68,6 +69,11 @@ pub(crate) fn long(seed: u64) -> Result<()> {
 /// # Errors
 /// If a guarantee is broken, the run proves too little, or a program is missing.
 pub fn run(arguments: &Arguments) -> Result<()> {
+    if let Some(file) = &arguments.chart {
+        // A wrong path must not waste a run.
+        chart::save(file, &[], "The first round has not ended.")?;
+    }
+
     let binaries = match &arguments.programs {
         Some(folder) => Binaries::in_folder(folder)?,
         // Another build may replace the programs during the run.

@@ -1,22 +1,26 @@
-//! A thread that samples the resources of the nodes, also during faults. It aborts the run if a
-//! node ends by itself, or raises a false alarm.
+//! Samples the resources of the nodes, also during faults. Aborts the run if a node ends by itself,
+//! or raises a false alarm.
+//!
+//! Each process has its own thread, so a paused one does not delay the samples of the others.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use super::alarms::{Damage, Metrics};
+use super::alarms::{Damage, Metrics, Releases};
+use super::cases::Cases;
 use super::growth::{Sample, Usage};
-use super::lock;
+use super::{lock, wait_until};
 use crate::abort;
 use crate::local::Journal;
 
 const INTERVAL: Duration = Duration::from_secs(2);
+
+const CHECKS: &str = "checks of alarms";
 
 /// A process that must keep running.
 #[derive(Clone)]
@@ -30,12 +34,11 @@ pub(super) struct Target {
 
 pub(super) struct Monitor {
     shared: Arc<Shared>,
-    /// The thread ends when this is dropped.
-    _running: Sender<()>,
 }
 
 struct Shared {
     tls_dir: PathBuf,
+    cases: Cases,
     begun: Instant,
     state: Mutex<State>,
 }
@@ -44,46 +47,43 @@ struct Shared {
 struct State {
     targets: BTreeMap<u8, Target>,
     damage: BTreeMap<u8, Damage>,
-    /// Counts the changes of the two maps. Metrics from before a change cannot be judged after it.
+    releases: Releases,
+    /// Counts the changes of those fields. Metrics from before a change cannot be judged after it.
     changes: u64,
     samples: Vec<Sample>,
 }
 
 impl Monitor {
     /// `tls_dir` has a certificate that may read metrics.
-    pub(super) fn start(tls_dir: PathBuf) -> Monitor {
+    pub(super) fn start(tls_dir: PathBuf, cases: Cases) -> Monitor {
         let shared = Arc::new(Shared {
             tls_dir,
+            cases,
             begun: Instant::now(),
             state: Mutex::default(),
         });
-        let (running, ended) = mpsc::channel();
-        let monitor = Monitor {
-            shared: Arc::clone(&shared),
-            _running: running,
-        };
-
-        thread::spawn(move || -> Result<()> {
-            while ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let ids: Vec<u8> = lock(&shared.state).targets.keys().copied().collect();
-                for id in ids {
-                    abort::on_error(shared.observe(id))?;
-                }
-            }
-            Ok(())
-        });
-        monitor
+        Monitor { shared }
     }
 
     pub(super) fn watch(&self, target: Target) {
         self.change(|state| {
-            state.targets.insert(target.id, target);
+            state.targets.insert(target.id, target.clone());
         });
+
+        let shared = Arc::clone(&self.shared);
+        thread::spawn(move || abort::on_error(shared.observe(&target)));
     }
 
-    /// Allows a node to end. Looks at it once more, because its counters end with it.
-    pub(super) fn release(&self, id: u8) -> Result<()> {
-        self.shared.observe(id)?;
+    /// Allows a node to end. It must show its metrics first, because its counters end with it.
+    pub(super) fn unwatch(&self, id: u8) -> Result<()> {
+        let shared = &self.shared;
+        let target = lock(&shared.state).targets.get(&id).cloned();
+        let target = target.expect("each running node is watched");
+        let metrics = wait_until(&format!("the last metrics of n{id}"), || {
+            Metrics::fetch(target.port, &shared.tls_dir)
+        })?;
+        lock(&shared.state).check_alarms(id, &metrics)?;
+
         self.change(|state| {
             state.targets.remove(&id);
             state.damage.remove(&id);
@@ -105,6 +105,16 @@ impl Monitor {
         });
     }
 
+    pub(super) fn expect_releases(&self, releases: Releases) {
+        self.change(|state| state.releases = releases);
+    }
+
+    /// Fails unless, on average, the alarms of two nodes were checked in each interval.
+    pub(super) fn require_checks(&self) -> Result<()> {
+        let intervals = self.shared.begun.elapsed().as_secs() / INTERVAL.as_secs();
+        self.shared.cases.require(CHECKS, 2 * intervals)
+    }
+
     /// All samples so far, the oldest first.
     pub(super) fn samples(&self) -> Vec<Sample> {
         lock(&self.shared.state).samples.clone()
@@ -124,37 +134,53 @@ impl Drop for Monitor {
 }
 
 impl Shared {
-    fn observe(&self, id: u8) -> Result<()> {
-        let mut state = lock(&self.state);
-        let Some(target) = state.targets.get(&id).cloned() else {
-            return Ok(());
-        };
+    /// Returns when the process is no longer watched.
+    fn observe(&self, target: &Target) -> Result<()> {
+        loop {
+            thread::sleep(INTERVAL);
 
+            // The lock keeps the run from ending the process during the sample.
+            let mut state = lock(&self.state);
+            if !state.targets.values().any(|it| it.pid == target.pid) {
+                return Ok(());
+            }
+            state.samples.push(self.sample(target)?);
+            let changes = state.changes;
+            drop(state);
+
+            // A node that is starting does not answer yet. `require_checks` limits such gaps.
+            let Ok(metrics) = Metrics::fetch(target.port, &self.tls_dir) else {
+                self.cases.add("failed requests for metrics", 1);
+                continue;
+            };
+
+            let state = lock(&self.state);
+            if state.changes == changes {
+                state.check_alarms(target.id, &metrics)?;
+                self.cases.add(CHECKS, 1);
+            }
+        }
+    }
+
+    fn sample(&self, target: &Target) -> Result<Sample> {
         let usage = Usage::measure(target.pid, &target.data_dir).with_context(|| {
             let last = target.journal.last_line().unwrap_or_default();
-            format!("n{id} has ended by itself, after `{last}`")
+            format!("n{} has ended by itself, after `{last}`", target.id)
         })?;
-        state.samples.push(Sample {
+        Ok(Sample {
             at: self.begun.elapsed(),
-            node: id,
+            node: target.id,
             pid: target.pid,
             usage,
-        });
-        let changes = state.changes;
-        drop(state);
+        })
+    }
+}
 
-        // A node that is starting does not answer yet.
-        let Ok(metrics) = Metrics::fetch(target.port, &self.tls_dir) else {
-            return Ok(());
-        };
-
-        let state = lock(&self.state);
-        if state.changes != changes {
-            return Ok(());
-        }
-        let damage = state.damage.get(&id).unwrap_or(&Damage::None);
+impl State {
+    fn check_alarms(&self, id: u8, metrics: &Metrics) -> Result<()> {
+        let damage = self.damage.get(&id).unwrap_or(&Damage::None);
         metrics
-            .check_alarms(damage)
+            .check_alarms(damage, self.releases)
             .with_context(|| format!("n{id} raises an alarm that no event explains"))
     }
 }

@@ -68,6 +68,11 @@ impl Connection {
         self.ask(&format!("list {writer}\n"), Listing::parse)
     }
 
+    /// The bytes that the Rust code of the program has allocated and not freed.
+    pub(super) fn heap_bytes(&mut self) -> Result<u64> {
+        self.ask("heap\n", |reply| Ok(reply.parse()?))?.done()
+    }
+
     /// Fails only if the program misbehaves.
     fn ask<T>(&mut self, request: &str, parse: fn(&str) -> Result<T>) -> Result<Outcome<T>> {
         let mut line = String::new();

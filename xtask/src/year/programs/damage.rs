@@ -9,9 +9,10 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::{Kind, Run};
-use crate::year::damage::{SNAPSHOTS, spoil_all};
+use crate::year::damage::{SNAPSHOTS, corrupt_files};
 
-pub(super) const REPAIRED: &str = "states repaired";
+pub(super) const REPAIRED_AT_START: &str = "states repaired at a start";
+pub(super) const REPAIRED_RUNNING: &str = "states repaired without a restart";
 
 const MAIN_FILE: &str = "database/data.sqlite";
 const PAGE_BYTES: usize = 4096;
@@ -24,8 +25,8 @@ impl Run<'_> {
             .announce(&format!("damage the state of the leader n{id}"));
         let repairs_before = self.repairs(id)?;
 
-        self.spoil_state(id)?;
-        self.wait_for_state(id, repairs_before)
+        self.corrupt_state(id)?;
+        self.wait_for_state(id, repairs_before, REPAIRED_RUNNING)
     }
 
     /// Kills all nodes. Only one returns with an intact state, and it may have been behind.
@@ -40,7 +41,7 @@ impl Run<'_> {
         }
 
         for id in &damaged {
-            self.spoil_state(*id)?;
+            self.corrupt_state(*id)?;
             if self.kind == Kind::Sqlite && self.cluster.random.bool() {
                 fs::remove_file(self.cluster.local.data_dir(*id).join(MAIN_FILE))?;
             }
@@ -50,27 +51,27 @@ impl Run<'_> {
             self.cluster.start(id)?;
         }
         for id in damaged {
-            self.wait_for_state(id, 0)?;
+            self.wait_for_state(id, 0, REPAIRED_AT_START)?;
         }
         Ok(())
     }
 
-    fn spoil_state(&mut self, id: u8) -> io::Result<()> {
+    fn corrupt_state(&mut self, id: u8) -> io::Result<()> {
         self.cluster.monitor.expect_damage(id);
 
         let data_dir = self.cluster.local.data_dir(id);
         match self.kind {
-            Kind::State => spoil_all(&data_dir, SNAPSHOTS, &mut self.cluster.random),
+            Kind::State => corrupt_files(&data_dir, SNAPSHOTS, &mut self.cluster.random),
             Kind::Sqlite => erase_page_types(&data_dir.join(MAIN_FILE)),
         }
     }
 
     /// A new snapshot or the WAL may cover the damage, so there may be nothing to repair.
-    fn wait_for_state(&self, id: u8, repairs_before: u64) -> Result<()> {
+    fn wait_for_state(&self, id: u8, repairs_before: u64, case: &str) -> Result<()> {
         self.cluster.wait_repaired(id)?;
         self.cluster
             .cases
-            .add(REPAIRED, self.repairs(id)? - repairs_before);
+            .add(case, self.repairs(id)? - repairs_before);
         self.check_node(id)
     }
 

@@ -13,30 +13,33 @@ mod writers;
 use anyhow::Result;
 use clap::{Args, ValueEnum, value_parser};
 
+use self::connection::Connection;
 use self::writers::Writers;
 use super::cluster::{Cluster, NEVER_REPLACED, NEVER_STOPPED};
 use super::damage::SEGMENTS;
 use super::growth::{self, Sample};
-use super::in_folder;
 use super::members::Replacement;
+use super::{faults, in_folder};
 use crate::cargo::{self, Binaries};
 
 const LAST_RELEASE: u8 = 4;
-/// Growth is judged by thirds.
-const ROUNDS_MIN: u64 = 3;
+/// Growth is judged by thirds, and each needs enough samples of the heap.
+const ROUNDS_MIN: u64 = 6;
+/// With four rounds in a third, a leak of one descriptor or thread in each round is found.
+const DEFAULT_ROUNDS: u64 = 12;
 /// The writes after each fault. They cause a snapshot.
 const WRITES_PER_EVENT: u64 = 100;
 
-/// Let a program with a State or with SQLite grow old, in a few minutes
+/// Let a program with a State or with SQLite grow old, in about 15 minutes
 ///
 /// Upgrade it three times under load, and then repeat rounds of faults. Check that no write is lost
 /// or doubled, that no alarm is false, and that its resources stop growing.
 #[derive(Args)]
 pub struct Arguments {
-    /// Keep the data in this
+    /// Where the program keeps its data
     kind: Kind,
     /// Number of rounds of faults; more rounds find slower leaks
-    #[arg(long, value_name = "N", default_value_t = ROUNDS_MIN, value_parser = value_parser!(u64).range(ROUNDS_MIN..=500))]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_ROUNDS, value_parser = value_parser!(u64).range(ROUNDS_MIN..=500))]
     rounds: u64,
     /// Seed for the events and the writers; it cannot repeat their timing [default: random]
     #[arg(long, value_name = "S")]
@@ -66,13 +69,15 @@ struct Run<'a> {
     kind: Kind,
     cluster: Cluster,
     writers: &'a Writers,
+    /// The heap of the node that keeps its process, after each event of the rounds.
+    heap_bytes: Vec<u64>,
 }
 
 /// Makes a run of the long checks.
 pub(crate) fn long(kind: Kind, seed: u64) -> Result<()> {
     run(&Arguments {
         kind,
-        rounds: ROUNDS_MIN,
+        rounds: DEFAULT_ROUNDS,
         seed: Some(seed),
     })
 }
@@ -89,12 +94,17 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     in_folder(seed, |folder| {
         let cluster = Cluster::form(binaries, kind.arguments(1), &[], folder, seed)?;
         let writers = &Writers::new(&cluster);
-        Run {
+        let mut run = Run {
             kind,
             cluster,
             writers,
-        }
-        .grow_old(arguments.rounds)
+            heap_bytes: Vec::new(),
+        };
+
+        let outcome = run.grow_old(arguments.rounds);
+        run.cluster.cases.print();
+        outcome?;
+        run.require_cases(arguments.rounds)
     })
 }
 
@@ -115,21 +125,19 @@ fn build() -> Result<Binaries> {
 }
 
 impl Run<'_> {
-    fn grow_old(mut self, rounds: u64) -> Result<()> {
+    fn grow_old(&mut self, rounds: u64) -> Result<()> {
         let samples = self.writers.during(self.cluster.random.fork(), || {
             self.all_releases()?;
             self.rounds(rounds)
         })?;
+        let growth_verdict = growth::judge(&samples).and(growth::judge_heap(&self.heap_bytes));
 
         for id in self.cluster.local.ids() {
             self.check_node(id)?;
         }
         self.writers.check_complete()?;
         self.cluster.finish()?;
-
-        self.cluster.cases.print();
-        growth::judge(&samples)?;
-        self.require_cases()
+        growth_verdict
     }
 
     fn all_releases(&mut self) -> Result<()> {
@@ -156,7 +164,8 @@ impl Run<'_> {
             Self::kill_leader,
             Self::isolate_leader,
             Self::damage_log,
-            |run| run.damage_leader(NEVER_REPLACED),
+            |run| run.cluster.leave_behind(NEVER_STOPPED),
+            |run| run.damage_leader(NEVER_STOPPED),
             Self::replace_member,
             |run| run.restore(run.save_backup()?),
         ];
@@ -165,8 +174,20 @@ impl Run<'_> {
         for event in events {
             event(self)?;
             self.writers.wait_acknowledged(WRITES_PER_EVENT)?;
+            self.sample_heap()?;
         }
-        self.cluster.compare_members()
+        self.cluster.inspect()
+    }
+
+    fn sample_heap(&mut self) -> Result<()> {
+        let endpoint = self.cluster.local.endpoint(NEVER_STOPPED);
+        let bytes = Connection::open(&endpoint)?.heap_bytes()?;
+        self.cluster.announce(&format!(
+            "  n{NEVER_STOPPED} has a heap of {} KiB",
+            bytes >> 10
+        ));
+        self.heap_bytes.push(bytes);
+        Ok(())
     }
 
     fn kill_leader(&mut self) -> Result<()> {
@@ -196,7 +217,7 @@ impl Run<'_> {
             .check(&self.cluster.local.endpoint(id), &self.writers.seen())
     }
 
-    fn require_cases(&self) -> Result<()> {
+    fn require_cases(&self, rounds: u64) -> Result<()> {
         let cases = &self.cluster.cases;
         cases.require(writers::ACKNOWLEDGED, 2_500)?;
         cases.require(writers::READS, 300)?;
@@ -205,9 +226,10 @@ impl Run<'_> {
         cases.require(backups::RESTORED, 6)?;
         cases.require("members replaced", 6)?;
         cases.require("snapshots taken", 50)?;
-        cases.require("snapshots installed", 3)?;
+        cases.require(faults::INSTALLED, rounds / 2)?;
         cases.require(&SEGMENTS.case(), 1)?;
-        cases.require(damage::REPAIRED, 3)?;
+        cases.require(damage::REPAIRED_AT_START, 3)?;
+        cases.require(damage::REPAIRED_RUNNING, rounds / 3)?;
 
         // New commands are refused while the releases are mixed.
         if self.kind == Kind::State {

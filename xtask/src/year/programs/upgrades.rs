@@ -4,6 +4,7 @@
 use anyhow::{Result, ensure};
 
 use super::{Kind, Run};
+use crate::year::alarms::Releases;
 use crate::year::members::Replacement;
 use crate::year::wait_until;
 
@@ -19,6 +20,7 @@ impl Run<'_> {
         let mut ids = self.cluster.local.ids();
         self.cluster.random.shuffle(&mut ids);
 
+        self.cluster.monitor.expect_releases(Releases::Mixed);
         let first = *ids.first().expect("there are nodes");
         for release in [release, release - 1] {
             self.cluster.stop(first)?;
@@ -44,7 +46,8 @@ impl Run<'_> {
         if self.kind == Kind::State {
             self.wait_for_version(release)?;
         }
-        self.cluster.compare_members()?;
+        self.cluster.inspect()?;
+        self.cluster.monitor.expect_releases(Releases::Equal);
         self.cluster.cases.add(UPGRADES, 1);
         self.restore(old_backup)
     }

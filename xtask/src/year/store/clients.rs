@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::compactor::Compactor;
 use super::etcd::Etcd;
-use super::leases::Tenant;
+use super::leases::LeaseClient;
 use super::ledger::Writer;
 use super::locks::{Contender, Locker};
 use super::native::Native;
@@ -102,8 +102,8 @@ fn workloads(cluster: &mut Cluster) -> Result<BTreeMap<String, Box<dyn Workload>
             all.insert(format!("the writer {name}"), Box::new(writer));
         }
 
-        let tenant = Tenant::new(connect(user)?, random.fork());
-        all.insert(format!("the {user} client with leases"), Box::new(tenant));
+        let client = LeaseClient::new(connect(user)?, random.fork());
+        all.insert(format!("the {user} client with leases"), Box::new(client));
     }
 
     for (user, locker) in [

@@ -1,4 +1,4 @@
-//! Compacts the history, some way behind the slowest watcher. So no watch may end as compacted.
+//! Compacts only revisions that all watchers have seen. So no watch may end as compacted.
 
 use std::time::Duration;
 

@@ -14,6 +14,7 @@ use crate::https::{Https, JSON, Lines, Response};
 use crate::year::cluster::Cluster;
 
 const NOT_FOUND: u16 = 404;
+const TOO_MANY_REQUESTS: u16 = 429;
 const UNAVAILABLE: u16 = 503;
 
 /// Without a limit, all clients would end up at the node that never stops.
@@ -78,7 +79,7 @@ impl Etcd {
         let body = request.to_string();
         let response = connection.send(&format!("POST /v3/{path}"), JSON, body.as_bytes());
         let response = response.map_err(NoReply::because)?;
-        if response.status == UNAVAILABLE {
+        if is_temporary(&response) {
             return Err(NoReply::because(response.error()));
         }
 
@@ -153,6 +154,16 @@ impl Protocol for Etcd {
     fn revoke(&mut self, lease: &str) -> Result<()> {
         self.finds_lease("lease/revoke", &json!({ "ID": lease }))
             .map(drop)
+    }
+}
+
+/// Whether a fault or a busy machine explains the error in a response.
+fn is_temporary(response: &Response) -> bool {
+    match response.status {
+        UNAVAILABLE => true,
+        // A full store has this status too. In the etcd API, only the text tells them apart.
+        TOO_MANY_REQUESTS => String::from_utf8_lossy(&response.body).contains("too many requests"),
+        _ => false,
     }
 }
 

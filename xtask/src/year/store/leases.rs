@@ -17,17 +17,17 @@ pub(super) const PREFIX: &str = "app/leased/";
 const TTL: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The time for which a client may rely on a lease.
-pub(super) struct Promise(Instant);
+/// The time until which a client may rely on a lease.
+pub(super) struct LeaseDeadline(Instant);
 
-impl Promise {
+impl LeaseDeadline {
     /// Call this before the request. Like our client, it leaves a margin of 2 %.
-    pub(super) fn new(ttl: Duration) -> Promise {
-        Promise(Instant::now() + ttl.mul_f64(0.98))
+    pub(super) fn new(ttl: Duration) -> LeaseDeadline {
+        LeaseDeadline(Instant::now() + ttl.mul_f64(0.98))
     }
 
     /// Call this when the lease of `key` has ended.
-    pub(super) fn ensure_kept(&self, key: &str) -> Result<()> {
+    pub(super) fn ensure_passed(&self, key: &str) -> Result<()> {
         let left = self.0.saturating_duration_since(Instant::now());
         ensure!(
             left.is_zero(),
@@ -37,7 +37,7 @@ impl Promise {
     }
 }
 
-pub(super) struct Tenant {
+pub(super) struct LeaseClient {
     store: Box<dyn Protocol>,
     random: Rng,
 }
@@ -48,27 +48,27 @@ enum End {
     Expire,
 }
 
-impl Tenant {
-    pub(super) fn new(store: Box<dyn Protocol>, random: Rng) -> Tenant {
-        Tenant { store, random }
+impl LeaseClient {
+    pub(super) fn new(store: Box<dyn Protocol>, random: Rng) -> LeaseClient {
+        LeaseClient { store, random }
     }
 
     /// Follows a new key from the grant of its lease to the end.
-    fn rent(&mut self, ttl: Duration, renewals: u8, end: End) -> Result<()> {
-        let mut promise = Promise::new(ttl);
+    fn check_lease(&mut self, ttl: Duration, renewals: u8, end: End) -> Result<()> {
+        let mut deadline = LeaseDeadline::new(ttl);
         let lease = self.store.grant(ttl)?;
         let key = format!("{PREFIX}{lease}");
         if !self.store.attach(&key, &lease)? {
-            return promise.ensure_kept(&key);
+            return deadline.ensure_passed(&key);
         }
 
         for _ in 0..renewals {
             abort::sleep(PAUSE)?;
-            let next = Promise::new(ttl);
+            let next = LeaseDeadline::new(ttl);
             if !self.store.renew(&lease)? {
-                return promise.ensure_kept(&key);
+                return deadline.ensure_passed(&key);
             }
-            promise = next;
+            deadline = next;
         }
 
         match end {
@@ -89,20 +89,20 @@ impl Tenant {
                     );
                     abort::sleep(PAUSE)?;
                 }
-                promise.ensure_kept(&key)
+                deadline.ensure_passed(&key)
             }
         }
     }
 }
 
-impl Workload for Tenant {
+impl Workload for LeaseClient {
     fn step(&mut self, clients: &Clients) -> Result<Duration> {
         let renewals = self.random.u8(..5);
         if self.random.u8(..4) == 0 {
-            self.rent(TTL, renewals, End::Expire)?;
+            self.check_lease(TTL, renewals, End::Expire)?;
             clients.cases.add("leases expired", 1);
         } else {
-            self.rent(TTL, renewals, End::Revoke)?;
+            self.check_lease(TTL, renewals, End::Revoke)?;
             clients.cases.add("leases revoked", 1);
         }
         Ok(Duration::ZERO)
@@ -118,19 +118,19 @@ mod tests {
 
     #[test]
     fn a_key_may_only_vanish_after_its_time() {
-        let mut tenant = Tenant::new(Box::<Fake>::default(), Rng::with_seed(1));
+        let mut client = LeaseClient::new(Box::<Fake>::default(), Rng::with_seed(1));
 
-        tenant.rent(Duration::ZERO, 0, End::Expire).unwrap();
-        assert_violation(tenant.rent(DAY, 0, End::Expire), "too early");
-        assert_violation(tenant.rent(DAY, 1, End::Revoke), "too early");
+        client.check_lease(Duration::ZERO, 0, End::Expire).unwrap();
+        assert_violation(client.check_lease(DAY, 0, End::Expire), "too early");
+        assert_violation(client.check_lease(DAY, 1, End::Revoke), "too early");
     }
 
     #[test]
     fn a_key_that_survives_a_revocation_is_found() {
         let store = Fake::default();
         store.state().keeps_leases = true;
-        let mut tenant = Tenant::new(Box::new(store), Rng::with_seed(1));
+        let mut client = LeaseClient::new(Box::new(store), Rng::with_seed(1));
 
-        assert_violation(tenant.rent(DAY, 0, End::Revoke), "outlived");
+        assert_violation(client.check_lease(DAY, 0, End::Revoke), "outlived");
     }
 }

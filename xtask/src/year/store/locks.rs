@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::clients::{Clients, Workload};
 use super::etcd::{self, Etcd};
-use super::leases::Promise;
+use super::leases::LeaseDeadline;
 use super::program::Program;
 use super::protocol::{Condition, NoReply, Protocol, list, number, text};
 use crate::abort;
@@ -130,12 +130,12 @@ impl Contender {
 impl Workload for Contender {
     fn step(&mut self, clients: &Clients) -> Result<Duration> {
         // A program that cannot renew its lease gives the lock up before the lease ends.
-        let promise = Promise::new(TTL / 2);
+        let deadline = LeaseDeadline::new(TTL / 2);
         let mut program = self.locker.start()?;
         let holder = self.locker.wait(&mut program).map_err(NoReply::because)?;
 
         if !self.work(&holder)? {
-            promise.ensure_kept(&holder.key)?;
+            deadline.ensure_passed(&holder.key)?;
             return Err(NoReply::because("the lock was lost"));
         }
         clients.cases.add("locks held", 1);

@@ -15,11 +15,10 @@ mod protocol;
 mod users;
 mod watches;
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::json;
 
 use self::clients::Clients;
@@ -28,9 +27,8 @@ use self::protocol::{list, number};
 use super::cases::Cases;
 use super::cluster::{Cluster, NEVER_REPLACED, NEVER_STOPPED};
 use super::damage::{self, FileKind};
-use super::growth::{self, Sample};
 use super::members::Replacement;
-use super::{chart, wait_until};
+use super::{chart, faults, growth, wait_until};
 use crate::abort::{self, WAIT_TIMEOUT};
 use crate::cargo::Binaries;
 use crate::writers::Writers;
@@ -73,6 +71,7 @@ enum Event {
     KillOne,
     KillMajority,
     Isolate,
+    LeaveBehind,
     Pause,
     Damage(FileKind),
     Replace(Replacement),
@@ -93,27 +92,45 @@ pub(super) fn run(
     let mut cluster = Cluster::form(binaries, settings, &users::WITH_CERTIFICATES, folder, seed)?;
     users::define(&cluster)?;
 
-    let samples = clients::run_beside(&mut cluster, |cluster, clients| {
+    let outcome = grow_old(&mut cluster, duration, chart);
+    cluster.cases.print();
+    outcome?;
+
+    require_cases(&cluster.cases, duration)?;
+    println!("\nPassed.");
+    Ok(())
+}
+
+/// Draws and prints each result as soon as it is known, so that a later failure cannot discard it.
+fn grow_old(cluster: &mut Cluster, duration: Duration, chart: Option<&Path>) -> Result<()> {
+    let growth_verdict = clients::run_beside(cluster, |cluster, clients| {
         for replacement in REPLACEMENTS.into_iter().cycle() {
             round(cluster, clients, replacement)?;
+            if let Some(file) = chart {
+                chart::save(file, &cluster.monitor.samples(), &caption(&cluster.cases))?;
+            }
             if cluster.begun.elapsed() >= duration {
                 break;
             }
         }
 
-        let samples = cluster.monitor.samples();
+        let growth_verdict = judge_growth(cluster, duration);
         retire_oldest(cluster, clients)?;
-        Ok(samples)
+        Ok(growth_verdict)
     })?;
-    wait_for_end_of_leases(&cluster)?;
-    cluster.finish()?;
 
-    cluster.cases.print();
-    if let Some(file) = chart {
-        let svg = chart::draw(&samples, &caption(&cluster.cases));
-        fs::write(file, svg).with_context(|| format!("cannot write {}", file.display()))?;
+    wait_for_end_of_leases(cluster)?;
+    cluster.finish()?;
+    growth_verdict
+}
+
+fn judge_growth(cluster: &Cluster, duration: Duration) -> Result<()> {
+    if duration < FULL_RUN_MIN {
+        let least = FULL_RUN_MIN.as_secs() / 60;
+        println!("\nNo verdict on growth: that needs {least} minutes.\n");
+        return Ok(());
     }
-    conclude(&cluster.cases, &samples, duration)
+    growth::judge(&cluster.monitor.samples())
 }
 
 /// Has each kind of event, in a random order. After each one, every client must make progress.
@@ -123,6 +140,7 @@ fn round(cluster: &mut Cluster, clients: &Clients, replacement: Replacement) -> 
         Event::KillOne,
         Event::KillMajority,
         Event::Isolate,
+        Event::LeaveBehind,
         Event::Pause,
         Event::Replace(replacement),
         Event::RenewCertificates,
@@ -156,6 +174,7 @@ fn cause(event: Event, cluster: &mut Cluster, clients: &Clients) -> Result<()> {
         Event::KillOne => cluster.crash(&[victim]),
         Event::KillMajority => cluster.crash(&stoppable),
         Event::Isolate => cluster.isolate(any),
+        Event::LeaveBehind => cluster.leave_behind(NEVER_STOPPED),
         Event::Pause => cluster.pause(any),
         Event::Damage(kind) => cluster.damage(any, kind),
         Event::Replace(way) => cluster.replace(youngest, way).map(drop),
@@ -167,8 +186,7 @@ fn cause(event: Event, cluster: &mut Cluster, clients: &Clients) -> Result<()> {
 
 /// Checks the data, the watches and the alarms of a healthy cluster.
 fn inspect(cluster: &Cluster, clients: &Clients) -> Result<()> {
-    cluster.announce("inspect the cluster");
-    cluster.compare_members()?;
+    cluster.inspect()?;
 
     let acknowledged = clients.acknowledged();
     let range = cluster.admin(&format!("range --prefix {}", ledger::PREFIX))?;
@@ -239,7 +257,7 @@ fn caption(cases: &Cases) -> String {
     format!("In the whole cluster: {}.", counts.join(", "))
 }
 
-fn conclude(cases: &Cases, samples: &[Sample], duration: Duration) -> Result<()> {
+fn require_cases(cases: &Cases, duration: Duration) -> Result<()> {
     let minutes = duration.as_secs() / 60;
     for (case, least) in [
         ("transactions", 500 * minutes),
@@ -250,7 +268,7 @@ fn conclude(cases: &Cases, samples: &[Sample], duration: Duration) -> Result<()>
         ("snapshots taken", 5 * minutes),
         ("compactions", 4 * minutes),
         ("kills", minutes / 2),
-        ("snapshots installed", 2 + minutes / 10),
+        (faults::INSTALLED, 1 + minutes / 10),
         ("members replaced", 3 + minutes / 10),
         ("backups restored", 2 + minutes / 10),
         ("renewals of all certificates", 1 + minutes / 10),
@@ -258,18 +276,12 @@ fn conclude(cases: &Cases, samples: &[Sample], duration: Duration) -> Result<()>
         cases.require(case, least)?;
     }
 
-    if duration < FULL_RUN_MIN {
-        let least = FULL_RUN_MIN.as_secs() / 60;
-        println!("\nPassed, without a verdict on growth: that needs {least} minutes.");
-        return Ok(());
+    if duration >= FULL_RUN_MIN {
+        for kind in FILE_KINDS {
+            cases.require(&kind.case(), 1)?;
+        }
+        cases.require("locks abandoned", 1)?;
+        cases.require("requests without a reply", 1)?;
     }
-
-    growth::judge(samples)?;
-    for kind in FILE_KINDS {
-        cases.require(&kind.case(), 1)?;
-    }
-    cases.require("locks abandoned", 1)?;
-    cases.require("requests without a reply", 1)?;
-    println!("\nPassed.");
     Ok(())
 }

@@ -11,6 +11,7 @@ use tempfile::{NamedTempFile, TempDir};
 use super::protocol::text;
 use crate::local::Client;
 use crate::year::cluster::{Cluster, ask};
+use crate::year::wait_until;
 
 /// The user of the clients with our own protocol.
 pub(super) const NATIVE: &str = "native";
@@ -50,7 +51,15 @@ pub(super) fn issue_and_revoke_token(cluster: &Cluster) -> Result<()> {
     cluster.admin(&format!("user token {WITH_TOKENS} --revoke {id}"))?;
 
     // A client tries until its time is up, because a node may not know a new token yet.
-    let reply = guest.with_timeout(Duration::from_secs(2)).json(&allowed)?;
+    let guest = guest.with_timeout(Duration::from_secs(2));
+    let reply = wait_until("a node to accept or refuse the revoked token", || {
+        let reply = guest.json(&allowed)?;
+        // A timeout has the same error code, and proves nothing.
+        if let Ok(message) = text(&reply, "/error/message") {
+            ensure!(message.contains("the token is not valid"), "{reply}");
+        }
+        Ok(reply)
+    })?;
     ensure!(
         reply.pointer("/error/maybe_applied") == Some(&json!(false)),
         "a revoked token still works: {reply}"
