@@ -1,5 +1,5 @@
-// Forwards the connections between nodes, and holds their bytes back during a partition. Clients
-// connect directly, so they still reach an isolated node.
+// Forwards the connections between nodes, delays their bytes, and holds them back during a
+// partition. Clients connect directly, so they still reach an isolated node.
 
 package main
 
@@ -13,6 +13,8 @@ import (
 
 type network struct {
 	nodes []*node
+	// How long bytes travel, in each direction.
+	delay time.Duration
 	// The current partition, or nil.
 	partition atomic.Pointer[partition]
 	// The number of partitions, and of those that have held bytes back.
@@ -75,20 +77,46 @@ func (w *network) forward(incoming net.Conn, target *node) {
 		}
 	}
 
-	go relay(incoming, outgoing, waitUntilHealed)
-	relay(outgoing, incoming, waitUntilHealed)
+	go w.relay(incoming, outgoing, waitUntilHealed)
+	w.relay(outgoing, incoming, waitUntilHealed)
 }
 
+// A chunk has the bytes of one read, on their way.
+type chunk struct {
+	bytes []byte
+	due   time.Time
+}
+
+// With fewer chunks on their way, the delay would limit the rate.
+const chunksMax = 1024
+
 // relay copies bytes until one connection ends, and then closes both.
-func relay(from, to net.Conn, beforeWrite func()) {
+func (w *network) relay(from, to net.Conn, beforeWrite func()) {
 	defer from.Close()
 	defer to.Close()
 
+	chunks := make(chan chunk, chunksMax)
+	go w.read(from, chunks)
+
+	for next := range chunks {
+		time.Sleep(time.Until(next.due))
+		beforeWrite()
+		if _, err := to.Write(next.bytes); err != nil {
+			// This ends the reader, and then this loop.
+			from.Close()
+		}
+	}
+}
+
+// read also sends a chunk for the end of the connection, so that a partition hides that too.
+func (w *network) read(from net.Conn, chunks chan<- chunk) {
+	defer close(chunks)
+
 	buffer := make([]byte, 64<<10)
 	for {
-		count, readErr := from.Read(buffer)
-		beforeWrite()
-		if _, writeErr := to.Write(buffer[:count]); readErr != nil || writeErr != nil {
+		count, err := from.Read(buffer)
+		chunks <- chunk{bytes: slices.Clone(buffer[:count]), due: time.Now().Add(w.delay)}
+		if err != nil {
 			return
 		}
 	}

@@ -125,7 +125,7 @@ func (s *summary) check() error {
 		return errors.New("at least half of the runs are incomplete; make more, or use a less busy machine")
 	case 2*s.effectivePartitions < s.partitions:
 		return errors.New("most partitions had no effect; check that the kernel supports sock_diag(7)")
-	case s.snapshots == 0 && s.passed+s.incomplete >= scenarioCount:
+	case s.snapshots == 0 && s.passed+s.incomplete >= scenarioCount/2:
 		return errors.New("no node has installed a snapshot; allow all faults, and check server.go")
 	default:
 		return nil

@@ -51,6 +51,7 @@ func (r *runner) runCluster(folder string) error {
 	}
 	defer func() { r.result.note("processes", c.close()) }()
 
+	c.network.delay = r.scenario.roundTrip / 2
 	if err := c.start(); err != nil {
 		return err
 	}
