@@ -251,7 +251,6 @@ impl Cluster<'_> {
     }
 
     fn raft_kv_arguments(&self, node: usize) -> Vec<String> {
-        // With `--dial-override`, the requests that a follower passes on would bypass the link.
         let members: Vec<String> = (1..)
             .zip(&self.nodes)
             .map(|(id, node)| format!("{id}={}", node.peer_address))

@@ -192,6 +192,19 @@ async fn renewals_ahead_of_bystander(address: &str) -> usize {
     ahead
 }
 
+/// Otherwise the tests at a distance would have none between a follower and the leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_follower_passes_writes_on_through_the_forwarder() {
+    let cluster = Processes::apart(Duration::ZERO).await;
+    let [leader, follower] = cluster.leader_and_follower().await;
+    let mut grpc = Grpc::connect(cluster.address(follower)).await;
+
+    grpc.put("key", LARGE_BYTES).await;
+
+    assert!(cluster.network.passed_to(leader) >= LARGE_BYTES as u64);
+}
+
 /// With a few ranges in each round trip, this would take minutes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::Clients;
 use super::connection::{Arrived, Connection, Source};
+use super::dial_override::WithOverrides;
 use super::metrics::Traffic;
 use super::quota::USER_REQUESTS_MAX;
 use super::requests::RequestQueue;
@@ -40,6 +41,7 @@ pub struct LocalClients<S: Service> {
     /// Not held, because the node waits until its last connection has ended.
     clients: Weak<Clients<S>>,
     inbox: RequestQueue<S>,
+    transport: Arc<dyn Transport>,
     pub security: Arc<NodeSecurity>,
     /// The budgets of the node. A front end adds its own.
     pub budgets: Arc<Budgets>,
@@ -55,6 +57,7 @@ impl<S: Service> Clone for LocalClients<S> {
             address: self.address.clone(),
             clients: self.clients.clone(),
             inbox: self.inbox.clone(),
+            transport: self.transport.clone(),
             security: self.security.clone(),
             budgets: self.budgets.clone(),
             view: self.view.clone(),
@@ -80,6 +83,10 @@ impl<S: Service> LocalClients<S> {
             },
             clients: Arc::downgrade(clients),
             inbox: inbox.clone(),
+            transport: Arc::new(WithOverrides {
+                security: security.clone(),
+                overrides: config.dial_override.clone(),
+            }),
             security: security.clone(),
             budgets: clients.budgets.clone(),
             view,
@@ -105,7 +112,7 @@ impl<S: Service> LocalClients<S> {
 
     /// How a client of this process reaches the other nodes.
     pub fn transport(&self) -> Arc<dyn Transport> {
-        self.security.transport.clone()
+        self.transport.clone()
     }
 
     /// This node, for a client with these options.

@@ -12,6 +12,7 @@ pub(crate) mod admission;
 mod announcements;
 pub(crate) mod backup;
 mod connection;
+mod dial_override;
 pub(crate) mod in_process;
 pub(crate) mod membership_change;
 pub(crate) mod metrics;

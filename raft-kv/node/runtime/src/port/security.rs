@@ -7,10 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{MemberId, Membership};
+use raft_core::{MemberId, Membership, NodeId};
 use raft_net_tcp::{OnlyTls, Plain, Security, Transport};
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{Advisor, Problem, ProblemKind};
+use raft_node_replica::addresses;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -164,6 +165,13 @@ impl NodeSecurity {
             }
             changed
         });
+    }
+
+    /// The member that has this address in the membership.
+    pub(crate) fn member_at(&self, address: &str) -> Option<NodeId> {
+        let members = addresses(self.members.borrow().as_ref()?);
+        let (node, _) = members.into_iter().find(|(_, at)| at == address)?;
+        Some(node)
     }
 
     /// How the connection of a client is secured. The certificate of a node that is not a member
