@@ -29,8 +29,8 @@ pub(crate) const PIECE_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Name {
-    /// Its only block is an [`Answer`] in postcard. A member that has not applied the entry, or
-    /// cannot make an image, has no copy of it.
+    /// Its only block is an [`Answer`] in postcard. A member that cannot make an image has no copy
+    /// of it.
     Offer { needed: u64 },
     /// The [manifest](crate::manifest) with this hash. Its blocks are numbered from 0.
     Manifest(Hash),
@@ -56,6 +56,8 @@ pub(crate) enum Answer {
     Ready(Offer),
     /// Its database is damaged, or it needs an image itself.
     Unfit,
+    /// It has applied the entries only up to this one.
+    Behind(u64),
 }
 
 /// An image that a member keeps while others ask for it.
@@ -77,7 +79,7 @@ impl Answer {
     /// None if it is malformed, or beyond the limits.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let is_valid = |answer: &Self| match answer {
-            Self::Preparing | Self::Unfit => true,
+            Self::Preparing | Self::Unfit | Self::Behind(_) => true,
             Self::Ready(offer) => {
                 offer.manifest_bytes <= MANIFEST_BYTES_MAX && is_block_size(offer.block_bytes)
             }
@@ -128,6 +130,7 @@ mod tests {
         let answers = [
             (Answer::Preparing, "00".to_owned()),
             (Answer::Unfit, "02".to_owned()),
+            (Answer::Behind(300), "03ac02".to_owned()),
             (Answer::Ready(OFFER), format!("01{id}ac02058020")),
         ];
 
@@ -157,7 +160,7 @@ mod tests {
         }
 
         assert_eq!(Answer::decode(&[&answer[..], &[0]].concat()), None);
-        assert_eq!(Answer::decode(&[3]), None, "another kind");
+        assert_eq!(Answer::decode(&[4]), None, "another kind");
     }
 
     #[test]

@@ -372,7 +372,7 @@ impl DatabaseBackend {
         let sources = self.sources(context);
         self.replacements.attempts += 1;
         self.replacements.was_for_snapshot = is_for_snapshot;
-        self.replacements.current = Some(Replacement::new(needed, sources, context.ticks()));
+        self.replacements.current = Some(Replacement::new(needed, sources));
     }
 
     /// The members to ask for an image. Each attempt begins with another one, because the image of

@@ -63,8 +63,9 @@ impl Offers {
             Name::Blocks(id) => Readable::Blocks(self.find(|offer| offer.id == id, now)?),
             Name::Offer { needed } => match self.find(|offer| offer.applied >= needed, now) {
                 Some(offered) => Readable::Answer(Answer::Ready(offered.offer)),
-                None if position.applied.index.0 < needed || now < self.refuses_until => {
-                    return None;
+                None if now < self.refuses_until => return None,
+                None if position.applied.index.0 < needed => {
+                    Readable::Answer(Answer::Behind(position.applied.index.0))
                 }
                 None => {
                     self.is_wanted = true;

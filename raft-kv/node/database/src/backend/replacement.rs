@@ -7,7 +7,7 @@
 //! The database stays open until a member has an image. Hashing this node's files may take so long
 //! that the member drops the image, so the node asks again afterwards.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
 
 use raft_core::{Index, MemberId};
@@ -29,10 +29,16 @@ pub(super) struct Replacement {
     sources: VecDeque<MemberId>,
     /// When it was first asked, in ticks.
     asked_at: Option<u64>,
-    /// When this attempt began, in ticks.
-    begun_at: u64,
+    /// The members that have not applied the needed entry yet.
+    behind: BTreeMap<MemberId, Progress>,
     has_closed: bool,
     stage: Stage,
+}
+
+/// The last entry that a member has applied, and when it first said so, in ticks.
+struct Progress {
+    applied: u64,
+    since: u64,
 }
 
 enum Stage {
@@ -53,12 +59,12 @@ enum Stage {
 }
 
 impl Replacement {
-    pub(super) fn new(needed: Index, sources: Vec<MemberId>, begun_at: u64) -> Self {
+    pub(super) fn new(needed: Index, sources: Vec<MemberId>) -> Self {
         Self {
             needed,
             sources: sources.into(),
             asked_at: None,
-            begun_at,
+            behind: BTreeMap::new(),
             has_closed: false,
             stage: Stage::Pausing(0),
         }
@@ -109,6 +115,9 @@ impl Replacement {
                 *steps += 1;
                 let answer = answer.and_then(|block| Answer::decode(&block.content));
                 self.note_fitness(answer, unfit);
+                if let Some(Answer::Behind(applied)) = answer {
+                    self.note_progress(applied, context.ticks());
+                }
                 self.on_answer(answer, may_close, context)
             }
             Stage::Manifest(offer, download, manifest) => {
@@ -159,8 +168,27 @@ impl Replacement {
         Ok(())
     }
 
+    fn asked(&self) -> MemberId {
+        *self.sources.front().expect("the member was asked")
+    }
+
+    fn note_progress(&mut self, applied: u64, now: u64) {
+        let source = self.asked();
+        let known = self.behind.get(&source);
+        if known.is_none_or(|known| applied > known.applied) {
+            let since = now;
+            self.behind.insert(source, Progress { applied, since });
+        }
+    }
+
+    /// For how long the asked member has been behind without applying an entry.
+    fn stalled_ticks(&self, now: u64) -> u64 {
+        let progress = self.behind.get(&self.asked());
+        now - progress.expect("its answer was noted").since
+    }
+
     fn note_fitness(&self, answer: Option<Answer>, unfit: &mut BTreeSet<MemberId>) {
-        let source = *self.sources.front().expect("the member was asked");
+        let source = self.asked();
         if answer == Some(Answer::Unfit) {
             unfit.insert(source);
         } else if answer.is_some() {
@@ -192,9 +220,9 @@ impl Replacement {
                 Stage::Surveying(now)
             }
             Some(Answer::Ready(_) | Answer::Preparing) if now < gives_up_at => pause,
-            // The member may be about to apply the entry. Under load, each follower is behind its
-            // leader. Giving up now would let a damaged database serve reads.
-            None if now < self.begun_at + context.repair_timeout_ticks() => {
+            // Under load, each follower is behind its leader. Giving up on one that catches up would
+            // let a damaged database serve reads.
+            Some(Answer::Behind(_)) if self.stalled_ticks(now) < context.repair_timeout_ticks() => {
                 self.sources.rotate_left(1);
                 self.asked_at = None;
                 pause
@@ -253,5 +281,32 @@ fn check_source(download: &Download, context: &Context<'_>) -> Result<(), Failur
     match download.not_found(context.repair_timeout_ticks()) {
         Some(_) => Err(Failure::other("the member has stopped sending its image")),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Incarnation, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn a_member_that_catches_up_is_not_stalled_although_another_one_is() {
+        let member = |node| MemberId {
+            node: NodeId(node),
+            incarnation: Incarnation(1),
+        };
+        let mut attempt = Replacement::new(Index(100), vec![member(2), member(3)]);
+        let mut next_answers = |applied, now| {
+            attempt.sources.rotate_left(1);
+            attempt.note_progress(applied, now);
+            attempt.stalled_ticks(now)
+        };
+
+        for round in 0..10 {
+            let now = 1000 * round;
+            assert_eq!(next_answers(99, now), now);
+            assert_eq!(next_answers(round, now), 0);
+        }
     }
 }
