@@ -340,7 +340,10 @@ fn a_session_of_the_old_cluster_has_ended_after_a_restore() {
         registered,
         Reply::Session(SessionReply::Registered { session: 1006 })
     );
-    for (at, jump) in [(1006, 1), (2000, u64::MAX), (u64::MAX, 1), (1 << 63, 1)] {
+
+    // The core would refuse the messages of a cluster that starts at this index.
+    let too_far = 1 << 62;
+    for (at, jump) in [(1006, 1), (2000, u64::MAX), (2000, too_far), (too_far, 1)] {
         assert!(
             store.start_new_cluster(Index(at), jump).is_err(),
             "{at} {jump}"

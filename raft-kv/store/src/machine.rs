@@ -8,7 +8,7 @@ use raft_kv_api::wire;
 use raft_kv_api::{
     Command, CommandReply, Operation, PARTS_MAX, Reply, Revision, SetClusterVersion,
 };
-use raft_node_machine::backup_file::JumpTooFar;
+use raft_node_machine::backup_file::{JumpTooFar, RESTORED_NUMBERS_END};
 use raft_node_machine::{
     ApplyError, EntryReply, Hosted, SessionSettings, Sessions, StateMachine, StateSnapshot,
 };
@@ -19,7 +19,6 @@ use raft_node_protocol::wire::{DecodeError, Encoded};
 
 use crate::access::need::Need;
 use crate::history::History;
-use crate::snapshot::NUMBERS_END;
 use crate::{Settings, Store};
 
 /// An empty store with sessions, as nodes replicate it.
@@ -68,11 +67,11 @@ impl StoreSessions for Sessions<Store> {
     }
 
     fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<(), JumpTooFar> {
-        let revision = self.revision.checked_add(jump);
-        let revision = revision.filter(|revision| *revision < NUMBERS_END);
-        let (Some(revision), true) = (revision, at > self.applied() && at.0 < NUMBERS_END) else {
+        let revision = self.revision.saturating_add(jump);
+        let highest = revision.max(at.0).max(self.rules.version());
+        if at <= self.applied() || highest >= RESTORED_NUMBERS_END {
             return Err(JumpTooFar { jump });
-        };
+        }
 
         self.revision = revision;
         // Clients of the old cluster must not continue their watches and reads here.

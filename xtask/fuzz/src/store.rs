@@ -70,19 +70,14 @@ pub(crate) fn apply(store: &mut Sessions<Store>, commands: impl IntoIterator<Ite
 
 /// Checks that the store of a backup does no harm as it is, and is usable after a restore.
 pub(crate) fn check_backup(mut store: Sessions<Store>) -> Option<()> {
-    // The first writes of such a store would exceed what a snapshot may have.
-    let numbers = [store.applied().0, store.revision()];
-    if numbers.iter().any(|&number| number > 1 << 62) {
-        return None;
-    }
+    let mut restored = store.clone();
+    restored
+        .start_new_cluster(next_entry(&store).index, 1)
+        .ok()?;
+    check_usable(restored);
 
     // A snapshot from another member has this form too, and keeps its sessions and its history.
-    read_and_write(&mut store.clone());
-
-    store
-        .start_new_cluster(next_entry(&store).index, 1)
-        .unwrap();
-    check_usable(store);
+    read_and_write(&mut store);
     Some(())
 }
 

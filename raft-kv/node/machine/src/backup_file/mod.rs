@@ -23,7 +23,7 @@ use crate::wire::{self, SnapshotFile, SnapshotHead};
 
 pub use error::{BackupError, read_error};
 pub use input::BackupInput;
-pub use state::{EncodedState, JumpTooFar};
+pub use state::{EncodedState, JumpTooFar, RESTORED_NUMBERS_END};
 pub use writer::{BackupWriteError, BackupWriter, directory_of, is_stdout};
 
 /// The size of the buffers for reading and writing.

@@ -11,11 +11,15 @@ use raft_node_protocol::StateKind;
 use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary, read_error};
 use crate::{SessionTable, StateSnapshot, hash_of_snapshot};
 
+/// A restored cluster starts with indexes and revisions below this. The core accepts indexes below
+/// 2⁶², so no cluster lives long enough to reach their end.
+pub const RESTORED_NUMBERS_END: u64 = 1 << 61;
+
 /// A restored cluster cannot start at this revision: it would exceed the highest possible one, or
 /// repeat revisions of the old cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a revision jump of {jump} is not possible: it must be at least 1, and no index or revision may reach 2^63 - 1"
+    "a revision jump of {jump} is not possible: it must be at least 1, and no index or revision may reach 2^61"
 )]
 pub struct JumpTooFar {
     /// The requested increase of the revision.
@@ -106,8 +110,7 @@ impl BackupContent for EncodedState {
     }
 
     fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<Option<u64>, JumpTooFar> {
-        // The new cluster needs indexes for its own entries.
-        if at <= self.sessions.applied() || at.0 >= u64::MAX / 2 {
+        if at <= self.sessions.applied() || at.0 >= RESTORED_NUMBERS_END {
             return Err(JumpTooFar { jump });
         }
 
