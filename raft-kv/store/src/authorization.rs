@@ -4,13 +4,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_core::Index;
-use raft_kv_api::access::Denied;
+use raft_kv_api::access::{Denied, check_name};
 use raft_kv_api::{AccessReply, CommandReply, LeaseId, LeaseInfo, Operation, Refusal, Revoke};
 
 use super::Store;
 use crate::access::Rules;
 use crate::access::need::{self, Check, Need};
 use crate::command::{self, Origin};
+
+/// Whether this is the name of a user, or empty, as for clients without TLS.
+pub(crate) fn is_owner_name(name: &[u8]) -> bool {
+    name.is_empty() || str::from_utf8(name).is_ok_and(|name| check_name(name).is_ok())
+}
 
 impl Store {
     /// The rules in force.
@@ -85,6 +90,10 @@ impl Store {
     }
 
     fn authorize_operation(&self, user: &[u8], operation: &Operation) -> Result<(), Denied> {
+        // Only a forged entry has such a name. No node could read a snapshot that contains it.
+        if !is_owner_name(user) {
+            return Err(self.rules.denied(user, Need::KnownUser));
+        }
         // Without users there is nothing to check, except who may add the first one.
         if self.rules.is_idle() && !matches!(operation, Operation::SetAccess(_)) {
             return Ok(());

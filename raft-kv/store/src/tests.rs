@@ -531,3 +531,16 @@ fn a_command_compares_a_limited_size_of_values() {
     // The lengths differ, so the value is not read.
     assert!(!is_refused(Relation::NotEqual, 200));
 }
+
+#[test]
+fn a_command_with_an_impossible_user_changes_nothing() {
+    let mut store = Store::new(Settings::default());
+    let before = store.state_hash();
+
+    for user in [&b"two words"[..], b"\xff", &[b'a'; 300]] {
+        let reply = store.execute_for(raft_core::Index(1), user, &set(1, 1));
+
+        assert!(matches!(reply, CommandReply::Refused(_)), "{reply:?}");
+        assert_eq!(store.state_hash(), before);
+    }
+}

@@ -22,7 +22,6 @@ use raft_node_machine::{
     Machine, SessionSettings, SessionTable, Sessions, StateMachine, StateSnapshot,
 };
 use raft_node_protocol::StateKind;
-use raft_node_protocol::access::check_name;
 use tempfile::{NamedTempFile, tempdir};
 
 use crate::decoders::state::{self, Journal};
@@ -213,10 +212,8 @@ fn apply_entries(input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// A command must name the user of its connection, whose name the handshake has checked.
 fn is_admitted(command: &Command) -> bool {
-    let user = String::from_utf8_lossy(&command.principal);
-    raft_kv_api::validate_command(command).is_ok() && (user.is_empty() || check_name(&user).is_ok())
+    raft_kv_api::validate_command(command).is_ok()
 }
 
 fn entries() -> Vec<Vec<u8>> {

@@ -318,7 +318,7 @@ impl Rules {
         }
     }
 
-    fn denied(&self, user: &[u8], need: Need<'_>) -> Denied {
+    pub(crate) fn denied(&self, user: &[u8], need: Need<'_>) -> Denied {
         let is_known = user == ADMIN.as_bytes() || self.users.contains_key(user);
         let action = match need {
             // Before the unknown users, because `authorize` must refuse this even while access is

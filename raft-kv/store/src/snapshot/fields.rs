@@ -5,12 +5,12 @@
 use std::io::{self, BufReader, Read, Write};
 
 use bytes::Bytes;
-use raft_kv_api::access::check_name;
 
 use super::{
     SNAPSHOT_TRAILER_MAGIC, STORE_SNAPSHOT_ITEM_BYTES_MAX, StoreSnapshotError,
     StoreSnapshotPosition,
 };
+use crate::authorization::is_owner_name;
 use crate::item::{Item, ItemId, Metadata};
 
 /// The size of the read buffer, and the most memory that is allocated ahead for a length.
@@ -138,9 +138,7 @@ impl<'a> FieldReader<'a> {
 
     fn name(&mut self, length: u8) -> Result<Bytes, StoreSnapshotError> {
         let owner = self.bytes(length.into())?;
-        let is_user = |name: &[u8]| str::from_utf8(name).is_ok_and(|name| check_name(name).is_ok());
-        let fits = owner.is_empty() || is_user(&owner);
-        self.check(fits, "its owner is no user")?;
+        self.check(is_owner_name(&owner), "its owner is no user")?;
         Ok(owner)
     }
 
