@@ -119,21 +119,28 @@ impl<D: Database> DatabaseHandle<D> {
         config: NodeConfig,
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
-        Self::start_as(D::release(), config, open).await
+        Self::start_as(D::release(), D::validate, config, open).await
     }
 
     /// Like [`start_without_waiting`](Self::start_without_waiting), for a release that depends on
-    /// the program's settings. It replaces [`Database::release`].
+    /// the program's settings. The first two arguments replace [`Database::release`] and
+    /// [`Database::validate`].
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
     pub async fn start_as(
         release: Release,
+        validate: impl Fn(&[u8]) -> Result<(), String> + Send + Sync + 'static,
         config: NodeConfig,
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
         Ok(Self {
-            handle: start_any(config, Host::with_release(release, open), D::validate).await?,
+            handle: start_any(
+                config,
+                Host::with_release(release, open),
+                Arc::new(validate),
+            )
+            .await?,
             reads: Arc::new(Semaphore::new(READS_MAX)),
             database: PhantomData,
         })

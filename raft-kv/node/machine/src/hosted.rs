@@ -1,6 +1,7 @@
 //! What a node needs from a state machine, beyond what programs implement.
 
 use std::any::Any;
+use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -37,8 +38,8 @@ pub trait Hosted: StateMachine + Sized {
     fn needs_users(&self) -> bool;
 }
 
-/// The function [`StateMachine::validate`] of some state machine.
-pub type Validator = fn(&[u8]) -> Result<(), String>;
+/// Checks a command before it reaches the log, as [`StateMachine::validate`] does.
+pub type Validator = Arc<dyn Fn(&[u8]) -> Result<(), String> + Send + Sync>;
 
 /// A state machine of any type. A node runs this, so that its code is compiled only once.
 pub struct AnyMachine<O = Encoded> {
@@ -57,7 +58,7 @@ impl<O: Send + 'static> AnyMachine<O> {
                 let machine: &M = any.downcast_ref().expect("the type never changes");
                 Self::new(machine.empty())
             },
-            validator: M::validate,
+            validator: Arc::new(M::validate),
         }
     }
 
@@ -73,7 +74,7 @@ impl<O: Send + 'static> AnyMachine<O> {
 
     /// The function that checks commands for the hidden type.
     pub fn validator(&self) -> Validator {
-        self.validator
+        self.validator.clone()
     }
 }
 

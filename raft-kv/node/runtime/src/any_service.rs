@@ -51,7 +51,7 @@ where
     /// Like [`application`](AnyService::application), with any backend.
     pub fn with_backend(backend: T::Backend, validator: Validator) -> Application<Self> {
         let service = Self {
-            rules: AnyRules(Arc::new(validator)),
+            rules: AnyRules(validator),
             files: PhantomData,
         };
         Application {
@@ -66,8 +66,14 @@ where
 
 /// Rules that never change. Connections check commands with the validator, because only the node
 /// loop has the state machine.
-#[derive(Clone, Debug)]
-pub struct AnyRules(Arc<Validator>);
+#[derive(Clone)]
+pub struct AnyRules(Validator);
+
+impl fmt::Debug for AnyRules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AnyRules").finish_non_exhaustive()
+    }
+}
 
 impl AnyRules {
     pub(crate) fn validate_custom(&self, custom: &Custom) -> Result<(), RequestError> {

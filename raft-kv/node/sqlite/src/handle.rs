@@ -93,12 +93,13 @@ impl Sqlite {
         extensions: Extensions,
     ) -> Result<Self, StartError> {
         let release = release::of_node(rusqlite::version(), &extensions);
+        let validate = release::validator(rusqlite::version(), &extensions);
         let for_engine = extensions.clone();
         let open = move |dir: &Path| Engine::open_with(dir, &for_engine);
 
         let data_dir = config.data_dir.clone();
         let timeout = config.request_timeout;
-        let node = DatabaseHandle::start_as(release, config, open).await?;
+        let node = DatabaseHandle::start_as(release, validate, config, open).await?;
         let limits = Limits {
             steps_max: DEFAULT_STEPS_MAX,
             timeout,

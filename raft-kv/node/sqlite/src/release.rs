@@ -10,7 +10,7 @@ use raft_node::database::Database;
 use raft_node::{NodeId, Release};
 use sha2::{Digest, Sha256};
 
-use crate::command::encode;
+use crate::command::{Command, Work, decode, encode};
 use crate::engine::Engine;
 use crate::{Error, Extensions};
 
@@ -26,6 +26,30 @@ pub(crate) fn of_node(sqlite: &str, extensions: &Extensions) -> Release {
     let mut release = Engine::release();
     release.name = format!("{} ({})", release.name, parts.join(", "));
     release
+}
+
+/// Keeps the commands out of the log that this node could not apply. They might stop all members.
+pub(crate) fn validator(
+    own_sqlite: &'static str,
+    extensions: &Extensions,
+) -> impl Fn(&[u8]) -> Result<(), String> + use<> {
+    let own_names = extensions.names();
+
+    move |command| {
+        let command: Command = decode(command).map_err(|why| format!("the command is {why}"))?;
+        match command.work {
+            Work::Migration { sqlite, .. } if sqlite != own_sqlite => Err(format!(
+                "the migration is not for SQLite {own_sqlite}, which the leader has; repeat it \
+                 when all members run the same release"
+            )),
+            Work::Enable(names) if !names.is_subset(&own_names) => Err(
+                "the leader lacks one of these functions or collations; enable them when all \
+                 members run the same release"
+                    .into(),
+            ),
+            Work::Transaction(_) | Work::Migration { .. } | Work::Enable(_) => Ok(()),
+        }
+    }
 }
 
 /// Fails unless all members have the SQLite of this node.

@@ -4,7 +4,7 @@ use std::path::{self, Path, PathBuf};
 
 use raft_node::database::{Batch, Database, Fault, Image, Scan};
 
-use crate::command::{Command, decode, without_message};
+use crate::command::without_message;
 use crate::failure::Failure;
 use crate::reader::Reader;
 use crate::seal::{self, Seal};
@@ -95,13 +95,6 @@ impl Database for Engine {
 
     fn reader(&mut self) -> Result<Reader, Failure> {
         Ok(Reader::new(self.main_file.clone(), self.extensions.clone()))
-    }
-
-    fn validate(command: &[u8]) -> Result<(), String> {
-        match decode::<Command>(command) {
-            Ok(_) => Ok(()),
-            Err(why) => Err(format!("the command is {why}")),
-        }
     }
 
     fn compared_part(output: &[u8]) -> &[u8] {

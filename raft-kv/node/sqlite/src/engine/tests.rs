@@ -11,7 +11,7 @@ use tempfile::{TempDir, tempdir};
 
 use super::*;
 use crate::Statement;
-use crate::command::{Output, Rejection, Value, Work};
+use crate::command::{Command, Output, Rejection, Value, Work};
 use crate::functions::error_with_code;
 use crate::reader::Limits;
 

@@ -7,6 +7,7 @@ use raft_node::testing::Cluster;
 use raft_node::{NodeConfig, StartError};
 
 use super::*;
+use crate::command::encode;
 use crate::{Error, Sqlite, release};
 
 const OLD: &str = "3.1.0";
@@ -24,7 +25,8 @@ async fn start_old(
         Ok(engine)
     };
     let release = release::of_node(OLD, &Extensions::new());
-    let node = DatabaseHandle::start_as(release, config, open).await?;
+    let validate = release::validator(OLD, &Extensions::new());
+    let node = DatabaseHandle::start_as(release, validate, config, open).await?;
     node.ready().await?;
     Ok(node)
 }
@@ -68,4 +70,23 @@ async fn a_member_that_was_down_fetches_the_result_of_a_migration() {
     let applied = late.read(|reader| reader.read(LIMITS, schema::migrations));
     assert_eq!(applied.await.unwrap().unwrap(), MIGRATIONS);
     assert!(OPENED.load(Ordering::Relaxed) > 1, "it has run them itself");
+}
+
+#[tokio::test]
+async fn a_command_that_no_member_could_apply_stays_out_of_the_log() {
+    static OPENED: AtomicUsize = AtomicUsize::new(0);
+    let mut cluster = Cluster::new(1);
+    let node = cluster.start(1, |it| start_old(it, &OPENED)).await.unwrap();
+    let unknown = Extensions::new().function("one", 0, |_| Ok(1));
+    let enable = Command {
+        work: Work::Enable(unknown.names()),
+        ..command("")
+    };
+
+    for foreign in [migration(1, MIGRATIONS[0]), enable] {
+        let error = node.propose(encode(&foreign)).await.unwrap_err();
+        assert!(error.to_string().contains("the same release"), "{error}");
+    }
+
+    node.propose(encode(&command("SELECT 1"))).await.unwrap();
 }
