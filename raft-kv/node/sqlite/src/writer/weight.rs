@@ -36,16 +36,12 @@ pub(super) fn of_params(sql: &str, params: &[Value]) -> u64 {
     let tokens: Vec<&str> = tokens(sql).collect();
     let is_insert = matches!(keyword(sql).as_str(), "INSERT" | "REPLACE");
     let search_at = start_of_search(&tokens);
-    // `EXISTS` parses the argument of a table again for each row, and may stop at its first element.
-    let exists_at = tokens.iter().position(|token| is_any(token, &["EXISTS"]));
 
     let mut highest = params.iter().map(of_number).max().unwrap_or(1);
     for (position, index) in placeholders(&tokens) {
         let (before, after) = surroundings(&tokens, position);
         let is_stored = position < search_at && (is_insert || is_assigned(before, after));
-        let is_split = matches!(before, [.., name, "("] if is_any(name, &JSON_TABLES))
-            && exists_at.is_none_or(|exists_at| position < exists_at);
-        if !is_stored && !is_split {
+        if !is_stored && !is_split_once(before) {
             highest = highest.max(params.get(index).map_or(1, weight));
         }
     }
@@ -102,6 +98,31 @@ fn is_assigned(before: &[&str], after: &[&str]) -> bool {
         && next.is_none_or(|next| is_any(next, &[",", ";", "WHERE", "RETURNING"]))
 }
 
+/// Whether the value after these tokens is the argument of a JSON table that is read only once. A
+/// join, or a subquery in an expression, parses it again for each row.
+fn is_split_once(before: &[&str]) -> bool {
+    let [query @ .., from, table, "("] = before else {
+        return false;
+    };
+    is_any(from, &["FROM"])
+        && is_any(table, &JSON_TABLES)
+        && before_subquery(query).is_none_or(|it| is_any(it, &["IN", "FROM", "AS", "MATERIALIZED"]))
+}
+
+/// The token before the last parenthesis that is still open.
+fn before_subquery<'a>(tokens: &[&'a str]) -> Option<&'a str> {
+    let mut closed = 0_usize;
+    let mut backwards = tokens.iter().rev().copied();
+    loop {
+        match backwards.next()? {
+            ")" => closed += 1,
+            "(" if closed == 0 => return backwards.next(),
+            "(" => closed -= 1,
+            _ => {}
+        }
+    }
+}
+
 /// The position of each placeholder, with the index of its parameter.
 fn placeholders(tokens: &[&str]) -> Vec<(usize, usize)> {
     let mut named = BTreeMap::new();
@@ -123,4 +144,43 @@ fn placeholders(tokens: &[&str]) -> Vec<(usize, usize)> {
 
 fn is_any(token: &str, words: &[&str]) -> bool {
     words.iter().any(|word| token.eq_ignore_ascii_case(word))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise, a later release would reject a write of the log that was acknowledged.
+    #[test]
+    fn the_weights_do_not_change() {
+        assert_eq!([2048, 2049, 1 << 20].map(of_size), [1, 4, 2048]);
+
+        let params = [Value::from(ValueRef::Blob(&[0; 10 << 10]))];
+        for (sql, weight) in [
+            ("INSERT INTO t VALUES (?)", 1),
+            ("INSERT INTO t SELECT ? FROM u", 20),
+            ("UPDATE t SET x = json(?) WHERE y", 1),
+            ("UPDATE t SET x = ? FROM u", 20),
+            ("UPDATE t SET x = coalesce(?, x)", 20),
+            ("INSERT INTO t (x) SELECT abs(value) FROM json_each(?)", 1),
+            ("UPDATE t SET x = value FROM json_each(?) WHERE y = key", 1),
+            (
+                "WITH j AS (SELECT key FROM json_tree(?)) SELECT * FROM j",
+                1,
+            ),
+            (
+                "SELECT EXISTS (SELECT 1), 1 IN (SELECT 1 FROM json_each(?))",
+                1,
+            ),
+            (
+                "DELETE FROM t WHERE EXISTS (SELECT x FROM json_each(?))",
+                20,
+            ),
+            ("UPDATE t SET x = (SELECT abs(x) FROM json_each(?))", 20),
+            ("INSERT INTO t SELECT 1 FROM u JOIN json_each(?)", 20),
+            ("INSERT INTO t SELECT 1 FROM u, json_each(?)", 20),
+        ] {
+            assert_eq!(of_params(sql, &params), weight, "{sql}");
+        }
+    }
 }

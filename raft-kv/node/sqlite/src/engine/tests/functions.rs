@@ -38,28 +38,25 @@ fn sqlite_never_uses_its_own_clock_or_random_numbers() {
     );
     assert!(matches!(added.as_slice(), [Err(_)]));
 
-    // Earlier versions cannot add constraints.
-    if rusqlite::version_number() >= 3_053_000 {
-        let calls = [
-            "unixepoch()",
-            "\"DATE\"(x)",
-            "CURRENT_TIME",
-            "random/**/()",
-            "[time] ()",
-            "total_changes()",
-        ];
-        for call in calls {
-            assert_refused(
-                &mut engine,
-                &format!("ALTER TABLE t ADD CHECK ({call} > 0)"),
-            );
-        }
-        execute(
+    let calls = [
+        "unixepoch()",
+        "\"DATE\"(x)",
+        "CURRENT_TIME",
+        "random/**/()",
+        "[time] ()",
+        "total_changes()",
+    ];
+    for call in calls {
+        assert_refused(
             &mut engine,
-            "ALTER TABLE t ADD CONSTRAINT c CHECK (ceil(length(x)) = 3)",
+            &format!("ALTER TABLE t ADD CHECK ({call} > 0)"),
         );
-        execute(&mut engine, "ALTER TABLE t ALTER x SET NOT NULL");
     }
+    execute(
+        &mut engine,
+        "ALTER TABLE t ADD CONSTRAINT c CHECK (ceil(length(x)) = 3)",
+    );
+    execute(&mut engine, "ALTER TABLE t ALTER x SET NOT NULL");
 }
 
 #[test]

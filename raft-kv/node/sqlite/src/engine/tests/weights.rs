@@ -83,9 +83,11 @@ fn a_parameter_that_is_parsed_for_each_row_pays_for_its_length() {
     let one_element = format!("{:?}", [vec![1; 5_000]]);
     let long_number = "0".repeat(20_000);
     let search = "DELETE FROM users WHERE EXISTS (SELECT 1 FROM json_each(?) WHERE value = at)";
+    let lookup = "UPDATE users SET photo = (SELECT 1 FROM json_each(?) WHERE key = at)";
 
     for (sql, hostile) in [
-        (search, one_element),
+        (search, one_element.clone()),
+        (lookup, one_element),
         ("UPDATE users SET at = ?", long_number),
     ] {
         assert_too_many_steps(&write(&mut engine, sql, &[&hostile], 1_000_000));
@@ -113,4 +115,31 @@ fn indentation_is_paid_before_it_takes_memory() {
 
     assert_too_many_steps(&write(&mut engine, pretty, &[&deep], 100_000_000));
     write(&mut engine, pretty, &[&flat], 100_000_000).unwrap();
+}
+
+/// Otherwise, a later release would reject a write of the log that was acknowledged.
+#[test]
+fn the_prices_of_functions_do_not_change() {
+    let (_dir, mut engine) = new_engine();
+    let text = "a".repeat(2000);
+    let limits = Vec::from_iter(0..1 << 17);
+    let mut price_of = |call| {
+        let sql = format!("SELECT {call} IS ?1");
+        limits.partition_point(|&steps| write(&mut engine, &sql, &[&text], steps).is_err())
+    };
+
+    let prices = [
+        ("(?1 LIKE '%' || ?1)", 0),
+        ("(?1 GLOB 'a*')", 0),
+        ("instr(?1, substr(?1, 1000))", 0),
+        ("replace(?1, 'a', 'bc')", 0),
+        ("trim(?1, substr(?1, 1000))", 0),
+        ("json_patch('{a:1,b:2}', '{c:3,d:4}')", 0),
+        ("json_pretty('[[1,2]]', ?1)", 0),
+        ("printf('%s', ?1)", 0),
+        ("zeroblob(3200)", 0),
+        ("randomblob(3200)", 0),
+        ("date()", 0),
+    ];
+    assert_eq!(prices.map(|(call, _)| (call, price_of(call))), prices);
 }
