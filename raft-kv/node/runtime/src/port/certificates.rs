@@ -11,6 +11,9 @@ use tracing::{error, info, warn};
 
 /// How often a node looks for new certificates.
 const RELOAD_EVERY: Duration = Duration::from_secs(10);
+/// Between the copies of a key and of its certificate, the two do not match. So a node tries again
+/// after this time before it reports a failure.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How often it logs that it cannot use the new ones.
 const LOG_EVERY: Duration = Duration::from_secs(3600);
 /// Before its certificate expires, a node warns each day for this number of days.
@@ -152,7 +155,11 @@ impl Certificates {
     }
 
     fn reload_blocking(&self) {
-        let result = self.files.reload();
+        let mut result = self.files.reload();
+        if result.is_err() {
+            std::thread::sleep(RETRY_AFTER);
+            result = self.files.reload();
+        }
         self.check();
 
         let mut failure = self.failure();

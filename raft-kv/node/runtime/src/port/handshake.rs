@@ -158,16 +158,20 @@ impl PolicyState {
     /// Refuses an earlier boot than the latest one: the data directory was copied or rolled back.
     fn remember_boot(&mut self, member: MemberId, boot: u64) -> Result<(), Refusal> {
         let same_node = self.boots.keys().filter(|seen| seen.node == member.node);
-        let has_capacity = self.boots.len() < BOOTS_MAX && same_node.count() < INCARNATIONS_MAX;
+        let mut others = same_node.filter(|seen| **seen != member);
+        // Over the years, many members have had this id. The one that connects matters most.
+        if let Some(&surplus) = others.nth(INCARNATIONS_MAX - 1) {
+            self.boots.remove(&surplus);
+        }
 
+        let has_capacity = self.boots.len() < BOOTS_MAX;
         match self.boots.entry(member) {
             Entry::Occupied(seen) if boot < *seen.get() => {
                 return Err(Refusal::StaleBoot { seen: *seen.get() });
             }
             Entry::Occupied(mut seen) => *seen.get_mut() = boot,
             Entry::Vacant(place) if has_capacity => drop(place.insert(boot)),
-            // Accepted, but not remembered. Otherwise, a node that makes up incarnations could fill
-            // the memory.
+            // Accepted, but not remembered. Otherwise, made-up ids could fill the memory.
             Entry::Vacant(_) => {}
         }
         Ok(())
@@ -404,5 +408,21 @@ mod tests {
         let refused = admits(&handshake, identity(OURS, 2, u64::MAX));
         assert!(matches!(refused, Err(Refusal::Application { .. })));
         assert_eq!(admits(&handshake, identity(OURS, 2, 1)), Ok(()));
+    }
+
+    #[test]
+    fn an_outdated_boot_is_refused_after_many_replacements() {
+        let handshake = handshake(OURS);
+
+        for incarnation in 1..100 {
+            let mut who = identity(OURS, 2, 5);
+            who.member.incarnation = Incarnation(incarnation);
+            assert_eq!(admits(&handshake, who), Ok(()));
+
+            who.boot = Boot(4);
+            assert_eq!(admits(&handshake, who), Err(Refusal::StaleBoot { seen: 5 }));
+        }
+
+        assert_eq!(handshake.0.state().boots.len(), INCARNATIONS_MAX);
     }
 }

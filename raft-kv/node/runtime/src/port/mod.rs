@@ -210,6 +210,11 @@ impl Connections {
     /// The counter for bytes received from a node.
     fn received_from(&self, node: u64) -> Arc<AtomicU64> {
         let mut received = self.received();
+        if received.len() >= NODES_MAX {
+            // Most of those without a connection are former members.
+            received.retain(|_, counter| Arc::strong_count(counter) > 1);
+        }
+
         if received.len() < NODES_MAX {
             received.entry(node).or_default().clone()
         } else {

@@ -356,25 +356,32 @@ fn is_other_node(members: &Option<Membership>, security: &Security) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
     use super::*;
 
-    /// Counts how often the certificate is checked.
+    /// Counts how often the certificate is checked. The first reload fails.
     #[derive(Default)]
-    struct Checks(AtomicU64);
+    struct FakeFiles {
+        checks: AtomicU64,
+        was_reloaded: AtomicBool,
+    }
 
-    impl Files for Checks {
+    impl Files for FakeFiles {
         fn reload(&self) -> Result<bool, String> {
-            Ok(false)
+            if self.was_reloaded.swap(true, Ordering::Relaxed) {
+                Ok(true)
+            } else {
+                Err("the key does not match".into())
+            }
         }
 
         fn certificate_expiry(&self) -> Option<u64> {
-            Some(self.0.fetch_add(1, Ordering::Relaxed))
+            Some(self.checks.fetch_add(1, Ordering::Relaxed))
         }
 
         fn refusal(&self) -> Option<String> {
-            let checks = self.0.fetch_add(1, Ordering::Relaxed);
+            let checks = self.checks.fetch_add(1, Ordering::Relaxed);
             Some(format!("{checks} checks"))
         }
 
@@ -391,7 +398,7 @@ mod tests {
     #[test]
     fn a_report_does_not_check_the_certificate_again() {
         let config = NodeConfig::joining(1, "", "");
-        let files = Arc::new(Checks::default());
+        let files = Arc::new(FakeFiles::default());
         let security = NodeSecurity::new(Arc::new(Plain), Some(files.clone()), &config, false);
         let report = || {
             let expiry = security.certificate_expiry();
@@ -407,6 +414,16 @@ mod tests {
         }
         security.check_certificate();
         assert_eq!(report(), (Some(2), why(3), why(3)));
-        assert_eq!(files.0.load(Ordering::Relaxed), 4);
+        assert_eq!(files.checks.load(Ordering::Relaxed), 4);
+    }
+
+    #[tokio::test]
+    async fn a_reload_between_the_copies_of_two_files_is_no_problem() {
+        let advisor = NodeConfig::joining(1, "", "").advisor;
+        let certificates = Certificates::new(Arc::new(FakeFiles::default()), advisor);
+
+        certificates.clone().reload().await;
+
+        assert_eq!(certificates.reload_problem(), None);
     }
 }
