@@ -55,7 +55,9 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
         ProblemKind::NotAMember => "use `raft-cli member add`; if the cluster is not formed yet, \
             start this node with --cluster instead of --join"
             .into(),
-        ProblemKind::Isolated => "they belong in --cluster".into(),
+        ProblemKind::Isolated => "they belong in --cluster; if the members are down, start them; \
+            if a majority is lost for good, see docs/operations/recovery.md"
+            .into(),
         ProblemKind::StandbyWiped => "start it with --join, and wait for --replace-after".into(),
         ProblemKind::MemberWiped { node, address } => {
             format!("start it with --join, then run {}", add(*node, address, ""))

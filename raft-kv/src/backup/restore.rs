@@ -133,6 +133,8 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     config.validate()?;
 
     let mut backup = Backup::read(&options.backup)?;
+    // Opening access changes the hash, which the operator compares with that of the file.
+    let summary = backup.summary();
     if options.open_access {
         backup.state.open_access();
     }
@@ -159,7 +161,7 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
         options.revision_jump.unwrap_or(1),
     )?;
     Ok(Restored {
-        backup: restored.backup,
+        backup: summary,
         first_index: restored.state.file.last.index.0 + 1,
         revision: restored.revision.map(|jumped| jumped.max(time)),
         is_from_clock: restored.revision.is_some_and(|jumped| jumped <= time),

@@ -143,7 +143,8 @@ pub(crate) fn certs(command: CertsCommand, output: &mut Output) -> Outcome {
 
 #[cfg(not(feature = "tls"))]
 pub(crate) fn certs(_: CertsCommand, _: &mut Output) -> Outcome {
-    Err(Failure::usage(raft_kv_api::release::NO_TLS))
+    let failure = Failure::usage(raft_kv_api::release::NO_TLS);
+    Err(failure.hint("cargo install --locked --path raft-cli"))
 }
 
 /// The node that a certificate is for.
