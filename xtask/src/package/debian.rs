@@ -11,15 +11,8 @@ use super::root::{Root, read};
 use super::{Release, architecture, output};
 use crate::cargo::workspace_root;
 
-/// Documents for operators, besides those in `docs/operations`. They refer to each other.
-const DOCUMENTS: [&str; 6] = [
-    "users.md",
-    "metrics.md",
-    "etcd.md",
-    "kubernetes.md",
-    "alerts.yml",
-    "kubernetes.yml",
-];
+/// The folders with documents. They keep their paths, because links and hints name those.
+const DOCUMENTS: [&str; 3] = ["docs", "docs/images", "docs/operations"];
 
 /// Creates the package. The revision counts packages of the same version.
 pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
@@ -101,16 +94,14 @@ fn add_services(root: &Root) -> Result<()> {
 fn add_documents(release: &Release, root: &Root, version: &str) -> Result<()> {
     let source = workspace_root();
     let folder = "usr/share/doc/raft-kv";
-    for document in DOCUMENTS {
-        root.write(
-            &format!("{folder}/{document}"),
-            read(source.join("docs").join(document))?,
-        )?;
-    }
-    for page in fs::read_dir(source.join("docs/operations"))? {
-        let page = page?;
-        let name = format!("{folder}/operations/{}", page.file_name().display());
-        root.write(&name, read(page.path())?)?;
+    for documents in DOCUMENTS {
+        for entry in fs::read_dir(source.join(documents))? {
+            let entry = entry?;
+            if entry.file_type()?.is_file() {
+                let name = format!("{folder}/{documents}/{}", entry.file_name().display());
+                root.write(&name, read(entry.path())?)?;
+            }
+        }
     }
 
     root.write(
