@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raft_kv::api::{Event, KeyRange};
-use raft_kv::client::{Client, LockError, Range, Watch, WatchError};
+use raft_kv::client::{Client, LockError, Range, Watch, WatchError, WriteError};
 use tokio::time::sleep;
 
 use crate::nodes::{Nodes, SHORT_TIMEOUT, found, soon, until};
@@ -104,7 +104,11 @@ async fn a_partitioned_holder_loses_its_lock_by_its_own_clock() {
     let next = soon(nodes.client().lock("l").acquire()).await.unwrap();
     assert!(next.token() > held.token() && held.is_lost());
     let late = client.put("k", "late").if_lock(&held).await;
-    assert!(late.is_err());
+    assert!(
+        matches!(late, Err(WriteError::ConditionFailed { .. })),
+        "{late:?}"
+    );
+    assert_eq!(client.get("k").await.unwrap().kv, None);
     client.put("k", "1").if_lock(&next).await.unwrap();
 }
 

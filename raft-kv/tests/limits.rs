@@ -238,8 +238,8 @@ fn with_parts(count: usize) -> Transaction {
 async fn an_oversized_request_fails_alone() {
     type WithSize = fn(usize) -> Request;
     let cases: [(&str, usize, WithSize); 8] = [
-        ("key", KEY_BYTES_MAX, |bytes| put(vec![1; bytes], "")),
-        ("value", VALUE_BYTES_MAX, |bytes| put("k", vec![1; bytes])),
+        ("key", 4 << 10, |bytes| put(vec![1; bytes], "")),
+        ("value", 1536 << 10, |bytes| put("k", vec![1; bytes])),
         ("command", COMMAND_BYTES_MAX / 20_000, |count| {
             let condition = Condition::value("k", vec![1; 20_000]);
             as_command(with_conditions(vec![condition; count]))

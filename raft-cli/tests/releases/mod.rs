@@ -24,7 +24,13 @@ fn folder() -> PathBuf {
 /// The fixtures with this name, of all releases.
 fn released(name: &str) -> Vec<Fixture> {
     let releases = files_in(&folder());
-    assert!(releases.contains(&folder().join("0.1.0")));
+    for version in ["0.1.0", env!("CARGO_PKG_VERSION")] {
+        let has_fixtures = releases.contains(&folder().join(version));
+        assert!(
+            has_fixtures,
+            "add the fixtures of {version}: see docs/compatibility.md"
+        );
+    }
 
     let copy = |release: &PathBuf| Fixture::copy_of(&release.join(name));
     releases.iter().map(copy).collect()

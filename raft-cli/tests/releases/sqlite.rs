@@ -3,15 +3,18 @@
 
 use std::fs;
 
-use raft_sqlite::Sqlite;
+use raft_sqlite::{Error, Sqlite};
 use serde_json::Value;
 
 use super::fixture::{DATA, Fixture, copy_tree};
 use crate::sqlite::{start, stop};
 
-const MIGRATIONS: [&str; 2] = [
-    "CREATE TABLE notes (id INTEGER PRIMARY KEY, body, weight, picture, author, noise, at)",
+const MIGRATIONS: [&str; 3] = [
+    "CREATE TABLE notes (id INTEGER PRIMARY KEY AUTOINCREMENT,
+        body, weight, picture, author, noise, at)",
     "CREATE INDEX bodies ON notes (body)",
+    "CREATE VIRTUAL TABLE words USING fts5(body);
+    CREATE TRIGGER added AFTER INSERT ON notes BEGIN INSERT INTO words VALUES (new.body); END",
 ];
 const ROWS: &str = "rows.jsonl";
 
@@ -35,6 +38,7 @@ pub(super) async fn write() -> Fixture {
     fs::remove_file(earlier.join("data.sqlite-shm")).unwrap();
     assert!(earlier.join("data.sqlite-wal").metadata().unwrap().len() > 0);
 
+    insert_in_vain(&db).await;
     insert(&db, "in the log").await;
     fixture.record(ROWS, &rows(&db).await);
     db.backup(fixture.backup()).await.unwrap();
@@ -66,9 +70,16 @@ async fn insert(db: &Sqlite, body: &str) {
     db.execute(sql, params).await.unwrap();
 }
 
+/// A replay must reject this write again.
+async fn insert_in_vain(db: &Sqlite) {
+    let sql = "INSERT INTO notes (body, weight) VALUES ('in vain', length(zeroblob(1000000)))";
+    let result = db.step_limit(20_000).execute(sql, ()).await;
+    assert!(matches!(result, Err(Error::Limit(_))), "{result:?}");
+}
+
 async fn rows(db: &Sqlite) -> Vec<Value> {
     let sql = "SELECT json_array(id, body, weight, hex(picture), author, noise, at)
-        FROM notes ORDER BY id";
+        FROM notes WHERE id IN (SELECT rowid FROM words('in')) ORDER BY id";
     let rows: Vec<String> = db.query(sql, (), |row| row.get(0)).await.unwrap();
     rows.iter().map(|row| row.parse().unwrap()).collect()
 }

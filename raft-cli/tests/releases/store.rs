@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::fixture::{DATA, Fixture};
-use crate::common::{Ran, WAIT_TIMEOUT, command, run, words};
+use crate::common::{Ran, WAIT_TIMEOUT, command, run, wait_until, words};
 
 const CONTENT: &str = "content.jsonl";
 const HISTORY: &str = "history.jsonl";
@@ -103,7 +103,8 @@ async fn fill(fixture: &Fixture, compacting: ServerConfig) {
     node.stop().await;
 }
 
-/// Uses each kind of command, for keys and users with this name.
+/// Uses each kind of command that raft-cli sends, and lets a lease expire, for
+/// keys and users with this name.
 fn change(node: &Node, name: &str) {
     let large = "0123456789".repeat(60);
     for line in [
@@ -123,6 +124,11 @@ fn change(node: &Node, name: &str) {
 
     let lease = node.admin(&format!("put {name}/revoked value --ttl 1d"))[0]["lease"].take();
     node.admin(&format!("lease revoke {}", lease.as_str().unwrap()));
+
+    node.admin(&format!("put {name}/expired value --ttl 1s"));
+    wait_until("the lease has expired", || {
+        node.admin(&format!("range --prefix {name}/expired"))[0]["kvs"] == json!([])
+    });
 
     let transaction = json!({
         "if": [{"key": format!("{name}/large"), "version": 2}],

@@ -17,7 +17,7 @@ use crate::{cargo, git};
 
 /// The commit with this name, or else that of the newest release before `HEAD`, if there is one.
 pub(super) fn find(name: Option<&str>) -> Result<Option<String>> {
-    let tags = git::output(&["tag", "--merged", "HEAD"])?;
+    let tags = git::output(&["tag", "--merged", "HEAD", "--no-contains", "HEAD"])?;
     let Some(name) = name.or(newest_release(&tags)) else {
         return Ok(None);
     };

@@ -172,3 +172,22 @@ fn keep(recent: &mut Recent, count_max: usize, at: Index, hash: u64) {
     }
     recent.push_back((at.0, hash));
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_node_machine::hash::hash_chunks;
+
+    use super::*;
+
+    /// Otherwise, members of two releases would report a difference during an upgrade.
+    #[test]
+    fn the_sum_of_outputs_does_not_change() {
+        let mut hashes = OwnHashes::default();
+
+        hashes.add_output(Index(1), 0);
+        hashes.add_output(Index(2), hash_chunks(["short"]));
+        hashes.add_output(Index(3), hash_chunks(["long"; 5000]));
+
+        assert_eq!(hashes.run.sum.value(), 0);
+    }
+}
