@@ -329,7 +329,11 @@ fn collect_memberships(
     // The log after a snapshot may contain no membership, so the snapshot's one comes first.
     let mut memberships = Vec::new();
     if let Some(snapshot) = snapshot {
-        memberships.push((snapshot.membership_at, snapshot.membership.clone()));
+        let at = snapshot.membership_at;
+        if at.index > log.base().index && !log.contains(at) {
+            return Err(RecoverError::BadMembership(at));
+        }
+        memberships.push((at, snapshot.membership.clone()));
     }
 
     // The newest membership in the log is in force, committed or not (thesis §4.1).

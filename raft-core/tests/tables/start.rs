@@ -82,7 +82,7 @@ fn entries_that_are_not_found_are_asked_for_again() {
 #[test]
 fn a_disk_that_cannot_be() {
     type Spoil = fn(&mut Recovered);
-    let spoils: [(Spoil, RecoverError); 9] = [
+    let spoils: [(Spoil, RecoverError); 10] = [
         (
             |disk| disk.identity.cluster = ClusterId::UNKNOWN,
             RecoverError::NoCluster,
@@ -143,6 +143,16 @@ fn a_disk_that_cannot_be() {
         ),
         (
             |disk| disk.memberships[0].0 = LogId::new(1, 2),
+            RecoverError::BadMembership(LogId::new(1, 2)),
+        ),
+        (
+            |disk| {
+                disk.snapshot = Some(Snapshot {
+                    last: LogId::new(5, 2),
+                    membership: disk.memberships.remove(0).1,
+                    membership_at: LogId::new(1, 2),
+                });
+            },
             RecoverError::BadMembership(LogId::new(1, 2)),
         ),
         (|disk| disk.memberships.clear(), RecoverError::NoMembership),

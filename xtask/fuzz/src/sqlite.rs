@@ -102,10 +102,6 @@ fn scripts() -> impl Iterator<Item = &'static str> {
 
 /// The input is a command without the limits at its end.
 fn send_command(input: &[u8]) -> Option<()> {
-    if is_for_another_program(input) {
-        return None;
-    }
-
     // Such a byte could begin the varint of the step limit, and so multiply it.
     if *input.last()? >= 0x80 {
         return None;
@@ -129,20 +125,6 @@ fn send_command(input: &[u8]) -> Option<()> {
             .ok()?;
         running::send::<Opaque>(&client, "", [body], |_| {}).await
     })
-}
-
-/// A node must not get past a migration for another SQLite, or past enabling a function that it
-/// lacks.
-fn is_for_another_program(command: &[u8]) -> bool {
-    const MIGRATION: u32 = 1;
-    const ENABLE: u32 = 2;
-
-    match postcard::take_from_bytes(command) {
-        Ok((MIGRATION, fields)) => postcard::from_bytes::<(u32, &str, &str)>(fields)
-            .is_ok_and(|(_, _, version)| version != rusqlite::version()),
-        Ok((ENABLE, _)) => true,
-        _ => false,
-    }
 }
 
 /// See `raft-kv/node/sqlite/src/command.rs`.
