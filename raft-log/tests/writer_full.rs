@@ -334,6 +334,8 @@ fn a_failed_attempt_is_not_reported_as_space() {
         match tell.recv().unwrap() {
             Completion::Durable(commit) => space = commit.space,
             Completion::Space(told) => space = told,
+            // Batches take more space if the writer commits them one by one.
+            Completion::Full { .. } => space = Space::Full,
             other => panic!("{other:?}"),
         }
     }
@@ -342,7 +344,7 @@ fn a_failed_attempt_is_not_reported_as_space() {
     disk.set_capacity(None);
     let told = tell
         .iter()
-        .find(|done| !matches!(done, Completion::Durable(_)));
+        .find(|done| !matches!(done, Completion::Durable(_) | Completion::Full { .. }));
     assert_matches!(told, Some(Completion::Failed { .. }));
     drop(writer);
 }
