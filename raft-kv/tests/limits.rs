@@ -7,9 +7,8 @@ use bytes::Bytes;
 use raft_kv_api::wire::{self, CLIENT_FRAME_BYTES_MAX, LIST_MAX, kind};
 use raft_kv_api::{
     BackupChunk, CONDITIONS_MAX, Command, CommandReply, Condition, DELETED_MAX, DEPTH_MAX, Delete,
-    Freshness, KEY_BYTES_MAX, KeyRange, KvReply, KvRequest, Operation, PARTS_MAX, Put, Query,
-    QueryReply, Refusal, Reply, Request, RequestError, STEPS_MAX, SessionReply, SortBy, Step,
-    Transaction, VALUE_BYTES_MAX,
+    Freshness, KeyRange, KvReply, KvRequest, Operation, PARTS_MAX, Put, Query, QueryReply, Refusal,
+    Reply, Request, RequestError, STEPS_MAX, SessionReply, SortBy, Step, Transaction,
 };
 use raft_kv_client::raw;
 use raft_net_tcp::{CloseReason, Link, Local, ProcessIdentity, Role};

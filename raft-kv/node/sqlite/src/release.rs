@@ -39,11 +39,11 @@ pub(crate) fn validator(
         let command: Command = decode(command).map_err(|why| format!("the command is {why}"))?;
         match command.work {
             Work::Migration { sqlite, .. } if sqlite != own_sqlite => Err(format!(
-                "the migration is not for SQLite {own_sqlite}, which the leader has; repeat it \
+                "the migration is not for SQLite {own_sqlite}, which a member has; repeat it \
                  when all members run the same release"
             )),
             Work::Enable(names) if !names.is_subset(&own_names) => Err(
-                "the leader lacks one of these functions or collations; enable them when all \
+                "a member lacks one of these functions or collations; enable them when all \
                  members run the same release"
                     .into(),
             ),

@@ -18,6 +18,9 @@ const BYTES_PER_WEIGHT: u64 = 512;
 /// These parse their argument once for all the rows that they return.
 const JSON_TABLES: [&str; 4] = ["json_each", "json_tree", "jsonb_each", "jsonb_tree"];
 
+/// A subquery after one of these is a list or a table, and not a value for each row.
+const BEFORE_SINGLE_RUN: [&str; 4] = ["IN", "FROM", "AS", "MATERIALIZED"];
+
 /// The weight of steps that handle values of this size.
 pub(super) fn of_size(bytes: u64) -> u64 {
     if bytes <= u64::from(FREE_VALUE_BYTES.cast_unsigned()) {
@@ -104,23 +107,24 @@ fn is_split_once(before: &[&str]) -> bool {
     let [query @ .., from, table, "("] = before else {
         return false;
     };
-    is_any(from, &["FROM"])
-        && is_any(table, &JSON_TABLES)
-        && before_subquery(query).is_none_or(|it| is_any(it, &["IN", "FROM", "AS", "MATERIALIZED"]))
+    is_any(from, &["FROM"]) && is_any(table, &JSON_TABLES) && runs_once(query)
 }
 
-/// The token before the last parenthesis that is still open.
-fn before_subquery<'a>(tokens: &[&'a str]) -> Option<&'a str> {
+/// Whether each subquery that is still open is of a kind that usually runs only once.
+fn runs_once(tokens: &[&str]) -> bool {
     let mut closed = 0_usize;
-    let mut backwards = tokens.iter().rev().copied();
-    loop {
-        match backwards.next()? {
-            ")" => closed += 1,
-            "(" if closed == 0 => return backwards.next(),
-            "(" => closed -= 1,
+    let mut is_subquery = false;
+    for pair in tokens.windows(2).rev() {
+        match pair {
+            [_, ")"] => closed += 1,
+            [_, "("] if closed > 0 => closed -= 1,
+            [before, "("] if is_subquery && !is_any(before, &BEFORE_SINGLE_RUN) => return false,
+            [_, "("] => is_subquery = false,
+            [_, word] if closed == 0 && is_any(word, &["SELECT"]) => is_subquery = true,
             _ => {}
         }
     }
+    true
 }
 
 /// The position of each placeholder, with the index of its parameter.
@@ -177,6 +181,8 @@ mod tests {
                 20,
             ),
             ("UPDATE t SET x = (SELECT abs(x) FROM json_each(?))", 20),
+            ("SELECT (SELECT 1 FROM (SELECT 1 FROM json_each(?)))", 20),
+            ("SELECT (x OR y IN (SELECT 1 FROM json_each(?)))", 1),
             ("INSERT INTO t SELECT 1 FROM u JOIN json_each(?)", 20),
             ("INSERT INTO t SELECT 1 FROM u, json_each(?)", 20),
         ] {

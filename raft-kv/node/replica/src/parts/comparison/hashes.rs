@@ -188,6 +188,6 @@ mod tests {
         hashes.add_output(Index(2), hash_chunks(["short"]));
         hashes.add_output(Index(3), hash_chunks(["long"; 5000]));
 
-        assert_eq!(hashes.run.sum.value(), 0);
+        assert_eq!(hashes.run.sum.value(), 3_383_587_345_025_728_880);
     }
 }

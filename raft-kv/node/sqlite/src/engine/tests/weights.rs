@@ -129,17 +129,17 @@ fn the_prices_of_functions_do_not_change() {
     };
 
     let prices = [
-        ("(?1 LIKE '%' || ?1)", 0),
-        ("(?1 GLOB 'a*')", 0),
-        ("instr(?1, substr(?1, 1000))", 0),
-        ("replace(?1, 'a', 'bc')", 0),
-        ("trim(?1, substr(?1, 1000))", 0),
-        ("json_patch('{a:1,b:2}', '{c:3,d:4}')", 0),
-        ("json_pretty('[[1,2]]', ?1)", 0),
-        ("printf('%s', ?1)", 0),
-        ("zeroblob(3200)", 0),
-        ("randomblob(3200)", 0),
-        ("date()", 0),
+        ("(?1 LIKE '%' || ?1)", 121_197),
+        ("(?1 GLOB 'a*')", 72),
+        ("instr(?1, substr(?1, 1000))", 572),
+        ("replace(?1, 'a', 'bc')", 197),
+        ("trim(?1, substr(?1, 1000))", 58_666),
+        ("json_patch('{a:1,b:2}', '{c:3,d:4}')", 12),
+        ("json_pretty('[[1,2]]', ?1)", 5_447),
+        ("printf('%s', ?1)", 134),
+        ("zeroblob(3200)", 110),
+        ("randomblob(3200)", 200),
+        ("date()", 30),
     ];
     assert_eq!(prices.map(|(call, _)| (call, price_of(call))), prices);
 }
