@@ -71,6 +71,14 @@ impl Node {
         self.scripted.replica.backend().read_access()
     }
 
+    fn report_damage(&self) {
+        let access = self.read_access().unwrap();
+        let read = access.read::<<Chain as DatabaseWorkload>::Database, ()>(|_| {
+            Err(ErrorKind::InvalidData.into())
+        });
+        read.unwrap().unwrap_err();
+    }
+
     /// The number of sessions in the database on its disk.
     fn sessions(&self) -> usize {
         let database = Chain::open(&self.disk.fork(), &dir().join(DATABASE_DIR), 0);
@@ -118,8 +126,7 @@ impl Cluster {
         };
         cluster.run(5 * ELECTION_TICKS);
 
-        let leads = |node: &Node| node.scripted.replica.view().role == RoleName::Leader;
-        cluster.leader = cluster.nodes.iter().position(leads).unwrap();
+        cluster.find_leader();
         cluster.follower = (cluster.leader + 1) % 3;
         cluster
     }
@@ -131,11 +138,7 @@ impl Cluster {
         cluster.open_session();
         assert_eq!(cluster.nodes.iter().map(Node::sessions).sum::<usize>(), 1);
 
-        let access = cluster.leader().read_access().unwrap();
-        let read = access.read::<<Chain as DatabaseWorkload>::Database, ()>(|_| {
-            Err(ErrorKind::InvalidData.into())
-        });
-        read.unwrap().unwrap_err();
+        cluster.leader().report_damage();
         cluster
     }
 
@@ -150,6 +153,11 @@ impl Cluster {
         cluster.announce_snapshot();
         assert_eq!(cluster.follower().sessions(), 0);
         cluster
+    }
+
+    fn find_leader(&mut self) {
+        let leads = |node: &Node| node.scripted.replica.view().role == RoleName::Leader;
+        self.leader = self.nodes.iter().position(leads).unwrap();
     }
 
     fn leader(&self) -> &Node {
@@ -320,4 +328,22 @@ fn a_damaged_node_serves_reads_if_the_others_stay_behind() {
 
     assert_eq!(cluster.leader().salt(), damaged);
     assert!(cluster.leader().read_access().is_some());
+}
+
+/// Otherwise, each member would wait for an image of another one.
+#[test]
+fn damaged_nodes_go_on_if_the_only_intact_one_needs_an_image() {
+    let mut cluster = Cluster::with_transfer();
+    cluster.leader().report_damage();
+    cluster.nodes[(cluster.follower + 1) % 3].report_damage();
+    cluster.run(1);
+
+    cluster.finish_transfer();
+    // A damaged leader tries to transfer its leadership, and takes no writes meanwhile.
+    cluster.run(ELECTION_TICKS);
+    cluster.find_leader();
+    cluster.open_session();
+
+    assert_eq!(cluster.follower().sessions(), 0);
+    assert_eq!(cluster.leader().sessions(), 2);
 }

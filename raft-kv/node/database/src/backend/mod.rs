@@ -604,7 +604,10 @@ impl Backend for DatabaseBackend {
     fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<Object>> {
         let object = Name::decode(name).and_then(|name| {
             match self.offers.object(name, self.intact(), self.now) {
-                None if self.is_unfit && matches!(name, Name::Offer { .. }) => {
+                // A node that waits for an image does not catch up, so nobody may wait for it.
+                None | Some(Object(Readable::Answer(Answer::Behind(_))))
+                    if self.is_unfit && matches!(name, Name::Offer { .. }) =>
+                {
                     Some(Object(Readable::Answer(Answer::Unfit)))
                 }
                 object => object,

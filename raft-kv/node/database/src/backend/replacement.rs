@@ -35,7 +35,7 @@ pub(super) struct Replacement {
     stage: Stage,
 }
 
-/// The last entry that a member has applied, and when it first said so, in ticks.
+/// The last entry that a member has applied, and the time of the question that showed it, in ticks.
 struct Progress {
     applied: u64,
     since: u64,
@@ -96,7 +96,7 @@ impl Replacement {
 
     /// Uses the blocks that have arrived. `may_close` says that no batch is running. `steps` rises
     /// while the attempt waits for a member or a thread that is at work. `unfit` has the members
-    /// whose last answer was [`Answer::Unfit`].
+    /// that have answered [`Answer::Unfit`], and offered no image since.
     pub(super) fn poll(
         &mut self,
         may_close: bool,
@@ -115,9 +115,7 @@ impl Replacement {
                 *steps += 1;
                 let answer = answer.and_then(|block| Answer::decode(&block.content));
                 self.note_fitness(answer, unfit);
-                if let Some(Answer::Behind(applied)) = answer {
-                    self.note_progress(applied, context.ticks());
-                }
+                self.note_progress(answer);
                 self.on_answer(answer, may_close, context)
             }
             Stage::Manifest(offer, download, manifest) => {
@@ -172,11 +170,18 @@ impl Replacement {
         *self.sources.front().expect("the member was asked")
     }
 
-    fn note_progress(&mut self, applied: u64, now: u64) {
+    fn note_progress(&mut self, answer: Option<Answer>) {
+        let applied = match answer {
+            Some(Answer::Behind(applied)) => applied,
+            // It may be about to open its database.
+            None => 0,
+            Some(_) => return,
+        };
+
         let source = self.asked();
         let known = self.behind.get(&source);
         if known.is_none_or(|known| applied > known.applied) {
-            let since = now;
+            let since = self.asked_at.expect("the member was asked");
             self.behind.insert(source, Progress { applied, since });
         }
     }
@@ -189,10 +194,15 @@ impl Replacement {
 
     fn note_fitness(&self, answer: Option<Answer>, unfit: &mut BTreeSet<MemberId>) {
         let source = self.asked();
-        if answer == Some(Answer::Unfit) {
-            unfit.insert(source);
-        } else if answer.is_some() {
-            unfit.remove(&source);
+        match answer {
+            Some(Answer::Unfit) => {
+                unfit.insert(source);
+            }
+            Some(Answer::Preparing | Answer::Ready(_)) => {
+                unfit.remove(&source);
+            }
+            // An unfit member answers like this between its own attempts to get an image.
+            Some(Answer::Behind(_)) | None => {}
         }
     }
 
@@ -222,7 +232,9 @@ impl Replacement {
             Some(Answer::Ready(_) | Answer::Preparing) if now < gives_up_at => pause,
             // Under load, each follower is behind its leader. Giving up on one that catches up would
             // let a damaged database serve reads.
-            Some(Answer::Behind(_)) if self.stalled_ticks(now) < context.repair_timeout_ticks() => {
+            Some(Answer::Behind(_)) | None
+                if self.stalled_ticks(now) < context.repair_timeout_ticks() =>
+            {
                 self.sources.rotate_left(1);
                 self.asked_at = None;
                 pause
@@ -299,7 +311,8 @@ mod tests {
         let mut attempt = Replacement::new(Index(100), vec![member(2), member(3)]);
         let mut next_answers = |applied, now| {
             attempt.sources.rotate_left(1);
-            attempt.note_progress(applied, now);
+            attempt.asked_at = Some(now);
+            attempt.note_progress(Some(Answer::Behind(applied)));
             attempt.stalled_ticks(now)
         };
 
