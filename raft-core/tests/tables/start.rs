@@ -82,7 +82,7 @@ fn entries_that_are_not_found_are_asked_for_again() {
 #[test]
 fn a_disk_that_cannot_be() {
     type Spoil = fn(&mut Recovered);
-    let spoils: [(Spoil, RecoverError); 10] = [
+    let spoils: [(Spoil, RecoverError); 9] = [
         (
             |disk| disk.identity.cluster = ClusterId::UNKNOWN,
             RecoverError::NoCluster,
@@ -145,16 +145,6 @@ fn a_disk_that_cannot_be() {
             |disk| disk.memberships[0].0 = LogId::new(1, 2),
             RecoverError::BadMembership(LogId::new(1, 2)),
         ),
-        (
-            |disk| {
-                disk.snapshot = Some(Snapshot {
-                    last: LogId::new(5, 2),
-                    membership: disk.memberships.remove(0).1,
-                    membership_at: LogId::new(1, 2),
-                });
-            },
-            RecoverError::BadMembership(LogId::new(1, 2)),
-        ),
         (|disk| disk.memberships.clear(), RecoverError::NoMembership),
     ];
     for (spoil, why) in spoils {
@@ -194,6 +184,22 @@ fn a_snapshot_that_cannot_be_is_not_recovered() {
         });
         assert_eq!(raft.err(), error);
     }
+}
+
+#[test]
+fn a_snapshot_whose_membership_contradicts_the_log_is_refused() {
+    let membership_at = LogId::new(1, 2);
+
+    let raft = recovered(|disk| {
+        log(disk, &[(1, 1), (4, 2)], 12);
+        disk.snapshot = Some(Snapshot {
+            last: LogId::new(5, 2),
+            membership: disk.memberships.remove(0).1,
+            membership_at,
+        });
+    });
+
+    assert_eq!(raft.err(), Some(RecoverError::BadMembership(membership_at)));
 }
 
 /// A node without a cluster id could accept no message, so it does not start.

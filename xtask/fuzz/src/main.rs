@@ -55,6 +55,8 @@ mod fuzzer {
     use std::sync::LazyLock;
     use std::{env, fs};
 
+    use tokio::signal::unix::{SignalKind, signal};
+
     use super::{Parser, parsers_of, run};
 
     static PARSERS: LazyLock<&[Parser]> =
@@ -70,7 +72,19 @@ mod fuzzer {
         }
     }
 
-    libfuzzer_sys::fuzz_target!(init: write_seeds(), |input: &[u8]| {
+    /// The `main` of a Rust program does this too. Otherwise a closed connection ends the process.
+    fn ignore_sigpipe() {
+        let _entered = crate::running::RUNTIME.enter();
+        // The handler stays.
+        drop(signal(SignalKind::pipe()).unwrap());
+    }
+
+    fn prepare() {
+        ignore_sigpipe();
+        write_seeds();
+    }
+
+    libfuzzer_sys::fuzz_target!(init: prepare(), |input: &[u8]| {
         run(*PARSERS, input);
     });
 }

@@ -229,7 +229,7 @@ fn with_checkpoint(content: &[u8]) -> SimDisk {
     let last = LogId::new(reader.id().index, reader.id().term);
     let disk = ORIGINAL.fork();
     disk.rot(&file, |bytes| {
-        *bytes = snapshot_file(last, &payload).unwrap()
+        *bytes = snapshot_file(last, &payload).unwrap();
     });
     disk
 }

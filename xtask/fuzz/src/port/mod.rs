@@ -39,7 +39,7 @@ fn send_requests(input: &[u8]) -> Option<()> {
     sender.with_node(async |node| {
         let client = node.connect().await?;
         running::send::<Kv>(&client, sender.user(), bodies, |it| {
-            sender.check_may_read(it)
+            sender.check_may_read(it);
         })
         .await
     })
