@@ -108,7 +108,7 @@
 //! | 3 | to the end | packed: the command |
 //!
 //! The packed command contains session, sequence, first outstanding (`u64` each), principal
-//! (bytes), and an `Option` of an operation. The principal is the name of the user. It is empty for
+//! (up to 63 bytes), and an `Option` of an operation. The principal names the user. It is empty for
 //! clients without TLS, and for what a leader proposes by itself. A command without an operation
 //! ends its session. With session 0, it opens one, or lets every node hash its state if the
 //! sequence is not 0. An operation with session 0 comes from the leader: with sequence 0 from the

@@ -12,6 +12,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_node_protocol::access::NAME_BYTES_MAX;
 use raft_node_protocol::wire::{DecodeError, Encoded, Numbers, Sender, packed};
 use raft_node_protocol::{SessionId, SessionReply};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -25,9 +26,6 @@ use crate::hash::{HashSum, ItemHash, Kind};
 const HASHED_REPLY_BYTES: usize = 4096;
 /// About what a kept reply takes in memory besides its own bytes.
 const KEPT_OVERHEAD_BYTES: u64 = 96;
-
-/// The longest name of an owner.
-const OWNER_BYTES_MAX: usize = 63;
 
 /// The version of the format that [`SessionTable::write_to`] writes.
 const SNAPSHOT_VERSION: u8 = 1;
@@ -195,7 +193,7 @@ impl Session {
         let refused = |(low, high)| low <= high && high >= self.first_outstanding;
 
         (self.id..=applied).contains(&self.last_used)
-            && self.owner.len() <= OWNER_BYTES_MAX
+            && self.owner.len() <= NAME_BYTES_MAX
             && self.first_outstanding >= 1
             && self.refused.is_none_or(refused)
             && ascending

@@ -26,6 +26,9 @@ pub fn may_monitor(user: &[u8]) -> bool {
 /// known, but has no rights, so that a request without a user cannot use those of the node.
 pub const NODE: &str = "(node)";
 
+/// The longest name of a user or a role.
+pub const NAME_BYTES_MAX: usize = 63;
+
 /// Checks the name of a user or a role: 1 to 63 ASCII letters, digits and signs of `-_.@:/+=`, with
 /// no `-` at the start. Such a name needs no quotes in a shell, a log or an HTTP header. Only
 /// [some names](raft_net_tcp::is_user_name) fit into a certificate.
@@ -35,7 +38,10 @@ pub const NODE: &str = "(node)";
 pub fn check_name(name: &str) -> Result<(), String> {
     const SIGNS: &str = "-_.@:/+=";
     let fits = |c: char| c.is_ascii_alphanumeric() || SIGNS.contains(c);
-    if (1..=63).contains(&name.len()) && name.chars().all(fits) && !name.starts_with('-') {
+    if (1..=NAME_BYTES_MAX).contains(&name.len())
+        && name.chars().all(fits)
+        && !name.starts_with('-')
+    {
         return Ok(());
     }
     Err(format!(

@@ -8,6 +8,7 @@ use bytes::{Buf, BufMut, Bytes};
 use super::buffer::{Chunks, Reader};
 use super::packed::{append, malformed, pack, unpack};
 use super::{DecodeError, Encoded, LIST_MAX, RESPONSE_LIST_MAX, VERSION, buffer};
+use crate::access::NAME_BYTES_MAX;
 use crate::{Command, Header, LogOperation, Protocol, Reply, Request, Response, SessionId};
 
 /// The size of a command's header: the format version and the cluster version.
@@ -141,6 +142,11 @@ pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), Dec
     let (front, rest) =
         postcard::take_from_bytes::<Front<'_>>(packed).map_err(|error| malformed(what, &error))?;
     let (session, sequence, first_outstanding, user, has_operation) = front;
+    if user.len() > NAME_BYTES_MAX {
+        let detail = "the name of its user is too long";
+        return Err(DecodeError::Malformed { what, detail });
+    }
+
     let numbers = Numbers {
         session,
         sequence,
@@ -294,5 +300,16 @@ mod tests {
         let register = Command::<crate::Custom>::register_session();
         assert!(!asks_for_hash(&encode_command(&register)));
         assert!(!asks_for_hash(&own_command(1, &hash_command())));
+    }
+
+    /// No node could read a snapshot with the session of such a user.
+    #[test]
+    fn a_name_that_is_too_long_is_malformed() {
+        for (bytes, is_valid) in [(63, true), (64, false)] {
+            let mut register = Command::<crate::Custom>::register_session();
+            register.principal = vec![b'a'; bytes].into();
+
+            assert_eq!(split_command(&encode_command(&register)).is_ok(), is_valid);
+        }
     }
 }
