@@ -122,14 +122,15 @@ pub(crate) fn is_of_virtual_table(error: &rusqlite::Error) -> bool {
 }
 
 fn can_sql_cause(connection: &Connection, table: &str, finding: &str) -> rusqlite::Result<bool> {
-    let generated = "SELECT 1 FROM pragma_table_xinfo(?) WHERE hidden = 2";
+    // Also stored ones: each UPDATE computes them again, but may leave their indexes as they are.
+    let generated = "SELECT 1 FROM pragma_table_xinfo(?) WHERE hidden >= 2";
     let has_generated_columns = connection.prepare(generated)?.exists([table])?;
 
     // The column -2 is an expression.
     let indexes = "
         SELECT name, partial, EXISTS (
             SELECT 1 FROM pragma_index_xinfo(list.name)
-            WHERE cid = -2 OR cid IN (SELECT cid FROM pragma_table_xinfo(?1) WHERE hidden = 2))
+            WHERE cid = -2 OR cid IN (SELECT cid FROM pragma_table_xinfo(?1) WHERE hidden >= 2))
         FROM pragma_index_list(?1) AS list";
     let mut indexes = connection.prepare(indexes)?;
     let mut has_expressions = has_generated_columns;

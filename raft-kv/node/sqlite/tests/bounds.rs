@@ -200,6 +200,11 @@ async fn corruption_that_sql_has_caused_is_no_damage() {
           INSERT INTO t VALUES (json('{}'))",
             Some("SELECT y FROM t"),
         ),
+        (
+            "CREATE TABLE t (x, y AS (json_array(x)) STORED, z); CREATE INDEX i ON t (y);
+          INSERT INTO t VALUES (json('{}'), 1); UPDATE t SET z = 2",
+            None,
+        ),
     ];
 
     for (schema, failing) in cases {
