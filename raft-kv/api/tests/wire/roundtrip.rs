@@ -70,7 +70,7 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u64>(),
         any::<u64>(),
         any::<u64>(),
-        bytes(),
+        vec(any::<u8>(), 0..=access::NAME_BYTES_MAX).prop_map(Bytes::from),
         prop::option::of(operation()),
     )
         .prop_map(
