@@ -18,6 +18,8 @@ const BYTES_PER_WEIGHT: u64 = 512;
 /// These parse their argument once for all the rows that they return.
 const JSON_TABLES: [&str; 4] = ["json_each", "json_tree", "jsonb_each", "jsonb_tree"];
 
+const QUERY_STARTS: [&str; 2] = ["SELECT", "WITH"];
+
 /// A subquery after one of these is a list or a table, and not a value for each row.
 const BEFORE_SINGLE_RUN: [&str; 4] = ["IN", "FROM", "AS", "MATERIALIZED"];
 
@@ -120,7 +122,7 @@ fn runs_once(tokens: &[&str]) -> bool {
             [_, "("] if closed > 0 => closed -= 1,
             [before, "("] if is_subquery && !is_any(before, &BEFORE_SINGLE_RUN) => return false,
             [_, "("] => is_subquery = false,
-            [_, word] if closed == 0 && is_any(word, &["SELECT"]) => is_subquery = true,
+            [_, word] if closed == 0 && is_any(word, &QUERY_STARTS) => is_subquery = true,
             _ => {}
         }
     }
@@ -182,6 +184,10 @@ mod tests {
             ),
             ("UPDATE t SET x = (SELECT abs(x) FROM json_each(?))", 20),
             ("SELECT (SELECT 1 FROM (SELECT 1 FROM json_each(?)))", 20),
+            (
+                "SELECT (WITH j AS (SELECT 1 FROM json_each(?)) SELECT * FROM j)",
+                20,
+            ),
             ("SELECT (x OR y IN (SELECT 1 FROM json_each(?)))", 1),
             ("INSERT INTO t SELECT 1 FROM u JOIN json_each(?)", 20),
             ("INSERT INTO t SELECT 1 FROM u, json_each(?)", 20),
