@@ -128,30 +128,39 @@ fn can_sql_cause(connection: &Connection, table: &str, finding: &str) -> rusqlit
 
     // The column -2 is an expression.
     let indexes = "
-        SELECT name, partial, EXISTS (
+        SELECT name, partial OR EXISTS (
             SELECT 1 FROM pragma_index_xinfo(list.name)
             WHERE cid = -2 OR cid IN (SELECT cid FROM pragma_table_xinfo(?1) WHERE hidden >= 2))
         FROM pragma_index_list(?1) AS list";
     let mut indexes = connection.prepare(indexes)?;
     let mut has_expressions = has_generated_columns;
-    for index in indexes.query_map([table], |row| <(String, bool, bool)>::try_from(row))? {
-        let (name, is_partial, has_computed_key) = index?;
-        let is_computed = has_computed_key
-            || (is_partial && (has_generated_columns || may_call_function(connection, &name)?));
+    for index in indexes.query_map([table], |row| <(String, bool)>::try_from(row))? {
+        let (name, is_computed) = index?;
         if finding.ends_with(&format!(" index {name}")) {
-            return Ok(is_computed);
+            return Ok(is_computed || may_deletion_change_own_table(connection, table)?);
         }
         has_expressions |= is_computed;
     }
     Ok(has_expressions || may_disagree_with_text(connection, table)?)
 }
 
-/// Looks at the condition of a partial index.
-fn may_call_function(connection: &Connection, index: &str) -> rusqlite::Result<bool> {
-    let select = "SELECT sql FROM sqlite_schema WHERE type = 'index' AND name = ?";
-    let sql: String = connection.query_row(select, [index], |row| row.get(0))?;
-    let mut condition = tokens(&sql).skip_while(|token| !token.eq_ignore_ascii_case("WHERE"));
-    Ok(condition.any(|token| token == "("))
+/// Whether the actions of foreign keys lead from a deleted row back to its table, or to a trigger.
+/// They can then change the row that `UPDATE OR REPLACE` is writing, which SQLite does not expect.
+fn may_deletion_change_own_table(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
+    let select = "
+        WITH RECURSIVE
+            actions (parent, child) AS MATERIALIZED (
+                SELECT lower(keys.[table]), lower(name)
+                FROM sqlite_schema, pragma_foreign_key_list(name) AS keys
+                WHERE type = 'table' AND (on_delete NOT IN ('NO ACTION', 'RESTRICT')
+                                       OR on_update NOT IN ('NO ACTION', 'RESTRICT'))),
+            changed (name) AS (
+                SELECT child FROM actions WHERE parent = lower(?1)
+                UNION SELECT child FROM actions, changed WHERE parent = name)
+        SELECT 1 FROM changed
+        WHERE name = lower(?1)
+           OR name IN (SELECT lower(tbl_name) FROM sqlite_schema WHERE type = 'trigger')";
+    connection.prepare(select)?.exists([table])
 }
 
 /// Whether this is a table of FTS5 whose index SQL can make differ from its text.

@@ -205,6 +205,11 @@ async fn corruption_that_sql_has_caused_is_no_damage() {
           INSERT INTO t VALUES (json('{}'), 1); UPDATE t SET z = 2",
             None,
         ),
+        (
+            "CREATE TABLE t (x); CREATE INDEX i ON t (x) WHERE x = true;
+          INSERT INTO t VALUES (1); ALTER TABLE t ADD [true]",
+            None,
+        ),
     ];
 
     for (schema, failing) in cases {
@@ -225,6 +230,33 @@ async fn corruption_that_sql_has_caused_is_no_damage() {
         restored.restore(&backup).unwrap();
         let db = restored.start(1, Sqlite::start).await.unwrap();
         db.execute("DROP TABLE t", ()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_row_that_changes_while_it_replaces_another_is_no_damage() {
+    let through_itself = "
+        CREATE TABLE t (id INTEGER PRIMARY KEY, x UNIQUE, y REFERENCES T ON DELETE SET NULL);
+        INSERT INTO t VALUES (1, 1, NULL), (2, 2, 1)";
+    let through_a_trigger = "
+        CREATE TABLE t (id INTEGER PRIMARY KEY, x UNIQUE, y);
+        CREATE TABLE child (id REFERENCES t ON DELETE CASCADE);
+        CREATE TRIGGER counts AFTER DELETE ON child BEGIN UPDATE t SET y = y + 1; END;
+        INSERT INTO t VALUES (1, 1, 0), (2, 2, 0);
+        INSERT INTO child VALUES (1)";
+
+    for schema in [through_itself, through_a_trigger] {
+        let (cluster, db) = single(&format!("{schema}; CREATE INDEX i ON t (y)")).await;
+        let replace = "UPDATE OR REPLACE t SET x = 1 WHERE x = 2";
+        db.execute(replace, ()).await.unwrap();
+
+        let delete = "DELETE FROM t WHERE id = 2";
+        let failed = db.execute(delete, ()).await;
+        assert!(matches!(failed, Err(Error::Sql(_))), "{failed:?}");
+        db.backup(cluster.path().join("backup")).await.unwrap();
+
+        db.execute("REINDEX t", ()).await.unwrap();
+        db.execute(delete, ()).await.unwrap();
     }
 }
 

@@ -203,7 +203,11 @@ fn the_depth_of_views_does_not_depend_on_earlier_statements() {
 fn an_inconsistent_index_hides_no_damage_of_another_one() {
     let (dir, mut engine) = new_engine();
     execute(&mut engine, "CREATE TABLE t (x, y)");
-    execute(&mut engine, "CREATE INDEX plain ON t (x) WHERE y NOT NULL");
+    execute(&mut engine, "CREATE UNIQUE INDEX plain ON t (x)");
+    execute(
+        &mut engine,
+        "CREATE TABLE child (x REFERENCES t (x) ON DELETE CASCADE)",
+    );
     execute(&mut engine, "CREATE INDEX i ON t (json_array(y))");
     execute(&mut engine, "INSERT INTO t VALUES ('needle', json('{}'))");
     assert_eq!(
