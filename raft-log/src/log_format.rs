@@ -257,9 +257,9 @@
 //!      Truncations may lower the index of the last compacted entry meanwhile, even below the real
 //!      one. Its term is then unknown and not compared.
 //!    - **Every other segment**: the checkpoint must agree with the previous segment: chain,
-//!      watermark = the end of its last complete batch, last index (not its term), index and term
-//!      of the last compacted entry, snapshot, metadata. Else: *damaged*, in the previous segment
-//!      if the watermark is beyond what verified there. The boot number is ignored.
+//!      watermark = the end of its last complete batch, last entry (its term only if it is known),
+//!      last compacted entry, snapshot, metadata. Else: *damaged*, in the previous segment if the
+//!      watermark is beyond what verified there. Its boot number counts if it is the highest.
 //! 5. Follow the records while they verify and chain. Apply them batch by batch, at the
 //!    end-of-batch flag. Ignore a batch that is incomplete at the end of its segment. A record that
 //!    verifies and chains but is not allowed in its place is *damage*, even within an incomplete

@@ -186,8 +186,7 @@ fn check_base<F: Files>(
         return Err(OpenError::corrupt(&file, 0, Some(from), damage));
     }
 
-    // Term 0 means that a truncation made the term unknown.
-    if found.term != stated.term && found.term != 0 {
+    if !agrees(found, stated) {
         let offset = HEADER_BYTES.into();
         return Err(OpenError::corrupt(
             &file,
@@ -197,6 +196,11 @@ fn check_base<F: Files>(
         ));
     }
     Ok(())
+}
+
+/// In `found`, term 0 means that a truncation has made the term unknown.
+fn agrees(found: RecordId, stated: RecordId) -> bool {
+    found.index == stated.index && (found.term == stated.term || found.term == 0)
 }
 
 impl<F: Files> Scan<F> {
@@ -226,7 +230,6 @@ impl<F: Files> Scan<F> {
             self.state.index.last = checkpoint.last.index;
             self.state.index.snapshot = checkpoint.snapshot;
             self.state.metadata = checkpoint.metadata;
-            self.state.boot = checkpoint.boot;
             self.base = checkpoint.base;
         } else if header.watermark > self.state.end {
             // When this segment was started, more of the previous one was durable than is valid
@@ -247,7 +250,7 @@ impl<F: Files> Scan<F> {
             ));
         } else if header.watermark != self.state.end
             || header.chain != self.state.chain
-            || checkpoint.last.index != self.state.index.last
+            || !agrees(self.state.index.last_id(), checkpoint.last)
             || checkpoint.base != self.base
             || checkpoint.snapshot != self.state.index.snapshot
             || checkpoint.metadata != self.state.metadata
@@ -257,6 +260,8 @@ impl<F: Files> Scan<F> {
             return Err(damaged_checkpoint());
         }
 
+        // No field may be ignored here that counts once this segment is the first.
+        self.state.boot = self.state.boot.max(checkpoint.boot);
         self.state.durable = self.state.durable.max(header.watermark);
         self.state.chain = header.crc;
         self.state.end = Position {
