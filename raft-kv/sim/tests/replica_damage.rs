@@ -24,7 +24,9 @@ use raft_node_machine::wire::{SnapshotFile, SnapshotHead, cluster_id};
 use raft_node_replica::fetch::pack;
 use raft_node_replica::objects::Object;
 use raft_node_replica::ticks::{TICK, tick_times};
-use raft_node_replica::wire::{FetchMessage, FetchRequest, FetchResponse, SnapshotMessage};
+use raft_node_replica::wire::{
+    FetchMessage, FetchRequest, FetchResponse, SnapshotMessage, decode_fallback,
+};
 use raft_node_replica::{
     Action, Backend, DiskEvent, FormedDisk, Freshness, Origin, PeerMessage, ReadRequest, Replica,
     ReplicaConfig, Start, WorkerJob, WorkerResult, Written,
@@ -454,4 +456,25 @@ fn damaged_files_stay_until_there_is_a_leader() {
     });
     node.run(1);
     assert!(node.has_removed_damaged_files());
+}
+
+/// The lost entries may have added voters. The only voter would refuse to repair again.
+#[test]
+fn a_node_with_a_claim_does_not_record_that_it_is_the_only_voter() {
+    for claim in [None, Some(RECEIVED)] {
+        let mut disk = disk(1);
+        disk.hard_state.claim = claim;
+        let mut node = Node::start(disk, state());
+        node.run(20 * ELECTION_TICKS);
+        if claim.is_some() {
+            let commit = OWN.index;
+            node.receive_in(Term(2), |id| Message::HeartbeatRequest { id, commit });
+            node.run(1);
+        }
+
+        let mut writes = node.scripted.writes.into_iter().rev();
+        let stored = writes.find_map(|write| write.fallback).unwrap();
+        let fallback = decode_fallback(stored.into()).unwrap();
+        assert_eq!(fallback.is_only_voter, claim.is_none());
+    }
 }

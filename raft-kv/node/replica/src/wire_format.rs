@@ -151,8 +151,9 @@
 //! | 52 | 8 + 8 | only with a claim: its index and term |
 //!
 //! The fallback of the log is version 1, only voter 1, and metadata. *Only voter* is 1 if this node
-//! is the only voter of its newest membership, else 0. The metadata has the next multiple of 1000
-//! above the node's term, no vote, commit index 0, and a claim of index 0 in that term.
+//! is the only voter of its newest membership and has no claim, else 0. The metadata has the next
+//! multiple of 1000 above the node's term, no vote, commit index 0, and a claim of index 0 in that
+//! term.
 //!
 //! The identity of a data directory has 20 bytes: version 2, restored 1, kind 1, reserved 1, node
 //! 8, incarnation 8. *Restored* is 1 if a backup was restored into the directory, else 0. Such a

@@ -46,9 +46,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let Identity {
             cluster, member, ..
         } = self.local.identity;
-        let is_only_voter =
-            (self.local.raft()).is_some_and(|raft| raft.membership().is_only_voter(member));
         let state = job.hard_state;
+        // With a claim, the membership may be outdated: the lost entries may have added voters.
+        let is_only_voter = state.is_some_and(|state| state.claim.is_none())
+            && (self.local.raft()).is_some_and(|raft| raft.membership().is_only_voter(member));
 
         // Damaged files may have the only copy of an entry, even after the claim has ended with
         // another branch. Only a leader is certain to have all committed entries.
