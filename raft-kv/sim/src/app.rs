@@ -190,6 +190,11 @@ pub(crate) trait App: Sized {
         0
     }
 
+    /// The cluster has recovered with these nodes. The others never come back.
+    fn recovered(&mut self, hosts: &[usize]) {
+        let _ = hosts;
+    }
+
     /// A local request was not accepted, because the node does not run.
     fn call_failed(&mut self, call: LocalRequest<Self>) {
         let _ = call;

@@ -290,6 +290,7 @@ impl<A: App> World<A> {
         self.check_slow_nodes()?;
         self.wait_for_history(&good)?;
         self.wait_for_watchers()?;
+        self.app.recovered(&good);
 
         Ok(good)
     }

@@ -34,6 +34,10 @@ pub(super) struct Client {
     names: BTreeMap<LinkId, ConnectionId>,
     addresses: BTreeMap<ConnectionId, String>,
     given: Vec<String>,
+    /// Whether a node has sent it the addresses of the members.
+    knows_members: bool,
+    /// Whether all given nodes were lost for good before one of them named the members.
+    is_stranded: bool,
     /// The number of connections to addresses that the client was not given.
     found: u64,
     /// The operation in the history that each open request belongs to.
@@ -75,6 +79,8 @@ impl Client {
             names: BTreeMap::new(),
             addresses: BTreeMap::new(),
             given,
+            knows_members: false,
+            is_stranded: false,
             found: 0,
             open: BTreeMap::new(),
             user,
@@ -111,9 +117,21 @@ impl Client {
         if frame.kind == kind::RESPONSE {
             let response = wire::decode_response(frame.body);
             let response = response.expect("I27: a node sends only responses that can be decoded");
+            self.knows_members |= matches!(response.body, Ok(api::Reply::Addresses(_)));
             self.machine
                 .received(now, connection, frame.request_id, response);
         }
+    }
+
+    /// Notes whether the client can find one of the remaining nodes. Does not ask the request
+    /// machine, because an address that it forgets is a bug.
+    pub(super) fn recovered(&mut self, hosts: &[usize]) {
+        let is_given = |&host: &usize| self.given.contains(&address(host));
+        self.is_stranded = !self.knows_members && !hosts.iter().any(is_given);
+    }
+
+    pub(super) fn is_stranded(&self) -> bool {
+        self.is_stranded
     }
 
     pub(super) fn caller(&self) -> Caller {

@@ -163,9 +163,10 @@ impl Kv {
         };
         holders.judge(&oracle, marks)?;
 
-        let users = self.clients.iter().map(Client::user);
-        for stream in users.flat_map(User::streams) {
-            watch_checker::judge(stream, &oracle, marks)?;
+        for client in &self.clients {
+            for stream in client.user().streams() {
+                watch_checker::judge(stream, client.is_stranded(), &oracle, marks)?;
+            }
         }
 
         for store in stores {
@@ -358,6 +359,12 @@ impl App for Kv {
             .iter()
             .flat_map(|client| client.user().streams());
         streams.map(Stream::reached).sum()
+    }
+
+    fn recovered(&mut self, hosts: &[usize]) {
+        for client in &mut self.clients {
+            client.recovered(hosts);
+        }
     }
 
     fn check_history(&mut self, stores: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult {

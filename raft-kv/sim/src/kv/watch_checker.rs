@@ -15,8 +15,14 @@ use crate::invariants::Violation;
 
 const NAME: &str = "I17 a watcher receives every change once and in order";
 
-/// Checks everything that a watch received.
-pub(super) fn judge(stream: &Stream, oracle: &Oracle, marks: &mut Marks) -> Result<(), Violation> {
+/// Checks everything that a watch received. It has to be up to date, unless its client is
+/// stranded: it never got the address of a node that still runs.
+pub(super) fn judge(
+    stream: &Stream,
+    is_stranded: bool,
+    oracle: &Oracle,
+    marks: &mut Marks,
+) -> Result<(), Violation> {
     let mut follower = WatchChecker {
         stream,
         oracle,
@@ -45,7 +51,7 @@ pub(super) fn judge(stream: &Stream, oracle: &Oracle, marks: &mut Marks) -> Resu
         marks.hit(Mark::WatchRested);
     }
 
-    if stream.stopped || follower.ended {
+    if stream.stopped || follower.ended || is_stranded {
         return Ok(());
     }
 
