@@ -164,11 +164,9 @@ impl<A: App> World<A> {
 
         let more = !snapshots.lanes[lane as usize].is_empty();
         let answer = snapshots.worker.run(task, &|| false);
-        let power_lost = answer.as_ref().and_then(failure);
-        let power_lost = power_lost.is_some_and(|why| lost_power(&why));
 
-        // The jobs of a database do not show their errors.
-        let is_off = self.setup.has_database && !self.hosts[host].disk.has_power();
+        // Only the disk can tell: some tasks, such as removals, do not report their errors.
+        let is_off = !self.hosts[host].disk.has_power();
         self.check_database_result(host, answer.as_ref())?;
         if installs_database {
             self.check_installed_database(host, answer.as_ref())?;
@@ -183,7 +181,7 @@ impl<A: App> World<A> {
         }
 
         // The machine lost power during the task.
-        if power_lost || is_off {
+        if is_off {
             self.hit(Mark::CrashInSnapshot);
             self.power_off(host);
         }
@@ -237,42 +235,5 @@ impl<A: App> World<A> {
 
         self.record(Some(host), TraceEvent::Installed { last });
         hash.map_or(Ok(()), |hash| self.checks.on_restored(host, last, hash))
-    }
-}
-
-/// Returns why a task failed, if the node continues without its result.
-fn failure<S: SimBackend>(answer: &WorkerResult<S>) -> Option<String> {
-    // A power loss during a task shows only in the text of its error, which `run_task` checks.
-    match answer {
-        WorkerResult::Taken {
-            finished: Err(why), ..
-        }
-        | WorkerResult::Read {
-            error: Some(why), ..
-        }
-        | WorkerResult::PartsLost(why)
-        | WorkerResult::Written {
-            written: Written::Failed { why, .. },
-            ..
-        } => Some(why.clone()),
-        WorkerResult::NotTaken { cause: result, .. } | WorkerResult::Backend(result) => {
-            failure_of_store(S::store_result(result)?)
-        }
-        _ => None,
-    }
-}
-
-fn failure_of_store(result: &StoreResult) -> Option<String> {
-    match result {
-        StoreResult::LacksValues(lost) | StoreResult::ValuesLoaded(Err(lost)) => {
-            Some(lost.why.clone())
-        }
-        StoreResult::Items(_, Err(why))
-        | StoreResult::History(
-            HistoryResult::Opened(Err(why))
-            | HistoryResult::Written(Err(why))
-            | HistoryResult::Received(Err(why)),
-        ) => Some(why.to_string()),
-        _ => None,
     }
 }
