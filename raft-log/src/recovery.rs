@@ -104,6 +104,7 @@ struct Scan<F: Files> {
     /// The changes of the current batch. They take effect when its last record is found.
     staged: Staged,
     staged_metadata: Option<Vec<u8>>,
+    staged_base: Option<RecordId>,
     staged_records: u64,
     /// The last compacted entry, according to the newest checkpoint or compaction record. The index
     /// must agree with it at the end.
@@ -129,6 +130,7 @@ pub(crate) fn recover<F: Files>(
     let mut scan = Scan {
         staged: Staged::new(&Index::default(), true),
         staged_metadata: None,
+        staged_base: None,
         staged_records: 0,
         base: RecordId::default(),
         state: Recovered {
@@ -355,7 +357,7 @@ impl<F: Files> Scan<F> {
             RecordType::Boot if index < self.state.boot => return Err(out_of_order()),
             RecordType::Boot => self.state.boot = index,
             RecordType::Metadata => self.staged_metadata = Some(body),
-            RecordType::Compact => self.base = RecordId { index, term },
+            RecordType::Compact => self.staged_base = Some(RecordId { index, term }),
             RecordType::Entry | RecordType::Truncate | RecordType::Snapshot => {}
         }
         Ok(())
@@ -368,6 +370,8 @@ impl<F: Files> Scan<F> {
         // Replacing the log also compacts everything before the snapshot.
         if staged.replaces_log() {
             self.base = staged.base();
+        } else if let Some(base) = self.staged_base {
+            self.base = base;
         }
 
         // Recovery counts offsets from the start of the segment, not of the batch.
@@ -384,6 +388,7 @@ impl<F: Files> Scan<F> {
     fn restage(&mut self) {
         self.staged = Staged::new(&self.state.index, true);
         self.staged_metadata = None;
+        self.staged_base = None;
         self.staged_records = 0;
     }
 
