@@ -193,6 +193,9 @@ pub enum Damage {
     /// The end of the log is invalid, and no crash could have left the files like this.
     #[error("the last batch is invalid, and no incomplete write explains that")]
     LastBatch,
+    /// A boot number, segment number or sequence number has a valid checksum, but is 2⁶² or more.
+    #[error("a counter is higher than any log can count")]
+    Counter,
 }
 
 impl Damage {
@@ -208,6 +211,7 @@ impl Damage {
             | Damage::SegmentForeign
             | Damage::EntriesMissing { .. }
             | Damage::RepairInterrupted
+            | Damage::Counter
             | Damage::SnapshotMissing => true,
             Damage::SegmentHeader
             | Damage::SegmentLength { .. }

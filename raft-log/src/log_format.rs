@@ -42,7 +42,8 @@
 //!
 //! Indexes, boot numbers, segment numbers and sequences are below 2^63. A block or record with a
 //! higher one does not verify. The watermark of a record is an exception: it is only compared.
-//! Terms have no limit.
+//! Terms have no limit. A log does not open if its boot number, last segment number or sequence is
+//! 2^62 or more, so an open log never reaches the limit.
 //!
 //! ## Superblock: magic `RLOG-SUP`
 //!

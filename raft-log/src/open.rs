@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::batch::Batch;
 use crate::error::{Damage, Failure, OpenError, WriteError};
 use crate::files::{Files, LOCK_FILE, OsFiles};
-use crate::format::{Checkpoint, Content, HEADER_BYTES, RecordType};
+use crate::format::{Checkpoint, Content, HEADER_BYTES, NUMBER_MAX, RecordType};
 use crate::index::Index;
 use crate::log::{Log, write_checkpoint};
 use crate::open_files::{OpenFiles, SegmentInfo};
@@ -322,13 +322,18 @@ pub(crate) fn examine<F: Files>(
     numbers: &[u64],
     read_ahead: Option<&ReadAhead>,
 ) -> Result<Option<Recovered<F>>, OpenError> {
-    // First, because an outdated superblock names the wrong segments.
-    check_unused(segment_dir, numbers, &superblock.facts)?;
-    if superblock.facts.segment_last == 0 {
+    let facts = &superblock.facts;
+    let counters = [facts.boot, facts.sequence, facts.segment_last];
+    check_counters(&segment_dir.dir, &counters)?;
+
+    // Before recovery, because an outdated superblock names the wrong segments.
+    check_unused(segment_dir, numbers, facts)?;
+    if facts.segment_last == 0 {
         return Ok(None);
     }
 
-    let recovered = recover(segment_dir, &superblock.facts, read_ahead)?;
+    let recovered = recover(segment_dir, facts, read_ahead)?;
+    check_counters(&segment_dir.dir, &[recovered.boot])?;
     check_boot(&segment_dir.dir, superblock, &recovered)?;
 
     // A crash interrupts only one write, so it cannot explain both an incomplete batch and a bad
@@ -476,6 +481,14 @@ fn check_unused<F: Files>(
                 Damage::SuperblockOld,
             ));
         }
+    }
+    Ok(())
+}
+
+/// Checks that the log can go on counting without writing a number that it would refuse to read.
+pub(crate) fn check_counters(dir: &Path, counters: &[u64]) -> Result<(), OpenError> {
+    if counters.iter().any(|&counter| counter > NUMBER_MAX / 2) {
+        return Err(OpenError::corrupt(dir, 0, None, Damage::Counter));
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use crate::error::{Damage, Failure, OpenError};
 use crate::files::{Files, OsFiles};
 use crate::format::{BadBlock, HEADER_BYTES, SegmentHeader};
 use crate::inspect::ReadOnly;
-use crate::open::{Names, Recovery, describe, lock};
+use crate::open::{Names, Recovery, check_counters, describe, lock};
 use crate::open_files::OpenFiles;
 use crate::position::RecordId;
 use crate::reader::Reader;
@@ -100,7 +100,8 @@ impl Salvage<OsFiles> {
     /// Locks the log in a directory, and reads all of it. Changes nothing.
     ///
     /// # Errors
-    /// [`OpenError::Corrupt`] if no file names the identity, or if a file belongs to another log.
+    /// [`OpenError::Corrupt`] if no file names the identity, if a file belongs to another log, or
+    /// with [`Damage::Counter`].
     /// Also [`OpenError::Locked`], [`OpenError::UnknownVersion`] and [`OpenError::Io`].
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, OpenError> {
         Salvage::open_with(OsFiles, dir.as_ref())
@@ -142,7 +143,7 @@ impl<F: Files> Salvage<F> {
         let segment_first = interrupted_repair(&names).unwrap_or_else(|| {
             let in_use = superblock.as_ref().map(|found| found.facts.segment_last);
             let highest = in_use.into_iter().chain(numbers.last().copied()).max();
-            highest.map_or(1, |highest| highest + 1)
+            highest.map_or(1, |highest| highest.saturating_add(1))
         });
         numbers.retain(|&number| number < segment_first);
 
@@ -164,11 +165,12 @@ impl<F: Files> Salvage<F> {
         let end = scan.end(&segment_dir, &numbers)?;
         let fallback = scan.fallback();
         let recovered = scan.into_recovered();
+        // Skip one boot number, because a lost copy of the superblock may have recorded it.
+        let boot = recovered.boot + 2;
+        check_counters(dir, &[boot, segment_first])?;
 
         let kept = recovered.index.last_id();
-
-        // Skip one boot number, because a lost copy of the superblock may have recorded it.
-        let recovery = describe(&recovered, recovered.boot + 2, false);
+        let recovery = describe(&recovered, boot, false);
         let bytes = recovered.bytes();
         let view = recovered.into_view();
         let shared = Shared::new(OpenFiles::new(segment_dir), dir.to_path_buf(), view);

@@ -82,8 +82,8 @@ pub(crate) fn directory(bytes: &[u8]) {
     match (verified, open(&disk)) {
         (Ok(found), Ok((log, recovery))) => {
             assert_eq!(found, recovery);
-            // Numbers end at 2⁶³. No real log gets there, since all numbers rise by one.
-            if recovery.boot.max(recovery.last_index).max(sequence) < 1 << 62 {
+            // Counters end at 2⁶². No real log gets there, since all numbers rise by one.
+            if recovery.boot.max(recovery.last_index).max(sequence) < 1 << 61 {
                 write_and_reopen(&disk, log, &recovery);
             }
         }
