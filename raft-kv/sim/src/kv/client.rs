@@ -34,9 +34,11 @@ pub(super) struct Client {
     names: BTreeMap<LinkId, ConnectionId>,
     addresses: BTreeMap<ConnectionId, String>,
     given: Vec<String>,
+    /// The addresses that it has connected to.
+    reached: BTreeSet<String>,
     /// Whether a node has sent it the addresses of the members.
     knows_members: bool,
-    /// Whether all given nodes were lost for good before one of them named the members.
+    /// Whether all nodes that it knew were lost for good before one of them named the members.
     is_stranded: bool,
     /// The number of connections to addresses that the client was not given.
     found: u64,
@@ -79,6 +81,7 @@ impl Client {
             names: BTreeMap::new(),
             addresses: BTreeMap::new(),
             given,
+            reached: BTreeSet::new(),
             knows_members: false,
             is_stranded: false,
             found: 0,
@@ -97,6 +100,7 @@ impl Client {
         if let Some(&connection) = self.names.get(&link) {
             let address = self.addresses.get(&connection);
             self.found += u64::from(address.is_some_and(|address| !self.given.contains(address)));
+            self.reached.extend(address.cloned());
             self.machine.connected(now, connection, cluster);
         }
     }
@@ -126,8 +130,9 @@ impl Client {
     /// Notes whether the client can find one of the remaining nodes. Does not ask the request
     /// machine, because an address that it forgets is a bug.
     pub(super) fn recovered(&mut self, hosts: &[usize]) {
-        let is_given = |&host: &usize| self.given.contains(&address(host));
-        self.is_stranded = !self.knows_members && !hosts.iter().any(is_given);
+        let mut remaining = hosts.iter().map(|&host| address(host));
+        let knows_one = remaining.any(|it| self.given.contains(&it) || self.reached.contains(&it));
+        self.is_stranded = !self.knows_members && !knows_one;
     }
 
     pub(super) fn is_stranded(&self) -> bool {
