@@ -41,12 +41,14 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use raft_kv_client::{Client, Options};
 use raft_kv_command_line::documentation;
 use tokio::runtime::{self, Runtime};
 
 use crate::command_line::{Cli, Command, parse, usage_failure};
+use crate::commands::snapshot::SnapshotCommand;
 use crate::commands::{ShellCommand, certs, elect, lock};
-use crate::context::{Context, connect};
+use crate::context::{Context, Global, connect};
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Output};
 
@@ -107,7 +109,7 @@ fn run_program() -> ExitCode {
 
     // The client starts its tasks in the current runtime.
     let guard = runtime.enter();
-    let client = match connect(&global) {
+    let client = match client_for(&command, &global) {
         Ok(client) => client,
         Err(failure) => return finish(Err(failure), &mut output),
     };
@@ -126,6 +128,14 @@ fn run_program() -> ExitCode {
     // Dropping the runtime would wait for blocked tasks.
     runtime.shutdown_background();
     code
+}
+
+fn client_for(command: &Command, global: &Global) -> Result<Client, Failure> {
+    // This command sends no request, so a wrong certificate or token must not stop it.
+    if let Command::Shared(ShellCommand::Snapshot(SnapshotCommand::Verify { .. })) = command {
+        return Ok(Client::connect(&global.endpoints, Options::default())?);
+    }
+    connect(global)
 }
 
 /// Runs a command. Returns the exit status.

@@ -332,3 +332,13 @@ fn status_and_health_work_without_a_server() {
     let health = run(command().args(&arguments).arg("health"), "");
     health.exits(10).says(&endpoints[1]);
 }
+
+#[test]
+fn verifying_a_backup_needs_no_certificate_or_token() {
+    let backup = "tests/releases/fixtures/0.1.0/store/backup";
+    for variable in ["RAFT_TLS_DIR", "RAFT_TOKEN_FILE"] {
+        let mut verify = command();
+        verify.env(variable, "/no/such/path");
+        run(verify.args(["snapshot", "verify", backup]), "").exits(0);
+    }
+}

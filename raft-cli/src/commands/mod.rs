@@ -24,7 +24,7 @@ mod past;
 mod put;
 mod range;
 mod role;
-mod snapshot;
+pub(crate) mod snapshot;
 mod status;
 mod txn;
 mod user;
