@@ -322,7 +322,9 @@ fn a_watch_reports_outages() {
     let mut line = || message.next().unwrap().unwrap();
     wait_until("the watch has started", || world.cluster.watches() == 1);
     world.cluster.silence(1, true);
-    assert!(line().starts_with("note: the cluster does not answer"));
+    let note = line();
+    assert!(note.starts_with("note: waiting for the cluster"), "{note}");
+    assert!(note.contains(&world.endpoints()), "{note}");
     world.cluster.silence(1, false);
     assert_eq!(line(), "note: the cluster answers again");
 }

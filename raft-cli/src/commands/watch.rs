@@ -339,22 +339,25 @@ impl OutageReporter {
                 sleep(self.interval).await;
                 self.client.confirm().await
             };
-            let (done, is_reachable) = tokio::select! {
+            let (done, outage) = tokio::select! {
                 // A change proves that the cluster answers, even if a check has failed at the same
                 // time.
                 biased;
-                next = &mut next => (Some(next), true),
-                read = check => (None, !matches!(read, Err(ReadError::Unavailable(_)))),
+                next = &mut next => (Some(next), None),
+                read = check => match read {
+                    Err(ReadError::Unavailable(why)) => (None, Some(why)),
+                    _ => (None, None),
+                },
             };
 
             // Only changes are reported, and not each check.
+            let is_reachable = outage.is_none();
             if is_reachable != self.is_reachable {
                 self.is_reachable = is_reachable;
-                note(if is_reachable {
-                    "the cluster answers again"
-                } else {
-                    "the cluster does not answer; waiting for it"
-                });
+                match outage {
+                    Some(why) => note(format_args!("waiting for the cluster: {why}")),
+                    None => note("the cluster answers again"),
+                }
             }
 
             if let Some(done) = done {
