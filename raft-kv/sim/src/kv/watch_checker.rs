@@ -16,7 +16,7 @@ use crate::invariants::Violation;
 const NAME: &str = "I17 a watcher receives every change once and in order";
 
 /// Checks everything that a watch received. It has to be up to date, unless its client is
-/// stranded: it never got the address of a node that still runs.
+/// stranded: it knows no address of a node that still runs.
 pub(super) fn judge(
     stream: &Stream,
     is_stranded: bool,
