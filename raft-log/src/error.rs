@@ -193,8 +193,9 @@ pub enum Damage {
     /// The end of the log is invalid, and no crash could have left the files like this.
     #[error("the last batch is invalid, and no incomplete write explains that")]
     LastBatch,
-    /// A boot number, segment number or sequence number has a valid checksum, but is 2⁶² or more.
-    #[error("a counter is higher than any log can count")]
+    /// A boot number, segment number or sequence number is 2⁶² or more. No fault of a disk
+    /// explains that, and a repair may refuse such a log too.
+    #[error("a boot, segment or sequence number is 2^62 or more, which no log reaches")]
     Counter,
 }
 

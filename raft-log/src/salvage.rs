@@ -143,7 +143,7 @@ impl<F: Files> Salvage<F> {
         let segment_first = interrupted_repair(&names).unwrap_or_else(|| {
             let in_use = superblock.as_ref().map(|found| found.facts.segment_last);
             let highest = in_use.into_iter().chain(numbers.last().copied()).max();
-            highest.map_or(1, |highest| highest.saturating_add(1))
+            highest.map_or(1, |highest| highest + 1)
         });
         numbers.retain(|&number| number < segment_first);
 

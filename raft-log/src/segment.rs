@@ -43,7 +43,7 @@ pub(crate) fn segment_number(name: &str) -> Option<u64> {
     if digits.len() != 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    digits.parse().ok()
+    digits.parse().ok().filter(|&number| number <= NUMBER_MAX)
 }
 
 /// An open segment file.

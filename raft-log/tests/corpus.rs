@@ -16,7 +16,7 @@ use crate::hostile::{self, COPY_TAGS, SEAL_ALL, push_part};
 use proptest::prelude::*;
 
 use raft_log::inspect::Inspection;
-use raft_log::{Batch, Damage, OpenError, Record};
+use raft_log::{Batch, Damage, Log, OpenError, Record, Salvage};
 use raft_log_sim::{Fault, SimDisk};
 
 type Target = (&'static str, fn(&[u8]));
@@ -123,6 +123,41 @@ fn the_saved_checkpoint_that_contradicts_itself_is_reached() {
         panic!("{error}");
     };
     assert_eq!(what, Damage::Checkpoint);
+}
+
+/// A log whose superblock has the highest valid number at this offset.
+fn log_with_highest_number(offset: usize) -> SimDisk {
+    let mut image = image_of(&small_log(), hostile::SEAL_BLOCKS);
+    let mut copy = content(&small_log(), &superblock())[..512].to_vec();
+    copy[offset..offset + 8].copy_from_slice(&(u64::MAX >> 1).to_le_bytes());
+    for tag in COPY_TAGS {
+        push_part(&mut image, tag, &copy);
+    }
+    hostile::image(&image)
+}
+
+#[test]
+fn a_log_that_cannot_count_on_is_refused_unchanged() {
+    let (sequence, boot, segment_last) = (16, 24, 40);
+    let damage = |error| match error {
+        Some(OpenError::Corrupt { what, .. }) => what,
+        other => panic!("{other:?}"),
+    };
+
+    for offset in [sequence, boot, segment_last] {
+        let disk = log_with_highest_number(offset);
+        let before = image_of(&disk, 0);
+
+        let opened = Log::open_with(disk.clone(), hostile::dir(), options());
+        assert_eq!(damage(opened.err()), Damage::Counter, "offset {offset}");
+        assert_eq!(image_of(&disk, 0), before, "offset {offset}");
+    }
+
+    // A repair starts a new sequence, but continues the other two.
+    for offset in [boot, segment_last] {
+        let salvage = Salvage::open_with(log_with_highest_number(offset), hostile::dir());
+        assert_eq!(damage(salvage.err()), Damage::Counter, "offset {offset}");
+    }
 }
 
 /// Memory is limited by fixed buffers and the actual size of the files, whatever lengths they

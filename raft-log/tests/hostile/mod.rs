@@ -83,7 +83,7 @@ pub(crate) fn directory(bytes: &[u8]) {
         (Ok(found), Ok((log, recovery))) => {
             assert_eq!(found, recovery);
             // Counters end at 2⁶². No real log gets there, since all numbers rise by one.
-            if recovery.boot.max(recovery.last_index).max(sequence) < 1 << 61 {
+            if recovery.boot.max(sequence) < 1 << 61 && recovery.last_index < 1 << 62 {
                 write_and_reopen(&disk, log, &recovery);
             }
         }
