@@ -90,9 +90,9 @@ const FIRST_REVISION: Revision = 1;
 
 /// Keys, leases and the history.
 ///
-/// Cloning takes about a millisecond with a million keys, or with 100,000 leases. The clone shares
-/// nearly all memory, and later changes copy only small parts. So another thread can write a
-/// snapshot from a clone ([`Store::write_to`]) while commands are applied.
+/// Cloning is cheap. The clone shares nearly all memory, and later changes copy only small parts.
+/// So another thread can write a snapshot from a clone ([`Store::write_to`]) while commands are
+/// applied.
 #[derive(Clone)]
 pub struct Store {
     settings: Settings,

@@ -74,7 +74,7 @@ pub struct NodeConfig {
     /// nodes.
     pub dial_override: BTreeMap<u64, String>,
     /// Take a snapshot and compact the log after this number of entries. At least 1. Default
-    /// 500,000, which a restart replays in about a second. [`snapshot_bytes`](Self::snapshot_bytes)
+    /// 500,000. A restart replays up to that many. [`snapshot_bytes`](Self::snapshot_bytes)
     /// may cause one earlier. With equal settings, all nodes take equal snapshots, which can repair
     /// each other.
     pub snapshot_every: u64,

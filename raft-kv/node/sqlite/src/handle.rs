@@ -128,8 +128,8 @@ impl Sqlite {
     }
 
     /// Returns a handle whose requests may take this many steps of SQLite's virtual machine. They
-    /// are counted in thousands, and equally on all nodes. A row takes about ten steps. The default
-    /// is 100 million, which takes a few seconds. All other writes wait while a write runs.
+    /// are counted in thousands, and equally on all nodes. Each row takes several steps. The default
+    /// is 100 million. All other writes wait while a write runs.
     ///
     /// In a write, long values cost further steps: in functions such as `LIKE` and `replace`, in
     /// recursive statements, and as parameters that are not just stored.
