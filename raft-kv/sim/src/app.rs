@@ -176,6 +176,15 @@ pub(crate) trait App: Sized {
     /// While clients rest, they start no operations, and only finish the open ones.
     fn set_resting(&mut self, rest: bool);
 
+    /// Returns whether clients send commands that need the newer cluster version.
+    fn sends_newer_commands(&self) -> bool {
+        false
+    }
+
+    /// Lets clients send no more commands that need the newer cluster version. No operation may be
+    /// open, because all attempts of a write must declare the same version.
+    fn stop_newer_commands(&mut self) {}
+
     /// Returns the number of acknowledged operations.
     fn acknowledged(&self) -> u64;
 

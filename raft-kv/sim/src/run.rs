@@ -234,14 +234,10 @@ impl<A: App> World<A> {
             timeout * 20
         };
         let wait_timeout = wait_timeout + self.time_for_backlog(&core);
-        self.wait_for(wait_timeout, "L2 requests succeed", |world| {
-            world.app.acknowledged() >= acknowledged + 10
-        })?;
+        self.wait_for_acknowledged(wait_timeout, acknowledged + 10)?;
 
         // If the faults left time for few operations, wait until there are enough to check.
-        self.wait_for(Duration::from_secs(120), "L2 requests succeed", |world| {
-            world.app.acknowledged() >= ENOUGH
-        })?;
+        self.wait_for_acknowledged(Duration::from_secs(120), ENOUGH)?;
 
         self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
@@ -320,6 +316,25 @@ impl<A: App> World<A> {
         let window = (tuning.inflight_appends_max * entries_per_append) as u64;
         let round_trip = tuning.latency.1 * 2 + tuning.write.1;
         round_trip * backlog.div_ceil(window) as u32
+    }
+
+    /// Checks L2. Runs until `goal` operations have succeeded since the start of the run.
+    pub(crate) fn wait_for_acknowledged(&mut self, wait_timeout: Duration, goal: u64) -> Checked {
+        const NAME: &str = "L2 requests succeed";
+        let operations = goal.saturating_sub(self.app.acknowledged());
+        match self.wait_for(wait_timeout, NAME, |world| world.app.acknowledged() >= goal) {
+            Err(violation) if violation.invariant == NAME && self.is_upgrade_blocked() => {}
+            result => return result,
+        }
+
+        // The leader has to refuse commands that need the newer version, and each occupies its
+        // client until its time limit. Repeat the whole check with commands that can succeed.
+        self.stop_clients()?;
+        self.app.stop_newer_commands();
+        self.resume_clients();
+
+        let goal = self.app.acknowledged() + operations;
+        self.wait_for(wait_timeout, NAME, |world| world.app.acknowledged() >= goal)
     }
 
     /// Lets the clients finish their operations, and begin no new ones.

@@ -105,9 +105,7 @@ impl<A: App> World<A> {
         self.resume_clients();
 
         let wait_timeout = self.setup.tuning.election_timeout * 60;
-        self.wait_for(wait_timeout, "L2 requests succeed", |world| {
-            world.app.acknowledged() >= goal
-        })
+        self.wait_for_acknowledged(wait_timeout, goal)
     }
 
     pub(super) fn snapshots_of(&self, hosts: &[usize]) -> Vec<Option<SnapshotId>> {

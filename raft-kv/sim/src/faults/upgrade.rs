@@ -126,6 +126,18 @@ impl<A: App> World<A> {
         })
     }
 
+    /// Returns whether clients need the newer version, and a member that is down holds it back.
+    pub(crate) fn is_upgrade_blocked(&self) -> bool {
+        let running: Vec<usize> = (0..self.hosts.len())
+            .filter(|&host| self.hosts[host].process.is_some())
+            .collect();
+        let mut processes = self.hosts.iter().flat_map(|host| &host.process);
+
+        self.app.sends_newer_commands()
+            && self.is_member_missing(&running)
+            && processes.all(|process| process.replica.version() < NEWER)
+    }
+
     /// Returns whether the cluster version is the newest one that all members support, or cannot
     /// rise.
     pub(crate) fn is_version_raised(&self, hosts: &[usize]) -> bool {

@@ -159,6 +159,14 @@ impl Client {
         self.newer
     }
 
+    pub(super) fn sends_newer_commands(&self) -> bool {
+        self.mixes
+    }
+
+    pub(super) fn stop_newer_commands(&mut self) {
+        self.mixes = false;
+    }
+
     /// Declares that every third write needs the newer cluster version. All attempts of a write
     /// declare the same.
     fn age(&mut self, request_id: u64, request: &api::Request, body: &mut [Bytes]) {

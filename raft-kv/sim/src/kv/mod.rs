@@ -341,6 +341,16 @@ impl App for Kv {
         self.resting = rest;
     }
 
+    fn sends_newer_commands(&self) -> bool {
+        self.clients.iter().any(Client::sends_newer_commands)
+    }
+
+    fn stop_newer_commands(&mut self) {
+        for client in &mut self.clients {
+            client.stop_newer_commands();
+        }
+    }
+
     fn acknowledged(&self) -> u64 {
         self.acknowledged
     }
