@@ -36,20 +36,20 @@ enum Pattern {
 impl<A: App> World<A> {
     /// Checks L9. If a copy of everything is left, the cluster must recover. Otherwise, it may also
     /// stay stopped, but each damaged node must say what it lacks.
-    pub(crate) fn damage_everywhere(&mut self, hosts: &[usize]) -> Checked {
+    pub(crate) fn damage_everywhere(&mut self, good: &[usize]) -> Checked {
         let mut rng = Rng::with_seed(self.rngs.disk.u64(..));
         if !self.setup.faults.has(Fault::Rot) {
             return Ok(());
         }
 
         for _ in 0..3 {
-            let is_harmless = self.cause_truncation(hosts, &mut rng)?;
+            let is_harmless = self.cause_truncation(good, &mut rng)?;
             if !is_harmless && rng.u8(0..4) > 0 {
                 break;
             }
         }
 
-        let members = self.members_among(hosts);
+        let members = self.members_among(good);
         if members.len() < 3 {
             return Ok(());
         }
@@ -84,7 +84,11 @@ impl<A: App> World<A> {
             self.start(host)?;
         }
 
-        let has_healed = self.wait_for(timeout * 100, HEALS, |world| world.have_caught_up(hosts));
+        // A member that still repairs earlier damage was spared, and may be the leader.
+        let has_healed = self.wait_for(timeout * 100, HEALS, |world| {
+            let leader = world.leader(good);
+            world.have_caught_up(&[hosts, leader.as_slice()].concat())
+        });
         match has_healed {
             Ok(()) if all_have_lost => self.hit(Mark::RepairedWithoutLeader),
             Ok(()) => {}
@@ -96,7 +100,7 @@ impl<A: App> World<A> {
 
         self.run_clients(30)?;
         self.stop_clients()?;
-        self.wait_for_databases(hosts)
+        self.wait_for_databases(good)
     }
 
     /// Lets the clients work, and runs until this number of their operations have succeeded.
