@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_core::{Config, Incarnation, MemberId, NodeId, RoleName};
+use raft_core::{Config, Incarnation, MemberId, NodeId, RoleName, SnapshotPolicy};
 use raft_kv_sim::scripted::ScriptedNode;
 use raft_kv_sim::{Chain, DatabaseWorkload};
 use raft_log::Options;
@@ -20,13 +20,14 @@ use raft_node_machine::wire::SnapshotFile;
 use raft_node_protocol::wire::encode_command;
 use raft_node_protocol::{Command, Custom};
 use raft_node_replica::objects::Object;
-use raft_node_replica::wire::{FetchMessage, SnapshotMessage};
+use raft_node_replica::wire::{FetchMessage, SnapshotMessage, SnapshotProgress};
 use raft_node_replica::{Action, Origin, PeerMessage, ReplicaConfig, WithSessions};
 
 use crate::replica_harness::initial_members;
 
 const TICK: Duration = Duration::from_millis(10);
 const ELECTION_TICKS: u32 = 100;
+const SNAPSHOT_ENTRIES: u64 = 20;
 
 fn dir() -> &'static Path {
     Path::new("/data")
@@ -53,7 +54,12 @@ impl Node {
         let directory = directory.unwrap();
         load_state(&disk, &directory, dir(), &mut backend).unwrap();
 
+        let mut policy = SnapshotPolicy::new();
+        policy.entries_max = SNAPSHOT_ENTRIES;
+        policy.retained_entries = 0;
+
         let mut settings = Config::new(id);
+        settings.snapshots = Some(policy);
         settings.election_timeout_ticks = ELECTION_TICKS;
         settings.heartbeat_ticks = 3;
         let config = ReplicaConfig::new(settings);
@@ -114,6 +120,10 @@ struct Cluster {
     /// Delays all messages of the core once the leader has applied a session.
     is_commit_delayed: bool,
     is_transfer_delayed: bool,
+    /// Delays the requests for databases, but not those for snapshot files.
+    are_images_delayed: bool,
+    /// What the follower has reported about snapshots.
+    reports: Vec<SnapshotProgress>,
     /// The announced snapshots. Their files never arrive, but the database needs none of them.
     snapshots: Vec<SnapshotFile>,
 }
@@ -217,6 +227,11 @@ impl Cluster {
                 let Some(packet) = self.next_packet() else {
                     break;
                 };
+                if let PeerMessage::Snapshot(SnapshotMessage::Progress { progress, .. }) =
+                    packet.message
+                {
+                    self.reports.push(progress);
+                }
                 let replica = &mut self.nodes[packet.to.0 as usize - 1].scripted.replica;
                 replica.receive_message(packet.from, packet.message);
             }
@@ -255,6 +270,9 @@ impl Cluster {
                 (self.log_delayed_after).is_some_and(|time| packet.sent_at > time)
             }
             PeerMessage::Fetch(FetchMessage::Response(_)) => self.is_transfer_delayed,
+            PeerMessage::Fetch(FetchMessage::Request(request)) if self.are_images_delayed => {
+                Object::with_name(&request.object).is_none()
+            }
             PeerMessage::Fetch(FetchMessage::Request(request)) => {
                 let mut names = self.snapshots.iter().map(|it| Object::snapshot(*it).name());
                 names.any(|name| name == request.object)
@@ -346,4 +364,34 @@ fn damaged_nodes_go_on_if_the_only_intact_one_needs_an_image() {
 
     assert_eq!(cluster.follower().sessions(), 0);
     assert_eq!(cluster.leader().sessions(), 2);
+}
+
+/// A node with an outdated membership learns of useful sources only from the snapshot.
+#[test]
+fn a_snapshot_survives_the_failure_of_an_attempt_that_began_before_it() {
+    let mut cluster = Cluster::with_leader();
+    cluster.log_delayed_after = Some(cluster.now);
+    cluster.are_images_delayed = true;
+    cluster.follower().report_damage();
+    cluster.run(2 * ELECTION_TICKS);
+
+    // The leader compacts entries that the follower never gets, and announces its snapshot.
+    for _ in 0..SNAPSHOT_ENTRIES {
+        cluster.open_session();
+    }
+    cluster.network.clear();
+    cluster.log_delayed_after = None;
+    cluster.run(2 * ELECTION_TICKS);
+    assert!(!cluster.reports.is_empty());
+    assert!(cluster.follower().read_access().is_none());
+
+    // The attempt fails, so the damaged database serves reads.
+    cluster.run(3 * ELECTION_TICKS);
+    assert!(cluster.follower().read_access().is_some());
+    assert!(!cluster.reports.contains(&SnapshotProgress::NotStored));
+
+    cluster.are_images_delayed = false;
+    cluster.run(2 * ELECTION_TICKS);
+    assert!(cluster.reports.contains(&SnapshotProgress::Complete));
+    assert_eq!(cluster.follower().sessions(), cluster.leader().sessions());
 }

@@ -359,10 +359,7 @@ impl DatabaseBackend {
 
     /// Begins to fetch an image that has the entry `needed`, unless an attempt has just failed.
     fn begin_replacement(&mut self, needed: Index, context: &Context<'_>) {
-        // A snapshot comes with its own sources, so the last failure says nothing about them.
-        let is_for_snapshot = context.receiving().is_some();
-        let has_new_sources = is_for_snapshot && !self.replacements.was_for_snapshot;
-        if has_new_sources {
+        if self.has_new_sources(context) {
             self.backoff = None;
         }
         if self.pause().is_some() {
@@ -371,8 +368,14 @@ impl DatabaseBackend {
 
         let sources = self.sources(context);
         self.replacements.attempts += 1;
-        self.replacements.was_for_snapshot = is_for_snapshot;
+        self.replacements.was_for_snapshot = context.receiving().is_some();
         self.replacements.current = Some(Replacement::new(needed, sources));
+    }
+
+    /// Whether the node receives a snapshot, and the last attempt began without one. A snapshot
+    /// comes with its own sources, so the failure of that attempt says nothing about them.
+    fn has_new_sources(&self, context: &Context<'_>) -> bool {
+        context.receiving().is_some() && !self.replacements.was_for_snapshot
     }
 
     /// The members to ask for an image. Each attempt begins with another one, because the image of
@@ -449,6 +452,10 @@ impl DatabaseBackend {
                 .replacements
                 .damaged_images
                 .min(DAMAGED_IMAGE_TIMEOUTS_MAX);
+        }
+        // A pause would end the transfer of the snapshot before its sources are asked.
+        if self.has_new_sources(context) && failure.fault != Fault::Full {
+            timeouts = 0;
         }
         self.backoff = Some(Backoff {
             cause: failure.during("cannot replace the database"),
