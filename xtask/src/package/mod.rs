@@ -111,14 +111,13 @@ impl Release {
                 .with_context(|| format!("cannot empty {}", folder.display()))?;
         }
 
-        let is_test = programs.is_some();
         Ok(Release {
-            programs: programs::strip(&built, &folder.join("programs"), is_test)?,
+            programs: programs::strip(&built, &folder.join("programs"))?,
             version: version()?,
             licences: licences::text()?,
             epoch,
             folder,
-            is_test,
+            is_test: programs.is_some(),
         })
     }
 
