@@ -16,7 +16,7 @@ use raft_node_protocol::wire::Encoded;
 use raft_node_recover::{Directories, rebuild};
 
 use super::super::{Obstacle, RecoverError};
-use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir, options};
+use super::cluster::{CHECKPOINTS, Cluster, Start, WHOLE, dir, options};
 
 const KEYS: usize = 200;
 
@@ -592,7 +592,7 @@ fn a_refused_start_keeps_compacted_segments() {
         starts += 1;
         assert!(starts < 1000, "no start begins a segment");
 
-        assert!(!Cluster::start(disk, 0), "start {starts} is not refused");
+        assert_eq!(Cluster::start(disk, 0), Start::Refused, "start {starts}");
         assert!(is_unchanged(reusable), "start {starts} reuses a segment");
         assert!(is_unchanged(damaged), "start {starts} removes a segment");
     }
@@ -600,12 +600,42 @@ fn a_refused_start_keeps_compacted_segments() {
     assert!(!records(&begun).is_empty(), "no start has begun a segment");
 
     // Now no file is prepared for the next segment.
-    assert!(!Cluster::start(disk, 0));
+    assert_eq!(Cluster::start(disk, 0), Start::Refused);
     assert!(cluster.recover(disk).unwrap().0.is_complete());
 
     disk.lose(reusable);
     let (recovered, _) = cluster.recover(disk).unwrap();
     assert!(!recovered.lost.is_empty(), "the segment was not needed");
+}
+
+/// A start does not read all large values, so it may notice nothing.
+#[test]
+fn a_value_that_is_lost_with_a_reused_segment_is_reported() {
+    let mut cluster = Cluster::new(1, CHECKPOINTS);
+    for number in 0..24 {
+        cluster.execute(Operation::Put(put(number, "large"), vec![]));
+    }
+    cluster.replicate([0], true);
+    cluster.snapshot(0, 0);
+    cluster.stop_all();
+
+    // Without the file that was prepared for the next segment, a start takes a compacted one.
+    let mut losses = 0;
+    for number in 0..24 {
+        let disk = &cluster.disk.fork();
+        disk.lose(files(disk, ".seg").last().unwrap());
+        destroy_value(disk, number);
+        let (before, _) = cluster.recover(disk).unwrap();
+
+        assert_eq!(Cluster::start(disk, 0), Start::Ordinary);
+
+        let (after, _) = cluster.recover(disk).unwrap();
+        if before.is_complete() && !after.is_complete() {
+            assert!(after.lost.named.contains(&key(number).into()));
+            losses += 1;
+        }
+    }
+    assert!(losses > 0, "the reused segment had no value");
 }
 
 #[test]

@@ -83,6 +83,14 @@ fn apply(state: &mut Sessions<Store>, entry: &Entry) {
     }
 }
 
+/// How the start of a node has ended.
+#[derive(Debug, PartialEq)]
+pub(super) enum Start {
+    Ordinary,
+    Repaired,
+    Refused,
+}
+
 pub(super) struct Node {
     directory: Directory<StoreFiles<SimDisk>, SimDisk>,
     /// It has its own items, because they know their files.
@@ -308,8 +316,8 @@ impl Cluster {
         (0..self.nodes.len()).for_each(|node| self.stop(node));
     }
 
-    /// Does with a directory what the start of its node does, and returns false if that is refused.
-    pub(super) fn start(disk: &SimDisk, node: usize) -> bool {
+    /// Does with a directory what the start of its node does.
+    pub(super) fn start(disk: &SimDisk, node: usize) -> Start {
         let MemberId {
             node: id,
             incarnation,
@@ -323,11 +331,15 @@ impl Cluster {
             &mut backend(CHECKPOINTS),
         );
         let Ok((directory, _)) = loaded else {
-            return false;
+            return Start::Refused;
         };
 
         directory.log.close().unwrap();
-        true
+        if directory.repaired {
+            Start::Repaired
+        } else {
+            Start::Ordinary
+        }
     }
 
     /// Recovers from the directories that have files, and checks that the result has nothing wrong
