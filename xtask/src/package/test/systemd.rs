@@ -85,11 +85,9 @@ impl Systemd {
         command
     }
 
-    /// Runs a command line without quotes.
+    /// Runs a command line in a shell, as an operator would.
     fn run(&self, line: &str) -> Result<String> {
-        let mut words = line.split(' ');
-        let mut command = self.command(words.next().unwrap_or_default());
-        output(command.args(words)).with_context(|| {
+        output(self.command("sh").args(["-c", line])).with_context(|| {
             let log = self
                 .command("journalctl")
                 .args(["--no-pager", "--lines=30"])
