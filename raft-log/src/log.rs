@@ -491,6 +491,11 @@ impl<F: Files> Log<F> {
         let checkpoint_bytes = record_bytes(CHECKPOINT_FIXED_BYTES + metadata_bytes);
         let needed = u64::from(HEADER_BYTES) + checkpoint_bytes + batch_bytes;
 
+        // The record of a new boot may begin a segment, while compacted ones must still be kept.
+        if self.options.defers_cleanup {
+            self.preparer.prefer_new_file(number);
+        }
+
         let segment = match self.preparer.take(number, needed) {
             Ok(segment) => Arc::new(segment),
             // The current segment is unchanged, so the log stays usable.

@@ -48,6 +48,8 @@ pub struct Options {
     /// Whether opening leaves old snapshots and compacted segments as they are, until
     /// [`Log::clean_up`](crate::Log::clean_up). They may have the only copy of what the caller then
     /// finds damaged. Default false.
+    ///
+    /// Opening still finishes the last compaction, and reuses a segment if the disk is full.
     pub defers_cleanup: bool,
 }
 

@@ -131,6 +131,15 @@ impl<F: Files> Preparer<F> {
         };
     }
 
+    /// Creates segment `number` now, unless its file exists. Then [`Preparer::take`] overwrites a
+    /// compacted segment only if that has failed for lack of space or descriptors.
+    pub(crate) fn prefer_new_file(&mut self, number: u64) {
+        if matches!(self.next, Next::None) && !self.spares.contains(number) {
+            let size = self.sizes.of(number);
+            self.next = Next::Done(self.segment_dir.create(number, size, &self.stop));
+        }
+    }
+
     /// Starts a thread that carries out an order. None if the caller has to do that itself.
     fn start_thread(&self, order: Order) -> Option<JoinHandle<Prepared<F>>> {
         if !self.uses_threads {

@@ -88,6 +88,10 @@ impl SpareSegments {
         taken
     }
 
+    pub(crate) fn contains(&self, number: u64) -> bool {
+        self.files.iter().any(|spare| spare.number == number)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.files.is_empty()
     }

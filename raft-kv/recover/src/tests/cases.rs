@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft_core::{LogId, Payload};
 use raft_kv_api::{Compact, Condition, Delete, Expire, Grant, Operation, Put, Revoke};
 use raft_kv_files::data::DataConfig;
-use raft_log::{Batch, Log, Record};
+use raft_log::{Batch, Log, Record, peek_identity_with};
 use raft_log_sim::{SimDisk, records};
 use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
 use raft_node_protocol::StateKind;
@@ -577,7 +577,7 @@ fn a_refused_start_keeps_compacted_segments() {
     let cluster = finish(with_snapshot(1, CHECKPOINTS, false), []);
     let disk = &cluster.disk;
     let segments = files(disk, ".seg");
-    let [reusable, damaged, _active, next] = &segments[..] else {
+    let [reusable, damaged, active, next] = &segments[..] else {
         panic!("expected two compacted segments: {segments:?}");
     };
 
@@ -586,21 +586,28 @@ fn a_refused_start_keeps_compacted_segments() {
     let before = disk.fork();
     let is_unchanged = |file: &PathBuf| disk.content(file) == before.content(file);
 
-    // Each start writes the record of its boot, until one of these begins the next segment.
     let mut starts = 0;
-    while is_unchanged(next) {
+    let mut refuse_start = || {
         starts += 1;
         assert!(starts < 1000, "no start begins a segment");
 
         assert_eq!(Cluster::start(disk, 0), Start::Refused, "start {starts}");
         assert!(is_unchanged(reusable), "start {starts} reuses a segment");
         assert!(is_unchanged(damaged), "start {starts} removes a segment");
+        assert!(disk.files().contains(active), "start {starts} reuses it");
+    };
+
+    // Each start writes the record of its boot, until one of these begins the next segment.
+    while is_unchanged(next) {
+        refuse_start();
     }
     let begun = disk.content(next).unwrap();
     assert!(!records(&begun).is_empty(), "no start has begun a segment");
 
-    // Now no file is prepared for the next segment.
-    assert_eq!(Cluster::start(disk, 0), Start::Refused);
+    // Now no file is prepared for the next segment, so the start that begins it must create one.
+    while files(disk, ".seg").last() == Some(next) {
+        refuse_start();
+    }
     assert!(cluster.recover(disk).unwrap().0.is_complete());
 
     disk.lose(reusable);
@@ -608,7 +615,25 @@ fn a_refused_start_keeps_compacted_segments() {
     assert!(!recovered.lost.is_empty(), "the segment was not needed");
 }
 
-/// A start does not read all large values, so it may notice nothing.
+#[test]
+fn a_start_reuses_a_compacted_segment_if_the_disk_has_no_space_for_another() {
+    let cluster = finish(with_snapshot(1, CHECKPOINTS, false), []);
+    let disk = &cluster.disk;
+    let next = files(disk, ".seg").pop().unwrap();
+    disk.lose(&next);
+    disk.set_capacity(Some(0));
+
+    let mut options = options();
+    options.identity = peek_identity_with(disk, &dir(0)).unwrap().unwrap();
+    options.defers_cleanup = true;
+    for _ in 0..100 {
+        Log::open_with(disk.clone(), &dir(0), options.clone()).unwrap();
+    }
+
+    assert!(disk.files().contains(&next), "no start has begun a segment");
+}
+
+/// A damaged large value does not stop a start.
 #[test]
 fn a_value_that_is_lost_with_a_reused_segment_is_reported() {
     let mut cluster = Cluster::new(1, CHECKPOINTS);

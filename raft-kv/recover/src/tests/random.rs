@@ -405,8 +405,8 @@ fn check_reported_end(cluster: &Cluster, copies: &Copies, damage: &Damage, outco
 
 /// Starts each node, and checks that a recovery then saves as much as before.
 ///
-/// A node that needs no repair goes on to write, so it may reuse compacted segments. See "Before
-/// you start a damaged node" in `docs/operations/recovery.md`.
+/// A node that needs no repair goes on to write, so it may reuse or remove compacted segments. See
+/// "Before you start a damaged node" in `docs/operations/recovery.md`.
 fn check_starts(cluster: &Cluster, disk: &SimDisk) {
     let before = disk.fork();
 
