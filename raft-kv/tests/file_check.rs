@@ -134,7 +134,7 @@ async fn verify_names_all_damaged_files_and_its_advice_fits() {
     fs::rename(&aside, &data).unwrap();
 
     // A node starts with a damaged value, but not without the keys.
-    for (at, advice) in [(5000, "start the node"), (20, "`raft-kv recover`")] {
+    for (at, advice) in [(5000, "Then start the node"), (20, "so restore a backup")] {
         flip(&data, at);
         advises(&dir, advice);
         flip(&data, at);
@@ -145,7 +145,7 @@ async fn verify_names_all_damaged_files_and_its_advice_fits() {
     let named = verdict["error"]["files"].as_array().unwrap().iter();
     let named = named.map(|file| file["name"].as_str().unwrap().to_owned());
     assert_eq!(named.collect::<BTreeSet<_>>(), damaged);
-    advises(&dir, "`raft-kv recover`");
+    advises(&dir, "so restore a backup");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
