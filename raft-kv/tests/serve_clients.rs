@@ -202,6 +202,11 @@ async fn a_renewal_waits_until_the_state_contains_it() {
         send(&link, last, &request);
         response(&mut link, last).await
     };
+
+    // A new leader tracks leases from its next tick on. A record shows that it does.
+    let before = ask(Request::Status).await.header.applied;
+    while ask(Request::Status).await.header.applied == before {}
+
     for _ in 0..10 {
         let renewed = ask(Request::App(KvRequest::Lease(LeaseRequest::KeepAlive {
             lease,
