@@ -121,7 +121,7 @@ const PARTS: [Part; 24] = [
     },
     Part {
         name: "install",
-        what: "the programs compile as `cargo install` builds them",
+        what: "each program compiles alone, with the features that `cargo install` gives it",
         run: install,
     },
     Part {

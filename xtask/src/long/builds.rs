@@ -1,8 +1,8 @@
-//! The parts that check dependencies and benchmarks, and run none of our code.
+//! The parts that check dependencies, benchmarks and the installation, and start no node.
 
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use crate::cargo;
 use crate::checks::{all_pass, needs, passes};
@@ -27,6 +27,21 @@ pub(super) fn benchmarks() -> Result<()> {
             tool_passes("go", "vet -C raft-kv/bench/etcd-load")
         }),
     ])
+}
+
+/// Installs the programs in a temporary folder. Unlike `cargo build`, `cargo install` leaves out
+/// the development dependencies, so it refuses some manifests that CI accepts.
+pub(super) fn install() -> Result<()> {
+    let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
+    let root = format!("--root={}", folder.path().display());
+    // In the usual folder, the programs would replace those that a local cluster uses.
+    let target_dir = "--target-dir=target/install";
+    let install = ["install", "--locked", "--debug", &root, target_dir];
+
+    all_pass(["raft-kv", "raft-cli"].map(|program| {
+        cargo_passes(&[&install[..], &["--path", program]].concat(), &[])?;
+        passes(Command::new(folder.path().join("bin").join(program)).arg("--version"))
+    }))
 }
 
 /// Runs a program other than cargo in the repository.

@@ -57,7 +57,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 22] = [
+const PARTS: [LongPart; 23] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -77,6 +77,11 @@ const PARTS: [LongPart; 22] = [
         name: "packages",
         what: "each crate compiles from its package",
         run: |_| ci::packages::verify(),
+    },
+    Part {
+        name: "install",
+        what: "`cargo install` works for both programs",
+        run: |_| builds::install(),
     },
     Part {
         name: INTERFACES,
