@@ -131,12 +131,13 @@ async fn verify_names_all_damaged_files_and_its_advice_fits() {
     let aside = nodes.home.path().join("aside");
     fs::rename(&data, &aside).unwrap();
     advises(&dir, "put this node's own file back");
-    advises(&dir, "copy the directory");
+    advises(&dir, "copy the directory, and try to start");
     fs::rename(&aside, &data).unwrap();
 
     // A node starts with a damaged value, but not without the keys.
     for (at, advice) in [
-        (5000, "and copy the directory"),
+        (5000, "copy the directory"),
+        (5000, "Then start the node"),
         (20, "so restore a backup"),
     ] {
         flip(&data, at);
