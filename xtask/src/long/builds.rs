@@ -30,7 +30,8 @@ pub(super) fn benchmarks() -> Result<()> {
 }
 
 /// Installs the programs in a temporary folder. Unlike `cargo build`, `cargo install` leaves out
-/// the development dependencies, so it refuses some manifests that CI accepts.
+/// the development dependencies, so it refuses some manifests that CI accepts. A debug build
+/// shows that too, and other parts make a release build.
 pub(super) fn install() -> Result<()> {
     let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
     let root = format!("--root={}", folder.path().display());

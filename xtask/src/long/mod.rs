@@ -79,8 +79,8 @@ const PARTS: [LongPart; 23] = [
         run: |_| ci::packages::verify(),
     },
     Part {
-        name: "install",
-        what: "`cargo install` works for both programs",
+        name: "cargo-install",
+        what: "`cargo install --debug` works for both programs",
         run: |_| builds::install(),
     },
     Part {
