@@ -24,7 +24,8 @@ var errUnseenRevision = errors.New("no client has seen revision")
 // An empty store has revision 1.
 const firstChange = 2
 
-// A keyValue identifies a put, because the traffic writes unique values.
+// A keyValue identifies a put, because the traffic writes unique values. Only Kubernetes' compactor
+// repeats an unanswered put, with a condition that lets at most one attempt succeed.
 type keyValue struct {
 	key   string
 	value model.ValueOrHash
@@ -165,7 +166,11 @@ func (d *derivation) addUnanswered(op porcupine.Operation) {
 		d.mayHaveEffect[idOf(op)] = true
 	case len(puts) > 0:
 		for _, put := range puts {
-			d.unansweredPuts[keyValue{put.Key, put.Value}] = op
+			// The earliest attempt can take effect whenever a later one can.
+			written := keyValue{put.Key, put.Value}
+			if other, isRepeated := d.unansweredPuts[written]; !isRepeated || op.Call < other.Call {
+				d.unansweredPuts[written] = op
+			}
 		}
 	case request.Type == model.LeaseRevoke, request.Type == model.Txn && !request.IsRead():
 		d.unansweredDeletions = append(d.unansweredDeletions, op)

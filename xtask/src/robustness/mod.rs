@@ -87,6 +87,9 @@ fn build_driver(folder: &Path) -> Result<PathBuf> {
     println!("compiling etcd's validation; the first time, this takes some minutes");
     go::lint("robustness", &[])?;
 
+    let status = go::command(&go::module(), &["test", "./robustness"]).status()?;
+    ensure!(status.success(), "a test of the driver failed; see above");
+
     let program = folder.join("driver");
     let mut build = go::command(&go::module(), &["build", "-o"]);
     let status = build.arg(&program).arg("./robustness").status()?;
