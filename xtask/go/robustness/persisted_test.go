@@ -11,8 +11,12 @@ import (
 func TestTheEarliestOfEqualPutsExplainsTheirRevision(t *testing.T) {
 	put := model.PutOptions{Key: "compact_rev_key", Value: model.ToValueOrHash("1")}
 	txn := model.TxnRequest{OperationsOnSuccess: []model.EtcdOperation{{Type: model.PutOperation, Put: put}}}
+
 	event := model.WatchEvent{}
-	event.Type, event.Key, event.Value, event.Revision = model.PutOperation, put.Key, put.Value, firstChange
+	event.Type = model.PutOperation
+	event.Key = put.Key
+	event.Value = put.Value
+	event.Revision = firstChange
 
 	watch := model.WatchOperation{Responses: []model.WatchResponse{{Events: []model.WatchEvent{event}}}}
 	client := report.ClientReport{Watch: []model.WatchOperation{watch}}
