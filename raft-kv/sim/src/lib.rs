@@ -23,6 +23,7 @@
 )]
 
 mod app;
+mod catch_up;
 mod clock;
 mod coverage;
 mod database;

@@ -16,11 +16,13 @@ use crate::faults::{Fault, Occurrence};
 use crate::invariants::Violation;
 use crate::network::Endpoint;
 use crate::node::backend::SimBackend;
-use crate::node::host::COMMAND_BYTES_MAX;
 use crate::node::process::Process;
 use crate::setup::Setup;
 use crate::trace::Record;
 use crate::world::{Checked, World};
+
+/// How often a wait looks at its condition, in virtual time.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A run with fewer acknowledged operations proves too little.
 const ENOUGH: u64 = 200;
@@ -242,9 +244,7 @@ impl<A: App> World<A> {
         self.stop_clients()?;
         // A leader waits up to eight election timeouts before it sends a snapshot again.
         let wait_timeout = timeout * 20 + self.time_for_backlog(&core);
-        self.wait_for(wait_timeout, "L3 all nodes catch up", |world| {
-            world.have_caught_up(&core)
-        })?;
+        self.wait_for_catch_up(wait_timeout, &core)?;
 
         // The last membership change may complete only now, and change the leader.
         let elections = if self.setup.changes_members() {
@@ -289,33 +289,6 @@ impl<A: App> World<A> {
         self.app.recovered(&good);
 
         Ok(good)
-    }
-
-    /// Returns how long the leader may need to send these nodes the entries that they lack. That is
-    /// next to nothing, unless the window of a seed holds only a few entries: faults can leave a
-    /// thousand, and new requests wait behind them.
-    fn time_for_backlog(&self, hosts: &[usize]) -> Duration {
-        let leader = self.leader(hosts);
-        let process = leader.and_then(|leader| self.hosts[leader].process.as_ref());
-        let Some(status) = process.and_then(|process| process.replica.status()) else {
-            return Duration::ZERO;
-        };
-
-        let is_among = |member| {
-            hosts
-                .iter()
-                .any(|&host| self.hosts[host].member == Some(member))
-        };
-        let followers = status.peers.iter().filter(|peer| is_among(peer.member));
-        let lacking = followers.map(|peer| status.last.index.0.saturating_sub(peer.match_index.0));
-        let backlog = lacking.max().unwrap_or(0);
-
-        // An append holds at least one entry.
-        let tuning = &self.setup.tuning;
-        let entries_per_append = (tuning.batch_bytes_max / COMMAND_BYTES_MAX).max(1);
-        let window = (tuning.inflight_appends_max * entries_per_append) as u64;
-        let round_trip = tuning.latency.1 * 2 + tuning.write.1;
-        round_trip * backlog.div_ceil(window) as u32
     }
 
     /// Checks L2. Runs until `goal` operations have succeeded since the start of the run.
@@ -409,16 +382,18 @@ impl<A: App> World<A> {
         let end = self.now() + wait_timeout;
         while !is_so(self) {
             if self.now() >= end {
-                return Err(Violation {
-                    invariant,
-                    what: format!("not within {wait_timeout:?}: {}", self.describe_nodes()),
-                });
+                return Err(self.timed_out(invariant, wait_timeout));
             }
-
-            let next = self.now() + Duration::from_millis(20);
-            self.run_until(next)?;
+            self.run_until(self.now() + POLL_INTERVAL)?;
         }
         Ok(())
+    }
+
+    pub(crate) fn timed_out(&self, invariant: &'static str, wait_timeout: Duration) -> Violation {
+        Violation {
+            invariant,
+            what: format!("not within {wait_timeout:?}: {}", self.describe_nodes()),
+        }
     }
 
     pub(crate) fn leader(&self, core: &[usize]) -> Option<usize> {
@@ -447,34 +422,6 @@ impl<A: App> World<A> {
                 .find(|&it| self.hosts[it].is_intact(member))
         };
         members.map(|(member, _)| host_of(member)).collect()
-    }
-
-    /// Returns whether all members have applied the whole log.
-    pub(crate) fn have_caught_up(&self, hosts: &[usize]) -> bool {
-        let committed = self.checks.committed();
-        let members = self
-            .leader(hosts)
-            .and_then(|leader| self.hosts[leader].process.as_ref()?.replica.raft())
-            .map(raft_core::Raft::membership);
-        let Some(members) = members else { return false };
-
-        let belongs = |host: &&usize| {
-            let member = self.hosts[**host].member;
-            member.is_some_and(|member| members.contains(member))
-        };
-
-        hosts.iter().filter(belongs).all(|&host| {
-            let process = self.hosts[host].process.as_ref();
-            process.is_some_and(|process| {
-                let raft = process.replica.raft();
-                process.replica.view().applied.0 == committed
-                    && raft.is_some_and(|raft| {
-                        raft.last().index.0 == committed
-                            && raft.claim().is_none()
-                            && !raft.membership().is_joint()
-                    })
-            })
-        })
     }
 
     /// Returns whether no running member waits for its promotion.

@@ -110,7 +110,7 @@ pub struct Tuning {
     pub snapshot: (u64, u64),
     /// The size of the responses to a fetch, in bytes.
     pub response_bytes: u32,
-    /// The most of them that are under way.
+    /// How many of them may be under way at first. The window grows on a long link.
     pub window: usize,
     /// The limits of the history files.
     pub history: HistoryConfig,

@@ -95,7 +95,7 @@ pub(crate) struct Kv {
 }
 
 impl Kv {
-    fn new(setup: &Setup) -> Self {
+    pub(crate) fn new(setup: &Setup) -> Self {
         Self {
             clients: (0..setup.clients())
                 .map(|number| Client::new(setup, number))

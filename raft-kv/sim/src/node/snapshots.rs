@@ -28,6 +28,8 @@ pub(crate) struct Snapshots<S: SimBackend> {
     lanes: [VecDeque<WorkerJob<S>>; 5],
     /// The leader that was last told about the progress of a transfer.
     reported_to: Option<NodeId>,
+    /// The highest number of stored blocks in such a report.
+    pub(crate) reported_blocks: u64,
 }
 
 impl<S: SimBackend> Snapshots<S> {
@@ -37,6 +39,7 @@ impl<S: SimBackend> Snapshots<S> {
             data,
             lanes: Default::default(),
             reported_to: None,
+            reported_blocks: 0,
         }
     }
 }
@@ -61,10 +64,13 @@ impl<A: App> World<A> {
             ..
         } = message
             && let Some(process) = &mut self.hosts[host].process
-            && process.snapshots.reported_to.replace(leader) != Some(leader)
-            && *blocks > 0
         {
-            self.hit(Mark::TransferResumed);
+            let snapshots = &mut process.snapshots;
+            snapshots.reported_blocks = snapshots.reported_blocks.max(*blocks);
+            let earlier_leader = snapshots.reported_to.replace(leader);
+            if earlier_leader != Some(leader) && *blocks > 0 {
+                self.hit(Mark::TransferResumed);
+            }
         }
     }
 

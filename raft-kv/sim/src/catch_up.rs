@@ -1,0 +1,180 @@
+//! When nodes have caught up with the leader, and how long that may take.
+//!
+//! The limits of some seeds let one entry, or one block of a snapshot, take a whole round trip. So
+//! a deadline has a fixed part, and a part that follows from the amount of data.
+
+use std::time::Duration;
+
+use crate::app::App;
+use crate::node::host::COMMAND_BYTES_MAX;
+use crate::run::POLL_INTERVAL;
+use crate::world::{Checked, World};
+
+const NAME: &str = "L3 all nodes catch up";
+
+impl<A: App> World<A> {
+    /// Checks L3. Runs until these nodes have caught up.
+    ///
+    /// Each block of the longest snapshot transfer extends the timeout by the most that a block can
+    /// take without faults. So a transfer fails the check if it hangs, crawls or keeps restarting.
+    pub(crate) fn wait_for_catch_up(&mut self, wait_timeout: Duration, hosts: &[usize]) -> Checked {
+        // Transfers that have ended explain no delay.
+        for process in self.hosts.iter_mut().flat_map(|host| &mut host.process) {
+            process.snapshots.reported_blocks = 0;
+        }
+
+        let begun = self.now();
+        while !self.have_caught_up(hosts) {
+            let allowed = wait_timeout + self.time_for_reported_blocks(hosts);
+            if self.now() >= begun + allowed {
+                return Err(self.timed_out(NAME, allowed));
+            }
+            self.run_until(self.now() + POLL_INTERVAL)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether all members have applied the whole log.
+    pub(crate) fn have_caught_up(&self, hosts: &[usize]) -> bool {
+        let committed = self.checks.committed();
+        let members = self
+            .leader(hosts)
+            .and_then(|leader| self.hosts[leader].process.as_ref()?.replica.raft())
+            .map(raft_core::Raft::membership);
+        let Some(members) = members else { return false };
+
+        let belongs = |host: &&usize| {
+            let member = self.hosts[**host].member;
+            member.is_some_and(|member| members.contains(member))
+        };
+
+        hosts.iter().filter(belongs).all(|&host| {
+            let process = self.hosts[host].process.as_ref();
+            process.is_some_and(|process| {
+                let raft = process.replica.raft();
+                process.replica.view().applied.0 == committed
+                    && raft.is_some_and(|raft| {
+                        raft.last().index.0 == committed
+                            && raft.claim().is_none()
+                            && !raft.membership().is_joint()
+                    })
+            })
+        })
+    }
+
+    /// Returns how long the leader may need to send these nodes the entries that they lack. That is
+    /// next to nothing, unless the window of a seed holds only a few entries: faults can leave a
+    /// thousand, and new requests wait behind them.
+    pub(crate) fn time_for_backlog(&self, hosts: &[usize]) -> Duration {
+        let leader = self.leader(hosts);
+        let process = leader.and_then(|leader| self.hosts[leader].process.as_ref());
+        let Some(status) = process.and_then(|process| process.replica.status()) else {
+            return Duration::ZERO;
+        };
+
+        let is_among = |member| {
+            hosts
+                .iter()
+                .any(|&host| self.hosts[host].member == Some(member))
+        };
+        let followers = status.peers.iter().filter(|peer| is_among(peer.member));
+        let lacking = followers.map(|peer| status.last.index.0.saturating_sub(peer.match_index.0));
+        let backlog = lacking.max().unwrap_or(0);
+
+        // An append holds at least one entry.
+        let tuning = &self.setup.tuning;
+        let entries_per_append = (tuning.batch_bytes_max / COMMAND_BYTES_MAX).max(1);
+        let window = (tuning.inflight_appends_max * entries_per_append) as u64;
+        let round_trip = tuning.latency.1 * 2 + tuning.write.1;
+        round_trip * backlog.div_ceil(window) as u32
+    }
+
+    /// Returns how long one of these nodes may have needed for the blocks that it has stored.
+    fn time_for_reported_blocks(&self, hosts: &[usize]) -> Duration {
+        // A database reports steps, which include requests that get no answer.
+        if self.setup.has_database {
+            return Duration::ZERO;
+        }
+
+        let processes = hosts.iter().flat_map(|&host| &self.hosts[host].process);
+        let reports = processes.map(|process| process.snapshots.reported_blocks);
+        let blocks = reports.max().unwrap_or(0);
+
+        // A response holds at least one block. One node reads it, and the other writes it.
+        let tuning = &self.setup.tuning;
+        let round_trip = tuning.latency.1 * 2 + tuning.write.1 * 2;
+        round_trip * blocks.div_ceil(tuning.window as u64) as u32
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_files::data::DataConfig;
+
+    use super::*;
+    use crate::faults::Faults;
+    use crate::kv::Kv;
+    use crate::setup::{Coordination, Setup};
+
+    const HOSTS: [usize; 3] = [0, 1, 2];
+    const FOLLOWER: usize = 2;
+    const TIMEOUT: Duration = Duration::from_millis(500);
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    /// A cluster in which a follower has stored the first blocks of a snapshot. Each takes a
+    /// round trip.
+    fn during_a_slow_transfer() -> World<Kv> {
+        let mut setup = Setup {
+            nodes: HOSTS.len(),
+            faults: Faults::NONE,
+            coordination: Coordination::NONE,
+            ..Setup::draw(11)
+        };
+        setup.tuning.segment_bytes = 8 << 10;
+        setup.tuning.snapshot = (20, 0);
+        setup.tuning.response_bytes = 100;
+        setup.tuning.window = 1;
+        setup.tuning.latency = (Duration::from_millis(2), Duration::from_millis(4));
+        setup.tuning.has_large_values = true;
+        setup.tuning.data = DataConfig::new(0);
+        let mut world = World::new(setup.clone(), Kv::new(&setup), false);
+        world.wait_for_acknowledged(MINUTE, 10).unwrap();
+
+        world.hosts[FOLLOWER].abandoned = true;
+        world.kill_process(FOLLOWER, "stopped");
+        world.wait_for_acknowledged(MINUTE * 5, 1000).unwrap();
+        world.stop_clients().unwrap();
+
+        world.hosts[FOLLOWER].abandoned = false;
+        world.start(FOLLOWER).unwrap();
+        let has_begun = |world: &World<Kv>| !world.time_for_reported_blocks(&HOSTS).is_zero();
+        world
+            .wait_for(MINUTE, "the transfer begins", has_begun)
+            .unwrap();
+        world
+    }
+
+    #[test]
+    fn a_slow_transfer_may_end_after_the_timeout() {
+        let mut world = during_a_slow_transfer();
+        let begun = world.now();
+
+        world.wait_for_catch_up(TIMEOUT, &HOSTS).unwrap();
+
+        let waited = world.now().saturating_sub(begun);
+        assert!(waited > TIMEOUT * 2, "the transfer took only {waited:?}");
+    }
+
+    #[test]
+    fn a_transfer_that_hangs_is_a_violation() {
+        let mut world = during_a_slow_transfer();
+        let begun = world.now();
+        world.hosts[FOLLOWER].stalled_until = begun + MINUTE;
+
+        let result = world.wait_for_catch_up(TIMEOUT, &HOSTS);
+
+        assert_eq!(result.unwrap_err().invariant, NAME);
+        let waited = world.now().saturating_sub(begun);
+        assert!(waited < TIMEOUT * 2, "the check waited for {waited:?}");
+    }
+}
