@@ -205,7 +205,7 @@ async fn a_renewal_waits_until_the_state_contains_it() {
 
     // A new leader tracks leases from its next tick on. A record shows that it does.
     let before = ask(Request::Status).await.header.applied;
-    while ask(Request::Status).await.header.applied == before {}
+    soon(async { while ask(Request::Status).await.header.applied == before {} }).await;
 
     for _ in 0..10 {
         let renewed = ask(Request::App(KvRequest::Lease(LeaseRequest::KeepAlive {
@@ -218,7 +218,10 @@ async fn a_renewal_waits_until_the_state_contains_it() {
             Ok(Reply::App(KvReply::Lease(LeaseReply::KeptAlive { ttl_ms })))
         );
         // Nobody else writes, so the next command is a record.
-        while ask(Request::Status).await.header.applied == renewed.header.applied {}
+        soon(async {
+            while ask(Request::Status).await.header.applied == renewed.header.applied {}
+        })
+        .await;
     }
     server.control().stop();
     assert_eq!(server.control().ended().await, Exit::Stopped);
