@@ -18,7 +18,7 @@ impl<A: App> World<A> {
     /// Each block of the longest snapshot transfer extends the timeout by the most that a block can
     /// take without faults. So a transfer fails the check if it hangs, crawls or keeps restarting.
     pub(crate) fn wait_for_catch_up(&mut self, wait_timeout: Duration, hosts: &[usize]) -> Checked {
-        // Transfers that have ended explain no delay.
+        // Earlier transfers explain no delay.
         for process in self.hosts.iter_mut().flat_map(|host| &mut host.process) {
             process.snapshots.reported_blocks = 0;
         }
@@ -100,10 +100,11 @@ impl<A: App> World<A> {
         let reports = processes.map(|process| process.snapshots.reported_blocks);
         let blocks = reports.max().unwrap_or(0);
 
-        // A response holds at least one block. One node reads it, and the other writes it.
+        // A response holds at least one block. One node reads it, and the other writes it. Round
+        // trips overlap, but the operations of a disk do not.
         let tuning = &self.setup.tuning;
-        let round_trip = tuning.latency.1 * 2 + tuning.write.1 * 2;
-        round_trip * blocks.div_ceil(tuning.window as u64) as u32
+        let round_trips = blocks.div_ceil(tuning.window as u64);
+        tuning.latency.1 * 2 * round_trips as u32 + tuning.write.1 * 2 * blocks as u32
     }
 }
 
