@@ -116,6 +116,7 @@ Remains(n) ==
 
 Fault(n) ==
     \/ With("restarts") /\ Restart(n) /\ UNCHANGED claim
+    \/ With("adoptions") /\ \E i \in DOMAIN committed : RestartAndAdopt(n, i) /\ UNCHANGED claim
     \/ \E log \in Remains(n) :
         \/ With("lost entries") /\ LoseEntries(n, log)
         \/ \E term \in 1..MaxTerm :

@@ -241,6 +241,18 @@ Restart(n) ==
     /\ LoseWrites(n)
     /\ UNCHANGED disk
 
+WithSnapshot(d, index) == [d EXCEPT !.snapshot = Max(@, index), !.commit = Max(@, index)]
+
+(* The file of a snapshot is durable before the write that records it. After a crash between them, a
+   node adopts the file if its log has the last entry. Any node may have taken that snapshot, so it
+   may end at any committed entry. *)
+RestartAndAdopt(n, index) ==
+    /\ index \in disk[n].snapshot + 1..Len(committed)
+    /\ Holds(disk[n].log, [index |-> index, term |-> committed[index].entry.term])
+    /\ disk' = [disk EXCEPT ![n] = WithSnapshot(@, index)]
+    /\ node' = [node EXCEPT ![n] = Started(disk'[n])]
+    /\ LoseWrites(n)
+
 (* The network gains a message that node n may send, or loses any. *)
 Network(n) == \A m \in messages' \ messages : MaySend(n, m)
 
@@ -249,6 +261,7 @@ Next ==
         \/ Step(n) /\ RecordHistory(n) /\ UNCHANGED <<disk, writes, messages>>
         \/ (StartWrite(n, node[n]) \/ FinishWrite(n)) /\ UNCHANGED <<node, messages, history>>
         \/ Restart(n) /\ UNCHANGED <<messages, history>>
+        \/ \E i \in DOMAIN committed : RestartAndAdopt(n, i) /\ UNCHANGED <<messages, history>>
         \/ Network(n) /\ UNCHANGED <<node, disk, writes, history>>
 
 ---------------------------------------------------------------------------------------------------

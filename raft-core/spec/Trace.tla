@@ -36,7 +36,8 @@ Receives(step, n, m, state, entries) ==
 Sends(step, n, m) == [kind |-> "send", step |-> step, node |-> n, message |-> m]
 Writes(step, n, snapshot) == [kind |-> "write", step |-> step, node |-> n, snapshot |-> snapshot]
 Syncs(step, n, count) == [kind |-> "sync", step |-> step, node |-> n, count |-> count]
-Restarts(step, n, state) == [kind |-> "restart", step |-> step, node |-> n, state |-> state]
+Restarts(step, n, state, snapshot) ==
+    [kind |-> "restart", step |-> step, node |-> n, state |-> state, snapshot |-> snapshot]
 
 Id(index, term) == [index |-> index, term |-> term]
 State(role, term, vote, last, commit, members) ==
@@ -173,9 +174,13 @@ Explain(l) ==
       [] l.kind = "sync" -> Sync(n) /\ IF steps + 1 >= l.count THEN Advance ELSE Continue
       \* Writes may have reached the disk although the process did not live to hear it.
       [] l.kind = "restart" ->
-            IF \E i \in DOMAIN writes[n] : Shown(Started(writes[n][i])) = l.state
+            IF \E i \in DOMAIN writes[n] :
+                Shown(Started(WithSnapshot(writes[n][i], l.snapshot))) = l.state
             THEN Sync(n) /\ Continue
-            ELSE /\ Restart(n) /\ Shown(node'[n]) = l.state /\ Uses("Restart")
+            ELSE /\ IF l.snapshot > disk[n].snapshot
+                    THEN RestartAndAdopt(n, l.snapshot)
+                    ELSE Restart(n)
+                 /\ Shown(node'[n]) = l.state /\ Uses("Restart")
                  /\ UNCHANGED <<messages, history>> /\ Advance
 
 ----------------------------------------------------------------------------------------------------

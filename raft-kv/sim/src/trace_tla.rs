@@ -129,10 +129,11 @@ impl<'a> Lines<'a> {
             _ => false,
         };
 
+        // So far, it has applied only its snapshot.
         let found = if has_data {
-            self.names.state(state)
+            format!("{}, {}", self.names.state(state), state.applied)
         } else {
-            EMPTY.into()
+            format!("{EMPTY}, 0")
         };
         self.push(record, "Restarts", &found);
     }

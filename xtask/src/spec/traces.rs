@@ -73,6 +73,8 @@ pub(super) fn check(tlc: &Tlc, first: u64, count: u64) -> Result<()> {
 /// traces and those with `bugs`. Takes seeds until all that was seen, so that it does not depend on
 /// what a seed happens to do. The first batch is usually enough for four bugs.
 pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
+    check_examples(tlc)?;
+
     let simulator = bugs::programs()?.simulator;
     let mut seeds = SEARCHED;
     let mut open_bugs: Vec<_> = bugs.iter().map(|bug| (*bug, SEARCHED)).collect();
@@ -110,6 +112,20 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
 
     let missing: Vec<_> = wanted.difference(&shown).cloned().collect();
     bail!("never used, or never rejected: {}", missing.join(", "))
+}
+
+/// Checks the verdicts on the traces of `Examples.tla`.
+fn check_examples(tlc: &Tlc) -> Result<()> {
+    let config = "INIT TraceInit\nNEXT TraceNext\nPROPERTY VerdictIsRight\n\
+                  CONSTANTS\nNone = None\nCommands = {}\nFirstNodes = 1\nRuns <- ExampleRuns\n\
+                  Nodes = {1}\nFirstMembership <- RunMembership\n";
+
+    let printed = tlc.run(&Tlc::folder("examples")?, "Examples", config, "")?;
+    ensure!(
+        tlc::has_completed(&printed),
+        "{printed}\nTLC has failed on Examples.tla; see above"
+    );
+    Ok(())
 }
 
 /// The texts that `Trace.tla` has printed with this label.
