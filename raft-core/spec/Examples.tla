@@ -2,26 +2,38 @@
 (* Traces that are written by hand, for cases that few simulated runs have. *)
 EXTENDS Trace
 
+StateOf(role, last, commit) == State(role, 2, 1, last, commit, RunMembership)
+
 (* A single node has stored entry 2, but not that it is committed. *)
 Elected ==
-    <<Changes(1, 1, State("candidate", 2, 1, Id(1, 1), 0, RunMembership), <<>>),
+    <<Changes(1, 1, StateOf("candidate", Id(1, 1), 0), <<>>),
       Writes(2, 1, 0),
       Syncs(3, 1, 1),
-      Changes(4, 1, State("leader", 2, 1, Id(2, 2), 0, RunMembership), <<Command(2, None)>>),
+      Changes(4, 1, StateOf("leader", Id(2, 2), 0), <<Command(2, None)>>),
       Writes(5, 1, 0),
       Syncs(6, 1, 1)>>
 
-Commits == Changes(7, 1, State("leader", 2, 1, Id(2, 2), 2, RunMembership), <<>>)
+Commits == Changes(7, 1, StateOf("leader", Id(2, 2), 2), <<>>)
 
-RestartsCommitted(snapshot) ==
-    Restarts(8, 1, State("follower", 2, 1, Id(2, 2), 2, RunMembership), snapshot)
+RestartsCommitted(snapshot) == Restarts(8, 1, StateOf("follower", Id(2, 2), 2), snapshot)
+
+(* Node 2 has an empty disk. *)
+AdoptsWithoutLog == Restarts(8, 2, State("follower", 0, None, Id(0, 0), 2, NoMembers), 2)
+
+ReplacesEntry(commit) ==
+    Receives(9, 1, AppendOf(2, 3, Id(1, 1), <<Command(3, None)>>, 0),
+             State("follower", 3, None, Id(2, 3), commit, RunMembership), <<>>)
 
 Example(name, correct, end) == [name |-> name, correct |-> correct, lines |-> Elected \o end]
 
 ExampleRuns ==
     <<Example("adopts a snapshot", TRUE, <<Commits, RestartsCommitted(2)>>),
       Example("adopts uncommitted entries", FALSE, <<RestartsCommitted(2)>>),
-      Example("invents its commit index", FALSE, <<Commits, RestartsCommitted(0)>>)>>
+      Example("adopts entries that it lacks", FALSE, <<Commits, AdoptsWithoutLog>>),
+      Example("invents its commit index", FALSE, <<Commits, RestartsCommitted(0)>>),
+      Example("replaces an uncommitted entry", TRUE, <<ReplacesEntry(0)>>),
+      Example("replaces an adopted entry", FALSE,
+              <<Commits, RestartsCommitted(2), ReplacesEntry(2)>>)>>
 
 (* A correct run is accepted. Any other is rejected at its last line. *)
 VerdictIsRight ==

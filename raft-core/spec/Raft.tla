@@ -152,14 +152,18 @@ Following(s, index, commit) ==
     [s EXCEPT !.role = "follower", !.verified = verified, !.commit = Max(@, Min(commit, verified))]
 
 (* A follower with a full disk takes only the first `count` entries. If it has them already, its log
-   stays as it is: a late request truncates nothing. *)
+   stays as it is: a late request truncates nothing.
+
+   It never gives up a committed entry. After `RestartAndAdopt`, its term may be older than the one
+   that has committed them, so it may listen to a former leader that lacks them. *)
 AppendEntries(n, m, count) ==
     /\ IsFromLeader(m, "Append", n)
     /\ Holds(node[n].log, m.prev)
     /\ LET s    == node[n]
            sent == Prefix(s.log, m.prev.index) \o Prefix(m.entries, count)
            log  == IF Holds(s.log, LastId(sent)) THEN s.log ELSE sent
-       IN  node' = [node EXCEPT ![n] = Following([s EXCEPT !.log = log], Len(sent), m.commit)]
+       IN  /\ Holds(log, IdAt(s.log, s.commit))
+           /\ node' = [node EXCEPT ![n] = Following([s EXCEPT !.log = log], Len(sent), m.commit)]
 
 (* Unlike in the paper, a heartbeat does not compare the logs. *)
 Heartbeat(n, m) ==

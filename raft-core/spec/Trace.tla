@@ -83,6 +83,7 @@ Completed(m, n) ==
 ----------------------------------------------------------------------------------------------------
 (* Explaining a line. Each choice is fixed, so that TLC follows a single behavior. *)
 
+(* "Restart" includes `RestartAndAdopt`, which is rare. `Examples` tests that one. *)
 Actions ==
     {"Bootstrap", "EnterTerm", "StepDown", "Campaign", "Vote", "BecomeLeader", "Propose",
      "ChangeMembership", "Commit", "AppendEntries", "Heartbeat", "InstallSnapshot", "TakeSnapshot",

@@ -118,7 +118,7 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
 fn check_examples(tlc: &Tlc) -> Result<()> {
     let config = "INIT TraceInit\nNEXT TraceNext\nPROPERTY VerdictIsRight\n\
                   CONSTANTS\nNone = None\nCommands = {}\nFirstNodes = 1\nRuns <- ExampleRuns\n\
-                  Nodes = {1}\nFirstMembership <- RunMembership\n";
+                  Nodes = {1, 2}\nFirstMembership <- RunMembership\n";
 
     let printed = tlc.run(&Tlc::folder("examples")?, "Examples", config, "")?;
     ensure!(
