@@ -1,7 +1,7 @@
 //! Advice works when it is pasted.
 #![cfg(unix)]
 
-use std::process::Command;
+use xtask_process::hermetic_command;
 
 use crate::common::{Ran, World, run, words};
 
@@ -9,7 +9,7 @@ use crate::common::{Ran, World, run, words};
 fn paste(line: &str) -> Ran {
     let program = env!("CARGO_BIN_EXE_raft-cli");
     let script = format!("raft-cli() {{ '{program}' --timeout 60s \"$@\"; }}; {line}");
-    run(Command::new("bash").args(["-c", &script]), "")
+    run(hermetic_command("bash").args(["-c", &script]), "")
 }
 
 /// The rest of the line with these words.

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::process::Command;
 
 use raft_kv::{NodeConfig, Server};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use xtask_fixtures::free_ports::port;
+use xtask_process::hermetic_command;
 
 use crate::common::{Ran, SHORT_TIMEOUT, command, run, words};
 
@@ -52,7 +52,7 @@ impl Certificates {
 
     /// Whether `openssl` succeeds, and its output.
     fn openssl(&self, arguments: &str) -> (bool, String) {
-        let mut openssl = Command::new("openssl");
+        let mut openssl = hermetic_command("openssl");
         let output = openssl.args(arguments.split(' ')).current_dir(&self.0);
         let output = output.output().expect("the tests need openssl");
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

@@ -7,6 +7,7 @@ use raft_kv::client::raw::write;
 use raft_kv::fake::Fault;
 use raft_kv_api::{DELETED_MAX, Operation, Put, STEPS_MAX, Step, Transaction};
 use serde_json::json;
+use xtask_process::hermetic_command;
 
 use crate::common::{Ran, SHORT_TIMEOUT, World, alone, command, run};
 
@@ -74,7 +75,7 @@ fn keys_and_values_do_not_control_the_terminal() {
     ];
     let script = script.map(|arguments| format!("{} {arguments}", env!("CARGO_BIN_EXE_raft-cli")));
     let run = |program: &[&str]| {
-        let mut command = std::process::Command::new("env");
+        let mut command = hermetic_command("env");
         let script = script.join(" 2>&1; ");
         world.run(
             command

@@ -10,7 +10,7 @@ use rustix::process::{Pid, test_kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use xtask_fixtures::free_ports::port;
-use xtask_process::{Process, Signal};
+use xtask_process::{Process, Signal, hermetic_command};
 
 use crate::common::{
     SHORT_TIMEOUT, WAIT_TIMEOUT, World, alone, command, in_parallel, run, wait_until, words,
@@ -191,7 +191,7 @@ fn without_a_command_the_lock_is_held_until_a_signal() {
     }
     // A script starts `raft-cli lock job &` with SIGINT ignored. The signal still releases the
     // lock.
-    let mut script = std::process::Command::new("sh");
+    let mut script = hermetic_command("sh");
     let ignoring = r#"trap "" INT; exec "$0" lock job"#;
     script.arg("-c").arg(ignoring).arg(command().get_program());
     let mut held = Holder::start_command(&world, &mut script);
@@ -362,7 +362,7 @@ fn signals_are_forwarded_to_the_process_group() {
 #[test]
 fn the_command_inherits_ignored_signals() {
     let world = World::new(1);
-    let mut command = Command::new("sh");
+    let mut command = hermetic_command("sh");
     let script = "trap '' HUP; exec \"$0\" lock job -- sh -c 'echo > ready; kill -HUP $$; while [ ! -e done ]; do sleep 0.01; done'";
     command.args(["-c", script, env!("CARGO_BIN_EXE_raft-cli")]);
     let mut held = Holder::start_command(&world, &mut command);
@@ -449,7 +449,7 @@ fn a_command_can_read_from_the_terminal() {
         "{} lock job -- sh -c 'read word; echo got $word; kill -INT $$'; echo ended with $?; read word; echo then $word",
         env!("CARGO_BIN_EXE_raft-cli")
     );
-    let mut script = Command::new("script");
+    let mut script = hermetic_command("script");
     script.args(["--quiet", "--command", &line, "/dev/null"]);
     let folder = tempfile::tempdir().unwrap();
     let typed = folder.path().join("typed");

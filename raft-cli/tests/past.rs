@@ -6,6 +6,7 @@ use std::process::{Child, Stdio};
 use raft_kv::client::api::{KeyRange, Put, STEPS_MAX, Step, Transaction};
 use raft_kv::fake::Fault;
 use serde_json::json;
+use xtask_process::hermetic_command;
 
 use crate::common::{Ran, World, alone, words};
 
@@ -497,7 +498,7 @@ fn at_a_terminal_history_names_the_revert_and_revert_asks() {
     cli(&world, "put app/later 1").exits(0);
     let at_terminal = |arguments: &str, answer: &str| {
         let line = format!("{} {arguments}", env!("CARGO_BIN_EXE_raft-cli"));
-        let mut script = std::process::Command::new("script");
+        let mut script = hermetic_command("script");
         script.args(["--quiet", "/dev/null", "--command", &line]);
         // At such a terminal, the line editor does not discard what was typed ahead.
         world.run(script.env("TERM", "dumb"), answer).out

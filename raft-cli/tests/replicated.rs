@@ -12,7 +12,7 @@ use std::time::Duration;
 use raft_node::{NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
 use xtask_fixtures::free_ports::addresses;
-use xtask_process::Process;
+use xtask_process::{Process, hermetic_command};
 
 use crate::common::{Ran, command, run, wait_until};
 
@@ -34,7 +34,7 @@ impl State for Numbers {
 /// numbers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn process() {
-    let Ok(config) = std::env::var("NODE") else {
+    let Ok(config) = std::env::var("RAFT_TEST_NODE") else {
         return;
     };
     let mut parts = config.split('|');
@@ -85,10 +85,13 @@ impl NodeProcess {
     /// `cluster` is empty for a node that joins.
     fn start(id: u64, dir: &Path, listen: &str, cluster: &str) -> Self {
         let test = "replicated::process";
-        let mut command = Command::new(std::env::current_exe().unwrap());
+        let mut command = hermetic_command(std::env::current_exe().unwrap());
         command
             .args([test, "--exact", "--nocapture"])
-            .env("NODE", format!("{id}|{}|{listen}|{cluster}", dir.display()))
+            .env(
+                "RAFT_TEST_NODE",
+                format!("{id}|{}|{listen}|{cluster}", dir.display()),
+            )
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut process = Process::start(&mut command).unwrap();

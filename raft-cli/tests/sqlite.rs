@@ -118,7 +118,7 @@ fn an_operator_replaces_a_dead_node_and_saves_a_backup() {
 /// Not a test: the command of `--tunnel` runs the test harness with only this function.
 #[tokio::test]
 async fn relay() {
-    let Ok(address) = std::env::var("RELAY_TO") else {
+    let Ok(address) = std::env::var("RAFT_TEST_RELAY_TO") else {
         return;
     };
     let cli = std::io::stdin().as_fd().try_clone_to_owned().unwrap();
@@ -158,7 +158,7 @@ fn a_tunnel_reaches_a_node_without_a_port() {
     runtime.block_on(fill(&db));
 
     // What the harness prints must not get into the tunnel.
-    let script = r#"RELAY_TO="$1" exec "$0" sqlite::relay --exact > /dev/null"#;
+    let script = r#"RAFT_TEST_RELAY_TO="$1" exec "$0" sqlite::relay --exact > /dev/null"#;
     let harness = std::env::current_exe().unwrap();
     let tunnel = format!("sh -c '{script}' '{}'", harness.display());
     let options = ["--tunnel", &tunnel, "--endpoints", &socket];

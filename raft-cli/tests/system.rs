@@ -9,7 +9,7 @@ use raft_kv::{NodeConfig, Server};
 use raft_kv_store::backup::Backup;
 use xtask_fixtures::free_ports::port;
 use xtask_fixtures::full_pipe::full_pipe;
-use xtask_process::{Process, Signal};
+use xtask_process::{Process, Signal, hermetic_command};
 
 use crate::common::{WAIT_TIMEOUT, World, command, run, wait_until};
 
@@ -55,7 +55,7 @@ fn a_signal_ends_a_process_whose_error_nobody_reads() {
 
 /// `raft-cli` as process 1 of a PID namespace, where the kernel ignores signals without a handler.
 fn process_1() -> Command {
-    let mut unshare = Command::new("unshare");
+    let mut unshare = hermetic_command("unshare");
     unshare.args(["--map-root-user", "--pid", "--fork", "--kill-child"]);
     unshare.arg(env!("CARGO_BIN_EXE_raft-cli"));
     unshare

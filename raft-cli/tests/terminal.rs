@@ -2,10 +2,10 @@
 #![cfg(target_os = "linux")]
 
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use tempfile::TempDir;
-use xtask_process::Process;
+use xtask_process::{Process, hermetic_command};
 
 use crate::common::{WAIT_TIMEOUT, World, wait_until};
 use crate::keys::world;
@@ -26,7 +26,7 @@ impl Terminal {
         let screen = std::fs::File::create(home.path().join("screen")).unwrap();
         let line = format!("exec {} {arguments}", env!("CARGO_BIN_EXE_raft-cli"));
 
-        let mut script = Command::new("script");
+        let mut script = hermetic_command("script");
         script
             .args(["--quiet", "--return", "--command", &line, "/dev/null"])
             .env("RAFT_ENDPOINTS", world.endpoints())

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use xtask_fixtures::free_ports::addresses;
+use xtask_process::hermetic_command;
 
 use crate::common::{SHORT_TIMEOUT, World, alone, command, in_parallel, run, words};
 
@@ -220,7 +221,7 @@ fn bash_completes_after_a_subcommand() {
         COMP_WORDS=(raft-cli member pro) COMP_CWORD=2
         _raft__cli raft-cli pro member
         echo "${COMPREPLY[@]}""#;
-    let mut bash = std::process::Command::new("bash");
+    let mut bash = hermetic_command("bash");
     let ran = run(bash.args(["--norc", "-s"]), &format!("{script}\n{asked}\n"));
     assert_eq!(ran.out, "promote\n", "{}", ran.err);
 }

@@ -21,6 +21,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports;
+use xtask_process::hermetic_command;
 
 use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, found, patient, patient_network, soon, until};
 use crate::tls::{self, Nodes};
@@ -243,7 +244,7 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     // A clean stop stores the commit index, so keep the files as a crash would leave them.
     let dir = nodes.config(alone).node.data_dir;
     let crashed = dir.with_extension("crashed");
-    let mut copy = std::process::Command::new("cp");
+    let mut copy = hermetic_command("cp");
     assert!(
         copy.arg("-a")
             .args([&dir, &crashed])

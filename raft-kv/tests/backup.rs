@@ -19,6 +19,7 @@ use raft_node::StateMachine;
 use raft_node_machine::Sessions;
 use raft_node_machine::wire::{self, SnapshotHead};
 use xtask_fixtures::free_ports;
+use xtask_process::hermetic_command;
 
 use crate::binary;
 use crate::nodes::{client_of, soon, stop};
@@ -256,7 +257,7 @@ fn save_to(path: &Path) -> Result<Backup, BackupWriteError> {
 
 /// Creates a special file. `kind` has the arguments of `mknod` that follow the name.
 fn mknod(path: &std::path::Path, kind: &[&str]) {
-    let mut mknod = std::process::Command::new("mknod");
+    let mut mknod = hermetic_command("mknod");
     assert!(mknod.arg(path).args(kind).status().unwrap().success());
 }
 

@@ -4,13 +4,13 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use raft_kv::api::{Event, KeyRange, SortBy, StepReply};
 use raft_kv::backup::recover;
 use raft_kv::client::{Client, WriteError};
 use raft_kv::{Exit, Server, ServerConfig};
 use raft_kv_store::backup::{Backup, BackupWriter};
+use xtask_process::hermetic_command;
 
 use crate::binary::{refused, run};
 use crate::nodes::{Nodes, client_of, restore_node, soon, until};
@@ -452,7 +452,7 @@ async fn a_recovery_prefers_a_snapshot_that_covers_the_reader_of_a_lost_value() 
     let swapped = client.put(key(0), "small").if_value(value(0)).await;
     let reader = swapped.unwrap().header.applied;
     nodes.stop_all().await;
-    let copied = Command::new("cp").arg("-a").args(&dirs).status();
+    let copied = hermetic_command("cp").arg("-a").args(&dirs).status();
     assert!(copied.unwrap().success());
     start(&mut nodes, 1, 1).await;
     until(async || client.status(&nodes.cluster[&1]).await.unwrap().first > reader).await;
@@ -521,7 +521,7 @@ async fn a_running_node_replaces_files_that_were_deleted() {
         let data_dir = copy.path().join("copy");
         until(async || {
             let _ = fs::remove_dir_all(&data_dir);
-            let mut cp = Command::new("cp");
+            let mut cp = hermetic_command("cp");
             cp.arg("-r").arg(&dir).arg(&data_dir).output().unwrap();
             let verified = run(&["log", "verify", data_dir.to_str().unwrap()]);
             tokio::time::sleep(std::time::Duration::from_millis(200)).await;

@@ -13,7 +13,7 @@ use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Compact, KeyRange, Operation};
 use serde_json::Value;
 use xtask_fixtures::free_ports::port;
-use xtask_process::Signal;
+use xtask_process::{Signal, hermetic_command};
 
 /// A value in the log, which must never be shown.
 const SECRET: &str = "the-secret-value";
@@ -234,7 +234,7 @@ async fn inspecting_a_log_needs_no_write_permission_and_changes_nothing() {
     chmod(killed.home.path(), 0o755).unwrap();
     let before = state(&dir);
     for verb in ["verify", "dump"] {
-        let mut command = std::process::Command::new(&program);
+        let mut command = hermetic_command(&program);
         command.args(["log", verb]).arg(&dir);
         if before[0].0.metadata().unwrap().uid() == 0 {
             // Root may write everywhere.

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 
 use tokio::task::spawn_blocking;
+use xtask_process::hermetic_command;
 
 use crate::http::get;
 use crate::nodes::{Nodes, found, steady};
@@ -100,7 +101,7 @@ async fn the_metrics_match_their_documentation() {
 }
 
 fn promtool(arguments: &[&str], input: &str) -> Output {
-    let mut child = Command::new("promtool")
+    let mut child = hermetic_command("promtool")
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

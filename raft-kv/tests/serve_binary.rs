@@ -8,11 +8,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use xtask_fixtures::free_ports::port;
-use xtask_process::{Process, Signal};
+use xtask_process::{Process, Signal, hermetic_command};
 
 use crate::binary::{
     Node, WAIT_TIMEOUT, alone, command, error_of, finish, refused, refused_with, run, start,
@@ -155,7 +155,7 @@ fn an_error_in_the_file_names_the_file_and_the_option() {
 fn connections_leave_files_for_the_log() {
     let home = tempfile::tempdir().unwrap();
     let port = port();
-    let mut limited = Command::new("sh");
+    let mut limited = hermetic_command("sh");
     limited.args(["-c", "ulimit -n 400 && exec \"$0\" \"$@\""]);
     limited.arg(command().get_program());
     limited.args(alone(home.path(), port));
@@ -208,7 +208,7 @@ fn an_error_about_the_files_of_another_user_has_a_hint() {
     chmod(home.path(), 0o755);
     chmod(&program, 0o755);
     chmod(&dir, 0o000);
-    let mut command = Command::new(&program);
+    let mut command = hermetic_command(&program);
     if home.path().metadata().unwrap().uid() == 0 {
         // Root may read everything.
         command.uid(65534).gid(65534);
@@ -504,7 +504,7 @@ fn a_failed_sync_causes_exit_status_3() {
             "-e",
             &inject,
         ];
-        let mut command = Command::new("strace");
+        let mut command = hermetic_command("strace");
         command
             .args(strace)
             .arg(env!("CARGO_BIN_EXE_raft-kv"))
@@ -553,7 +553,7 @@ fn a_lost_data_directory_causes_exit_status_3() {
         |dir| fs::remove_file(dir.join("superblock")).unwrap(),
         |dir| {
             let copy = dir.with_extension("copy");
-            let copied = Command::new("cp").arg("-a").args([dir, &copy]).status();
+            let copied = hermetic_command("cp").arg("-a").args([dir, &copy]).status();
             assert!(copied.unwrap().success());
             fs::rename(dir, dir.with_extension("old")).unwrap();
             fs::rename(copy, dir).unwrap();
@@ -583,7 +583,7 @@ fn a_lost_data_directory_causes_exit_status_3() {
 /// From now on, every sync of this node takes a minute, until the returned tracer is killed.
 fn hang_the_disk(node: &Node) -> Process {
     let id = node.process.id().to_string();
-    let mut strace = Command::new("strace");
+    let mut strace = hermetic_command("strace");
     strace
         .args(["-f", "-o", "/dev/null", "-p", &id])
         .args(["-e", "trace=fsync,fdatasync"])

@@ -7,6 +7,7 @@ use raft_kv::client::Client;
 use raft_kv::client::raw::lock_queue;
 use raft_kv_api::{KEY_BYTES_MAX, STEPS_MAX, VALUE_BYTES_MAX};
 use tokio::task::block_in_place;
+use xtask_process::hermetic_command;
 
 use crate::http::{ask, get};
 use crate::nodes::{Nodes, until};
@@ -319,7 +320,6 @@ async fn other_sites_get_no_data() {
 #[cfg(feature = "tls")]
 pub(crate) mod rights {
     use std::path::Path;
-    use std::process::Command;
 
     use raft_kv_api::access::Token;
     use raft_kv_api::{Rights, Role};
@@ -337,7 +337,7 @@ pub(crate) mod rights {
         token: Option<&Token>,
     ) -> String {
         let port = address.rsplit_once(':').unwrap().1;
-        let mut curl = Command::new("curl");
+        let mut curl = hermetic_command("curl");
         curl.args(["--silent", "--location", "--max-time", "30"]);
         curl.args(["--write-out", "%{http_code}"]);
         curl.arg("--cacert").arg(certificates.join("ca.crt"));

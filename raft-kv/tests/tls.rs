@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -25,7 +24,7 @@ use crate::binary;
 use crate::nodes::{
     SHORT_TIMEOUT, config, is_well, patient, patient_network, refusal, soon, steady, stop, until,
 };
-use xtask_process::{Process, Signal};
+use xtask_process::{Process, Signal, hermetic_command};
 
 /// Three nodes in this process, each with its own certificate.
 pub(crate) struct Nodes {
@@ -319,7 +318,7 @@ async fn strangers_do_not_block_the_pages() {
     let address = nodes.cluster[&1].clone();
     let asked = tokio::task::spawn_blocking(move || {
         let strangers = (0..70).map(|_| {
-            let mut openssl = Command::new("openssl")
+            let mut openssl = hermetic_command("openssl")
                 .args(["s_client", "-quiet", "-connect", &address])
                 .stdin(Stdio::piped())
                 .stdout(Stdio::null())
@@ -343,7 +342,7 @@ async fn strangers_do_not_block_the_pages() {
 pub(crate) fn metrics_status(certificate: &Path, address: &str) -> String {
     let port = address.rsplit_once(':').unwrap().1;
     let file = |name| certificate.join(name);
-    let asked = Command::new("curl")
+    let asked = hermetic_command("curl")
         .args(["--silent", "--max-time", "30", "--output", "/dev/null"])
         .args(["--write-out", "%{http_code}", "--cacert"])
         .arg(file("ca.crt"))
@@ -653,7 +652,7 @@ async fn two_thousand_unfinished_handshakes_disturb_nobody() {
         if number % 500 == 499 {
             let ca = processes.home.path().join("web").join("ca.crt");
             let port = processes.ports[leader.node as usize - 1];
-            let live = Command::new("curl")
+            let live = hermetic_command("curl")
                 .args(["--silent", "--show-error", "--max-time", "10", "--cacert"])
                 .arg(ca)
                 .arg(format!("https://localhost:{port}/livez"))
@@ -702,7 +701,7 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
         }
         floods.spawn_blocking(move || {
             for _ in 0..5 {
-                let mut openssl = Command::new("openssl")
+                let mut openssl = hermetic_command("openssl")
                     .args(["s_client", "-quiet", "-alpn", "h2", "-connect", &address])
                     .stdin(Stdio::piped())
                     .stdout(Stdio::null())

@@ -4,6 +4,7 @@ use crate::common::assert_matches;
 use raft_log::{
     Batch, InvalidBatch, Log, OpenError, Options, ReadError, Record, WriteError, peek_identity,
 };
+use xtask_process::hermetic_command;
 
 fn options() -> Options {
     let mut options = Options::default();
@@ -253,7 +254,7 @@ fn another_process() {
 fn a_second_process_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let second = || {
-        let output = std::process::Command::new(std::env::current_exe().unwrap())
+        let output = hermetic_command(std::env::current_exe().unwrap())
             .args(["basic::another_process", "--exact", "--nocapture"])
             .env("RAFT_LOG_SECOND_PROCESS", dir.path())
             .output()

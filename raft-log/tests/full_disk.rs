@@ -4,13 +4,13 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use crate::common::{assert_matches, job, record, spawn_writer};
 use raft_log::writer::{Completion, WriterOptions};
 use raft_log::{Batch, Log, Options, Reader, Space, WriteError};
+use xtask_process::hermetic_command;
 
 const SEGMENT_BYTES: u64 = 256 * 1024;
 
@@ -22,7 +22,7 @@ struct Tmpfs {
 impl Tmpfs {
     fn mount() -> Tmpfs {
         let dir = tempfile::tempdir().unwrap();
-        let mounted = Command::new("mount")
+        let mounted = hermetic_command("mount")
             .args(["-t", "tmpfs", "-o", "size=2m", "none"])
             .arg(dir.path())
             .output();
@@ -37,7 +37,7 @@ impl Tmpfs {
     /// Fills the file system except for `left` bytes.
     fn fill_up(&self, left: u64) -> PathBuf {
         let ballast = self.dir.path().join("ballast");
-        let statistics = Command::new("df")
+        let statistics = hermetic_command("df")
             .args(["--output=avail", "-B1"])
             .arg(self.dir.path())
             .output()
@@ -54,7 +54,7 @@ impl Tmpfs {
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {
-        let _ = Command::new("umount")
+        let _ = hermetic_command("umount")
             .arg("-l")
             .arg(self.dir.path())
             .status();

@@ -8,11 +8,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::Instant;
 
 use raft_log::{Batch, Log, Options, Record, WriteError};
+use xtask_process::hermetic_command;
 
 /// Tells [`workload`] its directory.
 const WORKLOAD_DIR: &str = "RAFT_LOG_WORKLOAD";
@@ -196,7 +197,7 @@ struct Run {
 impl Run {
     fn start(dir: &Path, arguments: &[&str]) -> Run {
         let temporary = tempfile::NamedTempFile::new().unwrap();
-        let output = Command::new("strace")
+        let output = hermetic_command("strace")
             .args(["-f", "-yy", "-s", "32", "-e", "signal=none", "-o"])
             .arg(temporary.path())
             .args(["-e", "trace=write,pwrite64,fdatasync,fsync,/rename.*,/unlink.*,openat,ftruncate,fallocate"])

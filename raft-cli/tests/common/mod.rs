@@ -10,6 +10,7 @@ use raft_kv::client::{Client, Options};
 use raft_kv::fake::FakeCluster;
 use serde_json::Value;
 use tokio::runtime::Runtime;
+use xtask_process::hermetic_command;
 
 /// How long something may take that must happen, on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -152,15 +153,10 @@ impl Ran {
     }
 }
 
-/// `raft-cli` without the variables of this machine's environment, and with a long timeout.
+/// `raft-cli` with a long timeout.
 pub(crate) fn command() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-cli"));
-    command
-        .env_remove("RAFT_ENDPOINTS")
-        .env_remove("RAFT_TLS_DIR")
-        .env_remove("RAFT_TOKEN_FILE")
-        .env_remove("RAFT_TUNNEL")
-        .env("RAFT_TIMEOUT", format!("{}s", WAIT_TIMEOUT.as_secs()));
+    let mut command = hermetic_command(env!("CARGO_BIN_EXE_raft-cli"));
+    command.env("RAFT_TIMEOUT", format!("{}s", WAIT_TIMEOUT.as_secs()));
     command
 }
 

@@ -19,7 +19,7 @@ use raft_net_tcp::{Client, Dial, Local, Role, Versions};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use xtask_process::Process;
+use xtask_process::{Process, hermetic_command};
 
 const NODES: [usize; 3] = [1, 2, 3];
 const CLIENTS: usize = 8;
@@ -75,7 +75,7 @@ impl Cluster {
     }
 
     fn command(&self, node: usize) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_counter"));
+        let mut command = hermetic_command(env!("CARGO_BIN_EXE_counter"));
         command.arg(self.dir.path().join(node.to_string()));
         command.arg(node.to_string()).args(&self.members);
         command

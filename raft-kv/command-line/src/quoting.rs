@@ -68,7 +68,7 @@ mod tests {
             "\ta'\\ü\n",
         ] {
             let script = format!("printf %s {}", quote(word));
-            let shown = std::process::Command::new("bash")
+            let shown = xtask_process::hermetic_command("bash")
                 .args(["-c", &script])
                 .output();
             assert_eq!(shown.unwrap().stdout, word.as_bytes(), "{script}");

@@ -215,7 +215,7 @@ fn idle_nodes_are_cheap() {
 
     // It counts the threads of its process, so it runs in a new one.
     if std::env::var_os("RAFT_IS_ALONE").is_none() {
-        let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
+        let mut alone = xtask_process::hermetic_command(std::env::current_exe().unwrap());
         alone.args(["one_port::idle_nodes_are_cheap", "--exact", "--nocapture"]);
         alone.arg("--include-ignored");
         let output = alone.env("RAFT_IS_ALONE", "1").output().unwrap();

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use xtask_cluster::local::Forwarder;
 use xtask_fixtures::free_ports::{addresses, port};
+use xtask_process::hermetic_command;
 
 use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, of, soon, use_ports};
 
@@ -706,7 +707,7 @@ impl Process {
     fn start(home: &Path, id: &str) -> Self {
         let test = "replicated::bank_process";
         // The program takes its first argument. The harness looks for tests with that name, too.
-        let child = std::process::Command::new(std::env::current_exe().unwrap())
+        let child = hermetic_command(std::env::current_exe().unwrap())
             .args([id, test, "--exact", "--nocapture"])
             .env(IS_BANK, "")
             .current_dir(home)

@@ -1,8 +1,7 @@
 //! A campaign that is resumed has the same result as one without an interruption.
 
-use std::process::Command;
-
 use serde_json::json;
+use xtask_process::hermetic_command;
 
 /// Resumes a campaign whose ten seeds have all run. Two of them are in the list with this name.
 fn status_with_seeds_in(list: Option<&str>) -> Option<i32> {
@@ -16,7 +15,7 @@ fn status_with_seeds_in(list: Option<&str>) -> Option<i32> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, saved.to_string()).unwrap();
 
-    let mut simulator = Command::new(env!("CARGO_BIN_EXE_raft-kv-sim"));
+    let mut simulator = hermetic_command(env!("CARGO_BIN_EXE_raft-kv-sim"));
     simulator.args(["--seeds=10", "--resume"]).arg(file.path());
     simulator.output().unwrap().status.code()
 }

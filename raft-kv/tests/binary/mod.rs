@@ -7,20 +7,13 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use xtask_process::{Process, Signal};
+use xtask_process::{Process, Signal, hermetic_command};
 
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn command() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-kv"));
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFT_KV_")) {
-        command.env_remove(name);
-    }
-    command
-        .env_remove("RUST_LOG")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
+    let mut command = hermetic_command(env!("CARGO_BIN_EXE_raft-kv"));
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
@@ -151,7 +144,7 @@ pub(crate) fn refused_with(arguments: &[String], status: i32, says: &[&str]) {
 /// Copies the program, in another process. Otherwise, a child of another test could inherit the
 /// open file for a moment, and Linux refuses to run a file that is open for writing.
 pub(crate) fn copy_to(path: &std::path::Path) {
-    let mut copy = Command::new("cp");
+    let mut copy = hermetic_command("cp");
     copy.arg(env!("CARGO_BIN_EXE_raft-kv")).arg(path);
     assert!(copy.status().unwrap().success());
 }

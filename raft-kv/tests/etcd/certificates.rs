@@ -2,17 +2,17 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
+use xtask_process::hermetic_command;
 
 use super::client::b64;
 use crate::tls::Nodes;
 
 /// Sends a request with curl, which speaks HTTP/2 if it can.
 fn post(url: &str, arguments: &[&Path], body: &Value) -> Value {
-    let mut curl = Command::new("curl");
+    let mut curl = hermetic_command("curl");
     curl.args(["--silent", "--show-error", "--max-time", "30"]);
     for (option, file) in ["--cacert", "--cert", "--key"].iter().zip(arguments) {
         curl.arg(option).arg(file);

@@ -1,8 +1,9 @@
 //! Runs the commands of `docs/etcd.md`.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use tokio::task::spawn_blocking;
+use xtask_process::hermetic_command;
 
 use super::traps::alone;
 
@@ -22,7 +23,7 @@ fn block(heading: &str, kind: &str) -> &'static str {
 async fn the_commands_of_the_document_print_what_it_says() {
     let (_nodes, etcd) = alone().await;
     let commands = block("## Try it", "sh").replace("127.0.0.1:7101", &etcd.address);
-    let mut shell = Command::new("sh");
+    let mut shell = hermetic_command("sh");
     shell.args(["-euc", &commands]).stdin(Stdio::null());
     let output = spawn_blocking(move || shell.output().unwrap())
         .await

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use raft_kv::ServerConfig;
 use raft_kv_api::access::Token;
@@ -11,7 +11,7 @@ use raft_kv_api::{KvStatus, Rights};
 use raft_kv_client::raw;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
-use xtask_process::Process;
+use xtask_process::{Process, hermetic_command};
 
 use super::client::{Etcd, b64};
 use crate::access::{alone_without_token, change, known, user};
@@ -62,7 +62,7 @@ impl Curl {
     /// Returns the first document of the answer.
     fn post(&self, path: &str, body: &Value) -> Value {
         // A watch does not end.
-        let output = Command::new("curl")
+        let output = hermetic_command("curl")
             .args(["--silent", "--show-error", "--max-time", "10"])
             .args(&self.arguments)
             .args(["--data", &body.to_string()])
@@ -84,7 +84,7 @@ impl Curl {
 
     /// The HTTP status of a request for the metrics, with `NAME:PASSWORD`.
     fn metrics_status(&self, user: &str) -> String {
-        let mut curl = Command::new("curl");
+        let mut curl = hermetic_command("curl");
         curl.args(["--silent", "--max-time", "30", "--output", "/dev/null"]);
         curl.args(["--write-out", "%{http_code}", "--user", user]);
         curl.args(&self.arguments);
@@ -174,7 +174,7 @@ async fn users_may_do_only_what_is_granted() {
     let watching = std::thread::spawn(move || {
         let mut watch = json!({ "create_request": key });
         watch["create_request"]["start_revision"] = json!(1_000_000);
-        let output = Command::new("curl")
+        let output = hermetic_command("curl")
             .args(["--silent", "--max-time", "60"])
             .args(&worker.arguments)
             .args(["--data", &watch.to_string()])
@@ -343,7 +343,7 @@ async fn three_hundred_clients_log_in_together() {
 
     // With HTTP/1.1, each request has its own connection.
     let nobody = curl.with_token(&nodes.ca.user("admin").join("ca.crt"), None);
-    let mut logins = Command::new("curl");
+    let mut logins = hermetic_command("curl");
     logins.args(["--silent", "--show-error", "--max-time", "60", "--http1.1"]);
     logins.args([
         "--parallel",
@@ -381,7 +381,7 @@ async fn with_closed_access_a_new_watch_waits_for_a_majority() {
     nodes.stop(3).await;
 
     let request = json!({ "create_request": { "key": b64("key") } });
-    let mut watch = Command::new("curl");
+    let mut watch = hermetic_command("curl");
     watch.args(["--silent", "--no-buffer", "--max-time", "90"]);
     watch.args(&admin.arguments);
     watch.args(["--data", &request.to_string()]);
@@ -588,7 +588,7 @@ async fn a_move_logs_in_over_tls() {
     }
 
     // The program has the code for TLS 1.2, but only for moves.
-    let mut old = Command::new("curl");
+    let mut old = hermetic_command("curl");
     old.args(["--insecure", "--tls-max", "1.2"]);
     let output = block_in_place(|| old.arg(&curl.url).output().unwrap());
     assert_eq!(output.status.code(), Some(35), "{output:?}");

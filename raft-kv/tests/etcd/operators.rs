@@ -2,7 +2,6 @@
 //! their data.
 
 use std::path::Path;
-use std::process::Command;
 
 use raft_kv::ServerConfig;
 use raft_kv::api::{KeyRange, KeyValue};
@@ -10,6 +9,7 @@ use raft_kv::client::{Client, raw};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 use xtask_fixtures::free_ports;
+use xtask_process::hermetic_command;
 
 use super::client::{Etcd, b64, number};
 use super::traps::alone;
@@ -328,7 +328,7 @@ async fn a_snapshot_of_etcdctl_can_be_restored() {
     // More than one chunk.
     client.put("large", vec![7; 700_000]).await.unwrap();
     let file = nodes.home.path().join("snapshot.db");
-    let mut etcdctl = Command::new("etcdctl");
+    let mut etcdctl = hermetic_command("etcdctl");
     etcdctl.env("ETCDCTL_API", "3");
     etcdctl.args(["--endpoints", &nodes.cluster[&1], "snapshot", "save"]);
     let saved = block_in_place(|| etcdctl.arg(&file).output().unwrap());

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::LazyLock;
 
 use raft_kv::client::{Client, raw};
 use raft_kv_api::NodeStatus;
 use tempfile::TempDir;
 use xtask_fixtures::free_ports;
+use xtask_process::toolchain_command;
 
 use crate::binary::{Node, command};
 use crate::http::get;
@@ -28,7 +28,7 @@ static LIBRARY: LazyLock<PathBuf> = LazyLock::new(|| {
     let library = Path::new(env!("CARGO_TARGET_TMPDIR")).join("faults.so");
     // Another run of these tests may be using the library.
     let draft = library.with_extension(std::process::id().to_string());
-    let mut cc = Command::new("cc");
+    let mut cc = toolchain_command("cc");
     cc.args(["-shared", "-fPIC", source, "-ldl", "-o"]);
     assert!(cc.arg(&draft).status().unwrap().success());
     fs::rename(draft, &library).unwrap();

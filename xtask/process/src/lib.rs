@@ -1,5 +1,6 @@
 #![doc = include_str!("../README.md")]
 
+mod hermetic;
 #[cfg_attr(unix, path = "system/unix.rs")]
 #[cfg_attr(windows, path = "system/windows.rs")]
 mod system;
@@ -10,9 +11,10 @@ use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitSta
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+pub use hermetic::{hermetic_command, toolchain_command};
 #[cfg(unix)]
 pub use system::{Signal, signal, signal_group};
-pub use system::{allow_many_open_files, shield_from_ctrl_c};
+pub use system::{raise_soft_limits, shield_from_ctrl_c};
 
 /// How often [`Process::wait`] checks whether the process has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -196,14 +198,14 @@ mod tests {
     const SOON: Duration = Duration::from_secs(30);
 
     fn shell(script: &str) -> Process {
-        let mut command = Command::new("sh");
+        let mut command = hermetic_command("sh");
         command.args(["-c", script]).stdin(Stdio::piped());
         Process::start(command.stdout(Stdio::piped()).stderr(Stdio::piped())).unwrap()
     }
 
     #[test]
     fn a_missing_program_is_named() {
-        let error = Process::start(&mut Command::new("/no/program")).unwrap_err();
+        let error = Process::start(&mut hermetic_command("/no/program")).unwrap_err();
         assert!(error.to_string().starts_with("cannot start /no/program: "));
     }
 

@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_process_that_only_sleeps_uses_little_time() {
-        let mut sleep = std::process::Command::new("sleep");
+        let mut sleep = crate::hermetic_command("sleep");
         let process = crate::Process::start(sleep.arg("1000")).unwrap();
         let id = process.id();
         assert!(processor_time(id).unwrap() < Duration::from_secs(1));

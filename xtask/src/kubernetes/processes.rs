@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
-use xtask_process::usage;
+use xtask_process::{hermetic_command, usage};
 
 use super::api::Api;
 use super::object::{LEASE, NODE, POD};
@@ -43,7 +43,7 @@ impl Server {
     fn new(program: &Path, name: &str, port: u16, certs: &Path, flags: &str) -> Result<Server> {
         let found = fs::canonicalize(program);
         let program = found.with_context(|| format!("cannot find {}", program.display()))?;
-        let mut command = Command::new(program);
+        let mut command = hermetic_command(program);
         command.args(flags.split_whitespace()).current_dir(certs);
 
         let log = certs.with_file_name(format!("{name}.log"));

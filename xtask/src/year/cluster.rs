@@ -5,12 +5,12 @@
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use fastrand::Rng;
 use serde_json::Value;
+use xtask_process::hermetic_command;
 
 use super::alarms::Metrics;
 use super::cases::Cases;
@@ -125,7 +125,7 @@ impl Cluster {
         arguments.extend(self.arguments.iter().cloned());
 
         // glibc retains free memory in each of many arenas, which looks like a leak.
-        let mut command = Command::new(&self.binaries.server);
+        let mut command = hermetic_command(&self.binaries.server);
         command.args(arguments).env("MALLOC_ARENA_MAX", "1");
 
         let port = self.port(id);

@@ -1,6 +1,6 @@
 //! A short run of `cargo xtask kubernetes`.
 
-use std::process::Command;
+use xtask_process::toolchain_command;
 
 use crate::harness::binaries;
 
@@ -9,7 +9,7 @@ use crate::harness::binaries;
 fn kubernetes_loses_nothing_when_nodes_are_killed() {
     let programs = binaries().server.with_file_name("");
     let load = "kubernetes --machines 30 --pods 100 --churn 20 --seconds 6 --kill-every 3";
-    let mut xtask = Command::new(env!("CARGO_BIN_EXE_xtask"));
+    let mut xtask = toolchain_command(env!("CARGO_BIN_EXE_xtask"));
     xtask.args(load.split(' ')).arg("--programs").arg(programs);
     assert!(xtask.status().unwrap().success());
 }

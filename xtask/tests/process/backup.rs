@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
 use xtask::local::{CliOutput, wait_for};
+use xtask_process::hermetic_command;
 
 use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, started};
 
@@ -18,7 +18,7 @@ const JUMP: u64 = 1 << 40;
 
 /// Runs `raft-kv` for a command that needs no running node.
 fn offline(arguments: &[&str]) -> CliOutput {
-    let output = Command::new(binaries().server)
+    let output = hermetic_command(binaries().server)
         .args(arguments)
         .output()
         .unwrap();

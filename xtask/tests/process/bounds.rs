@@ -1,10 +1,9 @@
 //! The limits on disk space and memory in `docs/operations/capacity.md`. They hold however much is
 //! written, and however slow another node is.
 
-use std::process::Command;
-
 use serde_json::Value;
 use xtask::local::{Shell, wait_for};
+use xtask_process::{hermetic_command, toolchain_command};
 
 use crate::browser::http;
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, binaries, started, started_with};
@@ -140,7 +139,7 @@ fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
     // Under `strace`, the node would also wait for the processor, and be called slow for that.
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/slow_sync.c");
     let library = cluster.path("slow_sync.so");
-    let mut cc = Command::new("cc");
+    let mut cc = toolchain_command("cc");
     cc.args([
         "-shared",
         "-fPIC",
@@ -150,7 +149,7 @@ fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
     ]);
     assert!(cc.arg(&library).status().unwrap().success());
 
-    let mut command = Command::new(binaries().server);
+    let mut command = hermetic_command(binaries().server);
     command
         .env("LD_PRELOAD", library)
         .args(cluster.serve_arguments(id));

@@ -3,11 +3,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 use xtask::local::wait_for;
-use xtask_process::Process;
+use xtask_process::{Process, hermetic_command};
 
 use crate::harness::WAIT_TIMEOUT;
 
@@ -55,7 +55,7 @@ pub(crate) struct Browser {
 impl Browser {
     /// Starts a browser.
     pub(crate) fn start() -> Browser {
-        let mut command = Command::new("chromedriver");
+        let mut command = hermetic_command("chromedriver");
         command
             .arg("--port=0")
             .stdout(Stdio::piped())

@@ -13,7 +13,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use xtask::cargo::Binaries;
 use xtask::local::free_ports;
-use xtask_process::{Process, Signal};
+use xtask_process::{Process, Signal, hermetic_command, toolchain_command};
 
 use crate::harness::{WAIT_TIMEOUT, binaries, eventually, write_script};
 
@@ -28,7 +28,7 @@ pub(crate) struct ClusterCommand {
 
 /// The binary that `cargo xtask` runs.
 pub(crate) fn xtask() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_xtask"));
+    let mut command = toolchain_command(env!("CARGO_BIN_EXE_xtask"));
     command.env("NO_COLOR", "1");
     command
 }
@@ -365,7 +365,7 @@ fn the_suggested_command_of_etcdctl_works() {
     let suggested = cluster.line_that_begins("  etcdctl ");
     eventually("etcdctl to write", || {
         let words = suggested.split_whitespace().skip(1);
-        let output = Command::new("etcdctl").args(words).output()?;
+        let output = hermetic_command("etcdctl").args(words).output()?;
         anyhow::ensure!(output.status.success(), "{output:?}");
         Ok(())
     });

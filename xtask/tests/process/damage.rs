@@ -3,9 +3,9 @@
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::process::Command;
 
 use anyhow::ensure;
+use xtask_process::hermetic_command;
 
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, binaries, eventually, started_with};
 use crate::observe::put;
@@ -166,7 +166,7 @@ fn a_cluster_that_cannot_heal_says_so_and_keeps_its_files() {
     cluster.stop_all(WAIT_TIMEOUT, || false).unwrap();
     assert!(old.iter().all(|file| file.exists()));
 
-    let mut recover = Command::new(binaries().server);
+    let mut recover = hermetic_command(binaries().server);
     recover
         .arg("recover")
         .args((1..=3).map(|id| cluster.data_dir(id)));

@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 use xtask::cargo::workspace_root;
 use xtask::local::Client;
+use xtask_process::hermetic_command;
 
 use crate::browser::{Browser, http};
 use crate::cluster_command::{ClusterCommand, base_port};
@@ -204,7 +205,7 @@ fn the_page_shows_the_writes_of_other_clients() {
     cluster.type_in("quit");
     cluster.wait();
     let index = index.to_string();
-    let dump = Command::new(binaries().server)
+    let dump = hermetic_command(binaries().server)
         .args(["log", "dump", "--from", &index, "--to", &index])
         .arg(folder.path().join("data/n1"))
         .output()
@@ -216,7 +217,7 @@ fn the_page_shows_the_writes_of_other_clients() {
 /// Saves a picture for the README.
 fn save_picture(browser: &Browser, theme: &str) {
     let path = workspace_root().join(format!("docs/images/demo-{theme}.png"));
-    let mut decoder = Command::new("base64")
+    let mut decoder = hermetic_command("base64")
         .arg("--decode")
         .stdin(Stdio::piped())
         .stdout(fs::File::create(path).unwrap())

@@ -1,11 +1,11 @@
 //! Nodes with default settings that are far apart, or have a slow link.
 
-use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use xtask_process::hermetic_command;
 
 use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, eventually, prepared_with_arguments};
 use crate::observe::put;
@@ -46,7 +46,7 @@ fn distant_nodes_with_tls_elect_a_leader_and_add_a_member() {
     create(&certificates, &["client", "admin"]);
 
     let start = |cluster: &mut TestCluster, id: u8| {
-        let mut serve = Command::new(binaries().server);
+        let mut serve = hermetic_command(binaries().server);
         serve.args(cluster.serve_arguments(id));
         serve.arg("--tls-dir");
         serve.arg(certificates.join(format!("node-{id}")));

@@ -5,7 +5,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+
+use xtask_process::hermetic_command;
 
 use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, eventually, prepared};
 use crate::strace::{Call, parse};
@@ -13,7 +14,7 @@ use crate::strace::{Call, parse};
 /// Starts a node under strace. With `-D`, the node and not strace is the child of this process.
 fn start_traced(cluster: &mut TestCluster, id: u8) -> PathBuf {
     let trace = cluster.path(&format!("trace-{id}"));
-    let mut command = Command::new("strace");
+    let mut command = hermetic_command("strace");
     command
         .args(["-D", "-f", "-ttt", "-T", "-yy", "-s", "65536", "-o"])
         .arg(&trace);

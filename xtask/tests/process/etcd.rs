@@ -3,14 +3,14 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use xtask_process::Process;
+use xtask_process::{Process, hermetic_command};
 
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, started, started_with};
 use crate::hostile_network::peak_memory_bytes;
@@ -33,7 +33,7 @@ fn start(cluster: &TestCluster, kind: &str) -> Process {
             command
         }
         "etcdctl" => {
-            let mut command = Command::new("etcdctl");
+            let mut command = hermetic_command("etcdctl");
             command.args([
                 "--endpoints",
                 &endpoint,
@@ -46,7 +46,7 @@ fn start(cluster: &TestCluster, kind: &str) -> Process {
             command
         }
         _ => {
-            let mut command = Command::new("sh");
+            let mut command = hermetic_command("sh");
             command.args(["-c", JSON]);
             command
         }

@@ -5,11 +5,11 @@ use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
 use xtask::local::Shell;
+use xtask_process::hermetic_command;
 
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, prepared_with};
 
@@ -25,7 +25,7 @@ struct Disk {
 impl Disk {
     fn mount(at: &Path) -> Disk {
         fs::create_dir_all(at).unwrap();
-        let mounted = Command::new("mount")
+        let mounted = hermetic_command("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={DISK_BYTES}"), "none"])
             .arg(at)
             .output();
@@ -57,7 +57,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.at).status();
+        let _ = hermetic_command("umount").arg("-l").arg(&self.at).status();
     }
 }
 

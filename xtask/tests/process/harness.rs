@@ -3,7 +3,6 @@
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use xtask::cargo::Binaries;
 use xtask::local::{Echo, LocalCluster, Settings, free_ports, wait_for};
+use xtask_process::hermetic_command;
 
 /// The election timeout of the servers in these tests.
 pub(crate) const T: Duration = Duration::from_millis(500);
@@ -38,7 +38,7 @@ pub(crate) fn binaries() -> Binaries {
 /// Writes a shell script, in another process. Otherwise, a child of another test could inherit the
 /// open file for a moment, and Linux refuses to run a file that is open for writing.
 pub(crate) fn write_script(path: &Path, script: &str) {
-    let mut shell = Command::new("sh");
+    let mut shell = hermetic_command("sh");
     shell.args([
         "-c",
         r#"printf '#!/bin/sh\n%s\n' "$1" > "$0" && chmod +x "$0""#,

@@ -1,18 +1,18 @@
 //! Clients of etcd that need more history than a snapshot contains.
 
 use std::fs::{self, File};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::ensure;
 use xtask::local::wait_for;
-use xtask_process::Process;
+use xtask_process::{Process, hermetic_command};
 
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, started_with};
 use crate::observe::put;
 
 /// Runs `etcdctl` with only this node. Its output goes to the file `name`.
 fn etcdctl(cluster: &TestCluster, node: u8, name: &str, arguments: &[&str]) -> Process {
-    let mut command = Command::new("etcdctl");
+    let mut command = hermetic_command("etcdctl");
     command
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &cluster.endpoint(node)])

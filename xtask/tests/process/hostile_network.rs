@@ -8,7 +8,6 @@ use std::thread;
 use std::time::Duration;
 
 use fastrand::Rng;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::harness::{TestCluster, WAIT_TIMEOUT, started};
 
@@ -141,15 +140,6 @@ fn invalid_input_is_refused() {
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn idle_connections_do_not_block_the_cluster() {
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: limit.maximum,
-            maximum: limit.maximum,
-        },
-    )
-    .unwrap();
     let mut cluster = started(3);
     let endpoint = cluster.endpoint(cluster.leader());
     let idle: Vec<TcpStream> = (0..1000)

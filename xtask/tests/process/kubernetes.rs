@@ -2,9 +2,9 @@
 //! namespace.
 
 use std::fs;
-use std::process::Command;
 
 use xtask::cargo::workspace_root;
+use xtask_process::hermetic_command;
 
 use crate::harness::binaries;
 
@@ -97,7 +97,7 @@ fn the_nodes_of_the_example_form_a_cluster_and_survive_new_addresses() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("hosts"), "").unwrap();
     let binaries = binaries();
-    let output = Command::new("unshare")
+    let output = hermetic_command("unshare")
         .args([
             "--map-root-user",
             "--net",

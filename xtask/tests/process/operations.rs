@@ -5,11 +5,12 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use xtask::cargo::workspace_root;
 use xtask::local::wait_for;
+use xtask_process::hermetic_command;
 
 use crate::harness::{WAIT_TIMEOUT, binaries, default_ports};
 
@@ -72,15 +73,11 @@ fn run(script: &str) -> String {
     }
     text.push_str("kill $(jobs -p)\nwait\ntrap - EXIT\necho done\n");
 
-    let child = Command::new("bash")
+    let child = hermetic_command("bash")
         .arg("-c")
         .arg(&text)
         .current_dir(home.path())
         .env("PATH", path)
-        .env_remove("RAFT_ENDPOINTS")
-        .env_remove("RAFT_TLS_DIR")
-        .env_remove("RAFT_TOKEN_FILE")
-        .env_remove("RAFT_TUNNEL")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -7,6 +7,7 @@ use std::fs;
 use std::process::Command;
 
 use xtask::cargo::workspace_root;
+use xtask_process::toolchain_command;
 
 use crate::cluster_command::ClusterCommand;
 use crate::harness::default_ports;
@@ -24,7 +25,7 @@ fn blocks(readme: &str) -> Vec<Vec<String>> {
 }
 
 fn shell(command: &str) -> Command {
-    let mut shell = Command::new("sh");
+    let mut shell = toolchain_command("sh");
     shell.args(["-c", command]).current_dir(workspace_root());
     shell
 }

@@ -1,12 +1,12 @@
 //! A node with TLS, as `openssl` and `curl` see it. The certificates are those of `raft-cli certs`.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Result, ensure};
 use tempfile::TempDir;
 use xtask::local::CliOutput;
-use xtask_process::{Signal, signal};
+use xtask_process::{Signal, hermetic_command, signal};
 
 use crate::harness::{T, TestCluster, binaries, eventually, prepared_with};
 
@@ -18,7 +18,7 @@ struct Secured {
 
 /// Runs `raft-cli certs`.
 pub(crate) fn create(certificates: &Path, arguments: &[&str]) {
-    let mut certs = Command::new(binaries().client);
+    let mut certs = hermetic_command(binaries().client);
     certs
         .arg("certs")
         .args(arguments)
@@ -67,7 +67,7 @@ impl Secured {
         let port = address.rsplit(':').next().unwrap();
         let line = line.replace("ADDRESS", &address).replace("PORT", port);
         let mut words = line.split(' ');
-        let mut command = Command::new(words.next().unwrap());
+        let mut command = hermetic_command(words.next().unwrap());
         command.args(words).current_dir(&self.certificates);
         let output = command.stdin(Stdio::null()).output().unwrap();
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

@@ -198,7 +198,7 @@ fn build_cluster(
     };
 
     // The forwarder has several sockets for each pair of nodes.
-    xtask_process::allow_many_open_files();
+    xtask_process::raise_soft_limits();
     let cluster = LocalCluster::new(Settings {
         binaries,
         data_dir,

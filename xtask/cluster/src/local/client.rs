@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use serde_json::Value;
-use xtask_process::Process;
+use xtask_process::{Process, hermetic_command};
 
 /// A key that does not exist. Deleting it is a write that must be committed, but it does not change
 /// the revision.
@@ -110,7 +110,7 @@ impl Client {
     /// The command line up to the options, for callers that start the process themselves.
     #[must_use]
     pub fn command(&self) -> Command {
-        let mut command = Command::new(&self.binary);
+        let mut command = hermetic_command(&self.binary);
         command.arg("--endpoints").arg(self.endpoints.join(","));
         command
             .arg("--timeout")
@@ -118,13 +118,6 @@ impl Client {
         if let Some(tls_dir) = &self.tls_dir {
             command.arg("--tls-dir").arg(tls_dir);
         }
-
-        command
-            .env_remove("RAFT_ENDPOINTS")
-            .env_remove("RAFT_TLS_DIR")
-            .env_remove("RAFT_TOKEN_FILE")
-            .env_remove("RAFT_TUNNEL")
-            .env_remove("RAFT_TIMEOUT");
         command
     }
 

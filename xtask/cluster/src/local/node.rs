@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use xtask_process::{Process, shield_from_ctrl_c};
+use xtask_process::{Process, hermetic_command, shield_from_ctrl_c};
 
 use super::Journal;
 use super::logs::send_lines;
@@ -55,7 +55,7 @@ impl Node {
     /// # Errors
     /// If the node is already running, or the program cannot be started.
     pub fn start(&mut self, binary: &Path, arguments: &[String]) -> Result<()> {
-        let mut command = Command::new(binary);
+        let mut command = hermetic_command(binary);
         command.args(arguments);
         self.start_command(&mut command)
     }

@@ -12,8 +12,14 @@ use rustix::process::{
 
 use crate::{Process, has_ended};
 
-/// The highest limit of open files that every version of macOS accepts.
-const OPEN_FILES: u64 = 10_240;
+/// The soft limits that are enough for many tests at a time.
+const SOFT_LIMITS: [(Resource, u64); 3] = [
+    // The highest limit that every version of macOS accepts.
+    (Resource::Nofile, 10_240),
+    // Linux counts each thread as a process.
+    (Resource::Nproc, 32_768),
+    (Resource::Stack, 8 << 20),
+];
 
 impl Process {
     /// Sends a signal.
@@ -53,16 +59,46 @@ pub fn shield_from_ctrl_c(command: &mut Command) {
     command.process_group(0);
 }
 
-/// Raises this process's limit of open files, as far as that is allowed. On macOS, it starts at 256.
-pub fn allow_many_open_files() {
-    let mut limit = getrlimit(Resource::Nofile);
-    let wanted = limit.maximum.unwrap_or(u64::MAX).min(OPEN_FILES);
+/// Raises the soft limits on open files, processes and stack size, as far as the hard limits allow.
+///
+/// The limit on open files starts at 1,024 on most Linux systems, and at 256 on macOS. All tests
+/// of a test binary share it.
+pub fn raise_soft_limits() {
+    for (resource, enough) in SOFT_LIMITS {
+        let mut limit = getrlimit(resource);
+        let wanted = limit.maximum.unwrap_or(u64::MAX).min(enough);
 
-    if limit.current.is_some_and(|current| current < wanted) {
-        limit.current = Some(wanted);
-        // The old limit may be enough.
-        let _ = setrlimit(Resource::Nofile, limit);
+        if limit.current.is_some_and(|current| current < wanted) {
+            limit.current = Some(wanted);
+            // The old limit may be enough.
+            let _ = setrlimit(resource, limit);
+        }
     }
+}
+
+/// Makes the children of this thread start with no signal ignored or blocked.
+///
+/// `exec` keeps an ignored signal ignored, but resets a handled signal to its default action. So
+/// each ignored signal gets a handler without an effect, and `nohup` still protects this process.
+#[cfg(target_os = "linux")]
+pub(crate) fn reset_signals_for_children() {
+    use nix::sys::signal::SigSet;
+    use signal_hook::consts::{FORBIDDEN, SIGPIPE};
+
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let field = status.lines().find_map(|it| it.strip_prefix("SigIgn:"));
+    let mask = field.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+
+    for signal in 1..32 {
+        let is_ignored = mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0);
+        // Every Rust program ignores SIGPIPE, and resets it for its children.
+        if is_ignored && signal != SIGPIPE && !FORBIDDEN.contains(&signal) {
+            signal_hook::flag::register(signal, std::sync::Arc::default())
+                .expect("a signal that can be ignored can be handled");
+        }
+    }
+
+    SigSet::all().thread_unblock().expect("the set is valid");
 }
 
 /// Sends a signal to the process with this id.

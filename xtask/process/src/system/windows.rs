@@ -31,5 +31,5 @@ pub fn shield_from_ctrl_c(command: &mut Command) {
     command.creation_flags(CREATE_NEW_PROCESS_GROUP);
 }
 
-/// Does nothing, because Windows has no low limit of open files.
-pub fn allow_many_open_files() {}
+/// Does nothing, because Windows has no low resource limits.
+pub fn raise_soft_limits() {}

@@ -2,9 +2,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use xtask_process::hermetic_command;
 
 use super::clients::Clients;
 use super::protocol::number;
@@ -54,7 +54,7 @@ pub(super) fn restore_and_compare(cluster: &Cluster, clients: &Clients) -> Resul
 /// Starts a cluster of one node, with its files beside the backup.
 fn restore(cluster: &Cluster, backup: &Path, address: &str) -> Result<Node> {
     let command = |verb| {
-        let mut command = Command::new(&cluster.binaries.server);
+        let mut command = hermetic_command(&cluster.binaries.server);
         command.args([verb, "--id=1", &format!("--cluster=1={address}")]);
         command.arg("--data-dir").arg(backup.with_file_name("data"));
         command

@@ -8,6 +8,7 @@ use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use xtask_process::hermetic_command;
 
 use super::protocol::{Condition, Item, NoReply, Protocol, list, text};
 use crate::https::{Https, JSON, Lines, Response};
@@ -54,7 +55,7 @@ impl Etcd {
 
     /// The command line of `etcdctl` for the same user, up to its command.
     pub(super) fn etcdctl(&self) -> Command {
-        let mut command = Command::new("etcdctl");
+        let mut command = hermetic_command("etcdctl");
         command.arg("--write-out=json");
         for port in &self.ports {
             command.arg(format!("--endpoints=https://127.0.0.1:{port}"));

@@ -1,12 +1,12 @@
 //! A file goes in and out in much less memory than its size.
 
 use std::path::Path;
-use std::process::Command;
 use std::{env, fs};
 
 use raft_sqlite::Source;
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::testing::Cluster;
+use xtask_process::hermetic_command;
 
 use super::{plain, restored, series};
 
@@ -18,7 +18,7 @@ const MEMORY_MIB_MAX: u64 = 100;
 #[ignore = "slow; use cargo xtask test"]
 async fn a_large_file_needs_little_memory() {
     let Ok(mib) = env::var(SIZE) else {
-        let mut alone = Command::new(env::current_exe().unwrap());
+        let mut alone = hermetic_command(env::current_exe().unwrap());
         alone.args(["--ignored", "a_large_file_needs_little_memory"]);
         let output = alone.env(SIZE, "192").output().unwrap();
         let report = String::from_utf8_lossy(&output.stdout);
