@@ -3,12 +3,12 @@
 
 use xtask_process::hermetic_command;
 
-use crate::common::{Ran, World, run, words};
+use crate::common::{Ran, World, quoted_program, run, words};
 
 /// Runs a line in bash, where no variable names the cluster.
 fn paste(line: &str) -> Ran {
-    let program = env!("CARGO_BIN_EXE_raft-cli");
-    let script = format!("raft-cli() {{ '{program}' --timeout 60s \"$@\"; }}; {line}");
+    let program = quoted_program();
+    let script = format!("raft-cli() {{ {program} --timeout 60s \"$@\"; }}; {line}");
     run(hermetic_command("bash").args(["-c", &script]), "")
 }
 

@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use xtask_fixtures::free_ports::port;
 use xtask_process::hermetic_command;
 
-use crate::common::{Ran, SHORT_TIMEOUT, command, run, words};
+use crate::common::{Ran, SHORT_TIMEOUT, command, quoted_program, run, words};
 
 /// A directory in which certificates are created.
 struct Certificates(TempDir);
@@ -264,7 +264,7 @@ fn bench_and_commands_with_a_lock_use_the_certificates() {
             .env("RAFT_TIMEOUT", "30s");
         run(cli.args(arguments).current_dir(home), "")
     };
-    let program = env!("CARGO_BIN_EXE_raft-cli");
+    let program = quoted_program();
     let script = format!("cd / && {program} put a 1 && {program} get a");
     let web = ["--tls-dir", "certs/web"];
     for hold in [&["lock", "l"][..], &["elect", "e", "v"]] {

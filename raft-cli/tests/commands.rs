@@ -73,7 +73,7 @@ fn keys_and_values_do_not_control_the_terminal() {
         "-o json get \"$KEY\"",
         "put \"$KEY\" \"$VALUE\" --prev",
     ];
-    let script = script.map(|arguments| format!("{} {arguments}", env!("CARGO_BIN_EXE_raft-cli")));
+    let script = script.map(|arguments| format!("{} {arguments}", crate::common::quoted_program()));
     let run = |program: &[&str]| {
         let mut command = hermetic_command("env");
         let script = script.join(" 2>&1; ");

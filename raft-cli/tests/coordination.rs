@@ -74,7 +74,8 @@ fn a_transaction_comes_from_a_file_or_standard_input() {
     let message = "error: 3000 steps in a branch; at most 128 are allowed\n";
     assert_eq!(refused.err, message);
     // There, standard input has the commands.
-    let shell = world.shell(&[], &format!("txn\ntxn {}\n", file.display()));
+    let quoted = shell_words::quote(file.to_str().unwrap());
+    let shell = world.shell(&[], &format!("txn\ntxn {quoted}\n"));
     shell.says("give a FILE");
     assert!(shell.out.starts_with("else 3\n"), "{}", shell.out);
 }

@@ -13,7 +13,8 @@ use xtask_fixtures::free_ports::port;
 use xtask_process::{Process, Signal, hermetic_command};
 
 use crate::common::{
-    SHORT_TIMEOUT, WAIT_TIMEOUT, World, alone, command, in_parallel, run, wait_until, words,
+    SHORT_TIMEOUT, WAIT_TIMEOUT, World, alone, command, in_parallel, quoted_program, run,
+    wait_until, words,
 };
 
 /// A running `raft-cli` in its own directory.
@@ -300,10 +301,18 @@ fn clients_get_the_lock_in_the_order_of_their_requests() {
     let log = first.folder.path().join("log");
     let mut waiting = Vec::new();
     for number in 0..4 {
-        let script = format!("echo {number} >> {}", log.display());
+        let script = format!(r#"echo {number} >> "$0""#);
         waiting.push(Holder::start(
             &world,
-            &["lock", "job", "--", "sh", "-c", &script],
+            &[
+                "lock",
+                "job",
+                "--",
+                "sh",
+                "-c",
+                &script,
+                log.to_str().unwrap(),
+            ],
         ));
         wait_until("it waits", || queued(&world, "job").len() == number + 2);
     }
@@ -447,7 +456,7 @@ fn a_command_can_read_from_the_terminal() {
     let world = World::new(1);
     let line = format!(
         "{} lock job -- sh -c 'read word; echo got $word; kill -INT $$'; echo ended with $?; read word; echo then $word",
-        env!("CARGO_BIN_EXE_raft-cli")
+        quoted_program()
     );
     let mut script = hermetic_command("script");
     script.args(["--quiet", "--command", &line, "/dev/null"]);

@@ -497,7 +497,7 @@ fn at_a_terminal_history_names_the_revert_and_revert_asks() {
     delete_all(&world);
     cli(&world, "put app/later 1").exits(0);
     let at_terminal = |arguments: &str, answer: &str| {
-        let line = format!("{} {arguments}", env!("CARGO_BIN_EXE_raft-cli"));
+        let line = format!("{} {arguments}", crate::common::quoted_program());
         let mut script = hermetic_command("script");
         script.args(["--quiet", "/dev/null", "--command", &line]);
         // At such a terminal, the line editor does not discard what was typed ahead.

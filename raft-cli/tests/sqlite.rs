@@ -10,6 +10,7 @@ use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Runtime;
 use xtask_fixtures::free_ports::addresses;
+use xtask_fixtures::socket_path::socket_path;
 use xtask_fixtures::timeouts::WAIT_TIMEOUT;
 
 use crate::common::alone;
@@ -152,7 +153,7 @@ fn a_tunnel_reaches_a_node_without_a_port() {
     let home = tempfile::tempdir().unwrap();
     let path = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
     let runtime = Runtime::new().unwrap();
-    let socket = path("socket");
+    let socket = socket_path(home.path()).display().to_string();
     let config = NodeConfig::new(1, path("data"), [(1, &socket)]);
     let db = runtime.block_on(start_on_socket(config));
     runtime.block_on(fill(&db));
@@ -160,7 +161,7 @@ fn a_tunnel_reaches_a_node_without_a_port() {
     // What the harness prints must not get into the tunnel.
     let script = r#"RAFT_TEST_RELAY_TO="$1" exec "$0" sqlite::relay --exact > /dev/null"#;
     let harness = std::env::current_exe().unwrap();
-    let tunnel = format!("sh -c '{script}' '{}'", harness.display());
+    let tunnel = shell_words::join(["sh", "-c", script, harness.to_str().unwrap()]);
     let options = ["--tunnel", &tunnel, "--endpoints", &socket];
 
     let members = cli(&options, &["member", "list"]);

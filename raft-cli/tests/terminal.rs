@@ -7,7 +7,7 @@ use std::process::Stdio;
 use tempfile::TempDir;
 use xtask_process::{Process, hermetic_command};
 
-use crate::common::{WAIT_TIMEOUT, World, wait_until};
+use crate::common::{WAIT_TIMEOUT, World, quoted_program, wait_until};
 use crate::keys::world;
 use crate::past::fill;
 
@@ -24,7 +24,7 @@ impl Terminal {
     fn start(world: &World, arguments: &str) -> Terminal {
         let home = tempfile::tempdir().unwrap();
         let screen = std::fs::File::create(home.path().join("screen")).unwrap();
-        let line = format!("exec {} {arguments}", env!("CARGO_BIN_EXE_raft-cli"));
+        let line = format!("exec {} {arguments}", quoted_program());
 
         let mut script = hermetic_command("script");
         script

@@ -19,6 +19,7 @@ use raft_node::StateMachine;
 use raft_node_machine::Sessions;
 use raft_node_machine::wire::{self, SnapshotHead};
 use xtask_fixtures::free_ports;
+use xtask_fixtures::socket_path::socket_path;
 use xtask_process::hermetic_command;
 
 use crate::binary;
@@ -310,7 +311,7 @@ fn a_backup_replaces_the_target_of_a_link_and_not_the_link() {
     save_to(&link).unwrap();
     assert!(link.is_symlink());
     assert_eq!(std::fs::read(&old).unwrap(), bytes());
-    let socket = home.path().join("socket");
+    let socket = socket_path(home.path());
     let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
     assert!(matches!(
         save_to(&socket),

@@ -69,13 +69,17 @@ async fn filled(count: u64) -> (Nodes, Client) {
     (nodes, client)
 }
 
+fn name_of(file: &Path) -> &str {
+    file.file_name().unwrap().to_str().unwrap()
+}
+
 /// The data files that contain a value, and the offset in each.
 fn files_with(dir: &Path, value: &[u8]) -> impl Iterator<Item = (PathBuf, usize)> {
     let files = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path());
-    let files = files
-        .filter(|file| file.to_string_lossy().contains("/data-") && file.extension().is_none());
+    let files =
+        files.filter(|file| name_of(file).starts_with("data-") && file.extension().is_none());
     files.filter_map(move |file| {
         let at = fs::read(&file)
             .ok()?
@@ -503,14 +507,14 @@ async fn a_backup_that_a_client_has_fetched_restores_everything() {
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_running_node_replaces_files_that_were_deleted() {
-    for kind in ["/data-", ".snap", ".seg"] {
+    for kind in ["data-", ".snap", ".seg"] {
         let (mut nodes, client) = filled(1).await;
         let dir = nodes.config(1).node.data_dir;
         // Otherwise, a checkpoint in progress could replace the files by chance.
         nodes.run(evicting(nodes.config(1))).await;
         client.put("other", "last").await.unwrap();
         for file in fs::read_dir(&dir).unwrap().map(|it| it.unwrap().path()) {
-            if file.to_string_lossy().contains(kind) {
+            if name_of(&file).contains(kind) {
                 let _ = fs::remove_file(file);
             }
         }

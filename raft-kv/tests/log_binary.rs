@@ -2,18 +2,17 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use crate::binary::{alone, command, refused, run, start};
+use crate::binary::{alone, command, refused, run, run_unprivileged, start};
 use crate::node_embedded::{self, Counter};
 use crate::nodes::{client_of, configs, stop_node};
 use raft_kv_api::wire::encode_command;
 use raft_kv_api::{Command, Compact, KeyRange, Operation};
 use serde_json::Value;
 use xtask_fixtures::free_ports::port;
-use xtask_process::{Signal, hermetic_command};
+use xtask_process::Signal;
 
 /// A value in the log, which must never be shown.
 const SECRET: &str = "the-secret-value";
@@ -224,23 +223,13 @@ async fn inspecting_a_log_needs_no_write_permission_and_changes_nothing() {
     let killed = Stopped::by(Signal::KILL).await;
     let dir = killed.path();
     let chmod = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
-    // Copy the program to a place that this user can access.
-    let program = killed.home.path().join("raft-kv");
-    crate::binary::copy_to(&program);
     for file in fs::read_dir(&dir).unwrap() {
         chmod(&file.unwrap().path(), 0o444).unwrap();
     }
     chmod(&dir, 0o555).unwrap();
-    chmod(killed.home.path(), 0o755).unwrap();
     let before = state(&dir);
     for verb in ["verify", "dump"] {
-        let mut command = hermetic_command(&program);
-        command.args(["log", verb]).arg(&dir);
-        if before[0].0.metadata().unwrap().uid() == 0 {
-            // Root may write everywhere.
-            command.uid(65534).gid(65534);
-        }
-        let output = command.output().unwrap();
+        let output = run_unprivileged(command().args(["log", verb]).arg(&dir));
         assert_eq!(output.status.code(), Some(0), "{output:?}");
         assert!(!output.stdout.is_empty());
     }

@@ -4,18 +4,19 @@ use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use xtask_fixtures::free_ports::port;
+use xtask_fixtures::socket_path::socket_path;
 use xtask_process::{Process, Signal, hermetic_command};
 
 use crate::binary::{
-    Node, WAIT_TIMEOUT, alone, command, error_of, finish, refused, refused_with, run, start,
+    Node, WAIT_TIMEOUT, alone, command, error_of, finish, refused, refused_with, run,
+    run_unprivileged, start,
 };
 use crate::nodes::client_of;
 
@@ -76,10 +77,10 @@ fn invalid_flags_cause_exit_status_2() {
             "--cluster",
         ),
     ] {
-        let flags = flags
-            .replace("GOOD", good)
-            .replace("DIR", dir.to_str().unwrap());
-        refused(&flags.split_whitespace().collect::<Vec<_>>(), 2, &[says]);
+        let flags = flags.replace("GOOD", good);
+        let words = flags.split_whitespace();
+        let words = words.map(|word| word.replace("DIR", dir.to_str().unwrap()));
+        refused_with(&Vec::from_iter(words), 2, &[says]);
     }
     let all = [
         "--id or RAFT_KV_ID",
@@ -200,20 +201,15 @@ fn the_data_directory_becomes_private() {
 #[test]
 fn an_error_about_the_files_of_another_user_has_a_hint() {
     let home = tempfile::tempdir().unwrap();
-    let program = home.path().join("raft-kv");
     let dir = home.path().join("data");
-    crate::binary::copy_to(&program);
     fs::create_dir(&dir).unwrap();
-    let chmod = |path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
-    chmod(home.path(), 0o755);
-    chmod(&program, 0o755);
-    chmod(&dir, 0o000);
-    let mut command = hermetic_command(&program);
-    if home.path().metadata().unwrap().uid() == 0 {
-        // Root may read everything.
-        command.uid(65534).gid(65534);
-    }
-    let output = command.args(alone(&dir, port())).output().unwrap();
+    let chmod = |mode| fs::set_permissions(&dir, fs::Permissions::from_mode(mode)).unwrap();
+
+    chmod(0o000);
+    let output = run_unprivileged(command().args(alone(&dir, port())));
+    // Otherwise, the directory could not be deleted.
+    chmod(0o700);
+
     let message = String::from_utf8(output.stderr).unwrap();
     assert!(message.contains("chown -R raft-kv:"), "{message}");
 }
@@ -629,7 +625,7 @@ fn a_hanging_disk_does_not_prevent_a_stop() {
 #[test]
 fn the_supervisor_is_notified_of_each_state() {
     let home = tempfile::tempdir().unwrap();
-    let path = home.path().join("notify");
+    let path = socket_path(home.path());
     let name = format!("raft-kv-test-{}", std::process::id());
     let abstract_name = SocketAddr::from_abstract_name(&name).unwrap();
     for (socket, variable) in [

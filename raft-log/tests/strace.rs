@@ -389,10 +389,11 @@ fn killed_at_every_write() {
 #[ignore = "needs strace"]
 fn nothing_is_acknowledged_before_it_is_synced() {
     let root = tempfile::tempdir().unwrap();
-    let dir = root.path().canonicalize().unwrap().join("log");
+    let dir = root.path().join("traced-log");
     let run = Run::start(&dir, &[]);
     assert!(run.closed(), "{:?}", run.said);
-    let in_dir = dir.to_str().unwrap();
+    // strace may escape characters in the rest of the path.
+    let in_dir = "/traced-log";
     // Files with unsynced bytes, and whether their length is unsynced too.
     let mut dirty: BTreeMap<String, bool> = BTreeMap::new();
     let mut names_dirty = false;
@@ -423,7 +424,7 @@ fn nothing_is_acknowledged_before_it_is_synced() {
                 // Only `fsync` makes a length durable here, whatever `fdatasync` does in practice.
                 dirty.retain(|name, length| *name != file || *length);
             }
-            "fsync" if file == in_dir => names_dirty = false,
+            "fsync" if file.ends_with(in_dir) => names_dirty = false,
             "fsync" => {
                 dirty.remove(&file);
             }

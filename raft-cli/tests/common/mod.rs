@@ -160,6 +160,11 @@ pub(crate) fn command() -> Command {
     command
 }
 
+/// The path of `raft-cli`, quoted for a shell script.
+pub(crate) fn quoted_program() -> String {
+    shell_words::quote(env!("CARGO_BIN_EXE_raft-cli")).into_owned()
+}
+
 /// Runs `raft-cli` without a fake cluster.
 pub(crate) fn alone(arguments: &[&str]) -> Ran {
     run(command().args(arguments), "")

@@ -18,7 +18,7 @@ use xtask_cluster::local::Forwarder;
 use xtask_fixtures::free_ports::{addresses, port};
 use xtask_process::hermetic_command;
 
-use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, of, soon, use_ports};
+use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, found, of, soon, use_ports};
 
 /// The first version of a program, and the second one, which can also transfer.
 mod v1 {
@@ -683,12 +683,13 @@ fn bank_process() {
 
 const IS_BANK: &str = "RAFT_KV_TEST_BANK";
 
-#[test]
-fn the_program_of_the_guide_runs_as_three_processes() {
-    // It has fixed ports, which another run of this test may use at the moment.
-    let lock = std::env::temp_dir().join("raft-kv-bank-example.lock");
-    let lock = std::fs::File::create(lock).unwrap();
-    lock.lock().unwrap();
+#[tokio::test]
+async fn the_program_of_the_guide_runs_as_three_processes() {
+    // It has fixed ports, which another run of this test may use at the moment. They belong
+    // to the process that has bound the first one for UDP.
+    let reserve = async || std::net::UdpSocket::bind("127.0.0.1:7201").ok();
+    let _reservation = found(reserve).await;
+
     let home = tempfile::tempdir().unwrap();
     let mut processes = Vec::new();
     for id in ["1", "2", "3"] {

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 use xtask_process::{Process, Signal, hermetic_command};
 
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -141,10 +142,20 @@ pub(crate) fn refused_with(arguments: &[String], status: i32, says: &[&str]) {
     );
 }
 
-/// Copies the program, in another process. Otherwise, a child of another test could inherit the
-/// open file for a moment, and Linux refuses to run a file that is open for writing.
-pub(crate) fn copy_to(path: &std::path::Path) {
-    let mut copy = hermetic_command("cp");
-    copy.arg(env!("CARGO_BIN_EXE_raft-kv")).arg(path);
-    assert!(copy.status().unwrap().success());
+/// Runs a command that has to obey the permissions of files, even if root runs the tests.
+///
+/// It keeps its user, because no other user may be able to reach the temporary directory.
+pub(crate) fn run_unprivileged(command: &mut Command) -> Output {
+    // Capabilities belong to a thread, so the caller keeps its own.
+    let child = std::thread::scope(|scope| {
+        let starter = scope.spawn(|| {
+            for capability in [CapabilitySet::DAC_OVERRIDE, CapabilitySet::DAC_READ_SEARCH] {
+                // This fails for an ordinary user, whose children get no capabilities anyway.
+                let _ = remove_capability_from_bounding_set(capability);
+            }
+            command.spawn().unwrap()
+        });
+        starter.join().unwrap()
+    });
+    finish(child)
 }

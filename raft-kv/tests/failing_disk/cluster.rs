@@ -87,7 +87,9 @@ impl Cluster {
             .args(["--snapshot-bytes", &self.snapshot_bytes()])
             .arg("--data-dir")
             .arg(self.home.path().join(id.to_string()))
-            .env("LD_PRELOAD", &*LIBRARY)
+            // A path in LD_PRELOAD cannot contain a space.
+            .env("LD_LIBRARY_PATH", LIBRARY.parent().unwrap())
+            .env("LD_PRELOAD", LIBRARY.file_name().unwrap())
             .env("FAULT", self.fault_file(id));
         self.nodes.insert(id, Node::spawn(&mut serve));
     }

@@ -151,7 +151,9 @@ fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
 
     let mut command = hermetic_command(binaries().server);
     command
-        .env("LD_PRELOAD", library)
+        // A path in LD_PRELOAD cannot contain a space.
+        .env("LD_LIBRARY_PATH", library.parent().unwrap())
+        .env("LD_PRELOAD", library.file_name().unwrap())
         .args(cluster.serve_arguments(id));
     let node = cluster.node(id).unwrap();
     node.start_command(&mut command).unwrap();

@@ -45,7 +45,7 @@ chmod 440 "$folder/certs/node-any/tls.key"
 use_network 10.0.1. /16
 pod() {
   RAFT_KV_ID=$1 exec nsenter --net="/run/netns/pod$1" \
-    "$server" ${arguments//=\//=$folder/$1/} 2>> "$folder/log$1"
+    "$server" ${arguments//=\//=$1/} 2>> "$folder/log$1"
 }
 for id in 1 2 3; do
   mkdir -p "$folder/$id/data"
@@ -106,6 +106,7 @@ fn the_nodes_of_the_example_form_a_cluster_and_survive_new_addresses() {
             "--kill-child",
         ])
         .args(["--mount-proc", "bash", "-c", PODS])
+        .current_dir(folder.path())
         .env("folder", folder.path())
         .env("server", &binaries.server)
         .env("client", &binaries.client)

@@ -118,15 +118,12 @@ fn clients_follow_members_that_all_move() {
             .stdout(Stdio::null()),
     );
     let done = nodes.folder.path().join("done");
-    let script = format!(
-        "touch held; while [ ! -e {} ]; do sleep 0.05; done",
-        done.display()
-    );
+    let script = "touch held; while [ ! -e done ]; do sleep 0.05; done";
     let ttl = format!("{}s", TTL.as_secs());
     let mut lock = start(
         before
             .command()
-            .args(["lock", "job", "--ttl", &ttl, "--", "sh", "-c", &script])
+            .args(["lock", "job", "--ttl", &ttl, "--", "sh", "-c", script])
             .current_dir(nodes.folder.path()),
     );
     eventually("the lock to be held", || {

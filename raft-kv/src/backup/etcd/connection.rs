@@ -234,6 +234,7 @@ mod tests {
     use hyper::server::conn::http2;
     use hyper::service::service_fn;
     use tokio::net::UnixListener;
+    use xtask_fixtures::socket_path::socket_path;
 
     use super::*;
 
@@ -262,7 +263,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_of_a_unix_socket_logs_in_again_when_its_token_ends() {
         let home = tempfile::tempdir().unwrap();
-        let socket = home.path().join("etcd");
+        let socket = socket_path(home.path());
         tokio::spawn(serve(UnixListener::bind(&socket).unwrap()));
 
         let mut options = EtcdOptions::new(vec![format!("unix://{}", socket.display())]);
