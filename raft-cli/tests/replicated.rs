@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use xtask_fixtures::free_ports::addresses;
 use xtask_process::{Process, hermetic_command};
 
-use crate::common::{Ran, command, run, wait_until};
+use crate::common::{Ran, assert_equal_states, command, run, wait_until};
 
 /// The numbers that were added, and how often.
 #[derive(Default, Serialize, Deserialize)]
@@ -246,7 +246,7 @@ fn a_dead_leader_is_replaced_under_load_and_nothing_is_lost_or_repeated() {
 
 /// `id` is a voter that does not lead.
 fn check_commands_of_operators(endpoints: &str, id: &str, backup: &Path) {
-    assert_eq!(cli(endpoints, &["check"]).json()[0]["equal"], true);
+    assert_equal_states(&["--endpoints", endpoints]);
     let moved = cli(endpoints, &["leader", "move", id]).json();
     assert_eq!(moved[0]["id"].to_string(), id);
     let backup = backup.to_str().unwrap();

@@ -13,7 +13,7 @@ use xtask_fixtures::free_ports::addresses;
 use xtask_fixtures::socket_path::socket_path;
 use xtask_fixtures::timeouts::WAIT_TIMEOUT;
 
-use crate::common::alone;
+use crate::common::{alone, assert_equal_states};
 
 const SCHEMA: &str = "CREATE TABLE t (n INTEGER, noise DEFAULT (random()))";
 const SELECT: &str = "SELECT noise FROM t ORDER BY n";
@@ -97,7 +97,7 @@ fn an_operator_replaces_a_dead_node_and_saves_a_backup() {
     let replacement = runtime.spawn(start(joining));
     cli(&options, &["member", "add", "3", address, "--voter"]);
     let replacement = runtime.block_on(replacement).unwrap();
-    assert_eq!(cli(&options, &["check"])["equal"], true);
+    assert_equal_states(&options);
 
     // Now there is no majority without the new node.
     runtime.block_on(stop(&nodes[1]));

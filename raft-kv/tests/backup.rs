@@ -23,7 +23,7 @@ use xtask_fixtures::socket_path::socket_path;
 use xtask_process::hermetic_command;
 
 use crate::binary;
-use crate::nodes::{client_of, soon, stop};
+use crate::nodes::{client_of, found, soon, stop};
 
 fn command(session: u64, sequence: u64, operation: Operation) -> Command {
     Command {
@@ -489,7 +489,14 @@ async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
             let update = soon(watch.next()).await;
             assert!(matches!(update, Err(WatchError::Compacted { .. })));
         }
-        assert!(client.compare_states().await.unwrap().is_equal());
+        let of_all = async || {
+            client
+                .compare_states()
+                .await
+                .ok()
+                .filter(|it| it.not_compared == 0)
+        };
+        assert!(found(of_all).await.is_equal());
 
         earlier.push((lease.id(), token));
         for server in &servers {

@@ -170,6 +170,18 @@ pub(crate) fn alone(arguments: &[&str]) -> Ran {
     run(command().args(arguments), "")
 }
 
+/// Asserts that `check` finds equal states. Repeats it while a member answers too late.
+pub(crate) fn assert_equal_states(options: &[&str]) {
+    wait_until("all members were compared", || {
+        let ran = alone(&[options, &["-o", "json", "check"]].concat());
+        if ran.status == 6 {
+            return false;
+        }
+        assert_eq!(ran.exits(0).json()[0]["equal"], true);
+        true
+    });
+}
+
 /// The arguments of a command line without quotes.
 pub(crate) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()

@@ -7,7 +7,7 @@ use raft_node::testing::Cluster;
 use raft_node::{NodeId, ProblemKind, Replicated, State};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::nodes::{found, soon};
+use crate::nodes::{comparison_fails, found, full_comparison, soon};
 
 /// Three nodes that compare their states as often as they can.
 fn cluster() -> Cluster {
@@ -72,7 +72,7 @@ async fn a_leader_with_another_output_is_named_and_gives_way() {
         .await
         .unwrap();
 
-    let compared = nodes[0].compare_states().await.unwrap();
+    let compared = full_comparison(nodes[0].control()).await;
     assert!(compared.has_equal_states() && !compared.is_equal());
 }
 
@@ -162,8 +162,7 @@ async fn hash_maps_and_a_new_field_raise_no_alarm() {
                 .await
                 .unwrap(),
         );
-        let error = new[0].compare_states().await.unwrap_err().to_string();
-        assert!(error.contains("different versions or types"), "{error}");
+        comparison_fails(new[0].control(), "different versions or types").await;
         assert_eq!(old[2].watch_cluster().borrow().divergence, None);
     }
 
@@ -215,7 +214,6 @@ async fn a_state_without_a_stable_order_is_said_to_be_not_comparable() {
             .find(|problem| problem.kind == ProblemKind::NotComparable)
     })
     .await;
-    let error = nodes[0].compare_states().await.unwrap_err().to_string();
-    assert!(error.contains("HashSet"), "{error}");
+    comparison_fails(nodes[0].control(), "HashSet").await;
     assert_eq!(nodes[0].watch_cluster().borrow().divergence, None);
 }

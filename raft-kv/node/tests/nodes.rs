@@ -4,7 +4,7 @@ use std::panic::Location;
 use std::time::Duration;
 
 use raft_node::testing::Cluster;
-use raft_node::{NodeId, Replicated, State};
+use raft_node::{Comparison, NodeControl, NodeId, Replicated, State};
 use tokio::time::{sleep, timeout};
 use xtask_fixtures::free_ports;
 
@@ -34,6 +34,30 @@ pub(crate) fn found<T>(mut find: impl AsyncFnMut() -> Option<T>) -> impl Future<
             }
         }
     })
+}
+
+/// Waits for a comparison of all members. On a busy machine, a member may answer too late for one.
+pub(crate) async fn full_comparison(node: &NodeControl) -> Comparison {
+    found(async || {
+        let compared = node.compare_states().await.ok();
+        compared.filter(|compared| compared.not_compared == 0)
+    })
+    .await
+}
+
+/// Waits until a comparison fails for this reason, and not because a member answers too late.
+pub(crate) async fn comparison_fails(node: &NodeControl, reason: &str) {
+    found(async || match node.compare_states().await {
+        Ok(compared) => {
+            assert_ne!(compared.not_compared, 0, "{compared:?}");
+            None
+        }
+        Err(error) => {
+            println!("{error}");
+            error.to_string().contains(reason).then_some(())
+        }
+    })
+    .await;
 }
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]

@@ -26,7 +26,7 @@ async fn a_rolling_upgrade_enables_a_function_and_compares_the_states() {
     let error = db.migrate(&[MIGRATION]).await.unwrap_err();
     assert!(error.to_string().contains("but node 3 runs"), "{error}");
     // After this, no restart is a reason for a scan.
-    db.compare_states().await.unwrap();
+    cluster.compare().await.unwrap();
     assert!(matches!(
         db.execute("SELECT twice(1)", ()).await,
         Err(Error::Sql(_))

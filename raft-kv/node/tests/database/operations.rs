@@ -10,7 +10,7 @@ use raft_node_replica::wire::decode_identity;
 
 use super::cluster::{Cluster, count};
 use super::example;
-use crate::nodes::{SHORT_TIMEOUT, soon};
+use crate::nodes::{SHORT_TIMEOUT, full_comparison, soon};
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
@@ -157,7 +157,7 @@ async fn a_comparison_finds_content_that_differs() {
 
     cluster.start(1).await;
     cluster.assert_counts().await;
-    let compared = cluster.node(0).compare_states().await.unwrap();
+    let compared = full_comparison(cluster.node(0).control()).await;
     assert!(!compared.has_equal_states(), "{compared:?}");
 
     // Neither of two is a majority.
@@ -213,7 +213,7 @@ async fn a_copy_and_its_source_do_not_outvote_the_last_good_database() {
     cluster.stop_all().await;
     cluster.start_all().await;
     cluster.assert_counts().await;
-    let hashes = cluster.node(0).compare_states().await.unwrap().hashes;
+    let hashes = full_comparison(cluster.node(0).control()).await.hashes;
     assert!(hashes[0].1 == hashes[2].1 && hashes[0].1 != hashes[1].1);
 
     let copy = soon(cluster.node(2).control().diverged()).await.unwrap();
@@ -262,7 +262,7 @@ async fn a_database_that_is_outvoted_is_not_copied() {
     cluster.start(follower).await;
     cluster.assert_counts().await;
 
-    let hashes = cluster.node(0).compare_states().await.unwrap().hashes;
+    let hashes = full_comparison(cluster.node(0).control()).await.hashes;
     assert_eq!(hashes[0].1, hashes[2].1);
     assert_ne!(hashes[0].1, hashes[1].1);
 }

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::cluster::{Cluster, count};
 use super::faulty::Apply;
-use crate::nodes::soon;
+use crate::nodes::{comparison_fails, soon};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -163,6 +163,5 @@ async fn a_comparison_behind_a_slow_command_does_not_pass_on_old_hashes() {
     let node = cluster.node(0).timeout(2 * ELECTION_TIMEOUT);
     node.propose("n").await.unwrap_err();
 
-    let error = node.compare_states().await.unwrap_err().to_string();
-    assert!(error.contains("could not be compared"), "{error}");
+    comparison_fails(node.control(), "could not be compared").await;
 }
