@@ -10,6 +10,9 @@ use raft_node_protocol::{Advisor, ProblemKind, host_of, shell_word};
 /// For a cluster whose nodes run `raft-kv serve`.
 pub const STORE: Advisor = Advisor::new(for_store);
 
+/// Like [`STORE`], for a cluster whose nodes are services of systemd.
+pub const STORE_UNDER_SYSTEMD: Advisor = Advisor::new(for_store_under_systemd);
+
 /// For a cluster whose nodes may run another program.
 pub const ANY_PROGRAM: Advisor = Advisor::new(for_any_program);
 
@@ -82,6 +85,25 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
             format!("run {start}{}", then_promote(*node, *promotable))
         }
         _ => return for_any_program(kind),
+    })
+}
+
+fn for_store_under_systemd(kind: &ProblemKind) -> Option<String> {
+    Some(match kind {
+        ProblemKind::MemberDown { address, .. }
+        | ProblemKind::InitialMemberDown { address, .. } => {
+            format!("`{}`", start_service(address))
+        }
+        ProblemKind::MemberUnstarted {
+            node,
+            address,
+            promotable,
+            ..
+        } => {
+            let start = start_service(address);
+            format!("run `{start}`{}", then_promote(*node, *promotable))
+        }
+        _ => return for_store(kind),
     })
 }
 
@@ -160,11 +182,6 @@ fn then_promote(node: u64, promotable: bool) -> String {
 
 /// The command that starts a node of the store.
 fn serve(node: u64, address: &str, options: &str, tls: bool) -> String {
-    // If systemd started this process, it probably starts the other nodes, too.
-    if std::env::var_os("NOTIFY_SOCKET").is_some() {
-        return format!("`{}`", start_service(address));
-    }
-
     let tls = if tls { " --tls-dir DIR" } else { "" };
     let address = shell_word(address);
     format!("`raft-kv serve --id {node} --listen {address} --data-dir DIR{options}{tls}`")
@@ -230,9 +247,14 @@ mod tests {
 
     #[test]
     fn a_service_is_started_on_its_machine() {
+        let down = ProblemKind::MemberDown {
+            node: 3,
+            address: "10.0.0.3:7101".into(),
+            tls: false,
+        };
         assert_eq!(
-            start_service("10.0.0.3:7101"),
-            "ssh root@10.0.0.3 systemctl start raft-kv"
+            STORE_UNDER_SYSTEMD.advice(&down).unwrap(),
+            "`ssh root@10.0.0.3 systemctl start raft-kv`"
         );
         let ipv6 = start_service("[::1]:7101");
         assert_eq!(ipv6, "ssh root@::1 systemctl start raft-kv");

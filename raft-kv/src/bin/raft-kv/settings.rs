@@ -8,7 +8,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use raft_kv::{NodeConfig, ServerConfig};
-use raft_kv_command_line::environment;
+use raft_kv_command_line::{advice, environment};
 use toml::{Table, Value};
 
 use crate::flags::{Flags, LogFormat, with_options};
@@ -132,7 +132,12 @@ fn server(flags: Flags) -> Result<ServerConfig, Failure> {
     let cluster = flags.cluster.unwrap_or_default().0;
     let hosts = flags.http_hosts.iter().flat_map(|hosts| hosts.split(','));
     let mut node = NodeConfig::new(id, data_dir, cluster);
-    node.advisor = raft_kv_command_line::advice::STORE;
+    // If systemd started this process, it probably starts the other nodes, too.
+    node.advisor = if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        advice::STORE_UNDER_SYSTEMD
+    } else {
+        advice::STORE
+    };
     // Without --listen, the node listens on its own address in --cluster.
     if let Some(listen) = flags.listen {
         node.listen = listen;
