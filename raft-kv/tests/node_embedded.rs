@@ -129,6 +129,23 @@ async fn commands_are_checked_before_they_reach_the_log() {
     assert_eq!(nodes[0].read(|counter| counter.0).await, Ok(length));
 }
 
+/// If it were sent, an attempt without a response would make its outcome unknown.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_oversized_command_is_refused_without_a_leader() {
+    let home = tempfile::tempdir().unwrap();
+    let config = configs(home.path(), 3).remove(0);
+    let node = NodeHandle::start_without_waiting(config, Counter::default()).await;
+
+    let outcome = node.unwrap().propose(vec![1; COMMAND_BYTES_MAX + 1]).await;
+    assert!(
+        matches!(
+            outcome,
+            Err(NodeError::Refused(RequestError::TooLarge { .. }))
+        ),
+        "{outcome:?}"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_that_cannot_be_applied_ends_the_node() {
     let home = tempfile::tempdir().unwrap();

@@ -40,6 +40,10 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
             return Err(self.control.refuse_command().await);
         };
 
+        // The leader checks this too. But once an attempt has had no response, the client cannot
+        // rule out that the command was applied.
+        at_most("the request", command.len(), COMMAND_BYTES_MAX).map_err(NodeError::Refused)?;
+
         // The rare cases are in boxes, which keeps the future of each command small.
         let deadline = self.deadline();
         if node.view.borrow().version < version {
