@@ -98,6 +98,9 @@ pub(crate) async fn stop_node(node: &impl AsRef<NodeControl>) {
 
 /// The settings of a node that elects quickly, and has small files.
 pub(crate) fn config(home: &Path, id: u64, cluster: &BTreeMap<u64, String>) -> NodeConfig {
+    // The nodes of all tests share the limits of this process.
+    xtask_process::raise_soft_limits();
+
     let mut config = NodeConfig::new(id, home.join(id.to_string()), cluster.clone());
     config.advisor = advice::STORE;
     config.election_timeout = Duration::from_millis(500);

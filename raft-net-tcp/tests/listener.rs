@@ -362,7 +362,7 @@ async fn a_thousand_idle_connections_do_not_keep_a_peer_out() {
     config.pending_handshakes_max = 64;
     let mut listener = listen(1, config).await;
     let mut idle = Vec::new();
-    for _ in 0..idle_connections() {
+    for _ in 0..1000 {
         idle.push(
             soon(TcpStream::connect(listener.local_addr()))
                 .await
@@ -373,19 +373,6 @@ async fn a_thousand_idle_connections_do_not_keep_a_peer_out() {
     assert_eq!(far.hello.role, Role::Peer);
     let stats = listener.stats();
     assert!(stats.displaced as usize >= idle.len() - 64, "{stats:?}");
-}
-
-/// A thousand, or fewer if the limit of open files is too low for both ends in one process.
-fn idle_connections() -> usize {
-    let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let open_files = limits
-        .lines()
-        .find(|line| line.starts_with("Max open files"));
-    let soft = open_files
-        .and_then(|line| line.split_whitespace().nth(3))
-        .and_then(|soft| soft.parse().ok());
-    // macOS has no such file, and allows only 256 by default.
-    soft.map_or(80, |soft: usize| soft.saturating_sub(264).min(1000))
 }
 
 /// Tells that a handshake has begun, and blocks its thread until it may go on.

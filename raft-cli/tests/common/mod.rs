@@ -48,6 +48,9 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(nodes: u64) -> World {
+        // The nodes of all tests share the limits of this process.
+        xtask_process::raise_soft_limits();
+
         let runtime = Runtime::new().unwrap();
         let cluster = runtime.block_on(FakeCluster::start(nodes));
         World { runtime, cluster }

@@ -77,6 +77,9 @@ pub(crate) type Count = Replicated<Counter>;
 
 /// A running cluster of counters.
 pub(crate) async fn counters(size: u64) -> (Cluster, Vec<Count>) {
+    // The nodes of all tests share the limits of this process.
+    xtask_process::raise_soft_limits();
+
     let mut cluster = Cluster::new(size);
     let nodes = cluster.start_all(Count::start).await.unwrap();
     (cluster, nodes)

@@ -56,6 +56,8 @@ pub(crate) async fn listen_on(
     config: NetworkConfig,
     policy: impl Policy,
 ) -> Listener {
+    // Both ends of each connection are in this process.
+    xtask_process::raise_soft_limits();
     Listener::bind(address, config, local(node), policy)
         .await
         .expect("it works")

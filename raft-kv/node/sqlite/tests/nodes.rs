@@ -5,6 +5,9 @@ use raft_sqlite::testing::Cluster;
 
 /// A cluster of one node, with this schema.
 pub(crate) async fn single(schema: &str) -> (Cluster, Sqlite) {
+    // The nodes of all tests share the limits of this process.
+    xtask_process::raise_soft_limits();
+
     let mut cluster = Cluster::new(1);
     let db = cluster.start(1, Sqlite::start).await.unwrap();
     db.migrate(&[schema]).await.unwrap();

@@ -30,6 +30,9 @@ pub(super) struct Cluster {
 impl Cluster {
     /// A cluster whose nodes do not run yet. They compact their logs often.
     pub(super) fn new(size: u64) -> Self {
+        // The nodes of all tests share the limits of this process.
+        xtask_process::raise_soft_limits();
+
         Self {
             nodes: testing::Cluster::new(size),
             running: BTreeMap::new(),
