@@ -1,4 +1,5 @@
-//! Checks documents, licences, the purity of raft-core, and leftovers in the source.
+//! Checks documents, licences, the purity of raft-core, how tests start processes, and leftovers
+//! in the source.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -73,6 +74,13 @@ const LIBRARIES: [&str; 11] = [
     "raft-kv/recover/",
     "raft-kv/service/",
     "raft-kv/store/",
+];
+
+/// The folders of the code that starts processes for the tests of other crates.
+const TEST_SUPPORT: [&str; 3] = [
+    "xtask/cluster/src/local/",
+    "xtask/fixtures/",
+    "xtask/testing/",
 ];
 
 pub(super) fn check() -> Result<()> {
@@ -201,6 +209,10 @@ fn file_faults(name: &str, text: &str) -> Vec<String> {
         }
     }
 
+    for (number, _) in test_lines(name, text).filter(|(_, line)| creates_process(line)) {
+        wrong.push(format!("{name}:{number}: the process would inherit the caller's environment; use `xtask_process::hermetic_command`"));
+    }
+
     if name.starts_with("raft-core/src/") && !is_test_file(name) {
         for (number, line) in shipped_lines(text) {
             for word in IMPURE.into_iter().filter(|word| has_word(line, word)) {
@@ -248,7 +260,20 @@ fn names_program(line: &str) -> bool {
 
 /// Whether the whole file is test code.
 fn is_test_file(name: &str) -> bool {
-    name.ends_with("/tests.rs") || name.contains("tests/")
+    name.ends_with("tests.rs") || name.contains("tests/")
+}
+
+/// The lines of tests and of their support code, with their numbers.
+fn test_lines<'a>(name: &str, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
+    let is_support = TEST_SUPPORT.iter().any(|folder| name.starts_with(folder));
+    let is_all_tests = is_support || is_test_file(name);
+    let numbered = (1..).zip(text.lines());
+    numbered.skip_while(move |(_, line)| !is_all_tests && !line.ends_with("mod tests {"))
+}
+
+/// Whether a line of code calls the constructor of a process's `Command`.
+fn creates_process(line: &str) -> bool {
+    has_word(line, "Command::new") && !line.contains("clap::Command::new")
 }
 
 /// The lines that are neither comments nor unit tests, with their numbers.
@@ -316,6 +341,17 @@ mod tests {
             file_faults("raft-core/tests/a.rs", "use std::fs;\n"),
             Vec::<String>::new()
         );
+    }
+
+    #[test]
+    fn tests_start_only_hermetic_processes() {
+        let start = concat!("std::process::Command", "::new(\"sh\")");
+        let faults = |name, before| file_faults(name, &format!("//! x\n{before}\n{start}")).len();
+
+        assert_eq!(faults("raft-cli/tests/a.rs", ""), 1);
+        assert_eq!(faults("xtask/cluster/src/local/a.rs", ""), 1);
+        assert_eq!(faults("raft-cli/src/a.rs", "mod tests {"), 1);
+        assert_eq!(faults("raft-cli/src/a.rs", ""), 0);
     }
 
     #[test]
