@@ -18,7 +18,10 @@ jobs:
       matrix:
         parts: ["--skip fuzz", "--only fuzz"]
     # The counts are comparable only with the compiler that their file names.
-    container: rust:1.95.0-bookworm
+    container:
+      image: rust:1.95.0-bookworm
+      # The part `environments` creates namespaces.
+      options: --privileged
     env:
       CARGO_INCREMENTAL: 0
     steps:
@@ -34,7 +37,7 @@ jobs:
           cache: false
       - run: >-
           apt-get update && apt-get install -y --no-install-recommends
-          default-jre-headless etcd-client python3-pip valgrind
+          default-jre-headless etcd-client iproute2 python3-pip valgrind
           wine wine64 gcc-mingw-w64-x86-64-win32 qemu-user gcc-aarch64-linux-gnu libc6-dev-arm64-cross
       - run: rustup component add clippy
       - run: >-

@@ -5,6 +5,7 @@
 
 mod baseline;
 mod builds;
+mod environments;
 mod record;
 mod seeds;
 mod sqlite;
@@ -57,7 +58,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 23] = [
+const PARTS: [LongPart; 24] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -102,6 +103,11 @@ const PARTS: [LongPart; 23] = [
         name: "counts",
         what: "instructions, allocations and system calls have not risen",
         run: |_| needs::run_with("the counts", "valgrind", bench::counts),
+    },
+    Part {
+        name: "environments",
+        what: "`cargo test` and the demo work in other people's environments",
+        run: |_| environments::check(),
     },
     Part {
         name: "properties",
