@@ -240,6 +240,8 @@ fn full_usage(error: &clap::Error) -> Option<ContextValue> {
 
 #[cfg(test)]
 mod tests {
+    use clap::FromArgMatches;
+
     use super::*;
 
     #[test]
@@ -257,8 +259,10 @@ mod tests {
             "raft-cli lock watch --ttl 30s -- ./deploy",
             "raft-cli elect watch host1 -- ./run",
         ] {
-            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-            assert!(parse(&words).is_ok(), "{line}");
+            // The caller's environment variables may be invalid.
+            let parser = Cli::command().mut_args(|option| option.env(None));
+            let matches = parser.try_get_matches_from(line.split(' ')).expect(line);
+            Cli::from_arg_matches(&matches).expect(line);
         }
     }
 

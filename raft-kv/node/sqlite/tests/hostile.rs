@@ -12,14 +12,19 @@ const SCHEMA: &str = "
 ";
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
 
+/// Quotes a path for SQL.
+fn literal(path: &std::path::Path) -> String {
+    format!("'{}'", path.display().to_string().replace('\'', "''"))
+}
+
 #[tokio::test]
 async fn writes_that_could_differ_or_escape_are_refused() {
     let (cluster, db) = single(SCHEMA).await;
     let outside = cluster.path().join("outside");
     let statements = [
-        &format!("ATTACH '{}' AS other", outside.display()),
-        &format!("ATTACH '{}' || '' AS other", outside.display()),
-        &format!("VACUUM INTO '{}'", outside.display()),
+        &format!("ATTACH {} AS other", literal(&outside)),
+        &format!("ATTACH {} || '' AS other", literal(&outside)),
+        &format!("VACUUM INTO {}", literal(&outside)),
         "VACUUM",
         "SELECT load_extension('x')",
         "SELECT fts3_tokenizer('simple')",
@@ -126,8 +131,8 @@ async fn queries_only_read_the_content() {
     let (cluster, db) = single(SCHEMA).await;
     let outside = cluster.path().join("outside");
     let queries = [
-        &format!("ATTACH '{}' AS other", outside.display()),
-        &format!("VACUUM INTO '{}'", outside.display()),
+        &format!("ATTACH {} AS other", literal(&outside)),
+        &format!("VACUUM INTO {}", literal(&outside)),
         "DELETE FROM t RETURNING x",
         "CREATE TEMP TABLE u (x)",
         "COMMIT",
