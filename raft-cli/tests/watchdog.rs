@@ -188,7 +188,8 @@ fn without_a_renewal_the_command_gets_sigterm() {
 /// Known fault F-C11.
 #[test]
 fn a_command_that_ignores_sigterm_is_killed_with_its_group() {
-    let script = format!("({STUBBORN}) & {STUBBORN}");
+    // Both processes must ignore the signal before either creates the file.
+    let script = format!("trap '' TERM; ({STUBBORN}) & {STUBBORN}");
     let (mut watchdog, group) = Watchdog::running(&script, "ticks");
     let killed = now() + 600;
     watchdog.send(&deadlines(200, 600));

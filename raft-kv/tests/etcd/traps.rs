@@ -12,7 +12,7 @@ use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::sleep;
 
 use super::client::{Etcd, b64, number};
-use crate::nodes::Nodes;
+use crate::nodes::{Nodes, found};
 
 /// A cluster of one node.
 pub(crate) async fn alone() -> (Nodes, Etcd) {
@@ -447,27 +447,20 @@ async fn locks_exclude_clients_of_all_kinds() {
     let lock = |address: String| {
         spawn_blocking(move || Etcd { address }.ok("lock/lock", json!({ "name": b64("demo") })))
     };
-    let queue = || {
-        client
-            .range(raft_kv::api::KeyRange::Prefix("demo/".into()))
-            .count_only()
+    let until_queued = async |count| {
+        let queue = || client.range(raft_kv::api::KeyRange::Prefix("demo/".into()));
+        found(async || (queue().await.unwrap().count == count).then_some(())).await;
     };
     // This client leaves while it waits, so its key is deleted.
     {
         let mut stream = TcpStream::connect(&address).unwrap();
         let request = "POST /v3/lock/lock HTTP/1.1\r\nHost: localhost\r\nContent-Length: 19\r\n\r\n{\"name\":\"ZGVtbw==\"}";
         stream.write_all(request.as_bytes()).unwrap();
-        while queue().await.unwrap().count < 2 {
-            sleep(Duration::from_millis(5)).await;
-        }
+        until_queued(2).await;
     }
-    while queue().await.unwrap().count > 1 {
-        sleep(Duration::from_millis(5)).await;
-    }
+    until_queued(1).await;
     let waiting = lock(address);
-    while queue().await.unwrap().count < 2 {
-        sleep(Duration::from_millis(5)).await;
-    }
+    until_queued(2).await;
     assert!(!waiting.is_finished());
     held.release().await.unwrap();
     let key = waiting.await.unwrap()["key"].clone();
