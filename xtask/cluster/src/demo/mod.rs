@@ -268,7 +268,10 @@ fn page_listener(arguments: &Arguments) -> Result<Option<TcpListener>> {
 /// Suggests the next commands.
 fn next_steps(cluster: &LocalCluster, has_etcd: bool, folder: &str) -> String {
     let client = cluster.client().command();
-    let program = short_path(Path::new(client.get_program()));
+    let mut program = short_path(Path::new(client.get_program()));
+    if program.contains(' ') {
+        program = format!("\"{program}\"");
+    }
     let default_endpoints = [7101, 7102, 7103].map(|port| format!("127.0.0.1:{port}"));
 
     // The client finds all members from one endpoint. So name them only if no default endpoint is
