@@ -4,7 +4,6 @@
 //! is a package outside of the workspace, so that these are not in the workspace's lock file.
 
 mod counts;
-mod export;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
@@ -32,8 +31,6 @@ enum Benchmark {
     Core,
     /// Replicated SQLite: inserts compared with hiqlite, a large database, power cuts, full disks
     Sqlite,
-    /// Time and memory of `raft-cli export` and `import`
-    Export,
     /// Instructions, allocations and system calls of an operation; fails if they have risen
     Counts,
 }
@@ -57,7 +54,6 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         Benchmark::Sqlite => "raft-kv/node/sqlite",
         Benchmark::Counts if arguments.options.is_empty() => return counts(),
         Benchmark::Counts => return counts::run(&arguments.options),
-        Benchmark::Export => return export::run(&arguments.options),
     };
 
     command.args(["--manifest-path", &format!("{package}/bench/Cargo.toml")]);

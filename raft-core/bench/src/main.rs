@@ -26,8 +26,6 @@ use crate::workload::{BATCH_MAX, COMMAND_BYTES, Cluster, Commands, KEPT_ENTRIES,
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Heartbeat interval in ticks, except in the heartbeat benchmark.
-const HEARTBEAT_TICKS: u32 = 10;
 /// The clock is read after this many commands, or after one batch.
 const COMMANDS_A_LOOK: usize = 256;
 
@@ -44,9 +42,6 @@ struct Arguments {
     /// Batch sizes, separated by commas
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64, 1024])]
     batches: Vec<usize>,
-    /// Run only this part
-    #[arg(long, value_parser = ["proposals", "heartbeats"])]
-    only: Option<String>,
     /// Run only this side, for a profiler
     #[arg(long, value_parser = SIDES)]
     side: Option<String>,
@@ -107,18 +102,6 @@ fn propose<N: Node>(cluster: &mut Cluster<N>, batch: usize, time: Duration) -> R
     Ok(sample)
 }
 
-/// Measures ticks of an idle cluster, with a heartbeat round in each.
-fn beat<N: Node>(cluster: &mut Cluster<N>, time: Duration) -> Result<Sample> {
-    let sample = measure(time, || {
-        for _ in 0..COMMANDS_A_LOOK {
-            cluster.tick()?;
-        }
-        Ok(COMMANDS_A_LOOK)
-    })?;
-    cluster.calm()?;
-    Ok(sample)
-}
-
 /// The measured sides. All are compared with the second one.
 const SIDES: [&str; 3] = ["raft-core", "raft-rs", "raft-rs, as it comes"];
 
@@ -131,46 +114,26 @@ enum Side {
 
 impl Side {
     /// Creates one cluster for each side.
-    fn all(nodes: u64, heartbeat_ticks: u32) -> Result<[Side; 3]> {
+    fn all() -> Result<[Side; 3]> {
         let commands = Commands::new();
         Ok([
-            Side::Ours(Cluster::new(nodes, heartbeat_ticks, &commands)?),
-            Side::Theirs(Cluster::new(nodes, heartbeat_ticks, &commands)?),
-            Side::Plain(Cluster::new(nodes, heartbeat_ticks, &commands)?),
+            Side::Ours(Cluster::new(3, &commands)?),
+            Side::Theirs(Cluster::new(3, &commands)?),
+            Side::Plain(Cluster::new(3, &commands)?),
         ])
     }
 
-    fn work(&mut self, what: Workload, time: Duration) -> Result<Sample> {
+    fn work(&mut self, batch: usize, time: Duration) -> Result<Sample> {
         match self {
-            Side::Ours(cluster) => what.run(cluster, time),
-            Side::Theirs(cluster) => what.run(cluster, time),
-            Side::Plain(cluster) => what.run(cluster, time),
-        }
-    }
-}
-
-/// The work to measure.
-#[derive(Clone, Copy)]
-enum Workload {
-    Propose { batch: usize },
-    Beat,
-}
-
-impl Workload {
-    fn run<N: Node>(self, cluster: &mut Cluster<N>, time: Duration) -> Result<Sample> {
-        match self {
-            Workload::Propose { batch } => propose(cluster, batch, time),
-            Workload::Beat => beat(cluster, time),
+            Side::Ours(cluster) => propose(cluster, batch, time),
+            Side::Theirs(cluster) => propose(cluster, batch, time),
+            Side::Plain(cluster) => propose(cluster, batch, time),
         }
     }
 }
 
 /// Measures every side in each round, after warming up for a tenth of the time.
-fn rounds(
-    arguments: &Arguments,
-    sides: &mut [Side; 3],
-    what: Workload,
-) -> Result<[Vec<Sample>; 3]> {
+fn rounds(arguments: &Arguments, sides: &mut [Side; 3], batch: usize) -> Result<[Vec<Sample>; 3]> {
     let time = Duration::from_millis(arguments.millis);
     let wanted = |side| arguments.side.as_deref().is_none_or(|only| only == side);
     let mut samples = [const { Vec::new() }; 3];
@@ -179,8 +142,8 @@ fn rounds(
             // Each round starts with another side.
             let who = (turn + round) % SIDES.len();
             if wanted(SIDES[who]) {
-                sides[who].work(what, time / 10)?;
-                samples[who].push(sides[who].work(what, time)?);
+                sides[who].work(batch, time / 10)?;
+                samples[who].push(sides[who].work(batch, time)?);
             }
         }
     }
@@ -193,9 +156,9 @@ fn proposals(arguments: &Arguments) -> Result<()> {
         "| batch | side | proposals/s (min–max) | ratio to raft-rs (min–max) | ns per proposal | allocations per proposal | bytes allocated per proposal |"
     );
     println!("| --- | --- | --- | --- | --- | --- | --- |");
-    let mut sides = Side::all(3, HEARTBEAT_TICKS)?;
+    let mut sides = Side::all()?;
     for &batch in &arguments.batches {
-        let samples = rounds(arguments, &mut sides, Workload::Propose { batch })?;
+        let samples = rounds(arguments, &mut sides, batch)?;
         for (who, own) in SIDES.into_iter().zip(&samples) {
             let rate = Spread::of(own.iter().map(|sample| sample.a_second));
             println!(
@@ -205,27 +168,6 @@ fn proposals(arguments: &Arguments) -> Result<()> {
                 1e9 / rate.median,
                 Spread::of(own.iter().map(|sample| sample.allocations)).median,
                 Spread::of(own.iter().map(|sample| sample.bytes)).median,
-            );
-        }
-    }
-    println!();
-    Ok(())
-}
-
-fn heartbeats(arguments: &Arguments) -> Result<()> {
-    println!("A heartbeat round, with a tick of every node:\n");
-    println!(
-        "| nodes | side | ns (min–max) | rounds/s, ratio to raft-rs (min–max) | allocations |"
-    );
-    println!("| --- | --- | --- | --- | --- |");
-    for nodes in [3, 5, 7] {
-        let samples = rounds(arguments, &mut Side::all(nodes, 1)?, Workload::Beat)?;
-        for (who, own) in SIDES.into_iter().zip(&samples) {
-            println!(
-                "| {nodes} | {who} | {} | {} | {:.2} |",
-                Spread::of(own.iter().map(|sample| 1e9 / sample.a_second)).show(0),
-                ratios(own, &samples[1]).show(2),
-                Spread::of(own.iter().map(|sample| sample.allocations)).median,
             );
         }
     }
@@ -252,13 +194,7 @@ fn main() -> Result<()> {
         "{} rounds of {} ms of processor time, in turns; seconds are processor time; each log keeps the last {KEPT_ENTRIES} entries or more.\n",
         arguments.rounds, arguments.millis
     );
-    let wanted = |part| arguments.only.as_deref().is_none_or(|only| only == part);
-    if wanted("proposals") {
-        proposals(&arguments)?;
-    }
-    if wanted("heartbeats") {
-        heartbeats(&arguments)?;
-    }
+    proposals(&arguments)?;
     println!("Every command was applied once and in order, on every node.");
     Ok(())
 }

@@ -8,8 +8,8 @@ use raft_core::{
 };
 
 use crate::workload::{
-    APPENDS_IN_FLIGHT_MAX, Applied, COMMAND_BYTES, ELECTION_TICKS, KEPT_ENTRIES, MESSAGE_BYTES_MAX,
-    Node, UNCOMMITTED_BYTES_MAX,
+    APPENDS_IN_FLIGHT_MAX, Applied, COMMAND_BYTES, ELECTION_TICKS, HEARTBEAT_TICKS, KEPT_ENTRIES,
+    MESSAGE_BYTES_MAX, Node, UNCOMMITTED_BYTES_MAX,
 };
 
 pub struct Ours {
@@ -54,7 +54,7 @@ impl Disk {
 impl Node for Ours {
     type Message = Envelope;
 
-    fn found(nodes: u64, heartbeat_ticks: u32) -> Result<Vec<Ours>> {
+    fn found(nodes: u64) -> Result<Vec<Ours>> {
         let member = |node| MemberId {
             node: NodeId(node),
             incarnation: Incarnation(node),
@@ -62,7 +62,7 @@ impl Node for Ours {
         let members = Membership::of_voters((1..=nodes).map(|node| (member(node), Bytes::new())))?;
         let mut config = Config::new(1);
         config.election_timeout_ticks = ELECTION_TICKS;
-        config.heartbeat_ticks = heartbeat_ticks;
+        config.heartbeat_ticks = HEARTBEAT_TICKS;
         config.batch_bytes_max = MESSAGE_BYTES_MAX;
         config.inflight_appends_max = APPENDS_IN_FLIGHT_MAX;
         // The other side has no limit on bytes, so this one must never be reached.

@@ -8,8 +8,8 @@ use raft::storage::MemStorage;
 use raft::{Config, RawNode, StateRole};
 
 use crate::workload::{
-    APPENDS_IN_FLIGHT_MAX, Applied, ELECTION_TICKS, KEPT_ENTRIES, MESSAGE_BYTES_MAX, Node,
-    UNCOMMITTED_BYTES_MAX,
+    APPENDS_IN_FLIGHT_MAX, Applied, ELECTION_TICKS, HEARTBEAT_TICKS, KEPT_ENTRIES,
+    MESSAGE_BYTES_MAX, Node, UNCOMMITTED_BYTES_MAX,
 };
 
 /// The heading of the tables.
@@ -47,14 +47,14 @@ impl<const PLAIN: bool> Theirs<PLAIN> {
 impl<const PLAIN: bool> Node for Theirs<PLAIN> {
     type Message = Message;
 
-    fn found(nodes: u64, heartbeat_ticks: u32) -> Result<Vec<Self>> {
+    fn found(nodes: u64) -> Result<Vec<Self>> {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         (1..=nodes)
             .map(|id| {
                 let config = Config {
                     id,
                     election_tick: ELECTION_TICKS as usize,
-                    heartbeat_tick: heartbeat_ticks as usize,
+                    heartbeat_tick: HEARTBEAT_TICKS as usize,
                     max_size_per_msg: MESSAGE_BYTES_MAX as u64,
                     max_inflight_msgs: APPENDS_IN_FLIGHT_MAX,
                     max_uncommitted_size: UNCOMMITTED_BYTES_MAX as u64,

@@ -21,6 +21,8 @@ pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 pub const KEPT_ENTRIES: u64 = 4096;
 /// The shortest election timeout, in ticks.
 pub const ELECTION_TICKS: u32 = 100;
+/// The heartbeat interval, in ticks.
+pub const HEARTBEAT_TICKS: u32 = 10;
 /// The number of batches between two ticks.
 const BATCHES_A_TICK: u32 = 64;
 /// The most ticks until a cluster has a leader, and all followers are up to date.
@@ -85,7 +87,7 @@ pub trait Node: Sized {
     type Message;
 
     /// Creates a new cluster without a leader. The nodes are numbered from 1.
-    fn found(nodes: u64, heartbeat_ticks: u32) -> Result<Vec<Self>>;
+    fn found(nodes: u64) -> Result<Vec<Self>>;
     fn tick(&mut self);
     fn leads(&self) -> bool;
     fn propose(&mut self, commands: impl ExactSizeIterator<Item = Bytes>) -> Result<()>;
@@ -106,8 +108,8 @@ pub struct Cluster<N: Node> {
 
 impl<N: Node> Cluster<N> {
     /// Creates a cluster that has a leader and is idle.
-    pub fn new(nodes: u64, heartbeat_ticks: u32, commands: &Commands) -> Result<Cluster<N>> {
-        let nodes = N::found(nodes, heartbeat_ticks)?;
+    pub fn new(nodes: u64, commands: &Commands) -> Result<Cluster<N>> {
+        let nodes = N::found(nodes)?;
         let mut cluster = Cluster {
             inboxes: nodes.iter().map(|_| Vec::new()).collect(),
             nodes,
@@ -146,7 +148,7 @@ impl<N: Node> Cluster<N> {
     }
 
     /// Lets a tick pass on every node, and delivers all messages.
-    pub fn tick(&mut self) -> Result<()> {
+    fn tick(&mut self) -> Result<()> {
         for at in 0..self.nodes.len() {
             self.nodes[at].tick();
             self.carry_out(at)?;

@@ -1,5 +1,4 @@
-//! Measures loads with different operations and numbers of nodes, clients and keys, and different
-//! sizes of values.
+//! Measures loads with different operations and numbers of nodes, clients and keys.
 //!
 //! Each turn starts with empty directories and writes every key once. Then each cell is measured
 //! on all sides, and the first side changes. While one side is measured, the processes of the
@@ -25,8 +24,6 @@ const PRELOAD_CONNECTIONS: u32 = 4;
 /// The number of clients that share a connection, and the limit for the number of connections.
 const CLIENTS_A_CONNECTION: u32 = 64;
 const CONNECTIONS_MAX: u32 = 8;
-/// The limit for the size of all values in a cluster. Large values therefore get fewer keys.
-const STATE_BYTES_MAX: usize = 64 << 20;
 
 /// The size of a cluster and of its data.
 #[derive(Clone, Copy)]
@@ -69,15 +66,6 @@ pub(crate) async fn measure(run: &Run, part: Part, turn: u32, table: &mut Table)
         Part::Keys => {
             let keys = [10_000, 100_000, 1_000_000];
             (keys.map(|keys| Shape { keys, ..usual }).into(), &[64])
-        }
-        Part::Values => {
-            let shape = |value_size: usize| Shape {
-                value_size,
-                keys: run.keys.min((STATE_BYTES_MAX / value_size) as u32),
-                ..usual
-            };
-            let sizes = [16, 256, 4 << 10, 64 << 10, 1 << 20];
-            (sizes.map(shape).into(), &[16])
         }
         _ => (vec![usual], &run.clients),
     };

@@ -3,9 +3,7 @@
 //!
 //! It prints a table after each part, and does not judge it. `cargo xtask bench cluster` runs it.
 
-mod arrivals;
 mod backend;
-mod catch_up;
 mod cells;
 mod clients;
 mod cluster;
@@ -54,17 +52,15 @@ async fn measure(run: &Run, part: Part, table: &mut Table) -> Result<()> {
             // These keep their clusters, and so they take all turns themselves.
             Part::Clients => return clients::measure(run, table).await,
             Part::Distance => return clients::measure_distances(run, table).await,
-            Part::Load | Part::Nodes | Part::Values | Part::Keys => {
+            Part::Load | Part::Nodes | Part::Keys => {
                 cells::measure(run, part, turn, table).await?;
             }
             Part::Failover => failover::measure(run, turn, table).await?,
             Part::Restart => restart::measure(run, turn, table).await?,
-            Part::CatchUp => catch_up::measure(run, turn, table).await?,
             Part::Transfer => transfer::measure(run, table).await?,
             Part::SlowNode => slow_node::measure(run, turn, table).await?,
             Part::Coordination => coordination::measure(run, turn, table).await?,
             Part::Deletion => deletion::measure(run, turn, table).await?,
-            Part::Arrivals => arrivals::measure(run, turn, table).await?,
         }
         eprintln!("{part:?}: turn {} of {} is done", turn + 1, run.turns);
     }

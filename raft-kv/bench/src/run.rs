@@ -96,22 +96,16 @@ pub(crate) enum Part {
     Failover,
     /// A restart of all nodes after SIGKILL, until the first linearizable read
     Restart,
-    /// A follower catches up while 64 clients write
-    CatchUp,
     /// A follower that has missed 1 % of the keys, and a new node while 4 clients write
     Transfer,
     /// Puts with one slow node, compared with the healthy cluster; needs strace
     SlowNode,
     /// 10,000 leases, and 10,000 watches: from sending a put to its last event; not for etcd
     Coordination,
-    /// 1,000 clients connect while 64 others write
-    Arrivals,
     /// The puts of one client while another one deletes all keys with one request
     Deletion,
     /// 3, 5 and 7 nodes
     Nodes,
-    /// Values from 16 bytes to 1 MiB
-    Values,
     /// From 10,000 to 1,000,000 keys
     Keys,
 }

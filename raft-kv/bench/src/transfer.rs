@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use tokio::time::sleep;
 
-use crate::catch_up::rate;
 use crate::cells::{Shape, close, connections, errors};
 use crate::cluster::{Cluster, Side};
 use crate::load::{Keys, Load, Op};
@@ -101,4 +100,12 @@ async fn wait_until_applied(cluster: &Cluster<'_>, node: usize, index: u64) -> R
         sleep(Duration::from_millis(20)).await;
     }
     Ok(())
+}
+
+/// The operations per second during this time.
+async fn rate(load: &Load, time: Duration) -> f64 {
+    let begun = Instant::now();
+    let answered = load.answered();
+    sleep(time).await;
+    (load.answered() - answered) as f64 / begun.elapsed().as_secs_f64()
 }
