@@ -21,6 +21,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports;
+use xtask_http::Http;
 use xtask_process::hermetic_command;
 
 use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, found, patient, patient_network, soon, until};
@@ -354,7 +355,7 @@ pub(crate) async fn alone_without_token() -> (Nodes, Token) {
 
 /// The machine may be in the wrong hands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs curl"]
+#[ignore = "slow; use cargo xtask test"]
 async fn the_certificate_of_a_removed_node_is_refused() {
     let nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
@@ -371,15 +372,15 @@ async fn the_certificate_of_a_removed_node_is_refused() {
         let asked = spawn_blocking(move || tls::metrics_status(&certificate, &address));
         asked.await.unwrap()
     };
-    assert_eq!(pages(leader).await, "200");
+    assert_eq!(pages(leader).await, 200);
     let remove = Admin::RemoveMember {
         id: removed,
         force: false,
     };
     soon(raw::admin(&admin, remove)).await.unwrap();
-    assert_eq!(pages(leader).await, "401");
+    assert_eq!(pages(leader).await, 401);
     // The other member may learn of the removal a moment later.
-    soon(async { while pages(other).await != "401" {} }).await;
+    soon(async { while pages(other).await != 401 {} }).await;
     // The removed node itself still accepts its certificate, so ask only the members.
     let mut options = patient();
     options.tls_dir = Some(certificate);
@@ -558,13 +559,9 @@ async fn closing_ends_connections_without_tls() {
     assert!(error.contains("TLS only"), "{error}");
     let short = plain.timeout(Duration::from_secs(2));
     soon(short.get("/secret")).await.unwrap_err();
-    let range = b"POST /v3/kv/range HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
-        Content-Length: 14\r\n\r\n{\"key\":\"AA==\"}";
-    let at = address.clone();
-    let range = range.as_slice();
-    let asked = tokio::task::spawn_blocking(move || http::ask_raw(&at, range));
-    let answer = soon(asked).await.unwrap();
-    assert!(!answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let node = Http::plain(address);
+    let range = spawn_blocking(move || node.post("/v3/kv/range", r#"{"key":"AA=="}"#));
+    assert_ne!(soon(range).await.unwrap().unwrap().status, 200);
     for (path, expected) in [
         ("/", 403),
         ("/metrics", 403),
@@ -579,7 +576,7 @@ async fn closing_ends_connections_without_tls() {
 
 /// The certificate of a removed user may be in the wrong hands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs curl"]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_removed_user_does_not_see_the_status_pages() {
     let nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
@@ -590,19 +587,19 @@ async fn a_removed_user_does_not_see_the_status_pages() {
         let asked = spawn_blocking(move || tls::metrics_status(&certificate, &address));
         soon(asked).await.unwrap()
     };
-    assert_eq!(status("web").await, "200");
+    assert_eq!(status("web").await, 200);
     change(&admin, |access| {
         access.removed.insert("web".into());
     })
     .await;
     // The node may learn of it a moment after the answer to the change.
-    soon(async { while status("web").await != "401" {} }).await;
-    assert_eq!(status("worker").await, "200");
+    soon(async { while status("web").await != 401 {} }).await;
+    assert_eq!(status("worker").await, 200);
 }
 
 /// Others could learn the length of each new value from it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs curl"]
+#[ignore = "slow; use cargo xtask test"]
 async fn only_monitors_see_how_much_data_there_is() {
     let nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
@@ -625,9 +622,9 @@ async fn only_monitors_see_how_much_data_there_is() {
         (status.disk_bytes > 0, soon(pages).await.unwrap())
     };
     // The node may learn of the new document a moment after the answer to the change.
-    soon(async { while sees("web").await != (false, "401".into()) {} }).await;
-    assert_eq!(sees("monitor").await, (true, "200".into()));
-    assert_eq!(sees("admin").await, (true, "200".into()));
+    soon(async { while sees("web").await != (false, 401) {} }).await;
+    assert_eq!(sees("monitor").await, (true, 200));
+    assert_eq!(sees("admin").await, (true, 200));
 }
 
 #[tokio::test]

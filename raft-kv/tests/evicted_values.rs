@@ -541,7 +541,7 @@ async fn a_running_node_replaces_files_that_were_deleted() {
 
 #[cfg(all(feature = "tls", feature = "http"))]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs curl"]
+#[ignore = "slow; use cargo xtask test"]
 async fn the_status_in_json_names_a_lost_key_only_while_access_is_open() {
     let (mut nodes, _) = filled(1).await;
     nodes.stop_all().await;
@@ -552,7 +552,7 @@ async fn the_status_in_json_names_a_lost_key_only_while_access_is_open() {
     let address = nodes.run(config).await;
 
     let certificates = ca.user("admin");
-    let status = || crate::tabs::rights::curl(&address, "/status.json", &certificates, None);
+    let status = || crate::tabs::rights::fetch(&address, "/status.json", &certificates, None);
     until(async || status().contains(&key(0))).await;
 
     let options = crate::nodes::patient().tls_dir(&certificates);

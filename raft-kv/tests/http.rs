@@ -1,5 +1,6 @@
-//! HTTP on the node's port. The tests write requests to a socket, so that they can break the rules.
+//! HTTP on the node's port.
 
+use std::error::Error;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -9,6 +10,7 @@ use raft_kv::client::{Client, raw};
 use raft_node_client::member_row;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
+use xtask_http::Http;
 
 use crate::binary::WAIT_TIMEOUT;
 use crate::nodes::{Nodes, found};
@@ -23,8 +25,8 @@ pub(crate) struct Answer {
     pub(crate) body: String,
 }
 
-/// Sends a request, and returns the answer up to the end of the connection.
-pub(crate) fn ask_raw(address: &str, request: &[u8]) -> String {
+/// Sends hostile bytes, and returns the answer up to the end of the connection.
+fn ask_raw(address: &str, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     // The node may refuse the request before it has all of it.
@@ -34,32 +36,52 @@ pub(crate) fn ask_raw(address: &str, request: &[u8]) -> String {
     String::from_utf8(answer).unwrap()
 }
 
-fn parse(answer: &str) -> Answer {
-    let (head, body) = answer.split_once("\r\n\r\n").expect(answer);
-    let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    Answer {
-        status,
-        head: head.to_lowercase(),
-        body: body.to_owned(),
-    }
+/// Sends a request that may break the rules of HTTP, given its method and path, and its header
+/// lines.
+pub(crate) fn forge(address: &str, line: &str, headers: &str) -> Answer {
+    let request = format!("{line} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n");
+    despite_stall(|| {
+        let answer = ask_raw(address, request.as_bytes());
+        let (head, body) = answer.split_once("\r\n\r\n").ok_or("no response")?;
+        Ok(Answer {
+            status: head.split(' ').nth(1).unwrap().parse()?,
+            head: head.to_lowercase(),
+            body: body.to_owned(),
+        })
+    })
 }
 
-/// Sends a request, given its method and path, and its header lines.
-pub(crate) fn ask(address: &str, line: &str, headers: &str) -> Answer {
-    let request = format!("{line} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n");
-    let started = Instant::now();
-    let mut answer = ask_raw(address, request.as_bytes());
+/// Sends a request without a body.
+fn ask(node: &Http, method: &str, path: &str) -> Answer {
+    despite_stall(|| {
+        let response = node.send(method, path, &[])?;
+        let mut head = String::new();
+        for (name, value) in &response.headers {
+            head += &format!("{name}: {}\r\n", value.to_str()?.to_lowercase());
+        }
 
-    // The node is right to give up on a request during which the machine has stalled.
-    let has_given_up = answer.is_empty() || parse(&answer).status == 503;
-    if has_given_up && started.elapsed() >= NODE_TIMEOUT {
-        answer = ask_raw(address, request.as_bytes());
-    }
-    parse(&answer)
+        Ok(Answer {
+            status: response.status,
+            head,
+            body: response.text(),
+        })
+    })
 }
 
 pub(crate) fn get(address: &str, path: &str) -> Answer {
-    ask(address, &format!("GET {path}"), "Host: localhost\r\n")
+    ask(&Http::plain(address), "GET", path)
+}
+
+/// Repeats a request once if the machine has stalled during it. The node is right to give up then.
+fn despite_stall(send: impl Fn() -> Result<Answer, Box<dyn Error>>) -> Answer {
+    let started = Instant::now();
+    let answer = send();
+
+    let is_served = answer.as_ref().is_ok_and(|answer| answer.status != 503);
+    if !is_served && started.elapsed() >= NODE_TIMEOUT {
+        return send().unwrap();
+    }
+    answer.unwrap()
 }
 
 /// A cluster of one node, which has a leader.
@@ -141,7 +163,7 @@ async fn requests_that_break_a_rule_are_refused() {
             ("GET /status.json", &long, 431),
         ];
         for (line, headers, status) in cases {
-            let answer = ask(&address, line, headers);
+            let answer = forge(&address, line, headers);
             assert_eq!(answer.status, status, "{line} {headers}");
             assert_eq!(
                 answer.body.is_empty(),
@@ -211,12 +233,13 @@ async fn a_node_answers_under_the_added_host_names() {
     nodes.client().put("k", "v").await.unwrap();
 
     spawn_blocking(move || {
-        let json = cfg!(feature = "etcd").then_some("POST /v3/maintenance/status");
-        for line in ["GET /metrics"].into_iter().chain(json) {
-            let known = ask(&address, line, "Host: Etcd:2379\r\n");
-            assert_eq!(known.status, 200, "{line}: {}", known.body);
-            let other = ask(&address, line, "Host: etcd.evil.example\r\n");
-            assert_eq!(other.status, 421, "{line}");
+        let json = cfg!(feature = "etcd").then_some(("POST", "/v3/maintenance/status"));
+        let named = |host| Http::plain(&address).with_header("Host", host);
+        for (method, path) in [("GET", "/metrics")].into_iter().chain(json) {
+            let known = ask(&named("Etcd:2379"), method, path);
+            assert_eq!(known.status, 200, "{path}: {}", known.body);
+            let other = ask(&named("etcd.evil.example"), method, path);
+            assert_eq!(other.status, 421, "{path}");
             assert!(other.body.contains("`http_hosts`"), "{}", other.body);
         }
     })
@@ -299,10 +322,10 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
     // Health checks accept any host name. The other rules apply.
     let address = first.clone();
     spawn_blocking(move || {
-        let host = "Host: kv.example\r\n";
-        assert_eq!(ask(&address, "GET /livez", host).status, 200);
-        assert_eq!(ask(&address, "GET /readyz/member", host).status, 200);
-        assert_eq!(ask(&address, "POST /livez", host).status, 405);
+        let node = Http::plain(&address).with_header("Host", "kv.example");
+        assert_eq!(ask(&node, "GET", "/livez").status, 200);
+        assert_eq!(ask(&node, "GET", "/readyz/member").status, 200);
+        assert_eq!(ask(&node, "POST", "/livez").status, 405);
     })
     .await
     .unwrap();

@@ -7,9 +7,8 @@ use raft_kv::client::Client;
 use raft_kv::client::raw::lock_queue;
 use raft_kv_api::{KEY_BYTES_MAX, STEPS_MAX, VALUE_BYTES_MAX};
 use tokio::task::block_in_place;
-use xtask_process::hermetic_command;
 
-use crate::http::{ask, get};
+use crate::http::{forge, get};
 use crate::nodes::{Nodes, until};
 
 /// A cluster of one node.
@@ -309,7 +308,7 @@ async fn other_sites_get_no_data() {
 
     for (method, headers, status) in cases {
         let line = format!("{method} /keys?part=main");
-        let answer = block_in_place(|| ask(&store.address, &line, &format!("{headers}\r\n")));
+        let answer = block_in_place(|| forge(&store.address, &line, &format!("{headers}\r\n")));
         assert_eq!(answer.status, status, "{headers}");
         assert_eq!(answer.body.contains("secret"), status == 200, "{headers}");
         assert!(answer.head.contains("cache-control: no-store"));
@@ -321,8 +320,10 @@ async fn other_sites_get_no_data() {
 pub(crate) mod rights {
     use std::path::Path;
 
+    use base64::prelude::{BASE64_STANDARD, Engine};
     use raft_kv_api::access::Token;
     use raft_kv_api::{Rights, Role};
+    use xtask_http::Http;
 
     use super::*;
     use crate::access::{change, known, user};
@@ -330,32 +331,27 @@ pub(crate) mod rights {
 
     /// Asks with the certificate in a directory, or else with a token. Follows redirections.
     /// Returns the page with its status at the end.
-    pub(crate) fn curl(
+    pub(crate) fn fetch(
         address: &str,
         path: &str,
         certificates: &Path,
         token: Option<&Token>,
     ) -> String {
-        let port = address.rsplit_once(':').unwrap().1;
-        let mut curl = hermetic_command("curl");
-        curl.args(["--silent", "--location", "--max-time", "30"]);
-        curl.args(["--write-out", "%{http_code}"]);
-        curl.arg("--cacert").arg(certificates.join("ca.crt"));
-        match token {
-            Some(token) => curl.args(["--user", &format!("{}:{}", token.user(), token.secret())]),
-            None => curl
-                .arg("--cert")
-                .arg(certificates.join("tls.crt"))
-                .arg("--key")
-                .arg(certificates.join("tls.key")),
+        let node = match token {
+            Some(token) => {
+                let login = BASE64_STANDARD.encode(format!("{}:{}", token.user(), token.secret()));
+                let node = Http::tls(address, certificates).unwrap();
+                node.with_header("Authorization", &format!("Basic {login}"))
+            }
+            None => Http::mutual_tls(address, certificates).unwrap(),
         };
 
-        curl.arg(format!("https://localhost:{port}{path}"));
-        String::from_utf8(block_in_place(|| curl.output()).unwrap().stdout).unwrap()
+        let response = block_in_place(|| node.get(path)).unwrap();
+        format!("{}{}", response.text(), response.status)
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    #[ignore = "needs curl"]
+    #[ignore = "slow; use cargo xtask test"]
     async fn each_user_sees_only_what_it_may_read() {
         let nodes = tls::Nodes::start(|config| config).await;
         let certificates = nodes.ca.user("admin");
@@ -388,7 +384,7 @@ pub(crate) mod rights {
 
         // While access is open, the tabs already keep to the grants.
         let address = &nodes.cluster[&1];
-        let as_web = |path: &str| curl(address, path, &certificates, Some(&token));
+        let as_web = |path: &str| fetch(address, path, &certificates, Some(&token));
         let is_limited = |page: String| page.ends_with("200") && tree(&page) == "app/ 2 shared/ 2";
         until(async || is_limited(as_web("/keys"))).await;
         assert!(as_web("/keys?key=app/db/secret").ends_with("403"));
@@ -397,7 +393,7 @@ pub(crate) mod rights {
         // A node without a leader shows nothing, and a busy machine can cause an election.
         let shown = async |path: &str, certificates: &Path, token: Option<&Token>| {
             let page = async || {
-                Some(curl(address, path, certificates, token)).filter(|page| page.ends_with("200"))
+                Some(fetch(address, path, certificates, token)).filter(|page| page.ends_with("200"))
             };
             crate::nodes::found(page).await
         };

@@ -19,6 +19,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 use xtask_fixtures::certificates::{Authority, replace};
 use xtask_fixtures::free_ports;
+use xtask_http::Http;
 
 use crate::binary;
 use crate::nodes::{
@@ -308,7 +309,7 @@ async fn clients_need_a_certificate() {
 
 /// They get an answer, and do not keep the places of those who may see the pages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs curl, openssl"]
+#[ignore = "needs openssl"]
 async fn strangers_do_not_block_the_pages() {
     use std::io::Write;
     use std::process::Stdio;
@@ -335,25 +336,13 @@ async fn strangers_do_not_block_the_pages() {
         drop(strangers);
         status
     });
-    assert_eq!(asked.await.unwrap(), "200");
+    assert_eq!(asked.await.unwrap(), 200);
 }
 
 /// Asks a node for its metrics with the certificate of a user. Returns the HTTP status.
-pub(crate) fn metrics_status(certificate: &Path, address: &str) -> String {
-    let port = address.rsplit_once(':').unwrap().1;
-    let file = |name| certificate.join(name);
-    let asked = hermetic_command("curl")
-        .args(["--silent", "--max-time", "30", "--output", "/dev/null"])
-        .args(["--write-out", "%{http_code}", "--cacert"])
-        .arg(file("ca.crt"))
-        .arg("--cert")
-        .arg(file("tls.crt"))
-        .arg("--key")
-        .arg(file("tls.key"))
-        .arg(format!("https://localhost:{port}/metrics"))
-        .output()
-        .unwrap();
-    String::from_utf8(asked.stdout).unwrap()
+pub(crate) fn metrics_status(certificate: &Path, address: &str) -> u16 {
+    let node = Http::mutual_tls(address, certificate).unwrap();
+    node.get("/metrics").unwrap().status
 }
 
 /// etcd CVE-2020-15136: some connections did not verify the other side. The same code follows a
@@ -627,7 +616,7 @@ impl Processes {
 
 /// etcd CVE-2026-73500: unlimited TLS handshakes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "runs alone; needs curl"]
+#[ignore = "runs alone; use cargo xtask test"]
 async fn two_thousand_unfinished_handshakes_disturb_nobody() {
     use std::io::Write;
 
@@ -650,15 +639,8 @@ async fn two_thousand_unfinished_handshakes_disturb_nobody() {
         }
         idle.push(stream);
         if number % 500 == 499 {
-            let ca = processes.home.path().join("web").join("ca.crt");
-            let port = processes.ports[leader.node as usize - 1];
-            let live = hermetic_command("curl")
-                .args(["--silent", "--show-error", "--max-time", "10", "--cacert"])
-                .arg(ca)
-                .arg(format!("https://localhost:{port}/livez"))
-                .output()
-                .unwrap();
-            assert!(live.status.success(), "{live:?}");
+            let probe = Http::tls(&leader.address, &processes.ca.user("web")).unwrap();
+            assert_eq!(probe.get("/livez").unwrap().status, 200);
             processes.client().put("a", "2").await.unwrap();
         }
     }

@@ -12,7 +12,6 @@ pub mod command_line;
 pub mod fuzz;
 mod git;
 mod go;
-mod https;
 pub mod kubernetes;
 pub mod long;
 pub mod package;

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use raft_kv_client::{Client, Options, raw};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use xtask_http::Http;
 use xtask_process::{Process, usage};
 
 use crate::backend::{Backend, Etcd};
@@ -409,16 +409,10 @@ impl Cluster<'_> {
     /// The sum of a node's metrics with this name. It needs a node without TLS.
     pub(crate) async fn metric(&self, node: usize, name: &str) -> Result<f64> {
         let endpoint = self.endpoint(node);
-        let ask = async {
-            let mut stream = TcpStream::connect(&endpoint).await?;
-            let request = format!("GET /metrics HTTP/1.0\r\nHost: {endpoint}\r\n\r\n");
-            stream.write_all(request.as_bytes()).await?;
-            let mut text = String::new();
-            stream.read_to_string(&mut text).await?;
-            Ok::<String, std::io::Error>(text)
-        };
-        let text = timeout(ASK_WITHIN * 5, ask).await;
-        let text = text.with_context(|| format!("{endpoint} does not send its metrics"))??;
+        let http = Http::plain(&endpoint);
+        let response = spawn_blocking(move || http.get("/metrics")).await?;
+        let response = response.with_context(|| format!("{endpoint} does not send its metrics"))?;
+        let text = response.text();
 
         let values = text.lines().filter_map(|line| {
             let rest = line

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
+use xtask_http::Http;
 
 use crate::binary::WAIT_TIMEOUT;
 
@@ -14,33 +15,15 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Sends a request, and returns the status and the answer.
-    pub(crate) fn raw(&self, head: &str, body: &[u8]) -> (u16, String) {
-        let mut stream = TcpStream::connect(&self.address).unwrap();
-        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-        let length = body.len();
-        let head = format!("{head}\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
-        stream.write_all(head.as_bytes()).unwrap();
-        // The node may refuse the request before it has all of it.
-        let _ = stream.write_all(body);
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").expect(&answer);
-        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        let body = if head.to_lowercase().contains("transfer-encoding: chunked") {
-            join_chunks(body)
-        } else {
-            body.to_owned()
-        };
-        (status, body)
+    pub(crate) fn http(&self) -> Http {
+        Http::plain(&self.address)
     }
 
+    /// Sends a request, and returns the status and the answer.
     pub(crate) fn post(&self, path: &str, body: &str) -> (u16, Value) {
-        let (status, answer) = self.raw(
-            &format!("POST /v3/{path} HTTP/1.1\r\nHost: localhost"),
-            body.as_bytes(),
-        );
-        (status, serde_json::from_str(&answer).expect(&answer))
+        let response = self.http().post(&format!("/v3/{path}"), body).unwrap();
+        let text = response.text();
+        (response.status, serde_json::from_str(&text).expect(&text))
     }
 
     /// Sends a request that must succeed.
@@ -81,6 +64,8 @@ impl Etcd {
 }
 
 /// The answers of a stream.
+///
+/// It uses a socket, because it checks the boundaries of HTTP chunks, which a library hides.
 pub(crate) struct Stream(BufReader<TcpStream>);
 
 impl Stream {
@@ -159,17 +144,6 @@ impl Stream {
         }
         events
     }
-}
-
-/// Answers with many keys, and those of streams, have several chunks.
-fn join_chunks(mut body: &str) -> String {
-    let mut joined = String::new();
-    while let Some((size, rest)) = body.split_once("\r\n") {
-        let (chunk, rest) = rest.split_at(usize::from_str_radix(size, 16).unwrap());
-        joined += chunk;
-        body = rest.strip_prefix("\r\n").unwrap();
-    }
-    joined
 }
 
 fn socket_timeout(reader: &BufReader<TcpStream>, time: Duration) {

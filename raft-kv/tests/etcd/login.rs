@@ -18,7 +18,7 @@ use crate::access::{alone_without_token, change, known, user};
 use crate::nodes::soon;
 use crate::tls::{Nodes, hasty, migrating, plain};
 
-/// Sends requests to a node with curl.
+/// Sends requests to a node with curl, which negotiates HTTP/2 over TLS as gRPC clients do.
 struct Curl {
     url: String,
     arguments: Vec<String>,

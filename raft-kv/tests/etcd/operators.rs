@@ -116,8 +116,9 @@ async fn members_are_added_before_their_nodes_run() {
     until(async || raw::overview(&client).await.voters() == Some((3, 2))).await;
     let unhealthy = "etcdserver: unhealthy cluster";
     assert_eq!(refused("add", json!({ "peerURLs": url(2) })), unhealthy);
-    let head = "POST /v3/cluster/member/remove HTTP/1.1\r\nHost: localhost\r\nGrpc-Timeout: 1S";
-    until(async || block_in_place(|| etcd.raw(head, br#"{"ID":2}"#).1.contains(unhealthy))).await;
+    let hasty = etcd.http().with_header("Grpc-Timeout", "1S");
+    let remove = || hasty.post("/v3/cluster/member/remove", r#"{"ID":2}"#);
+    until(async || block_in_place(remove).unwrap().text().contains(unhealthy)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,9 +205,9 @@ fn signs_of_no_space(etcd: &Etcd) -> [bool; 4] {
     etcd.ok("cluster/member/list", json!({ "linearizable": true }));
     let status = etcd.ok("maintenance/status", json!({}));
     let alarms = etcd.ok("maintenance/alarm", json!({}));
-    let (_, health) = etcd.raw("GET /health HTTP/1.1\r\nHost: localhost", &[]);
+    let health = http::get(&etcd.address, "/health").body;
 
-    let (_, metrics) = etcd.raw("GET /metrics HTTP/1.1\r\nHost: localhost", &[]);
+    let metrics = http::get(&etcd.address, "/metrics").body;
     let metric = |name| -> f64 {
         let value = metrics.lines().find_map(|line| line.strip_prefix(name));
         value.expect(name).trim().parse().unwrap()

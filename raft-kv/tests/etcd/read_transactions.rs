@@ -82,9 +82,9 @@ async fn only_a_serializable_transaction_works_without_a_majority() {
         let mixed = json!({ "success": [get("k", 0, true)], "failure": [get("k", 0, false)] });
         let only_compares = json!({ "compare": [{ "key": b64("k") }] });
         for linearizable in [mixed, only_compares] {
-            let head = "POST /v3/kv/txn HTTP/1.1\r\nHost: localhost\r\nGrpc-Timeout: 200m";
-            let (status, answer) = etcd.raw(head, linearizable.to_string().as_bytes());
-            assert_eq!(status, 503, "{answer}");
+            let hasty = etcd.http().with_header("Grpc-Timeout", "200m");
+            let response = hasty.post("/v3/kv/txn", &linearizable.to_string()).unwrap();
+            assert_eq!(response.status, 503, "{}", response.text());
         }
     });
 }

@@ -49,8 +49,8 @@ fn assert_sends_clients_away(etcd: &Etcd) {
         ("readyz", 503),
         ("livez", 200),
     ] {
-        let (status, text) = etcd.raw(&format!("GET /{path} HTTP/1.1\r\nHost: localhost"), b"");
-        assert_eq!(status, expected, "{path}: {text}");
+        let response = etcd.http().get(&format!("/{path}")).unwrap();
+        assert_eq!(response.status, expected, "{path}: {}", response.text());
     }
 }
 

@@ -185,14 +185,14 @@ async fn hostile_requests_are_refused() {
         let (status, answer) = etcd.post("kv/txn", &json!({ "success": [nested] }).to_string());
         assert_eq!(status, 400, "{answer}");
 
-        let put = |headers: &str| {
-            let head = format!("POST /v3/kv/put HTTP/1.1\r\n{headers}");
-            etcd.raw(&head, br#"{"key":"YQ=="}"#).0
+        let put = |name, value| {
+            let node = etcd.http().with_header(name, value);
+            node.post("/v3/kv/put", r#"{"key":"YQ=="}"#).unwrap().status
         };
         // Web pages, and another site's name that resolves to this node (CVE-2018-1099 in etcd).
-        assert_eq!(put("Host: localhost\r\nOrigin: http://localhost"), 403);
-        assert_eq!(put("Host: localhost\r\nSec-Fetch-Site: cross-site"), 403);
-        assert_eq!(put("Host: evil.example"), 421);
+        assert_eq!(put("Origin", "http://localhost"), 403);
+        assert_eq!(put("Sec-Fetch-Site", "cross-site"), 403);
+        assert_eq!(put("Host", "evil.example"), 421);
         assert_eq!(etcd.ok("kv/range", key("a")).get("kvs"), None);
     });
 }
@@ -522,20 +522,11 @@ async fn a_leadership_transfer_is_complete_when_it_is_answered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_takes_many_messages_at_once() {
     let (_nodes, etcd) = alone().await;
-    let answer = spawn_blocking(move || {
-        let mut stream = TcpStream::connect(&etcd.address).unwrap();
-        let padding = "x".repeat(1000);
-        let body = format!("{{\"ID\":\"123456\",\"padding\":\"{padding}\"}}\n").repeat(100);
-        let length = body.len();
-        let head = format!(
-            "POST /v3/lease/keepalive HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n"
-        );
-        stream.write_all((head + &body).as_bytes()).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
-    });
-    assert_eq!(answer.await.unwrap().matches("{\"result\":").count(), 100);
+    let padding = "x".repeat(1000);
+    let body = format!("{{\"ID\":\"123456\",\"padding\":\"{padding}\"}}\n").repeat(100);
+
+    let response = block_in_place(|| etcd.http().post("/v3/lease/keepalive", &body)).unwrap();
+    assert_eq!(response.text().matches("{\"result\":").count(), 100);
 }
 
 /// The time limit of a request is not one for a campaign, which may wait for days.

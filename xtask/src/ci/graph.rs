@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::cargo;
 
 /// Each package of the workspace, with the packages directly below it.
-const LAYERS: [(&str, &[&str]); 37] = [
+const LAYERS: [(&str, &[&str]); 38] = [
     // The leaves.
     ("raft-core", &[]),
     ("raft-log", &[]),
@@ -84,7 +84,8 @@ const LAYERS: [(&str, &[&str]); 37] = [
     ("xtask-notes", &["raft-sqlite"]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
-    ("xtask", &["xtask-cluster"]),
+    ("xtask-http", &[]),
+    ("xtask", &["xtask-cluster", "xtask-http"]),
     ("xtask-start", &[]),
 ];
 
@@ -128,9 +129,8 @@ fn below(name: &str) -> BTreeSet<&'static str> {
 /// Whether the tests of a package may use a package that is not below it.
 fn tests_may_use(name: &str, on: &str) -> bool {
     match on {
-        "raft-log-sim" | "xtask-cluster" | "xtask-fixtures" | "xtask-process" | "xtask-testing" => {
-            true
-        }
+        "raft-log-sim" | "xtask-cluster" | "xtask-fixtures" | "xtask-http" | "xtask-process"
+        | "xtask-testing" => true,
         // Clients need a server, and the programs are tried with other state machines too.
         "raft-kv" | "raft-sqlite" => name == "raft-cli",
         "raft-core" | "raft-kv-store" | "raft-node-machine" => name == "raft-kv-client",

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use xtask_http::{Http, Response};
 
 use super::object::{Kind, Object, Objects, content, fields, first, text};
 use crate::abort;
-use crate::https::{Https, JSON, Response};
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
@@ -17,7 +17,9 @@ const PAGE_OBJECTS: usize = 500;
 
 /// A client of the API server.
 pub(super) struct Api {
-    https: Https,
+    http: Http,
+    /// Sends and accepts Protocol Buffers.
+    protobuf: Http,
     repeated: AtomicUsize,
 }
 
@@ -38,9 +40,12 @@ pub(super) enum Change {
 }
 
 impl Api {
-    pub(super) fn new(https: Https) -> Api {
+    pub(super) fn new(http: Http) -> Api {
         Api {
-            https,
+            protobuf: http
+                .with_header("Accept", PROTOBUF)
+                .with_header("Content-Type", PROTOBUF),
+            http,
             repeated: AtomicUsize::new(0),
         }
     }
@@ -50,45 +55,46 @@ impl Api {
         self.repeated.load(Ordering::Relaxed)
     }
 
-    pub(super) fn get(&self, path: &str, media: &str) -> Result<Vec<u8>> {
-        let request = format!("GET {path}");
-        let response = self.https.send(&request, media, &[]);
-        response.and_then(Response::success).context(request)
+    pub(super) fn get(&self, path: &str) -> Result<Vec<u8>> {
+        let body = self.http.get(path).and_then(Response::success);
+        body.with_context(|| format!("GET {path}"))
     }
 
     pub(super) fn version(&self) -> Result<String> {
-        let version: Value = serde_json::from_slice(&self.get("/version", JSON)?)?;
+        let version: Value = serde_json::from_slice(&self.get("/version")?)?;
         let version = version.get("gitVersion").and_then(Value::as_str);
         Ok(version.context("no version")?.to_owned())
     }
 
     pub(super) fn metrics(&self) -> Result<Metrics> {
-        Ok(Metrics(String::from_utf8(self.get("/metrics", "*/*")?)?))
+        Ok(Metrics(String::from_utf8(self.get("/metrics")?)?))
     }
 
     /// Tries once to create an object.
     pub(super) fn try_create(&self, kind: &Kind, object: &Object) -> Result<()> {
-        let request = format!("POST {}", kind.path);
-        let response = self.https.send(&request, PROTOBUF, &object.encode(kind))?;
+        let response = self
+            .protobuf
+            .send("POST", kind.path, &object.encode(kind))?;
         response.success().map(drop)
     }
 
     /// Creates an object, or updates it if it has a revision. Returns it with its new revision.
     pub(super) fn write(&self, kind: &Kind, object: &Object) -> Result<Object> {
         let path = format!("{}/{}", kind.path, object.name);
-        let request = match object.revision {
-            0 => format!("POST {}", kind.path),
-            _ => format!("PUT {path}"),
+        let (method, target) = match object.revision {
+            0 => ("POST", kind.path),
+            _ => ("PUT", path.as_str()),
         };
 
-        let (mut response, is_repeated) = self.send(&request, &object.encode(kind))?;
+        let (mut response, is_repeated) = self.send(method, target, &object.encode(kind))?;
         // Each object has one writer, so only an earlier attempt may cause a conflict. Any other
         // conflict means that the store has lost a write, or has applied this one twice.
         if response.status == 409 && is_repeated {
-            response = self.send(&format!("GET {path}"), &[])?.0;
+            response = self.send("GET", &path, &[])?.0;
         }
 
-        let stored = Object::decode(content(&response.success().context(request)?)?)?;
+        let body = response.success().context(format!("{method} {path}"))?;
+        let stored = Object::decode(content(&body)?)?;
         ensure!(
             stored.updates == object.updates && stored.revision > object.revision,
             "wrote {object:?}, but got {stored:?}"
@@ -97,20 +103,23 @@ impl Api {
     }
 
     pub(super) fn delete(&self, kind: &Kind, object: &Object) -> Result<()> {
-        let request = format!("DELETE {}/{}", kind.path, object.name);
-        match self.send(&request, &[])? {
+        let path = format!("{}/{}", kind.path, object.name);
+        match self.send("DELETE", &path, &[])? {
             // An earlier attempt has deleted it.
             (Response { status: 404, .. }, true) => Ok(()),
-            (response, _) => response.success().map(drop).context(request),
+            (response, _) => response
+                .success()
+                .map(drop)
+                .context(format!("DELETE {path}")),
         }
     }
 
     /// Repeats a request until its outcome is known. Also returns whether it was repeated.
-    fn send(&self, request: &str, body: &[u8]) -> Result<(Response, bool)> {
+    fn send(&self, method: &str, path: &str, body: &[u8]) -> Result<(Response, bool)> {
         let mut attempts = 0;
-        let response = abort::retry(request, || {
+        let response = abort::retry(&format!("{method} {path}"), || {
             attempts += 1;
-            let response = self.https.send(request, PROTOBUF, body)?;
+            let response = self.protobuf.send(method, path, body)?;
             if response.status == 429 || response.status >= 500 {
                 return Err(response.error());
             }
@@ -130,7 +139,7 @@ impl Api {
         loop {
             let begun = Instant::now();
             let path = format!("{}?limit={PAGE_OBJECTS}&continue={token}", kind.path);
-            let page = self.get(&path, PROTOBUF)?;
+            let page = self.protobuf.get(&path)?.success().context(path)?;
             pages.push(begun.elapsed());
 
             let page = content(&page)?;
@@ -156,7 +165,7 @@ impl Api {
     /// Watches for a second, and returns the changes after `revision`.
     pub(super) fn watch(&self, kind: &Kind, revision: u64) -> Result<Vec<Change>> {
         let query = format!("watch=true&timeoutSeconds=1&resourceVersion={revision}");
-        let (response, _) = self.send(&format!("GET {}?{query}", kind.path), &[])?;
+        let (response, _) = self.send("GET", &format!("{}?{query}", kind.path), &[])?;
         let body = response.success()?;
 
         let mut frames = body.as_slice();

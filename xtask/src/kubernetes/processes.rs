@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use serde_json::Value;
+use xtask_http::Http;
 use xtask_process::{hermetic_command, usage};
 
 use super::api::Api;
 use super::object::{LEASE, NODE, POD};
 use crate::abort;
 use crate::cargo::Binaries;
-use crate::https::{Https, JSON};
 use crate::local::{Client, Journal, Node, free_ports};
 
 /// Creates all certificates in `folder`, and returns their directory.
@@ -198,10 +198,13 @@ impl Store {
 
     pub(super) fn wait_until_healthy(&mut self) -> Result<()> {
         self.nodes.iter_mut().try_for_each(|node| {
-            let https = Https::new(node.port, &self.certs.join("admin"))?;
+            let https = Http::mutual_tls(
+                &format!("127.0.0.1:{}", node.port),
+                &self.certs.join("admin"),
+            )?;
             abort::retry("a node to be healthy", || {
                 node.all_well()?;
-                https.send("GET /health", JSON, &[])?.success().map(drop)
+                https.get("/health")?.success().map(drop)
             })
         })
     }
@@ -209,8 +212,11 @@ impl Store {
     /// The index of the leader.
     pub(super) fn leader(&self) -> Result<usize> {
         let leads = |node: &Server| {
-            let https = Https::new(node.port, &self.certs.join("admin"))?;
-            let status = https.send("POST /v3/maintenance/status", JSON, b"{}")?;
+            let https = Http::mutual_tls(
+                &format!("127.0.0.1:{}", node.port),
+                &self.certs.join("admin"),
+            )?;
+            let status = https.post("/v3/maintenance/status", "{}")?;
             let status: Value = serde_json::from_slice(&status.success()?)?;
             anyhow::Ok(status.get("leader") == status.pointer("/header/member_id"))
         };
@@ -223,15 +229,11 @@ impl Store {
 
     /// Whether the first write is no longer in the history.
     pub(super) fn is_compacted(&self) -> Result<bool> {
-        let https = Https::new(
-            self.nodes.first().context("no node")?.port,
+        let https = Http::mutual_tls(
+            &format!("127.0.0.1:{}", self.nodes.first().context("no node")?.port),
             &self.certs.join("admin"),
         )?;
-        let read = https.send(
-            "POST /v3/kv/range",
-            JSON,
-            br#"{"key": "YQ==", "revision": 2}"#,
-        )?;
+        let read = https.post("/v3/kv/range", r#"{"key": "YQ==", "revision": 2}"#)?;
         Ok(String::from_utf8_lossy(&read.body).contains("has been compacted"))
     }
 
@@ -297,14 +299,17 @@ impl ApiServer {
     /// Starts the API server, and waits until it has filled its caches.
     pub(super) fn start(&mut self) -> Result<Api> {
         self.process.start()?;
-        let api = Api::new(Https::new(self.process.port, &self.certs.join("admin"))?);
+        let api = Api::new(Http::mutual_tls(
+            &format!("127.0.0.1:{}", self.process.port),
+            &self.certs.join("admin"),
+        )?);
 
         let cached = |path| format!("{path}?resourceVersion=0&labelSelector=none");
         let lists = [NODE.path, LEASE.path, POD.path].map(cached);
         for path in lists.iter().map(String::as_str).chain(["/readyz"]) {
             abort::retry("the API server", || {
                 self.all_well()?;
-                api.get(path, "*/*")
+                api.get(path)
             })?;
         }
 

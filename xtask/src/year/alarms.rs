@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-
-use crate::https::Https;
+use xtask_http::Http;
 
 /// No event of a run gives a reason for these.
 const ALWAYS_FALSE: [&str; 3] = [
@@ -61,7 +60,7 @@ pub(super) enum Releases {
 
 impl Metrics {
     pub(super) fn fetch(port: u16, tls_dir: &Path) -> Result<Metrics> {
-        let response = Https::new(port, tls_dir)?.send("GET /metrics", "text/plain", &[])?;
+        let response = Http::mutual_tls(&format!("127.0.0.1:{port}"), tls_dir)?.get("/metrics")?;
         Ok(Metrics::parse(str::from_utf8(&response.success()?)?))
     }
 

@@ -3,9 +3,9 @@
 
 use serde_json::Value;
 use xtask::local::{Shell, wait_for};
+use xtask_http::Http;
 use xtask_process::{hermetic_command, toolchain_command};
 
-use crate::browser::http;
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, binaries, started, started_with};
 use crate::observe::put;
 
@@ -235,7 +235,6 @@ fn syncs_within(cluster: &TestCluster, id: u8, seconds: &str) -> u64 {
 }
 
 fn metrics(cluster: &TestCluster, id: u8) -> String {
-    let endpoint = cluster.endpoint(id);
-    let port = endpoint.rsplit(':').next().unwrap().parse().unwrap();
-    http(port, "GET /metrics", &[("Host", "localhost")], "").1
+    let response = Http::plain(&cluster.endpoint(id)).get("/metrics");
+    response.unwrap().text()
 }

@@ -1,54 +1,20 @@
 //! A headless Chromium, controlled through chromedriver by plain HTTP and JSON (the W3C's WebDriver
 //! protocol).
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use serde_json::{Value, json};
 use xtask::local::wait_for;
+use xtask_http::Http;
 use xtask_process::{Process, hermetic_command};
 
 use crate::harness::WAIT_TIMEOUT;
 
-/// Sends a request to 127.0.0.1. Returns the status and the body of the answer.
-pub(crate) fn http(
-    port: u16,
-    request: &str,
-    headers: &[(&str, &str)],
-    body: &str,
-) -> (u16, String) {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    let mut head = format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n", body.len());
-    for (name, value) in headers {
-        head += &format!("{name}: {value}\r\n");
-    }
-    stream
-        .write_all(format!("{head}\r\n{body}").as_bytes())
-        .unwrap();
-
-    let mut answer = BufReader::new(stream);
-    let mut line = String::new();
-    answer.read_line(&mut line).unwrap();
-    let status = line.split(' ').nth(1).unwrap().parse().unwrap();
-    let mut length = 0;
-    while line != "\r\n" {
-        line.clear();
-        answer.read_line(&mut line).unwrap();
-        if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length:") {
-            length = value.trim().parse().unwrap();
-        }
-    }
-    let mut body = vec![0; length];
-    answer.read_exact(&mut body).unwrap();
-    (status, String::from_utf8(body).unwrap())
-}
-
 /// A browser with one window. Dropping it closes it.
 pub(crate) struct Browser {
     _driver: Process,
-    port: u16,
+    http: Http,
     session: String,
 }
 
@@ -64,7 +30,7 @@ impl Browser {
         let mut lines = BufReader::new(driver.stdout.take().unwrap())
             .lines()
             .map(Result::unwrap);
-        let port = lines
+        let port: u16 = lines
             .find_map(|line| {
                 Some(
                     line.split_once("on port ")?
@@ -93,7 +59,7 @@ impl Browser {
         .collect();
         let mut browser = Browser {
             _driver: driver,
-            port,
+            http: Http::plain(&format!("127.0.0.1:{port}")),
             session: String::new(),
         };
         let wanted = json!({"capabilities": {"alwaysMatch": {
@@ -109,14 +75,12 @@ impl Browser {
     }
 
     fn ask(&self, method: &str, command: &str, arguments: &Value) -> Value {
-        let request = format!("{method} /session{}{command}", self.session);
-        let body = if method == "POST" {
-            arguments.to_string()
-        } else {
-            String::new()
-        };
-        let (status, answer) = http(self.port, &request, &[("Host", "127.0.0.1")], &body);
-        assert_eq!(status, 200, "{request} {arguments}: {answer}");
+        let path = format!("/session{}{command}", self.session);
+        let body = arguments.to_string();
+        let response = self.http.send(method, &path, body.as_bytes()).unwrap();
+
+        let answer = response.text();
+        assert_eq!(response.status, 200, "{method} {path} {body}: {answer}");
         serde_json::from_str::<Value>(&answer).unwrap()["value"].take()
     }
 

@@ -7,9 +7,10 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use xtask::cargo::workspace_root;
 use xtask::local::Client;
+use xtask_http::Http;
 use xtask_process::hermetic_command;
 
-use crate::browser::{Browser, http};
+use crate::browser::Browser;
 use crate::cluster_command::{ClusterCommand, base_port};
 use crate::harness::{WAIT_TIMEOUT, binaries, eventually};
 
@@ -65,18 +66,15 @@ fn a_command_needs_the_token_and_the_origin() {
     let (mut cluster, address) = start(&folder, &[]);
     let rest = address.strip_prefix("http://127.0.0.1:").unwrap();
     let (port, token) = rest.split_once("/#").unwrap();
-    let port = port.parse().unwrap();
     let nodes = cluster.nodes();
     let host = format!("127.0.0.1:{port}");
     let bearer = format!("Bearer {token}");
     let origin = format!("http://{host}");
+    let page = Http::plain(&host);
     let send = |host: &str, origin: &str, bearer: &str, command: &str| {
-        let headers = [
-            ("Host", host),
-            ("Origin", origin),
-            ("Authorization", bearer),
-        ];
-        http(port, "POST /do", &headers, command).0
+        let page = page.with_header("Host", host).with_header("Origin", origin);
+        let page = page.with_header("Authorization", bearer);
+        page.post("/do", command).unwrap().status
     };
     assert_eq!(send(&host, &origin, "", "kill all"), 403);
     assert_eq!(send(&host, &origin, "Bearer 0", "kill all"), 403);
@@ -87,11 +85,9 @@ fn a_command_needs_the_token_and_the_origin() {
     );
     assert_eq!(send(&host, &origin, &bearer, "cli get a"), 403);
     assert_eq!(send(&host, &origin, &bearer, "put a @/etc/passwd"), 403);
-    assert_eq!(
-        http(port, "GET /feed?after=0", &[("Host", "evil.example")], "").0,
-        403
-    );
-    assert_eq!(http(port, "DELETE /", &[("Host", &host)], "").0, 405);
+    let rebound = page.with_header("Host", "evil.example");
+    assert_eq!(rebound.get("/feed?after=0").unwrap().status, 403);
+    assert_eq!(page.send("DELETE", "/", &[]).unwrap().status, 405);
     assert_eq!(cluster.nodes(), nodes, "a refused command did something");
 
     assert_eq!(send(&host, &origin, &bearer, "kill leader"), 200);
@@ -111,10 +107,9 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
     browser.wait_until("!!leader() && connected().length === 3");
     // Wait until the page's client has a session. Otherwise its registration would be the first
     // uncommitted entry.
-    let port = browser.value("Number(leader().address.split(':')[1])");
-    let port = port.as_u64().unwrap().try_into().unwrap();
+    let leader = Http::plain(browser.value("leader().address").as_str().unwrap());
     eventually("the session of the page", || {
-        let (_, metrics) = http(port, "GET /metrics", &[("Host", "127.0.0.1")], "");
+        let metrics = leader.get("/metrics")?.text();
         anyhow::ensure!(metrics.contains("\nraft_kv_sessions 1\n"), "{metrics}");
         Ok(())
     });

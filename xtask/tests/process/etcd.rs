@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
+use xtask_http::Http;
 use xtask_process::{Process, hermetic_command};
 
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, started, started_with};
@@ -189,16 +190,8 @@ fn flood(endpoint: &str, number: u32, ends: &AtomicBool) {
 
 /// Puts a key through the etcd API. The node may take its time.
 fn put(endpoint: &str, body: &str) {
-    let mut socket = TcpStream::connect(endpoint).unwrap();
-    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    let length = body.len();
-    let head =
-        "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\ngrpc-timeout: 60S\r\nConnection: close";
-    let request = format!("{head}\r\nContent-Length: {length}\r\n\r\n{body}");
-    socket.write_all(request.as_bytes()).unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let node = Http::plain(endpoint).with_header("grpc-timeout", "60S");
+    node.post("/v3/kv/put", body).unwrap().success().unwrap();
 }
 
 /// Requests of etcd's clients must neither delay heartbeats nor take all memory.

@@ -139,19 +139,13 @@ impl Cluster {
     /// The code and the body of the answer to an HTTP request.
     #[cfg(feature = "http")]
     pub(super) async fn get(&self, node: usize, path: &str) -> (u16, String) {
-        use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
         let address = self.node(node).control().local_addr();
-        let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
+        let http = xtask_http::Http::plain(&address.to_string());
+        let path = path.to_owned();
 
-        let mut response = String::new();
-        soon(stream.read_to_string(&mut response)).await.unwrap();
-        let (head, body) = response.split_once("\r\n\r\n").unwrap();
-        let code = head.split(' ').nth(1).unwrap();
-        (code.parse().unwrap(), body.to_owned())
+        let response = tokio::task::spawn_blocking(move || http.get(&path)).await;
+        let response = response.unwrap().unwrap();
+        (response.status, response.text())
     }
 
     pub(super) async fn status(&self, node: usize) -> NodeInfo {

@@ -8,10 +8,10 @@ use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use xtask_http::{Http, Lines, Response};
 use xtask_process::hermetic_command;
 
 use super::protocol::{Condition, Item, NoReply, Protocol, list, text};
-use crate::https::{Https, JSON, Lines, Response};
 use crate::year::cluster::Cluster;
 
 const NOT_FOUND: u16 = 404;
@@ -25,7 +25,7 @@ const REQUESTS_PER_CONNECTION: u32 = 200;
 pub(super) struct Etcd {
     ports: Vec<u16>,
     tls_dir: PathBuf,
-    connection: Option<Https>,
+    connection: Option<Http>,
     requests: u32,
 }
 
@@ -47,9 +47,7 @@ impl Etcd {
 
     pub(super) fn watch(&mut self, request: &Value) -> Result<Lines> {
         let body = json!({ "create_request": request }).to_string();
-        let stream = self
-            .next_node()?
-            .stream("POST /v3/watch", JSON, body.as_bytes());
+        let stream = self.next_node()?.stream("/v3/watch", &body);
         stream.map_err(NoReply::because)
     }
 
@@ -78,7 +76,7 @@ impl Etcd {
         };
 
         let body = request.to_string();
-        let response = connection.send(&format!("POST /v3/{path}"), JSON, body.as_bytes());
+        let response = connection.post(&format!("/v3/{path}"), &body);
         let response = response.map_err(NoReply::because)?;
         if is_temporary(&response) {
             return Err(NoReply::because(response.error()));
@@ -88,13 +86,13 @@ impl Etcd {
         Ok(response)
     }
 
-    fn next_node(&mut self) -> Result<Https> {
+    fn next_node(&mut self) -> Result<Http> {
         self.requests = 0;
         self.ports.rotate_left(1);
         let port = *self.ports.first().expect("there are ports");
 
         // During a renewal, the key may not match the certificate.
-        Https::new(port, &self.tls_dir).map_err(NoReply::because)
+        Http::mutual_tls(&format!("127.0.0.1:{port}"), &self.tls_dir).map_err(NoReply::because)
     }
 
     fn finds_lease(&mut self, path: &str, request: &Value) -> Result<bool> {
@@ -163,7 +161,7 @@ fn is_temporary(response: &Response) -> bool {
     match response.status {
         UNAVAILABLE => true,
         // A full store has this status too. In the etcd API, only the text tells them apart.
-        TOO_MANY_REQUESTS => String::from_utf8_lossy(&response.body).contains("too many requests"),
+        TOO_MANY_REQUESTS => response.text().contains("too many requests"),
         _ => false,
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use xtask_http::Lines;
 
 use super::clients::{Clients, Workload};
 use super::etcd::{self, Etcd};
@@ -12,7 +13,6 @@ use super::ledger::HEADS;
 use super::native;
 use super::program::Program;
 use super::protocol::{Item, NoReply, list};
-use crate::https::Lines;
 use crate::local::Client;
 use crate::year::lock;
 
@@ -79,7 +79,10 @@ fn receive_json(etcd: &mut Etcd, open: &mut Option<Box<Lines>>, from: u64) -> Re
             "progress_notify": true,
         }))?),
     };
-    let message: Value = serde_json::from_slice(&stream.read().map_err(NoReply::because)?)?;
+    let Some(line) = stream.next() else {
+        return Err(NoReply::because("the stream has ended"));
+    };
+    let message: Value = serde_json::from_str(&line.map_err(NoReply::because)?)?;
     ensure!(
         message.pointer("/result/compact_revision").is_none(),
         "revision {from} is lost: {message}"
