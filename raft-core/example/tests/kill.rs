@@ -10,16 +10,15 @@
     reason = "a test may fail so"
 )]
 
-use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use raft_net_tcp::{Client, Dial, Local, Role, Versions};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use xtask_process::{Process, hermetic_command};
+use xtask_process::{Process, free_ports, hermetic_command};
 
 const NODES: [usize; 3] = [1, 2, 3];
 const CLIENTS: usize = 8;
@@ -31,10 +30,9 @@ const WRITES_FOR_A_SNAPSHOT: usize = 350;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Each test process has its own loopback address, so no other program takes the ports.
 fn address(node: usize) -> String {
-    let host = Ipv4Addr::from(0x7f40_0000 | std::process::id());
-    format!("{host}:{}", 17_200 + node)
+    static PORTS: LazyLock<Vec<u16>> = LazyLock::new(|| free_ports(NODES.len()).unwrap());
+    format!("127.0.0.1:{}", PORTS[node - 1])
 }
 
 async fn connect(node: usize) -> Option<Client> {

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Formatter};
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use raft_kv_client::{Client, Options, raw};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use xtask_http::Http;
-use xtask_process::{Process, usage};
+use xtask_process::{Process, free_ports, usage};
 
 use crate::backend::{Backend, Etcd};
 use crate::link::Link;
@@ -494,16 +494,6 @@ impl Cluster<'_> {
     pub(crate) fn kill(&mut self, node: usize) {
         self.nodes[node].server = None;
     }
-}
-
-/// Finds ports of 127.0.0.1 that are free now.
-fn free_ports(count: usize) -> Result<Vec<u16>> {
-    let listeners: Vec<TcpListener> = (0..count)
-        .map(|_| TcpListener::bind("127.0.0.1:0"))
-        .collect::<Result<_, _>>()
-        .context("cannot find free ports")?;
-    let port = |listener: &TcpListener| Ok(listener.local_addr()?.port());
-    listeners.iter().map(port).collect()
 }
 
 #[cfg(test)]

@@ -17,7 +17,10 @@ import (
 	"go.uber.org/zap"
 )
 
-const nodeCount = 3
+const (
+	nodeCount        = 3
+	addressesPerNode = 3
+)
 
 // How long anything may take that must happen, on a busy machine.
 const timeout = 30 * time.Second
@@ -27,14 +30,8 @@ type cluster struct {
 	network network
 }
 
-// newCluster chooses addresses and arguments, and starts nothing.
-func newCluster(s server, snapshotsOften bool, folder string) (*cluster, error) {
-	const addressesPerNode = 3
-	addresses, err := freeAddresses(nodeCount * addressesPerNode)
-	if err != nil {
-		return nil, err
-	}
-
+// newCluster assigns addresses and arguments, and starts nothing.
+func newCluster(s server, addresses []string, snapshotsOften bool, folder string) *cluster {
 	c := &cluster{}
 	for free := range slices.Chunk(addresses, addressesPerNode) {
 		id := len(c.nodes) + 1
@@ -61,7 +58,7 @@ func newCluster(s server, snapshotsOften bool, folder string) (*cluster, error) 
 			n.arguments = append(n.arguments, s.snapshotArguments...)
 		}
 	}
-	return c, nil
+	return c
 }
 
 // start returns when all nodes answer reads. The caller must call close, also after an error.

@@ -8,12 +8,14 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 )
 
 // options are the same for all runs. `cargo xtask robustness` has the defaults.
 type options struct {
 	server    server
+	addresses []string
 	firstSeed uint64
 	runs      int
 	duration  time.Duration
@@ -36,6 +38,7 @@ func main() {
 func parseOptions() (o options, err error) {
 	raftKVPath := flag.String("raft-kv", "", "Test this raft-kv")
 	etcdPath := flag.String("etcd", "", "Test this etcd instead")
+	addresses := flag.String("addresses", "", "Listen on these nine addresses, separated by commas")
 	faultNames := flag.String("faults", "", "Inject only these faults, separated by commas")
 	flag.Uint64Var(&o.firstSeed, "seed", 0, "Start with this seed")
 	flag.IntVar(&o.runs, "runs", 0, "Make this number of runs")
@@ -43,8 +46,10 @@ func parseOptions() (o options, err error) {
 	flag.StringVar(&o.folder, "folder", "", "Keep data, logs and histories in this directory")
 	flag.Parse()
 
+	o.addresses = strings.Split(*addresses, ",")
+	hasAddresses := len(o.addresses) == nodeCount*addressesPerNode
 	hasServer := *raftKVPath != "" || *etcdPath != ""
-	if !hasServer || o.runs <= 0 || o.duration <= 0 || o.folder == "" {
+	if !hasServer || !hasAddresses || o.runs <= 0 || o.duration <= 0 || o.folder == "" {
 		return o, errors.New("some options are missing; run `cargo xtask robustness`")
 	}
 

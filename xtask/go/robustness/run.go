@@ -45,10 +45,7 @@ func run(o options, s scenario, folder string) result {
 }
 
 func (r *runner) runCluster(folder string) error {
-	c, err := newCluster(r.server, r.scenario.snapshotsOften, folder)
-	if err != nil {
-		return err
-	}
+	c := newCluster(r.server, r.addresses, r.scenario.snapshotsOften, folder)
 	defer func() { r.result.note("processes", c.close()) }()
 
 	c.network.delay = r.scenario.roundTrip / 2

@@ -1,4 +1,4 @@
-// Finds free ports, and the node that has opened a connection. The latter needs Linux.
+// Finds the node that has opened a connection. This needs Linux.
 
 package main
 
@@ -6,37 +6,11 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
-	"math/rand/v2"
 	"net"
 	"os"
 	"path/filepath"
 	"syscall"
 )
-
-// The kernel uses higher ports for outgoing connections. One of those could take the port of a
-// killed node before its restart, so binding to port 0 does not work here.
-const (
-	firstPort = 12_000
-	portCount = 20_000
-)
-
-func freeAddresses(count int) ([]string, error) {
-	// The start does not depend on the seed, because two programs may run the same seed.
-	start := rand.IntN(portCount)
-
-	var found []string
-	for step := range portCount {
-		address := fmt.Sprintf("127.0.0.1:%d", firstPort+(start+step)%portCount)
-		if listener, err := net.Listen("tcp", address); err == nil {
-			listener.Close()
-			found = append(found, address)
-		}
-		if len(found) == count {
-			return found, nil
-		}
-	}
-	return nil, fmt.Errorf("found only %d of %d free ports on 127.0.0.1", len(found), count)
-}
 
 // nodeThatOpened returns nil if no node has the other end, for example because it has closed it.
 // All peers of an etcd connect to the same address, so only the kernel can tell them apart.

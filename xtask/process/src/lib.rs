@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 mod hermetic;
+mod ports;
 #[cfg_attr(unix, path = "system/unix.rs")]
 #[cfg_attr(windows, path = "system/windows.rs")]
 mod system;
@@ -12,6 +13,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 pub use hermetic::{hermetic_command, toolchain_command};
+pub use ports::{free_port, free_ports};
 #[cfg(unix)]
 pub use system::{Signal, signal, signal_group};
 pub use system::{raise_soft_limits, shield_from_ctrl_c};

@@ -79,7 +79,10 @@ const LAYERS: [(&str, &[&str]); 38] = [
         ],
     ),
     ("xtask-testing", &[]),
-    ("xtask-fixtures", &["raft-core", "raft-node-protocol"]),
+    (
+        "xtask-fixtures",
+        &["raft-core", "raft-node-protocol", "xtask-process"],
+    ),
     ("xtask-fuzz", &["raft-kv", "raft-kv-sim", "raft-sqlite"]),
     ("xtask-notes", &["raft-sqlite"]),
     ("xtask-process", &[]),

@@ -10,8 +10,12 @@ use clap::{Args, value_parser};
 
 use crate::cargo::Binaries;
 use crate::go;
+use crate::local::free_ports;
 
 const DEFAULT_SECONDS: u32 = 7;
+
+/// Each of the three nodes has a port for its proxy, for peers, and for clients.
+const PORTS: usize = 9;
 
 /// Send etcd's test traffic to three nodes under faults, and validate the history; needs Go
 ///
@@ -63,9 +67,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
     let folder = go::output_folder("robustness")?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u32(..).into());
+    let address = |port| format!("127.0.0.1:{port}");
+    let addresses: Vec<String> = free_ports(PORTS)?.into_iter().map(address).collect();
 
     let mut driver = Command::new(build_driver(&folder)?);
     driver.arg(server_flag).arg(server);
+    driver.arg("-addresses").arg(addresses.join(","));
     driver.arg("-folder").arg(folder);
     driver.arg(format!("-seed={seed}"));
     driver.arg(format!("-runs={}", arguments.runs));

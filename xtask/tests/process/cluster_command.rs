@@ -35,12 +35,7 @@ pub(crate) fn xtask() -> Command {
 
 /// The first of three consecutive free ports.
 pub(crate) fn base_port() -> u16 {
-    loop {
-        let ports = free_ports(3).unwrap();
-        if ports[2] == ports[0] + 2 {
-            return ports[0];
-        }
-    }
+    free_ports(3).unwrap()[0]
 }
 
 fn lines(source: impl Read + Send + 'static) -> Receiver<String> {

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use xtask::local::{Echo, Journal, Node, free_ports};
+use xtask::local::{Echo, Journal, Node, free_port};
 
 use crate::harness::{T, TestCluster, binaries, started, wait_for_text};
 
@@ -27,7 +27,7 @@ fn restart(cluster: &mut TestCluster, id: u8) {
 
 /// Starts a second process with the options of a node, but another address and directory.
 fn start_beside(cluster: &TestCluster, id: u8, directory: &Path) -> Node {
-    let port = free_ports(1).unwrap()[0];
+    let port = free_port().unwrap();
     let mut arguments = cluster.serve_arguments(id);
     for (option, value) in [
         ("--listen", format!("127.0.0.1:{port}")),

@@ -494,7 +494,7 @@ mod tests {
         stream.shutdown(Shutdown::Write).unwrap();
         assert_eq!(stream.read_to_end(&mut Vec::new()).unwrap(), 0);
 
-        let port = crate::local::free_ports(1).unwrap()[0];
+        let port = crate::local::free_port().unwrap();
         let gone = (Ipv4Addr::LOCALHOST, port).into();
         let address = forwarder.open(1, 3, gone).unwrap();
         let mut stream = TcpStream::connect(address).unwrap();

@@ -9,7 +9,6 @@ mod frames;
 mod logs;
 mod node;
 mod poll;
-mod ports;
 
 pub(crate) use client::ABSENT_KEY;
 pub use client::{CliOutput, Client, Shell};
@@ -19,4 +18,4 @@ pub use frames::{ELECTION_MESSAGES, Message, Passed};
 pub use logs::{Echo, Journal};
 pub use node::{Node, NodeState};
 pub use poll::wait_for;
-pub use ports::free_ports;
+pub use xtask_process::{free_port, free_ports};

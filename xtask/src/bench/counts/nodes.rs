@@ -17,7 +17,7 @@ use xtask_process::Process;
 
 use super::profile::Profile;
 use super::programs::Program;
-use crate::local::free_ports;
+use crate::local::free_port;
 
 /// How long a step may take, on a very busy machine.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -200,6 +200,6 @@ impl Node {
 }
 
 fn free_address() -> Result<String> {
-    let port = free_ports(1)?.pop().expect("there is one port");
+    let port = free_port()?;
     Ok(format!("127.0.0.1:{port}"))
 }

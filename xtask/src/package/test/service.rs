@@ -12,7 +12,7 @@ use xtask_process::{Process, Signal};
 use super::super::output;
 use super::nodes::Nodes;
 use super::{Machine, WAIT_TIMEOUT};
-use crate::local::free_ports;
+use crate::local::free_port;
 
 pub(super) const SETTINGS: &str = "/etc/raft-kv/config.toml";
 const BACKUPS: &str = "/var/lib/raft-kv/backups";
@@ -85,8 +85,7 @@ pub(super) fn reports(machine: &Machine) -> Result<()> {
     fs::set_permissions(&path, Permissions::from_mode(0o666))?;
     socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
 
-    let ports = free_ports(1)?;
-    let port = ports.first().context("no port")?;
+    let port = free_port()?;
     let settings = configure(machine, 9, &format!("9=localhost:{port}"))?;
     let mut node = serve(machine, &settings)?;
     node.env("NOTIFY_SOCKET", "/run/notify")

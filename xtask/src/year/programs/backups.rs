@@ -9,7 +9,7 @@ use super::Run;
 use super::connection::Connection;
 use super::writers::Seen;
 use crate::abort::{self, WAIT_TIMEOUT};
-use crate::local::{Journal, Node, free_ports};
+use crate::local::{Journal, Node, free_port};
 use crate::year::cluster::ask;
 use crate::year::wait_until;
 
@@ -38,7 +38,7 @@ impl Run<'_> {
         let cluster = &self.cluster;
         cluster.announce("restore a backup");
         let data_dir = cluster.folder.join("restored");
-        let port = free_ports(1)?.pop().expect("there is one");
+        let port = free_port()?;
         let endpoint = format!("127.0.0.1:{port}");
         let settings = [
             "--id=1".to_owned(),

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use raft_sqlite::NodeConfig;
-use xtask_process::Process;
+use xtask_process::{Process, free_ports};
 
 use crate::node::{self, ACKNOWLEDGED, Settings};
 
@@ -58,6 +57,7 @@ impl Cluster {
             fs::create_dir_all(node_dir(dir, id))?;
         }
 
+        let ports: Vec<String> = free_ports(6)?.iter().map(u16::to_string).collect();
         let (acknowledge, acknowledged) = channel();
         Ok(Self {
             settings,
@@ -65,7 +65,7 @@ impl Cluster {
             acknowledge,
             program: program.to_owned(),
             dir: dir.to_owned(),
-            ports: free_ports()?,
+            ports: ports.join(","),
             nodes: Default::default(),
         })
     }
@@ -220,17 +220,4 @@ fn forward(output: ChildStdout, answer: &Sender<String>, acknowledge: &Sender<i6
             let _ = answer.send(line);
         }
     }
-}
-
-/// Six free ports, separated by commas. They are below those that the system gives to outgoing
-/// connections, so they stay free while a node is down.
-fn free_ports() -> Result<String> {
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    let ports = (fastrand::u16(20_000..30_000)..32_000)
-        .filter(is_free)
-        .take(6);
-    let ports: Vec<String> = ports.map(|port| port.to_string()).collect();
-
-    ensure!(ports.len() == 6, "there are no free ports");
-    Ok(ports.join(","))
 }
