@@ -1,17 +1,17 @@
-//! A cluster of real processes with default settings, and a distance between them.
+//! Clusters of real processes, as the client library and the metrics show them.
 #![allow(dead_code, reason = "without the etcd API, the tests need less of it")]
 
-use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use raft_kv::client::Client;
 use tempfile::TempDir;
 use tokio::task::block_in_place;
-use xtask_cluster::local::Forwarder;
-use xtask_fixtures::free_ports;
+use xtask_cluster::cargo::Binaries;
+use xtask_cluster::local::{LocalCluster, Settings};
 use xtask_process::usage::resident_kib;
 
-use crate::binary::Node;
+use crate::binary::WAIT_TIMEOUT;
 use crate::http::get;
 use crate::nodes::{found, patient};
 
@@ -20,73 +20,70 @@ pub(crate) const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 
 /// Dropping this kills the processes.
 pub(crate) struct Processes {
-    pub(crate) nodes: BTreeMap<u8, Node>,
-    pub(crate) network: Forwarder,
-    addresses: BTreeMap<u64, String>,
-    _home: TempDir,
+    pub(crate) local: LocalCluster,
+    pub(crate) home: TempDir,
 }
 
 impl Processes {
+    /// Prepares directly connected nodes with default settings, and starts none.
+    pub(crate) fn new(count: u8) -> Self {
+        Self::prepare(count, None)
+    }
+
     /// Starts one node, and waits until it leads.
     pub(crate) async fn alone() -> Self {
-        Self::start(1, Duration::ZERO).await
+        Self::new(1).started().await
     }
 
-    /// Starts three nodes, and waits for a leader. Clients have no distance.
+    /// Starts three nodes behind the forwarder, and waits for a leader. Clients have no distance.
     pub(crate) async fn apart(round_trip: Duration) -> Self {
-        Self::start(3, round_trip).await
+        Self::prepare(3, Some(round_trip)).started().await
     }
 
-    async fn start(count: u8, round_trip: Duration) -> Self {
+    fn prepare(count: u8, round_trip: Option<Duration>) -> Self {
+        let binaries = Binaries {
+            server: env!("CARGO_BIN_EXE_raft-kv").into(),
+            // Cargo does not build raft-cli for the tests of this package.
+            client: PathBuf::new(),
+        };
         let home = tempfile::tempdir().unwrap();
-        let addresses = free_ports::addresses(count.into());
-        let members = addresses.iter().map(|(id, at)| format!("{id}={at}"));
-        let members = Vec::from_iter(members).join(",");
-        let network = Forwarder::new();
-        network.delay(round_trip / 2);
+        let mut settings = Settings::new(binaries, home.path(), count).unwrap();
+        settings.forwarded = round_trip.is_some();
 
-        let start = |id: u8| {
-            let dir = home.path().join(id.to_string());
-            let mut arguments = vec![
-                "serve".to_owned(),
-                format!("--id={id}"),
-                format!("--data-dir={}", dir.display()),
-                format!("--cluster={members}"),
-            ];
-
-            let link = |to: u8| {
-                let target = addresses[&to.into()].parse().unwrap();
-                format!("{to}={}", network.open(id, to, target).unwrap())
-            };
-            let links = Vec::from_iter((1..=count).filter(|to| *to != id).map(link));
-            if !links.is_empty() {
-                arguments.push(format!("--dial-override={}", links.join(",")));
-            }
-            (id, crate::binary::start(&arguments))
-        };
-
-        let cluster = Self {
-            nodes: (1..=count).map(start).collect(),
-            network,
-            addresses,
-            _home: home,
-        };
-        cluster.client().put("started", "").await.unwrap();
-        cluster
+        let local = LocalCluster::new(settings).unwrap();
+        if let Some(round_trip) = round_trip {
+            local.network().delay(round_trip / 2);
+        }
+        Self { local, home }
     }
 
-    pub(crate) fn address(&self, id: u8) -> &str {
-        &self.addresses[&id.into()]
+    async fn started(mut self) -> Self {
+        self.local.start_all().unwrap();
+        self.client().put("started", "").await.unwrap();
+        self
+    }
+
+    pub(crate) fn kill(&mut self, id: u8) {
+        self.local.node(id).unwrap().kill().unwrap();
+    }
+
+    pub(crate) fn address(&self, id: u8) -> String {
+        self.local.endpoint(id)
     }
 
     pub(crate) fn client(&self) -> Client {
-        Client::connect(self.addresses.values().cloned(), patient()).unwrap()
+        Client::connect(self.local.endpoints(), patient()).unwrap()
     }
 
     pub(crate) async fn leader_and_follower(&self) -> [u8; 2] {
         let client = self.client();
         let leader = found(async || client.leader().await).await.node as u8;
         [leader, leader % 3 + 1]
+    }
+
+    /// Waits until the log of a node has a line that contains `text`, and returns that line.
+    pub(crate) fn says(&self, id: u8, text: &str) -> String {
+        block_in_place(|| self.local[id].journal.wait_for_line(text, WAIT_TIMEOUT)).unwrap()
     }
 
     /// A metric of a budget at a node: `used_bytes` or `shortages_total`.
@@ -97,13 +94,13 @@ impl Processes {
 
     /// The metric of a node that has this name, with its labels.
     pub(crate) fn metric(&self, id: u8, name: &str) -> u64 {
-        let metrics = block_in_place(|| get(self.address(id), "/metrics")).body;
+        let metrics = block_in_place(|| get(&self.address(id), "/metrics")).body;
         let name = format!("{name} ");
         let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
         value.expect(&name).parse().unwrap()
     }
 
     pub(crate) fn resident_mib(&self, id: u8) -> u64 {
-        resident_kib(self.nodes[&id].process.id()).unwrap() >> 10
+        resident_kib(self.local[id].pid().unwrap()).unwrap() >> 10
     }
 }

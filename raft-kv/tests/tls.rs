@@ -20,12 +20,13 @@ use tokio::time::sleep;
 use xtask_fixtures::certificates::{Authority, replace};
 use xtask_fixtures::free_ports;
 use xtask_http::Http;
+use xtask_process::{Process, Signal, hermetic_command, usage};
 
 use crate::binary;
 use crate::nodes::{
     SHORT_TIMEOUT, config, is_well, patient, patient_network, refusal, soon, steady, stop, until,
 };
-use xtask_process::{Process, Signal, hermetic_command};
+use crate::processes::Processes;
 
 /// Three nodes in this process, each with its own certificate.
 pub(crate) struct Nodes {
@@ -549,69 +550,21 @@ fn an_open_address_needs_certificates_or_consent() {
     node.says("the new certificates are not used");
 }
 
-/// Three processes with certificates.
-struct Processes {
-    home: TempDir,
-    ca: Authority,
-    ports: Vec<u16>,
-    nodes: Vec<binary::Node>,
+/// Starts three processes with certificates. Also returns the TLS directory of a user.
+fn start_processes() -> (Processes, PathBuf) {
+    let mut processes = Processes::new(3);
+    let ca = Authority::new(processes.home.path());
+    for id in 1..=3 {
+        ca.node(id);
+    }
+
+    processes.local.use_tls(processes.home.path().to_owned());
+    processes.local.start_all().unwrap();
+    (processes, ca.user("web"))
 }
 
-impl Processes {
-    fn start() -> Processes {
-        let home = tempfile::tempdir().unwrap();
-        let mut processes = Processes {
-            ca: Authority::new(home.path()),
-            home,
-            ports: (0..3).map(|_| free_ports::port()).collect(),
-            nodes: Vec::new(),
-        };
-        for id in 1..=3 {
-            processes.ca.node(id);
-            let node = processes.launch(id);
-            processes.nodes.push(node);
-        }
-        processes
-    }
-
-    fn launch(&self, id: u64) -> binary::Node {
-        let data = self.home.path().join(format!("data-{id}"));
-        let certificates = self.home.path().join(format!("node-{id}"));
-        let cluster = (1..).zip(&self.ports);
-        let cluster: Vec<String> = cluster
-            .map(|(id, port)| format!("{id}=127.0.0.1:{port}"))
-            .collect();
-        binary::Node::start(&[
-            "serve",
-            "--id",
-            &id.to_string(),
-            "--data-dir",
-            data.to_str().unwrap(),
-            "--tls-dir",
-            certificates.to_str().unwrap(),
-            "--cluster",
-            &cluster.join(","),
-        ])
-    }
-
-    fn address(&self, id: u64) -> String {
-        format!("127.0.0.1:{}", self.ports[id as usize - 1])
-    }
-
-    fn client(&self) -> Client {
-        let mut options = patient();
-        options.tls_dir = Some(self.ca.user("web"));
-        Client::connect((1..=3).map(|id| self.address(id)), options).unwrap()
-    }
-
-    /// The resident memory of a node: `VmRSS` is that of now, and `VmHWM` the highest ever.
-    fn memory_bytes(&self, id: u64, which: &str) -> u64 {
-        let pid = self.nodes[id as usize - 1].process.id();
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let line = status.lines().find(|line| line.starts_with(which));
-        let kib = line.unwrap().split_whitespace().nth(1).unwrap();
-        kib.parse::<u64>().unwrap() << 10
-    }
+fn client_of(processes: &Processes, tls_dir: &Path) -> Client {
+    Client::connect(processes.local.endpoints(), patient().tls_dir(tls_dir)).unwrap()
 }
 
 /// etcd CVE-2026-73500: unlimited TLS handshakes.
@@ -620,14 +573,15 @@ impl Processes {
 async fn two_thousand_unfinished_handshakes_disturb_nobody() {
     use std::io::Write;
 
-    let processes = Processes::start();
-    let client = processes.client();
+    let (processes, web) = start_processes();
+    let client = client_of(&processes, &web);
     client.put("a", "1").await.unwrap();
     let leader = client.leader().await.unwrap();
-    let address = processes.address(leader.node);
+    let address = leader.address.clone();
     let term = client.status(&leader.address);
     let term = term.await.unwrap().term;
-    let before = processes.memory_bytes(leader.node, "VmRSS");
+    let pid = processes.local[leader.node as u8].pid().unwrap();
+    let before = usage::resident_kib(pid).unwrap();
     let mut idle = Vec::new();
     for number in 0..2000 {
         let address = address.clone();
@@ -639,14 +593,14 @@ async fn two_thousand_unfinished_handshakes_disturb_nobody() {
         }
         idle.push(stream);
         if number % 500 == 499 {
-            let probe = Http::tls(&leader.address, &processes.ca.user("web")).unwrap();
+            let probe = Http::tls(&leader.address, &web).unwrap();
             assert_eq!(probe.get("/livez").unwrap().status, 200);
-            processes.client().put("a", "2").await.unwrap();
+            client_of(&processes, &web).put("a", "2").await.unwrap();
         }
     }
-    let now = processes.memory_bytes(leader.node, "VmRSS");
+    let now = usage::resident_kib(pid).unwrap();
     let grown = now.saturating_sub(before);
-    assert!(grown < 32 << 20, "{grown} bytes");
+    assert!(grown < 32 << 10, "{grown} KiB");
     let status = client.status(&leader.address).await.unwrap();
     assert_eq!((status.term, status.role), (term, NodeRole::Leader));
 }
@@ -662,15 +616,16 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
     /// The requests that each connection tries to send.
     const REQUESTS: u32 = 20_000;
 
-    let processes = Processes::start();
-    let client = processes.client();
+    let (processes, web) = start_processes();
+    let client = client_of(&processes, &web);
     client.put("a", "1").await.unwrap();
     let leader = client.leader().await.unwrap();
     let term = client.status(&leader.address).await.unwrap().term;
-    let before = processes.memory_bytes(leader.node, "VmRSS");
+    let pid = processes.local[leader.node as u8].pid().unwrap();
+    let before = usage::resident_kib(pid).unwrap();
     let mut floods = JoinSet::new();
     for path in ["/health", "/readyz", "/metrics"].repeat(4) {
-        let address = processes.address(leader.node);
+        let address = leader.address.clone();
         let byte = |length: usize| u8::try_from(length).unwrap();
         // GET and https are entries of the static table.
         let start = [&b"\x82\x87\0\x05:path"[..], &[byte(path.len())]].concat();
@@ -697,9 +652,9 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
         });
     }
     soon(floods.join_all()).await;
-    let most = processes.memory_bytes(leader.node, "VmHWM");
+    let most = usage::peak_resident_kib(pid).unwrap();
     let grown = most.saturating_sub(before);
-    assert!(grown < 32 << 20, "{grown} bytes");
+    assert!(grown < 32 << 10, "{grown} KiB");
     let status = client.status(&leader.address).await.unwrap();
     assert_eq!((status.term, status.role), (term, NodeRole::Leader));
 }
@@ -708,23 +663,22 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs alone; use cargo xtask test"]
 async fn many_clients_return_to_a_node_and_cause_no_election() {
-    let mut processes = Processes::start();
-    let client = processes.client();
+    let (mut processes, web) = start_processes();
+    let client = client_of(&processes, &web);
     client.put("a", "1").await.unwrap();
     let leader = client.leader().await.unwrap();
     let term = client.status(&leader.address).await.unwrap().term;
-    let follower = 1 + leader.node % 3;
+    let follower = 1 + leader.node as u8 % 3;
     let address = processes.address(follower);
-    let dial = dial(&processes.home.path().join("web"));
+    let dial = dial(&web);
     let links = connect_all(300, &dial, &address).await;
-    processes.nodes[follower as usize - 1].signal(Signal::KILL);
+    processes.kill(follower);
     let mut open = JoinSet::new();
     for mut link in links {
         open.spawn(async move { while link.receiver.recv().await.is_ok() {} });
     }
     soon(open.join_all()).await;
-    let node = processes.launch(follower);
-    processes.nodes[follower as usize - 1] = node;
+    processes.local.start(follower).unwrap();
     let started = std::time::Instant::now();
     let links = connect_all(300, &dial, &address).await;
     println!("all are back after {:?}", started.elapsed());

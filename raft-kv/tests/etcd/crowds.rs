@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::channel::Channel;
-use tokio::task::{JoinSet, block_in_place};
+use tokio::task::JoinSet;
 
 use super::grpc::{Call, Grpc, frame};
 use super::proto::etcdserverpb::watch_request::RequestUnion;
@@ -100,13 +100,16 @@ impl Call {
 }
 
 pub(super) async fn assert_bystander_works(cluster: &Processes) {
-    Grpc::connect(cluster.address(1)).await.assert_works().await;
+    Grpc::connect(&cluster.address(1))
+        .await
+        .assert_works()
+        .await;
 }
 
 /// Waits until the metrics and the log show that a budget is short.
 pub(super) async fn wait_for_shortage(cluster: &Processes, budget: &str) {
     until(async || cluster.budget(1, budget, "shortages_total") > 0).await;
-    block_in_place(|| cluster.nodes[&1].says(budget));
+    cluster.says(1, budget);
 }
 
 /// HTTP/2 closes a connection on which about 8,000 small messages wait.
@@ -114,8 +117,8 @@ pub(super) async fn wait_for_shortage(cluster: &Processes, budget: &str) {
 #[ignore = "slow; use cargo xtask test"]
 async fn renewals_that_arrive_faster_than_they_are_answered_keep_their_connection() {
     const RENEWALS: usize = 50_000;
-    let cluster = Processes::alone().await;
-    let mut grpc = Grpc::connect(cluster.address(1)).await;
+    let mut cluster = Processes::alone().await;
+    let mut grpc = Grpc::connect(&cluster.address(1)).await;
     let id = grpc.grant().await;
     let renewal = LeaseKeepAliveRequest { id };
     let mut stream = grpc.call(KEEP_ALIVE, &[], &renewal).await;
@@ -123,7 +126,7 @@ async fn renewals_that_arrive_faster_than_they_are_answered_keep_their_connectio
     stream.next::<LeaseKeepAliveResponse>().await.unwrap();
 
     // They wait in the socket, so the node finds all of them at once.
-    let node = &cluster.nodes[&1].process;
+    let node = cluster.local.node(1).unwrap();
     node.pause().unwrap();
     for _ in 0..RENEWALS {
         soon(stream.send(frame(&renewal))).await;
@@ -149,7 +152,7 @@ async fn ten_thousand_renewals_of_a_stream_are_answered_in_order() {
     for node in cluster.leader_and_follower().await {
         // A stall of the machine can delay the bystander, but not each time.
         for attempt in 1.. {
-            let ahead = renewals_ahead_of_bystander(cluster.address(node)).await;
+            let ahead = renewals_ahead_of_bystander(&cluster.address(node)).await;
             if ahead <= 3 * WINDOW {
                 break;
             }
@@ -198,11 +201,11 @@ async fn renewals_ahead_of_bystander(address: &str) -> usize {
 async fn a_follower_passes_writes_on_through_the_forwarder() {
     let cluster = Processes::apart(Duration::ZERO).await;
     let [leader, follower] = cluster.leader_and_follower().await;
-    let mut grpc = Grpc::connect(cluster.address(follower)).await;
+    let mut grpc = Grpc::connect(&cluster.address(follower)).await;
 
     grpc.put("key", LARGE_BYTES).await;
 
-    assert!(cluster.network.passed_to(leader) >= LARGE_BYTES as u64);
+    assert!(cluster.local.network().passed_to(leader) >= LARGE_BYTES as u64);
 }
 
 /// With a few ranges in each round trip, this would take minutes.
@@ -217,7 +220,7 @@ async fn ranges_share_their_round_trips() {
 
     let mut crowd = JoinSet::new();
     for node in cluster.leader_and_follower().await {
-        let grpc = Grpc::connect(cluster.address(node)).await;
+        let grpc = Grpc::connect(&cluster.address(node)).await;
         for _ in 0..3_000 {
             let (mut grpc, all) = (grpc.clone(), all.clone());
             crowd.spawn(async move {
@@ -235,9 +238,9 @@ async fn a_node_that_is_cut_off_manages_watches_lists_alarms_and_makes_a_backup(
     const WATCHES: i64 = 100;
     let cluster = Processes::apart(Duration::ZERO).await;
     let [leader, follower] = cluster.leader_and_follower().await;
-    let mut grpc = Grpc::connect(cluster.address(follower)).await;
+    let mut grpc = Grpc::connect(&cluster.address(follower)).await;
     grpc.assert_works().await;
-    cluster.network.isolate(follower);
+    cluster.local.network().isolate(follower);
 
     let mut stream = grpc.watch("key").await;
     for watch_id in 1..=WATCHES {
@@ -256,17 +259,17 @@ async fn a_node_that_is_cut_off_manages_watches_lists_alarms_and_makes_a_backup(
         bytes += part.blob.len();
     }
     assert!(backup.headers["grpc-status"] == "0" && bytes > 0);
-    block_in_place(|| cluster.nodes[&follower].says("may be old"));
+    cluster.says(follower, "may be old");
     assert_eq!(cluster.metric(follower, "raft_kv_last_backup_seconds"), 0);
 
     // The others do not wait for the silent node either.
-    let mut other = Grpc::connect(cluster.address(leader)).await;
+    let mut other = Grpc::connect(&cluster.address(leader)).await;
     let method = "etcdserverpb.Maintenance/Alarm";
     let listed: AlarmResponse = (other.one(method, &[], &AlarmRequest::default()).await).unwrap();
     assert_eq!(listed.alarms, []);
 
     other.put("key", 1).await;
-    cluster.network.heal();
+    cluster.local.network().heal();
     let changed: WatchResponse = stream.next().await.unwrap();
     assert_eq!(changed.events[0].kv.as_ref().unwrap().key, "key");
 }
@@ -279,7 +282,7 @@ async fn sixteen_thousand_streams_leave_room_for_the_requests_of_their_clients()
 
     let mut clients = JoinSet::new();
     for _ in 0..40 {
-        let mut grpc = Grpc::connect(cluster.address(1)).await;
+        let mut grpc = Grpc::connect(&cluster.address(1)).await;
         clients.spawn(async move {
             let mut streams = Vec::new();
             for _ in 0..400 {
@@ -311,12 +314,12 @@ async fn slow_watchers_share_the_memory_of_their_events_and_miss_none() {
     let cluster = Processes::alone().await;
     let mut watchers = Vec::new();
     for _ in 0..300 {
-        let mut grpc = Grpc::with_window(cluster.address(1), SMALL_WINDOW).await;
+        let mut grpc = Grpc::with_window(&cluster.address(1), SMALL_WINDOW).await;
         watchers.push(grpc.watch("key").await);
     }
     let memory_before = cluster.resident_mib(1);
 
-    let mut writer = Grpc::connect(cluster.address(1)).await;
+    let mut writer = Grpc::connect(&cluster.address(1)).await;
     for _ in 0..PUTS {
         writer.put("key", LARGE_BYTES).await;
     }
@@ -338,7 +341,7 @@ async fn slow_watchers_share_the_memory_of_their_events_and_miss_none() {
 #[ignore = "slow; use cargo xtask test"]
 async fn unread_responses_delay_only_their_client() {
     let cluster = Processes::alone().await;
-    let mut grpc = Grpc::with_window(cluster.address(1), 4 * SMALL_WINDOW).await;
+    let mut grpc = Grpc::with_window(&cluster.address(1), 4 * SMALL_WINDOW).await;
     grpc.put("key", LARGE_BYTES).await;
 
     let (may_read, _) = tokio::sync::watch::channel(false);
@@ -364,7 +367,7 @@ async fn unread_responses_delay_only_their_client() {
 #[ignore = "slow; use cargo xtask test"]
 async fn unfinished_requests_are_refused_beyond_the_share_of_their_client() {
     let cluster = Processes::alone().await;
-    let grpc = Grpc::connect(cluster.address(1)).await;
+    let grpc = Grpc::connect(&cluster.address(1)).await;
     let beginning = frame(&put_request("key", 3 * LARGE_BYTES)).slice(..LARGE_BYTES);
 
     let mut puts = JoinSet::new();
@@ -390,7 +393,7 @@ async fn unfinished_requests_are_refused_beyond_the_share_of_their_client() {
 #[ignore = "slow; use cargo xtask test"]
 async fn a_client_that_is_far_ahead_of_its_answers_loses_only_that_stream() {
     let cluster = Processes::alone().await;
-    let mut grpc = Grpc::with_window(cluster.address(1), SMALL_WINDOW).await;
+    let mut grpc = Grpc::with_window(&cluster.address(1), SMALL_WINDOW).await;
     let renewal = LeaseKeepAliveRequest {
         id: grpc.grant().await,
     };

@@ -105,7 +105,7 @@ async fn a_message_that_is_too_large_fails_alone() {
 
 /// The number of requests that the store has answered.
 fn store_requests(cluster: &Processes) -> usize {
-    let metrics = block_in_place(|| get(cluster.address(1), "/metrics")).body;
+    let metrics = block_in_place(|| get(&cluster.address(1), "/metrics")).body;
     (metrics.lines())
         .filter(|line| line.starts_with("raft_kv_requests_total"))
         .map(|line| line.rsplit_once(' ').unwrap().1.parse::<usize>().unwrap())
@@ -118,7 +118,7 @@ async fn sorted_lists_take_turns_and_are_refused_above_64_mib() {
     const KEYS: usize = 43;
     const LISTS: usize = 40;
     let cluster = Processes::alone().await;
-    let mut grpc = Grpc::connect(cluster.address(1)).await;
+    let mut grpc = Grpc::connect(&cluster.address(1)).await;
     for number in 0..KEYS {
         grpc.put(&format!("k{number}"), 3 << 19).await;
     }
@@ -134,7 +134,7 @@ async fn sorted_lists_take_turns_and_are_refused_above_64_mib() {
         let (mut grpc, sorted) = (grpc.clone(), sorted.clone());
         lists.spawn(async move { grpc.one::<RangeResponse>(RANGE, &[], &sorted).await.err() });
     }
-    let mut bystander = Grpc::connect(cluster.address(1)).await;
+    let mut bystander = Grpc::connect(&cluster.address(1)).await;
     // When the first list ends, the others wait for their turns.
     let mut refusals = vec![soon(lists.join_next()).await.unwrap().unwrap()];
 
@@ -172,7 +172,7 @@ async fn streams_beyond_their_budget_are_refused() {
 
     let mut streams = Vec::new();
     let mut grpc = loop {
-        let grpc = Grpc::connect(cluster.address(1)).await;
+        let grpc = Grpc::connect(&cluster.address(1)).await;
         streams.extend(grpc.all_streams().await);
         if let Some(refused) = streams.iter().find(|stream| is_refused(stream)) {
             assert_eq!(refused.headers["grpc-status"], "14");
@@ -267,15 +267,15 @@ async fn a_request_ends_at_its_own_time_limit() {
 #[ignore = "slow; use cargo xtask test"]
 async fn clients_that_stop_sending_or_reading_time_out() {
     let cluster = Processes::alone().await;
-    let mut bystander = Grpc::connect(cluster.address(1)).await;
+    let mut bystander = Grpc::connect(&cluster.address(1)).await;
     bystander.put("key", LARGE_BYTES).await;
     let unread_bytes = || cluster.budget(1, "etcd_replies", "used_bytes");
 
-    let mut reader = Grpc::with_window(cluster.address(1), SMALL_WINDOW).await;
+    let mut reader = Grpc::with_window(&cluster.address(1), SMALL_WINDOW).await;
     let _unread = reader.begin(RANGE, &get_request("key")).await;
     assert!(unread_bytes() > 0);
 
-    let mut writer = Grpc::connect(cluster.address(1)).await;
+    let mut writer = Grpc::connect(&cluster.address(1)).await;
     let (mut requests, body) = Channel::new(1);
     let beginning = frame(&put_request("key", 100)).slice(..50);
     requests.send_data(beginning).await.unwrap();
@@ -286,7 +286,7 @@ async fn clients_that_stop_sending_or_reading_time_out() {
         "etcdserver: request timed out"
     );
 
-    block_in_place(|| cluster.nodes[&1].says("it has stopped reading"));
+    cluster.says(1, "it has stopped reading");
     until(async || unread_bytes() == 0).await;
     bystander.assert_works().await;
 }

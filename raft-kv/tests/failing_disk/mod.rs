@@ -2,6 +2,7 @@
 
 mod cluster;
 
+use crate::binary::WAIT_TIMEOUT;
 use crate::nodes::{soon, until};
 use cluster::{Cluster, HANGS, IO_ERROR, NO_SPACE, VALUE};
 
@@ -13,15 +14,15 @@ const STAYS: &str = "still leading, because no other voter is better off";
 const HANGING: &str = "raft_kv_disk_hanging_seconds ";
 
 /// Lets a call hang on the leader, and returns its id.
-async fn hang_leader(cluster: &Cluster, call: &str, name: &str) -> u64 {
+async fn hang_leader(cluster: &Cluster, call: &str, name: &str) -> u8 {
     let leader = cluster.leader().await;
     cluster.inject(leader, call, name, HANGS);
     leader
 }
 
 /// Checks that a leader has stepped down because of this wait, and that the cluster works.
-async fn is_replaced(cluster: &Cluster, old: u64, wait: &str) {
-    cluster.nodes[&old].says(STEPS_DOWN);
+async fn is_replaced(cluster: &Cluster, old: u8, wait: &str) {
+    cluster.nodes.says(old, STEPS_DOWN);
     cluster.write(1, 1).await;
     assert_ne!(cluster.leader().await, old);
     cluster.shows(old, wait, HANGING).await;
@@ -106,11 +107,11 @@ async fn a_follower_fetches_the_items_of_a_snapshot_from_another_follower() {
     cluster.inject(leader, "read", "data-", IO_ERROR);
 
     cluster.start(follower);
-    cluster.nodes[&follower].says("snapshot installed");
+    cluster.nodes.says(follower, "snapshot installed");
 }
 
 /// A cluster with a follower that is down, and will need a snapshot.
-async fn with_follower_far_behind() -> (Cluster, u64) {
+async fn with_follower_far_behind() -> (Cluster, u8) {
     let mut cluster = Cluster::working(3, 20).await;
     let follower = cluster.kill_follower().await;
     let last = cluster.status(cluster.leader().await).await.last;
@@ -131,7 +132,7 @@ async fn a_read_that_hangs_on_all_voters_causes_no_election() {
         let client = cluster.client.clone();
         let put = tokio::spawn(async move { client.put("k", "new").previous().await });
 
-        cluster.nodes[&leader].says(STAYS);
+        cluster.nodes.says(leader, STAYS);
         cluster.shows(leader, "thread state-read", HANGING).await;
         assert!(cluster.status(leader).await.is_leader());
 
@@ -158,7 +159,7 @@ async fn a_get_that_hangs_on_each_leader_does_not_depose_the_second_one() {
 
     let second = hang_leader(&cluster, "read", "data-").await;
     let waiting = get();
-    cluster.nodes[&second].says(STAYS);
+    cluster.nodes.says(second, STAYS);
     assert!(cluster.status(second).await.is_leader());
     waiting.abort();
 }
@@ -199,10 +200,10 @@ async fn a_node_stops_if_the_sync_of_any_file_fails() {
         let writes =
             tokio::spawn(async move { while client.put("k", vec![0; 100_000]).await.is_ok() {} });
 
-        let node = cluster.nodes.remove(&1).unwrap();
-        let why = node.says("a sync failed, so this node stopped");
+        let why = cluster.nodes.says(1, "a sync failed, so this node stopped");
         assert!(why.contains(name), "{why}");
-        assert_eq!(node.status(), Some(3));
+        let node = cluster.nodes.local.node(1).unwrap();
+        assert_eq!(node.wait(WAIT_TIMEOUT).unwrap().code(), Some(3));
         writes.abort();
     }
 }

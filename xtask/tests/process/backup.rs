@@ -50,9 +50,6 @@ fn set_aside(cluster: &mut TestCluster, name: &str) -> PathBuf {
 }
 
 fn restore(cluster: &TestCluster, id: u8, file: &Path) -> CliOutput {
-    let arguments = cluster.serve_arguments(id);
-    let list = arguments.iter().position(|word| word == "--cluster");
-    let list = &arguments[list.unwrap() + 1];
     let file = file.to_str().unwrap();
     let dir = cluster.data_dir(id);
     let dir = dir.to_str().unwrap();
@@ -65,7 +62,7 @@ fn restore(cluster: &TestCluster, id: u8, file: &Path) -> CliOutput {
         "--id",
         &id,
         "--cluster",
-        list,
+        &cluster.bootstrap_list(),
     ])
 }
 

@@ -3,11 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use serde_json::Value;
-use xtask_process::hermetic_command;
-
-use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, eventually, prepared_with_arguments};
+use crate::harness::{TestCluster, WAIT_TIMEOUT, eventually, prepared_with_arguments};
 use crate::observe::put;
 use crate::tls::create;
 
@@ -45,36 +41,19 @@ fn distant_nodes_with_tls_elect_a_leader_and_add_a_member() {
     create(&certificates, &["node", "1", "2", "3", "4"]);
     create(&certificates, &["client", "admin"]);
 
-    let start = |cluster: &mut TestCluster, id: u8| {
-        let mut serve = hermetic_command(binaries().server);
-        serve.args(cluster.serve_arguments(id));
-        serve.arg("--tls-dir");
-        serve.arg(certificates.join(format!("node-{id}")));
-        cluster.node(id).unwrap().start_command(&mut serve).unwrap();
-    };
-    let cli = |cluster: &TestCluster, arguments: &[&str]| -> Result<String> {
-        let mut command = cluster.client().with_timeout(WAIT_TIMEOUT).command();
-        command.env("RAFT_TLS_DIR", certificates.join("admin"));
-        let output = command.args(arguments).output()?;
-        ensure!(output.status.success(), "{arguments:?}: {output:?}");
-        Ok(String::from_utf8(output.stdout)?)
-    };
+    let admin = cluster
+        .client()
+        .with_tls(certificates.join("admin"))
+        .with_timeout(WAIT_TIMEOUT);
+    cluster.use_tls(certificates);
+    cluster.start_all().unwrap();
+    eventually("a leader", || admin.acknowledged_write());
 
-    (1..=3).for_each(|id| start(&mut cluster, id));
-    eventually("a leader", || cli(&cluster, &["put", "a", "1"]));
-
-    // It is added without a certificate, and gets one with its second start.
     let id = cluster.add().unwrap();
-    cluster.kill(id);
-    start(&mut cluster, id);
-    cli(
-        &cluster,
-        &["member", "add", "4", &cluster.endpoint(id), "--voter"],
-    )
-    .unwrap();
+    let added = admin.run(&["member", "add", "4", &cluster.endpoint(id), "--voter"]);
+    added.unwrap().success().unwrap();
 
-    let listed = cli(&cluster, &["member", "list", "--output=json"]).unwrap();
-    let listed: Value = serde_json::from_str(&listed).unwrap();
+    let listed = admin.json(&["member", "list"]).unwrap();
     assert_eq!(listed["members"][3]["voter"], true, "{listed}");
 }
 

@@ -4,7 +4,6 @@
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::Duration;
 
 use tempfile::TempDir;
@@ -17,7 +16,7 @@ pub(crate) const T: Duration = Duration::from_millis(500);
 /// How long something may take that must happen, on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A cluster. If the test fails, the last lines of its servers are printed.
+/// A cluster in a temporary directory, whose methods panic instead of returning errors.
 pub(crate) struct TestCluster {
     cluster: LocalCluster,
     folder: TempDir,
@@ -152,9 +151,7 @@ impl TestCluster {
 
     /// Stops a node with SIGTERM, and waits for its end.
     pub(crate) fn stop(&mut self, id: u8) {
-        let node = self.node(id).unwrap();
-        node.ask_to_stop().unwrap();
-        assert!(node.wait(WAIT_TIMEOUT).unwrap().success());
+        self.node(id).unwrap().stop(WAIT_TIMEOUT).unwrap();
     }
 
     /// Checks that a write and a read succeed.
@@ -181,13 +178,5 @@ impl Deref for TestCluster {
 impl DerefMut for TestCluster {
     fn deref_mut(&mut self) -> &mut LocalCluster {
         &mut self.cluster
-    }
-}
-
-impl Drop for TestCluster {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            eprintln!("{}", self.cluster.journals(40));
-        }
     }
 }

@@ -6,128 +6,67 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Context;
-use tempfile::TempDir;
-use xtask::local::{Client, Echo, Journal, Node, free_ports};
+use xtask::local::{LocalCluster, Settings};
 use xtask_process::Process;
 
 use crate::harness::{T, WAIT_TIMEOUT, binaries, election_arguments, eventually};
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// Three nodes whose addresses can change.
-struct Nodes {
-    folder: TempDir,
-    founders: String,
-    addresses: Vec<String>,
-    nodes: Vec<Node>,
+/// Runs a command of `raft-cli` with the current addresses.
+fn cli(cluster: &LocalCluster, arguments: &[&str]) {
+    let client = cluster.client().with_timeout(WAIT_TIMEOUT);
+    client.run(arguments).unwrap().success().unwrap();
 }
 
-impl Nodes {
-    fn start() -> Nodes {
-        let addresses = addresses();
-        let founders: Vec<String> = (1..)
-            .zip(&addresses)
-            .map(|(id, address)| format!("{id}={address}"))
-            .collect();
-        let journals = (1..=3).map(|id| Journal::new(id, Echo::Off));
-        let mut nodes = Nodes {
-            folder: tempfile::tempdir().unwrap(),
-            founders: founders.join(","),
-            addresses,
-            nodes: journals.map(Node::new).collect(),
-        };
-        (0..3).for_each(|node| nodes.run(node));
-        nodes.client().acknowledged_write().unwrap();
-        nodes
-    }
+/// Changes the address of a node as in `docs/operations/members.md`, without a pause.
+fn relocate(cluster: &mut LocalCluster, id: u8) {
+    cluster.node(id).unwrap().stop(WAIT_TIMEOUT).unwrap();
+    cluster.change_port(id).unwrap();
+    cluster.start(id).unwrap();
 
-    fn run(&mut self, node: usize) {
-        let id = (node + 1).to_string();
-        let data_dir = self.folder.path().join(&id).display().to_string();
-        let address = &self.addresses[node];
-        let mut arguments = ["serve", "--exit-with-stdin", "--id", &id]
-            .map(str::to_owned)
-            .to_vec();
-        arguments.extend(["--listen", address, "--data-dir", &data_dir].map(str::to_owned));
-        arguments.extend(["--cluster".to_owned(), self.founders.clone()]);
-        arguments.extend(election_arguments(T));
-        self.nodes[node]
-            .start(&binaries().server, &arguments)
-            .unwrap();
-    }
-
-    /// A client with the current addresses.
-    fn client(&self) -> Client {
-        Client::new(&binaries().client, self.addresses.clone()).with_timeout(WAIT_TIMEOUT)
-    }
-
-    /// Changes the address of a node as in `docs/operations/members.md`, without a pause.
-    fn relocate(&mut self, node: usize, address: String) {
-        self.nodes[node].ask_to_stop().unwrap();
-        assert!(self.nodes[node].wait(WAIT_TIMEOUT).unwrap().success());
-        self.addresses[node] = address.clone();
-        self.run(node);
-        let id = (node + 1).to_string();
-        let steps: [&[&str]; 2] = [
-            &["member", "update", &id, &address],
-            &["health", "--all", "--wait", "60s"],
-        ];
-        for step in steps {
-            self.client().run(step).unwrap().success().unwrap();
-        }
-    }
-}
-
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        if thread::panicking() {
-            for (id, node) in (1..).zip(&self.nodes) {
-                eprintln!("n{id}: {:#?}", node.journal.lines());
-            }
-        }
-    }
+    let address = cluster.endpoint(id);
+    cli(cluster, &["member", "update", &id.to_string(), &address]);
+    cli(cluster, &["health", "--all", "--wait", "60s"]);
 }
 
 fn start(command: &mut Command) -> Process {
     Process::start(command).unwrap()
 }
 
-fn addresses() -> Vec<String> {
-    let ports = free_ports(3).unwrap();
-    ports
-        .iter()
-        .map(|port| format!("127.0.0.1:{port}"))
-        .collect()
-}
-
 /// Known fault F-C15.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn clients_follow_members_that_all_move() {
-    let mut nodes = Nodes::start();
-    let before = nodes.client();
+    let folder = tempfile::tempdir().unwrap();
+    let mut settings = Settings::new(binaries(), folder.path(), 3).unwrap();
+    settings.serve_arguments = election_arguments(T);
+    let mut cluster = LocalCluster::new(settings).unwrap();
+    cluster.start_all().unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
+    let before = cluster.client().with_timeout(WAIT_TIMEOUT);
 
     // One client is idle, one watches and knows a single address, and one holds a lock.
     let mut idle = before.shell().unwrap();
     assert!(idle.ask("put before 1").unwrap()["revision"].is_u64());
     let mut watch = start(
         before
-            .with_endpoints(vec![nodes.addresses[0].clone()])
+            .with_endpoints(vec![cluster.endpoint(1)])
             .command()
             .args(["watch", "after", "--rev", "1", "--count", "1"])
             .stdout(Stdio::null()),
     );
-    let done = nodes.folder.path().join("done");
+    let done = folder.path().join("done");
     let script = "touch held; while [ ! -e done ]; do sleep 0.05; done";
     let ttl = format!("{}s", TTL.as_secs());
     let mut lock = start(
         before
             .command()
             .args(["lock", "job", "--ttl", &ttl, "--", "sh", "-c", script])
-            .current_dir(nodes.folder.path()),
+            .current_dir(folder.path()),
     );
     eventually("the lock to be held", || {
-        std::fs::metadata(nodes.folder.path().join("held")).context("it is not")
+        std::fs::metadata(folder.path().join("held")).context("it is not")
     });
 
     // Another one waits for the lock, and its command uses the cluster.
@@ -139,16 +78,11 @@ fn clients_follow_members_that_all_move() {
             .stdout(Stdio::null()),
     );
 
-    for (node, address) in addresses().into_iter().enumerate() {
-        nodes.relocate(node, address);
+    for id in cluster.ids() {
+        relocate(&mut cluster, id);
     }
 
-    nodes
-        .client()
-        .run(&["put", "after", "2"])
-        .unwrap()
-        .success()
-        .unwrap();
+    cli(&cluster, &["put", "after", "2"]);
     let answer = idle.ask("get after").unwrap();
     assert_eq!(answer["value"], "2", "{answer}");
     // Administrative commands also find the leader.

@@ -36,7 +36,7 @@ impl TestCluster {
     /// Waits until the log of a node contains `words`.
     pub(crate) fn wait_for_log(&mut self, id: u8, words: &str) {
         let journal = &self.node(id).unwrap().journal;
-        wait_for_text(words, || Ok(journal.lines().join("\n")));
+        journal.wait_for_line(words, WAIT_TIMEOUT).unwrap();
     }
 
     /// Waits until the status of the members contains `words`.

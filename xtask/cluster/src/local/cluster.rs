@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
-use std::process::ExitStatus;
+use std::ops::Index;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use xtask_process::{free_port, free_ports, hermetic_command};
 
 use super::{Client, Echo, Forwarder, Journal, Node, NodeState, wait_for};
 use crate::cargo::Binaries;
@@ -18,6 +20,12 @@ const IDS: std::ops::RangeInclusive<u8> = 1..=9;
 
 /// How many printed entries may wait for their receiver.
 const ENTRIES_QUEUED_MAX: usize = 64;
+
+/// How many log lines of each node a failed test prints.
+const LINES_AFTER_PANIC: usize = 40;
+
+/// Adds flags or environment variables to the command of the node with this id.
+type Customization = Box<dyn Fn(u8, &mut Command) + Send + Sync>;
 
 /// The settings of a cluster.
 pub struct Settings {
@@ -39,7 +47,27 @@ pub struct Settings {
     pub echo: Echo,
 }
 
-/// A cluster, and the network between its nodes. Dropping it kills all processes.
+impl Settings {
+    /// Returns the settings for directly connected nodes on free ports, with default options.
+    ///
+    /// # Errors
+    /// If there are not enough free ports.
+    pub fn new(binaries: Binaries, data_dir: &Path, nodes: u8) -> Result<Settings> {
+        Ok(Settings {
+            binaries,
+            data_dir: data_dir.to_owned(),
+            nodes,
+            ports: free_ports(nodes.into())?,
+            serve_arguments: Vec::new(),
+            forwarded: false,
+            echo: Echo::Off,
+        })
+    }
+}
+
+/// A cluster, and the network between its nodes. `cluster[id]` is one of the nodes.
+///
+/// Dropping it kills all processes. During a panic, that also prints the end of their logs.
 pub struct LocalCluster {
     settings: Settings,
     nodes: BTreeMap<u8, Node>,
@@ -50,6 +78,7 @@ pub struct LocalCluster {
     forwarder: Forwarder,
     /// Gets the log entries that the nodes print.
     entries: Option<SyncSender<String>>,
+    customization: Customization,
 }
 
 impl LocalCluster {
@@ -74,6 +103,7 @@ impl LocalCluster {
             links: BTreeMap::new(),
             forwarder: Forwarder::new(),
             entries: None,
+            customization: Box::new(|_, _| {}),
             settings,
         };
 
@@ -93,6 +123,22 @@ impl LocalCluster {
         }
 
         Ok(cluster)
+    }
+
+    /// Calls `change` with the id and the command of each node that starts from now on. It can add
+    /// flags and environment variables. It replaces the function of an earlier call.
+    pub fn customize(&mut self, change: impl Fn(u8, &mut Command) + Send + Sync + 'static) {
+        self.customization = Box::new(change);
+    }
+
+    /// Like [`customize`](Self::customize), and gives each node its directory in `certificates`, as
+    /// `raft-cli certs` creates them.
+    pub fn use_tls(&mut self, certificates: PathBuf) {
+        self.customize(move |id, serve| {
+            serve
+                .arg("--tls-dir")
+                .arg(certificates.join(format!("node-{id}")));
+        });
     }
 
     /// Adds a node, and its connections to the others, without starting it.
@@ -177,6 +223,17 @@ impl LocalCluster {
         Ok(())
     }
 
+    /// Gives a node another port for its next start. Neither the members nor the forwarder learn of
+    /// that.
+    ///
+    /// # Errors
+    /// If there is no such node, or no free port.
+    pub fn change_port(&mut self, id: u8) -> Result<()> {
+        let port = self.settings.ports.get_mut(usize::from(id).wrapping_sub(1));
+        *port.with_context(|| format!("there is no node {id}"))? = free_port()?;
+        Ok(())
+    }
+
     /// The directory of a removed node.
     #[must_use]
     pub fn removed_dir(&self, id: u8) -> PathBuf {
@@ -187,6 +244,12 @@ impl LocalCluster {
     #[must_use]
     pub fn ids(&self) -> Vec<u8> {
         self.nodes.keys().copied().collect()
+    }
+
+    /// The process ids of the nodes that are not down.
+    #[must_use]
+    pub fn pids(&self) -> Vec<u32> {
+        self.nodes.values().filter_map(Node::pid).collect()
     }
 
     /// The address of a node.
@@ -253,14 +316,17 @@ impl LocalCluster {
             .with_context(|| format!("there is no node {id}; there are {known}"))
     }
 
-    /// The arguments of a node's process.
+    /// The value of `--cluster`: the nodes that bootstrap the cluster, as `1=HOST:PORT,2=…`.
+    #[must_use]
+    pub fn bootstrap_list(&self) -> String {
+        let member = |(id, address)| format!("{id}={address}");
+        let members: Vec<String> = self.founders.iter().map(member).collect();
+        members.join(",")
+    }
+
+    /// The arguments of a node's process, without those of [`customize`](Self::customize).
     #[must_use]
     pub fn serve_arguments(&self, id: u8) -> Vec<String> {
-        let founders: Vec<String> = self
-            .founders
-            .iter()
-            .map(|(id, address)| format!("{id}={address}"))
-            .collect();
         // A node that was removed joins as a new member.
         let founds = self.founders.contains_key(&id) && !self.removed_dir(id).exists();
 
@@ -275,7 +341,7 @@ impl LocalCluster {
         ]);
 
         if founds {
-            arguments.extend(["--cluster".to_owned(), founders.join(",")]);
+            arguments.extend(["--cluster".to_owned(), self.bootstrap_list()]);
         } else {
             arguments.push("--join".to_owned());
         }
@@ -301,11 +367,7 @@ impl LocalCluster {
     /// # Errors
     /// If it is already running, or cannot be started.
     pub fn start(&mut self, id: u8) -> Result<()> {
-        let arguments = self.serve_arguments(id);
-        let binary = self.settings.binaries.server.clone();
-        let folder = self.settings.data_dir.clone();
-        fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-        self.node(id)?.start(&binary, &arguments)
+        self.start_with(id, &self.serve_arguments(id))
     }
 
     /// Starts a node with `--join`, because it has lost its directory.
@@ -321,8 +383,16 @@ impl LocalCluster {
             arguments.splice(at..at + 2, ["--join".to_owned()]);
         }
 
-        let binary = self.settings.binaries.server.clone();
-        self.node(id)?.start(&binary, &arguments)
+        self.start_with(id, &arguments)
+    }
+
+    fn start_with(&mut self, id: u8, arguments: &[String]) -> Result<()> {
+        let folder = &self.settings.data_dir;
+        fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+
+        let mut command = hermetic_command(&self.settings.binaries.server);
+        (self.customization)(id, command.args(arguments));
+        self.node(id)?.start_command(&mut command)
     }
 
     /// Starts all nodes that are down.
@@ -453,5 +523,21 @@ impl LocalCluster {
             }
         }
         text
+    }
+}
+
+impl Index<u8> for LocalCluster {
+    type Output = Node;
+
+    fn index(&self, id: u8) -> &Node {
+        self.nodes.get(&id).expect("the cluster has this node")
+    }
+}
+
+impl Drop for LocalCluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.journals(LINES_AFTER_PANIC));
+        }
     }
 }

@@ -7,6 +7,11 @@ use std::path::Path;
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::Context;
+
+use super::wait_for;
 
 /// How many of the last lines of a node are kept.
 const LINES_KEPT: usize = 2_000;
@@ -102,6 +107,17 @@ impl Journal {
             .iter()
             .cloned()
             .collect()
+    }
+
+    /// Waits until one of the kept lines contains `text`, and returns that line.
+    ///
+    /// # Errors
+    /// If there is no such line after `within`.
+    pub fn wait_for_line(&self, text: &str, within: Duration) -> anyhow::Result<String> {
+        wait_for(&format!("n{} to log {text:?}", self.id), within, || {
+            let line = self.lines().into_iter().find(|line| line.contains(text));
+            line.with_context(|| self.last_line().unwrap_or_default())
+        })
     }
 
     /// The last line that is not empty.

@@ -1,6 +1,6 @@
 //! Local clusters: server processes, the network between them, and a client.
 //!
-//! `cargo xtask cluster` and the process tests use them.
+//! [`LocalCluster`] is the harness of the demo, the tests, the long checks and the benchmark.
 
 mod client;
 mod cluster;

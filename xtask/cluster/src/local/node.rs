@@ -6,7 +6,7 @@ use std::sync::mpsc::SyncSender;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use xtask_process::{Process, hermetic_command, shield_from_ctrl_c};
 
 use super::Journal;
@@ -167,6 +167,17 @@ impl Node {
         if self.is_paused {
             self.resume()?;
         }
+        Ok(())
+    }
+
+    /// Asks the process to stop, and waits until it has ended.
+    ///
+    /// # Errors
+    /// If there is no process, it is still running after `within`, or its exit status is not 0.
+    pub fn stop(&mut self, within: Duration) -> Result<()> {
+        self.ask_to_stop()?;
+        let status = self.wait(within)?;
+        ensure!(status.success(), "it has stopped with {status}");
         Ok(())
     }
 

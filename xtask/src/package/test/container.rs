@@ -8,7 +8,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::super::{Release, output};
-use super::nodes::Nodes;
+use super::nodes;
+use crate::local::{LocalCluster, Settings};
 
 /// Limit on the size of the compressed image.
 const BYTES_MAX: u64 = 25 << 20;
@@ -79,8 +80,9 @@ pub(super) fn works(release: &Release) -> Result<()> {
     // An image does not contain this file. The engine adds it.
     fs::write(root.join("etc/hosts"), "127.0.0.1 localhost\n")?;
 
-    let mut nodes = Nodes::prepare(&release.programs.client)?;
-    let list = nodes.list();
+    let settings = Settings::new(release.programs.clone(), folder.path(), 3)?;
+    let mut cluster = LocalCluster::new(settings)?;
+    let list = nodes::by_name(&cluster.bootstrap_list());
     let command = |id: usize| {
         let mut command = Command::new("/usr/sbin/chroot");
         if id == 3 {
@@ -99,7 +101,7 @@ pub(super) fn works(release: &Release) -> Result<()> {
         Ok(command)
     };
 
-    nodes.start(command)?;
-    nodes.restart_under_load(command, |_| Ok(()))?;
-    nodes.stop().context("cannot stop the nodes")
+    nodes::start(&mut cluster, command)?;
+    nodes::restart_under_load(&mut cluster, command, || Ok(()))?;
+    nodes::stop(&mut cluster)
 }

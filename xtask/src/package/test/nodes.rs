@@ -1,105 +1,75 @@
-//! Three nodes that are started by different commands.
+//! Runs a cluster with the commands that a package or an image has for its nodes.
 
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
 use super::WAIT_TIMEOUT;
-use crate::local::{CliOutput, Client, Echo, Journal, Node, free_ports};
+use crate::local::{CliOutput, Client, LocalCluster};
 use crate::writers::Writers;
 
 /// How many writes show that the cluster works.
 const WRITES: u64 = 50;
 
-pub(super) struct Nodes {
-    nodes: Vec<Node>,
-    pub(super) client: Client,
-    pub(super) endpoints: Vec<String>,
+/// How many log lines of each node an error has.
+const LOG_LINES: usize = 100;
+
+/// Replaces the IP addresses in a list with a host name, so that the binaries have to resolve it.
+pub(super) fn by_name(addresses: &str) -> String {
+    addresses.replace("127.0.0.1", "localhost")
 }
 
-impl Nodes {
-    /// Prepares three nodes, without starting them.
-    pub(super) fn prepare(client: &Path) -> Result<Nodes> {
-        let ports = free_ports(3)?;
-        let endpoints: Vec<String> = ports
-            .iter()
-            .map(|port| format!("localhost:{port}"))
-            .collect();
+fn client(cluster: &LocalCluster) -> Client {
+    let endpoints = cluster.endpoints().iter().map(|it| by_name(it)).collect();
+    let client = cluster.client().with_endpoints(endpoints);
+    client.with_timeout(WAIT_TIMEOUT)
+}
 
-        Ok(Nodes {
-            nodes: (1..=3)
-                .map(|id| Node::new(Journal::new(id, Echo::Off)))
-                .collect(),
-            client: Client::new(client, endpoints.clone()).with_timeout(WAIT_TIMEOUT),
-            endpoints,
-        })
+/// Starts all nodes, and waits until the cluster works. `command` gets the id of a node.
+pub(super) fn start(
+    cluster: &mut LocalCluster,
+    command: impl Fn(usize) -> Result<Command>,
+) -> Result<()> {
+    for id in cluster.ids() {
+        cluster.node(id)?.start_command(&mut command(id.into())?)?;
     }
 
-    /// The list of all nodes, for their settings.
-    pub(super) fn list(&self) -> String {
-        let members = (1..).zip(&self.endpoints);
-        let members = members.map(|(id, address)| format!("{id}={address}"));
-        members.collect::<Vec<_>>().join(",")
-    }
+    let written = client(cluster).acknowledged_write();
+    written.with_context(|| cluster.journals(LOG_LINES))
+}
 
-    /// Starts all nodes, and waits until the cluster works. `command` gets the id of a node.
-    pub(super) fn start(&mut self, command: impl Fn(usize) -> Result<Command>) -> Result<()> {
-        for (id, node) in (1..).zip(&mut self.nodes) {
-            node.start_command(&mut command(id)?)?;
-        }
-        self.client
-            .acknowledged_write()
-            .with_context(|| self.logs())
-    }
+/// Calls `before`, and then restarts one node after the other, all while clients write. Afterwards,
+/// every acknowledged write must be there.
+pub(super) fn restart_under_load(
+    cluster: &mut LocalCluster,
+    command: impl Fn(usize) -> Result<Command>,
+    before: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let client = client(cluster);
+    let writers = Writers::start(&client, "restart-", 4)?;
+    writers.wait_acknowledged(WRITES, WAIT_TIMEOUT)?;
+    before()?;
+    cluster.all_well()?;
 
-    /// Restarts one node after the other while clients write. Afterwards, every acknowledged write
-    /// must be there.
-    pub(super) fn restart_under_load(
-        &mut self,
-        command: impl Fn(usize) -> Result<Command>,
-        between: impl FnOnce(&Nodes) -> Result<()>,
-    ) -> Result<()> {
-        let writers = Writers::start(&self.client, "restart-", 4)?;
+    for id in cluster.ids() {
+        let node = cluster.node(id)?;
+        node.stop(WAIT_TIMEOUT).context(format!("node {id}"))?;
+        node.start_command(&mut command(id.into())?)?;
+
+        let wait = ["health", "--all", "--wait", "50s"];
+        let health = client.run(&wait).and_then(CliOutput::success);
+        health.with_context(|| cluster.journals(LOG_LINES))?;
         writers.wait_acknowledged(WRITES, WAIT_TIMEOUT)?;
-        between(self)?;
-
-        for id in 1..=self.nodes.len() {
-            let node = self.nodes.get_mut(id - 1).context("no such node")?;
-            node.ask_to_stop()?;
-            let status = node.wait(WAIT_TIMEOUT)?;
-            ensure!(status.success(), "node {id} ended with {status}");
-
-            node.start_command(&mut command(id)?)?;
-            let wait = ["health", "--all", "--wait", "50s"];
-            let health = self.client.run(&wait).and_then(CliOutput::success);
-            health.with_context(|| self.logs())?;
-            writers.wait_acknowledged(WRITES, WAIT_TIMEOUT)?;
-        }
-
-        let verdict = writers.check(&self.client)?;
-        println!("          {verdict:?}");
-        Ok(())
     }
 
-    /// The ids of the processes.
-    pub(super) fn processes(&self) -> Vec<u32> {
-        self.nodes.iter().filter_map(Node::pid).collect()
-    }
+    let verdict = writers.check(&client)?;
+    println!("          {verdict:?}");
+    Ok(())
+}
 
-    /// Stops all nodes.
-    pub(super) fn stop(&mut self) -> Result<()> {
-        for node in &mut self.nodes {
-            node.ask_to_stop()?;
-        }
-        for node in &mut self.nodes {
-            node.wait(WAIT_TIMEOUT)?;
-        }
-        Ok(())
-    }
-
-    fn logs(&self) -> String {
-        let lines = self.nodes.iter().flat_map(|node| node.journal.lines());
-        lines.collect::<Vec<_>>().join("\n")
-    }
+/// Stops all nodes with SIGTERM.
+pub(super) fn stop(cluster: &mut LocalCluster) -> Result<()> {
+    let killed = cluster.stop_all(WAIT_TIMEOUT, || false)?;
+    ensure!(killed.is_empty(), "the nodes {killed:?} do not stop");
+    Ok(())
 }

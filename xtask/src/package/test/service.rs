@@ -10,9 +10,9 @@ use anyhow::{Context, Result, ensure};
 use xtask_process::{Process, Signal};
 
 use super::super::output;
-use super::nodes::Nodes;
-use super::{Machine, WAIT_TIMEOUT};
-use crate::local::free_port;
+use super::{Machine, WAIT_TIMEOUT, nodes};
+use crate::cargo::Binaries;
+use crate::local::{LocalCluster, Settings, free_port};
 
 pub(super) const SETTINGS: &str = "/etc/raft-kv/config.toml";
 const BACKUPS: &str = "/var/lib/raft-kv/backups";
@@ -129,30 +129,31 @@ fn reports_in_order(socket: &UnixDatagram, node: &Process) -> Result<()> {
 
 /// Upgrades the package while three nodes run, and then restarts one after the other.
 pub(super) fn survives_upgrade(machine: &Machine, next: &Path) -> Result<()> {
-    let mut nodes = Nodes::prepare(&machine.path("/usr/bin/raft-cli"))?;
-    let settings: Result<Vec<String>> = (1..=3)
-        .map(|id| configure(machine, id, &nodes.list()))
-        .collect();
+    let binaries = Binaries::in_folder(&machine.path("/usr/bin"))?;
+    let data_dir = machine.path("/var/lib/raft-kv");
+    let mut cluster = LocalCluster::new(Settings::new(binaries, &data_dir, 3)?)?;
+
+    let list = nodes::by_name(&cluster.bootstrap_list());
+    let settings: Result<Vec<String>> = (1..=3).map(|id| configure(machine, id, &list)).collect();
     let settings = settings?;
     let command = |id: usize| serve(machine, settings.get(id - 1).context("no such node")?);
 
-    nodes.start(command)?;
+    nodes::start(&mut cluster, command)?;
 
-    let old = nodes.processes();
-    nodes.restart_under_load(command, |nodes| {
+    let old = cluster.pids();
+    nodes::restart_under_load(&mut cluster, command, || {
         let shown = machine.install(next)?;
         ensure!(
             shown.contains("A running node was not restarted"),
             "{shown}"
         );
-        ensure!(nodes.processes() == old, "the upgrade restarted a node");
         all_run(&old, false)
     })?;
 
-    all_run(&nodes.processes(), true)?;
-    saves_backups(machine, &nodes)?;
+    all_run(&cluster.pids(), true)?;
+    saves_backups(machine, &cluster)?;
 
-    nodes.stop()?;
+    nodes::stop(&mut cluster)?;
     for settings in settings {
         fs::remove_file(machine.path(&settings))?;
     }
@@ -174,7 +175,7 @@ fn all_run(processes: &[u32], installed: bool) -> Result<()> {
 }
 
 /// Runs the daily backup with nine old files, and one that belongs to somebody else.
-fn saves_backups(machine: &Machine, nodes: &Nodes) -> Result<()> {
+fn saves_backups(machine: &Machine, cluster: &LocalCluster) -> Result<()> {
     let folder = machine.path(BACKUPS);
     fs::create_dir_all(&folder)?;
     for day in 1..=9 {
@@ -190,8 +191,9 @@ fn saves_backups(machine: &Machine, nodes: &Nodes) -> Result<()> {
             .args(["--recursive", "raft-kv:", BACKUPS]),
     )?;
 
+    let endpoints = nodes::by_name(&cluster.endpoints().join(","));
     let mut backup = command_of(machine, "raft-kv-backup.service")?;
-    output(backup.env("RAFT_ENDPOINTS", nodes.endpoints.join(",")))?;
+    output(backup.env("RAFT_ENDPOINTS", endpoints))?;
 
     let mut files = Vec::new();
     for file in fs::read_dir(&folder)? {
@@ -207,8 +209,8 @@ fn saves_backups(machine: &Machine, nodes: &Nodes) -> Result<()> {
     ensure!(!newest.contains("-2020"), "nothing was saved: {files:?}");
 
     let newest = folder.join(newest).display().to_string();
-    nodes
-        .client
+    cluster
+        .client()
         .run(&["snapshot", "verify", &newest])?
         .success()
         .map(drop)
