@@ -1,8 +1,5 @@
 //! The requests that the load sends to the API server.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
-
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use xtask_http::{Http, Response};
@@ -20,14 +17,11 @@ pub(super) struct Api {
     http: Http,
     /// Sends and accepts Protocol Buffers.
     protobuf: Http,
-    repeated: AtomicUsize,
 }
 
 pub(super) struct List {
     pub(super) objects: Objects,
     pub(super) revision: u64,
-    /// The latency of each page.
-    pub(super) pages: Vec<Duration>,
 }
 
 /// What a watch reports.
@@ -46,13 +40,7 @@ impl Api {
                 .with_header("Accept", PROTOBUF)
                 .with_header("Content-Type", PROTOBUF),
             http,
-            repeated: AtomicUsize::new(0),
         }
-    }
-
-    /// The number of requests that have failed at first, with an unknown outcome.
-    pub(super) fn repeated_requests(&self) -> usize {
-        self.repeated.load(Ordering::Relaxed)
     }
 
     pub(super) fn get(&self, path: &str) -> Result<Vec<u8>> {
@@ -68,14 +56,6 @@ impl Api {
 
     pub(super) fn metrics(&self) -> Result<Metrics> {
         Ok(Metrics(String::from_utf8(self.get("/metrics")?)?))
-    }
-
-    /// Tries once to create an object.
-    pub(super) fn try_create(&self, kind: &Kind, object: &Object) -> Result<()> {
-        let response = self
-            .protobuf
-            .send("POST", kind.path, &object.encode(kind))?;
-        response.success().map(drop)
     }
 
     /// Creates an object, or updates it if it has a revision. Returns it with its new revision.
@@ -126,21 +106,16 @@ impl Api {
             Ok(response)
         })?;
 
-        self.repeated
-            .fetch_add(usize::from(attempts > 1), Ordering::Relaxed);
         Ok((response, attempts > 1))
     }
 
     /// Lists the newest state of all objects, in pages. No page is repeated after an error.
     pub(super) fn list(&self, kind: &Kind) -> Result<List> {
         let mut objects = Objects::new();
-        let mut pages = Vec::new();
         let mut token = String::new();
         loop {
-            let begun = Instant::now();
             let path = format!("{}?limit={PAGE_OBJECTS}&continue={token}", kind.path);
             let page = self.protobuf.get(&path)?.success().context(path)?;
-            pages.push(begun.elapsed());
 
             let page = content(&page)?;
             for object in fields(page, 2) {
@@ -153,11 +128,7 @@ impl Api {
             text(metadata, 3)?.clone_into(&mut token);
             if token.is_empty() {
                 let revision = text(metadata, 2)?.parse()?;
-                return Ok(List {
-                    objects,
-                    revision,
-                    pages,
-                });
+                return Ok(List { objects, revision });
             }
         }
     }
@@ -198,12 +169,5 @@ impl Metrics {
             .filter(|line| line.starts_with('{') && labels.iter().all(|text| line.contains(text)))
             .filter_map(|line| line.rsplit(' ').next()?.parse().ok())
             .fold(0.0, |sum, value: f64| sum + value)
-    }
-
-    /// The total time and the number of the API server's requests to the store with these labels.
-    pub(super) fn store_requests(&self, labels: &[&str]) -> (Duration, u32) {
-        let seconds = self.sum("etcd_request_duration_seconds_sum", labels);
-        let count = self.sum("etcd_request_duration_seconds_count", labels);
-        (Duration::from_secs_f64(seconds), count as u32)
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps a copy of all objects of a kind, as the controllers of Kubernetes do, and checks that it
 //! gets each change once and in order.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 
 use super::api::{Api, Change};
 use super::object::{self, Kind, Object, Objects};
@@ -11,8 +11,6 @@ pub(super) struct Informer {
     kind: &'static Kind,
     objects: Objects,
     revision: u64,
-    /// How often it had to list all objects again.
-    pub(super) expired_watches: usize,
 }
 
 impl Informer {
@@ -22,7 +20,6 @@ impl Informer {
             kind,
             objects: list.objects,
             revision: list.revision,
-            expired_watches: 0,
         })
     }
 
@@ -33,11 +30,7 @@ impl Informer {
                 Change::Added(object) => self.apply(object, false, true)?,
                 Change::Modified(object) => self.apply(object, true, true)?,
                 Change::Deleted(object) => self.apply(object, true, false)?,
-                Change::Expired => {
-                    let expired_watches = self.expired_watches + 1;
-                    *self = Informer::start(api, self.kind)?;
-                    self.expired_watches = expired_watches;
-                }
+                Change::Expired => bail!("a watch of the kind {} has expired", self.kind.name),
             }
         }
         Ok(())
@@ -90,7 +83,6 @@ mod tests {
             kind: &object::POD,
             objects: Objects::new(),
             revision: 0,
-            expired_watches: 0,
         };
 
         informer.apply(object("a", 5, 0), false, true).unwrap();

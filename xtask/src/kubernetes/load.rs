@@ -1,9 +1,6 @@
 //! The requests of a cluster's machines and controllers, and a ledger of what they have written.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -11,7 +8,7 @@ use anyhow::{Result, ensure};
 use super::api::Api;
 use super::informer::Informer;
 use super::object::{EVENT, Kind, LEASE, NAMESPACE, NODE, Object, Objects, POD};
-use crate::abort::{self, WAIT_TIMEOUT};
+use crate::abort;
 
 /// The number of threads that write the objects of one kind. Each object belongs to one of them.
 const WRITERS: usize = 8;
@@ -33,22 +30,10 @@ pub(super) struct Load<'a> {
     pods: Vec<Vec<Object>>,
 }
 
-/// What was measured during the load.
-#[derive(Default)]
-pub(super) struct Samples {
-    pub(super) latencies: BTreeMap<&'static str, Vec<Duration>>,
-    pub(super) failed_lists: usize,
-    /// Lists whose node was killed in the middle of its answer. The API server does not repeat
-    /// them.
-    pub(super) interrupted_lists: usize,
-    pub(super) expired_watches: usize,
-}
-
 /// What the threads of the load share.
 struct Run<'a> {
     api: &'a Api,
     has_ended: AtomicBool,
-    samples: Mutex<Samples>,
 }
 
 /// The work of a thread.
@@ -88,8 +73,8 @@ impl<'a> Load<'a> {
     pub(super) fn run(
         &mut self,
         churn: usize,
-        faults: impl FnOnce() -> Result<Vec<Duration>> + Send,
-    ) -> Result<Samples> {
+        faults: impl FnOnce() -> Result<()> + Send,
+    ) -> Result<()> {
         let api = self.api;
         let start = |(kind, _)| Informer::start(api, kind);
         let mut informers = abort::in_parallel(self.ledger(), start)?;
@@ -97,7 +82,6 @@ impl<'a> Load<'a> {
         let run = &Run {
             api,
             has_ended: AtomicBool::new(false),
-            samples: Mutex::default(),
         };
 
         let pods = self.pods.iter().map(Vec::len).sum();
@@ -125,17 +109,13 @@ impl<'a> Load<'a> {
         // any more.
         let pairs = informers.iter_mut().zip(self.ledger());
         abort::in_parallel(pairs, |(informer, (_, all))| informer.catch_up(api, &all))?;
-
-        let mut samples = std::mem::take(&mut *run.samples());
-        samples.expired_watches = informers.iter().map(|one| one.expired_watches).sum();
-        Ok(samples)
+        Ok(())
     }
 }
 
 impl Run<'_> {
-    fn until_the_end_of(&self, faults: impl FnOnce() -> Result<Vec<Duration>>) -> Result<()> {
-        let pauses = faults()?;
-        self.record("pause after a leader is killed", pauses);
+    fn until_the_end_of(&self, faults: impl FnOnce() -> Result<()>) -> Result<()> {
+        faults()?;
         self.has_ended.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -144,7 +124,7 @@ impl Run<'_> {
         self.every(RENEWAL.div_f64(leases.len() as f64), |_| {
             leases.rotate_left(1);
             let mut next = leases.first_mut().into_iter();
-            next.try_for_each(|lease| self.update("update of a Lease", &LEASE, lease))
+            next.try_for_each(|lease| self.update(&LEASE, lease))
         })
     }
 
@@ -153,42 +133,32 @@ impl Run<'_> {
         self.every(interval, |step| {
             let pod = fastrand::choice(pods.iter_mut()).expect("no share is empty");
             if step % 5 > 0 {
-                return self.update("update of a Pod", &POD, pod);
+                return self.update(&POD, pod);
             }
 
-            self.timed("deletion of a Pod", || self.api.delete(&POD, pod))?;
-            *pod = self.timed("creation of a Pod", || self.api.write(&POD, &new_object()))?;
-            // Events are the only objects that end with a lease of the store.
-            self.api.write(&EVENT, &new_object()).map(drop)
+            self.api.delete(&POD, pod)?;
+            *pod = self.api.write(&POD, &new_object())?;
+            write_event(self.api)
         })
     }
 
-    fn update(&self, what: &'static str, kind: &Kind, object: &mut Object) -> Result<()> {
+    fn update(&self, kind: &Kind, object: &mut Object) -> Result<()> {
         object.updates += 1;
-        *object = self.timed(what, || self.api.write(kind, object))?;
+        *object = self.api.write(kind, object)?;
         Ok(())
     }
 
     fn list(&self, pods: usize) -> Result<()> {
-        let list = |what, kind| match self.api.list(kind) {
-            Ok(list) => {
-                self.record(what, list.pages);
-                Some(list.objects.len())
-            }
-            Err(error) if format!("{error:#}").contains("error reading from server") => {
-                self.samples().interrupted_lists += 1;
-                None
-            }
-            Err(error) => {
-                println!("  a list has failed: {error:#}");
-                self.samples().failed_lists += 1;
-                None
-            }
+        let list = |kind| match self.api.list(kind) {
+            Ok(list) => Ok(Some(list.objects.len())),
+            // The node was killed in the middle of its response. The API server does not retry then.
+            Err(error) if format!("{error:#}").contains("error reading from server") => Ok(None),
+            Err(error) => Err(error.context("a list has failed")),
         };
 
         self.every(LIST_INTERVAL, |_| {
-            list("page of up to 500 Nodes", &NODE);
-            let listed = list("page of up to 500 Pods", &POD).unwrap_or(pods);
+            list(&NODE)?;
+            let listed = list(&POD)?.unwrap_or(pods);
 
             // Each writer may be between a deletion and a creation.
             let possible = pods.saturating_sub(WRITERS)..=pods;
@@ -220,22 +190,6 @@ impl Run<'_> {
         }
         Ok(())
     }
-
-    fn timed<T>(&self, what: &'static str, request: impl FnOnce() -> Result<T>) -> Result<T> {
-        let begun = Instant::now();
-        let response = request()?;
-        self.record(what, vec![begun.elapsed()]);
-        Ok(response)
-    }
-
-    fn record(&self, what: &'static str, times: Vec<Duration>) {
-        let mut samples = self.samples();
-        samples.latencies.entry(what).or_default().extend(times);
-    }
-
-    fn samples(&self) -> MutexGuard<'_, Samples> {
-        self.samples.lock().expect("no thread panics with the lock")
-    }
 }
 
 /// An object with a name that was never used.
@@ -243,27 +197,7 @@ fn new_object() -> Object {
     Object::named(format!("{:016x}", fastrand::u64(..)))
 }
 
-/// Starts a write every 25 ms, until one has succeeded. A single write would not do: etcd leaves
-/// one that it has passed to a dead leader unanswered for seconds.
-pub(super) fn time_until_a_write_succeeds(api: &Api) -> Result<Duration> {
-    let begun = Instant::now();
-    let pause = OnceLock::new();
-    thread::scope(|scope| {
-        loop {
-            scope.spawn(|| {
-                let created = api.try_create(&EVENT, &new_object());
-                created.map(|()| pause.get_or_init(|| begun.elapsed()))
-            });
-
-            // After a long time, precision matters less than the number of threads.
-            abort::sleep(Duration::from_millis(25).max(begun.elapsed() / 40))?;
-            if let Some(pause) = pause.get() {
-                return Ok(*pause);
-            }
-            ensure!(
-                begun.elapsed() < WAIT_TIMEOUT,
-                "no write succeeds after a kill"
-            );
-        }
-    })
+/// Creates an Event. Events are the only objects that end with a lease of the store.
+pub(super) fn write_event(api: &Api) -> Result<()> {
+    api.write(&EVENT, &new_object()).map(drop)
 }

@@ -10,7 +10,6 @@ mod object;
 mod processes;
 mod source;
 mod storage;
-mod table;
 
 use std::env;
 use std::num::NonZeroUsize;
@@ -20,17 +19,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use self::api::Api;
+use self::api::{Api, Metrics};
 use self::load::{Ledger, Load};
 use self::processes::{ApiServer, Store};
-use self::table::Table;
 use crate::cargo::Binaries;
 use crate::{abort, go};
 
 /// Run kube-apiserver on a store of three nodes, put load on it, and kill nodes
 ///
 /// No object may be lost, no change applied twice, no list may fail, and no cache may have to be
-/// filled again. Print a table of the results at the end.
+/// filled again.
 #[derive(Args)]
 pub struct Arguments {
     /// Number of machines; each renews its Lease every 10 s
@@ -48,9 +46,6 @@ pub struct Arguments {
     /// Kill the leader and a follower in turn, at this interval; 0 for never
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     kill_every: u32,
-    /// Afterwards, run the same on three nodes of this etcd, and compare
-    #[arg(long, value_name = "FILE")]
-    etcd: Option<PathBuf>,
     /// The kube-apiserver to run [default: that on the PATH, or else build one with Go]
     #[arg(long, value_name = "FILE")]
     api_server: Option<PathBuf>,
@@ -58,7 +53,7 @@ pub struct Arguments {
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Run Kubernetes' own storage tests instead; needs Go
-    #[arg(long, conflicts_with_all = ["machines", "pods", "churn", "seconds", "kill_every", "etcd", "api_server"])]
+    #[arg(long, conflicts_with_all = ["machines", "pods", "churn", "seconds", "kill_every", "api_server"])]
     storage_tests: bool,
 }
 
@@ -95,25 +90,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     abort::on_signals()?;
 
     let folder = tempfile::tempdir()?;
-    let compare = || {
-        let certs = processes::create_certificates(&binaries, folder.path())?;
-        let measure = |store: Store| {
-            let server = ApiServer::new(&api_server, &store, arguments.compaction_seconds())?;
-            measure(arguments, store, server)
-        };
-
-        let mut tables = vec![measure(Store::raft_kv(&binaries, &certs)?)?];
-        if let Some(etcd) = &arguments.etcd {
-            let table = Store::etcd(etcd, &certs).and_then(measure);
-            tables.push(table.inspect_err(|_| table::print(&tables))?);
-        }
-
-        table::print(&tables);
-        // Only the results of raft-kv are checked. Those of etcd are shown for comparison.
-        tables.first().map_or(Ok(()), Table::check)
-    };
-
-    let outcome = compare();
+    let outcome = Store::start(binaries, folder.path()).and_then(|store| {
+        let server = ApiServer::new(&api_server, &store, arguments.compaction_seconds())?;
+        run_load(arguments, store, server)
+    });
     if outcome.is_err() && !abort::was_interrupted() {
         eprintln!("the logs are in {}", folder.keep().display());
     }
@@ -132,43 +112,17 @@ fn installed_api_server() -> Option<PathBuf> {
     programs.find(|program| program.is_file())
 }
 
-/// Runs all steps on one store.
-fn measure(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> Result<Table> {
-    let mut table = Table::new(store.name);
+/// Runs the load under faults, and checks the result.
+fn run_load(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> Result<()> {
     let api = server.start()?;
-    table.text("kube-apiserver", api.version()?);
-
-    println!("{}: creating the objects", store.name);
-    let empty = api.metrics()?;
-    let spent = store.processor_time();
-    let begun = Instant::now();
+    println!("creating the objects in kube-apiserver {}", api.version()?);
     let mut load = Load::create(&api, arguments.machines.get(), arguments.pods.get())?;
-    table.time("creating all objects", begun.elapsed());
-    table.time(
-        "  processor time of the nodes",
-        store.processor_time().saturating_sub(spent),
-    );
 
-    let filled = api.metrics()?;
-    table.store_latency("create", &empty, &filled);
-
-    println!("{}: load for {} s", store.name, arguments.seconds);
-    let spent = store.processor_time();
-    let begun = Instant::now();
+    println!("load for {} s", arguments.seconds);
+    let before = api.metrics()?;
     let faults = || kill_nodes(arguments, &mut store, &mut server, &api);
-    let mut samples = load.run(arguments.churn.get(), faults)?;
-    table.time("load", begun.elapsed());
-    table.time(
-        "  processor time of the nodes",
-        store.processor_time().saturating_sub(spent),
-    );
-
-    let loaded = api.metrics()?;
-    table.store_latency("create", &filled, &loaded);
-    table.store_latency("update", &filled, &loaded);
-    table.latencies(&mut samples);
-    table.text("  requests that were repeated", api.repeated_requests());
-    table.incidents(&samples, &filled, &loaded)?;
+    load.run(arguments.churn.get(), faults)?;
+    check_caches(&before, &api.metrics()?)?;
 
     // The first interval only notes a revision, and a kill can make a compaction fail.
     if arguments.seconds >= 4 * arguments.compaction_seconds() {
@@ -182,24 +136,32 @@ fn measure(arguments: &Arguments, mut store: Store, mut server: ApiServer) -> Re
     check(&api, &ledger).context("cannot confirm the objects in the API server's cache")?;
 
     // A new API server knows only what is in the store.
-    println!("{}: restarting the API server", store.name);
+    println!("restarting the API server");
     server.kill()?;
-    let begun = Instant::now();
-    let api = server.start()?;
-    table.time("start of an API server with all objects", begun.elapsed());
+    check(&server.start()?, &ledger).context("cannot confirm the objects in the store")?;
 
-    let lists = ["operation=\"list", "resource=\"pods\""];
-    let (reading, _) = api.metrics()?.store_requests(&lists);
-    table.time("  reading the Pods from the store", reading);
-
-    check(&api, &ledger).context("cannot confirm the objects in the store")?;
     let objects: usize = ledger.iter().map(|(_, objects)| objects.len()).sum();
-    table.text("objects that are as they were written", objects);
+    println!("all {objects} objects are as they were written");
+    store.cluster.all_well()
+}
 
-    let memory = format!("{} MiB", store.peak_memory_mib());
-    table.text("peak memory of a node", memory);
-    store.all_well()?;
-    Ok(table)
+/// Fails if the API server has filled a cache again between two readings of its metrics, or has
+/// found that a cache differs from the store.
+fn check_caches(before: &Metrics, after: &Metrics) -> Result<()> {
+    const FILLS: &str = "apiserver_watch_cache_initializations_total";
+    const CHECKS: &str = "apiserver_storage_consistency_checks_total";
+
+    let fills = before.sum(FILLS, &[]);
+    ensure!(fills > 0.0, "the API server has no metrics of its caches");
+    let refills = after.sum(FILLS, &[]) - fills;
+    ensure!(refills == 0.0, "{refills} caches were filled again");
+
+    // The first of these checks runs after five minutes.
+    let failed = after.sum(CHECKS, &["\"failure\""]);
+    ensure!(failed == 0.0, "{failed} consistency checks have failed");
+    let passed = after.sum(CHECKS, &["\"success\""]);
+    println!("  consistency checks of the caches: {passed}");
+    Ok(())
 }
 
 /// Compares all objects of the API server with the acknowledged writes.
@@ -209,20 +171,19 @@ fn check(api: &Api, ledger: &Ledger) -> Result<()> {
         .try_for_each(|(kind, written)| object::compare(kind, written, &api.list(kind)?.objects))
 }
 
-/// Kills and restarts nodes until the load ends. Returns the pause of writes after each kill of a
-/// leader.
+/// Kills and restarts nodes until the load ends.
 fn kill_nodes(
     arguments: &Arguments,
     store: &mut Store,
     server: &mut ApiServer,
     api: &Api,
-) -> Result<Vec<Duration>> {
+) -> Result<()> {
     let begun = Instant::now();
     let mut sleep_until = |time: Duration, store: &mut Store| {
         // Sleep in short steps, to notice soon if a process has failed.
         while begun.elapsed() < time {
             server.all_well()?;
-            store.all_well()?;
+            store.cluster.all_well()?;
             abort::sleep(Duration::from_millis(100))?;
         }
         anyhow::Ok(())
@@ -231,31 +192,22 @@ fn kill_nodes(
     let interval = Duration::from_secs(arguments.kill_every.into());
     // `--kill-every 0` means never: the division fails, and there are no rounds.
     let rounds = arguments.seconds.checked_div(arguments.kill_every);
-    let mut pauses = Vec::new();
     for round in 0..rounds.unwrap_or(0) {
         sleep_until(interval * round + interval / 3, store)?;
 
-        let leader = store.leader()?;
+        let leader = abort::retry("a leader", || store.admin.leader())?;
         let victim = match round % 2 {
             0 => leader,
-            _ => (leader + fastrand::usize(1..3)) % 3,
+            _ => (leader + fastrand::u8(0..2)) % 3 + 1,
         };
-        store.kill(victim)?;
-
-        let pause = load::time_until_a_write_succeeds(api)?;
-        let role = if victim == leader {
-            "the leader"
-        } else {
-            "a follower"
-        };
-        println!("  killed {role}; a write succeeded after {pause:.2?}");
-        pauses.extend((victim == leader).then_some(pause));
+        store.cluster.node(victim)?.kill()?;
+        println!("  killed n{victim}; the leader was n{leader}");
+        load::write_event(api).context("no write succeeds after a kill")?;
 
         sleep_until(interval * round + interval * 2 / 3, store)?;
-        store.start(victim)?;
+        store.cluster.start(victim)?;
         store.wait_until_healthy()?;
     }
 
-    sleep_until(Duration::from_secs(arguments.seconds.into()), store)?;
-    Ok(pauses)
+    sleep_until(Duration::from_secs(arguments.seconds.into()), store)
 }
