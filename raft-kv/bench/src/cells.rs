@@ -92,7 +92,7 @@ async fn compare(
     );
     let mut clusters = BTreeMap::new();
     for side in run.sides(turn) {
-        let (cluster, keys) = shape.filled(run, side).await?;
+        let (mut cluster, keys) = shape.filled(run, side).await?;
         let memory = cluster.resident_mib()?;
         cluster.pause()?;
         clusters.insert(side, (cluster, keys, memory));

@@ -2,23 +2,22 @@
 
 use std::fmt::{self, Display, Formatter};
 use std::io;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use raft_kv_client::{Client, Options, raw};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use xtask_cluster::cargo::Binaries;
+use xtask_cluster::local::{Echo, LocalCluster, Settings};
 use xtask_http::Http;
-use xtask_process::{Process, free_ports, usage};
+use xtask_process::{free_ports, usage};
 
 use crate::backend::{Backend, Etcd};
-use crate::link::Link;
 use crate::load::Connection;
+use crate::processes::tied_command;
 use crate::run::{self, Run};
-use crate::server::Server;
 
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 const ASK_WITHIN: Duration = Duration::from_secs(2);
@@ -62,41 +61,20 @@ struct View {
     syncs: u64,
 }
 
-struct Node {
-    client_port: u16,
-    /// Only etcd has a second port.
-    peer_port: u16,
-    /// Where the other nodes reach it.
-    peer_address: SocketAddr,
-    server: Option<Server>,
+/// The second port of a node of etcd.
+struct PeerPort {
+    listen: SocketAddr,
+    /// Where the other nodes reach it. With a distance, that is the forwarder.
+    advertised: SocketAddr,
 }
 
-impl Node {
-    fn new(side: Side, ports: &[u16], link: &Link) -> Result<Self> {
-        let (client_port, peer_port) = (ports[0], ports[1]);
-        let for_peers = match side {
-            Side::Etcd => peer_port,
-            _ => client_port,
-        };
-
-        Ok(Self {
-            client_port,
-            peer_port,
-            peer_address: link.address_of(for_peers)?,
-            server: None,
-        })
-    }
-}
-
-/// The processes of a cluster. Dropping it kills them.
+/// The processes of a cluster. Dropping it kills them. Nodes are numbered from 0.
 pub(crate) struct Cluster<'a> {
     run: &'a Run,
     side: Side,
-    dir: PathBuf,
-    nodes: Vec<Node>,
-    link: Link,
-    /// The number of nodes that have formed the cluster. Later ones join it.
-    initial_nodes: usize,
+    local: LocalCluster,
+    /// Empty for raft-kv.
+    peer_ports: Vec<PeerPort>,
     /// More options for our nodes.
     options: Vec<String>,
     large_values: bool,
@@ -114,34 +92,59 @@ impl Cluster<'_> {
     ) -> Result<Cluster<'_>> {
         let dir = run.data_dir().join(format!("{side:?}"));
         run::empty(&dir)?;
-        let initial_nodes = nodes;
-        let ports = free_ports(nodes * 2)?;
-        let link = Link::new(run);
-        let nodes = ports
-            .chunks_exact(2)
-            .map(|ports| Node::new(side, ports, &link));
+        let local = LocalCluster::new(Settings {
+            binaries: Binaries {
+                server: run.program(side),
+                client: run.programs.raft_cli.clone(),
+            },
+            data_dir: dir,
+            nodes: nodes.try_into()?,
+            // One node can be added.
+            ports: free_ports(nodes + 1)?,
+            serve_arguments: Vec::new(),
+            forwarded: run.has_distance(),
+            echo: Echo::Files,
+        })?;
+        let round_trip = Duration::from_millis(run.round_trip.into());
+        local.network().delay(round_trip / 2);
+
         let mut cluster = Cluster {
             run,
             side,
-            dir,
-            nodes: nodes.collect::<Result<_>>()?,
-            link,
-            initial_nodes,
+            local,
+            peer_ports: Vec::new(),
             options: Vec::new(),
             large_values: value_size > LARGE_VALUE_BYTES,
             asker: None,
         };
-        if side != Side::Etcd {
+        if side == Side::Etcd {
+            cluster.open_peer_ports()?;
+        } else {
             let options = cluster.options(ASK_WITHIN);
             cluster.asker = Some(Client::connect(cluster.endpoints(), options)?);
         }
+
         cluster.start_all()?;
         cluster.leader_within(READY_WITHIN).await?;
         Ok(cluster)
     }
 
+    fn open_peer_ports(&mut self) -> Result<()> {
+        for (id, port) in (1..).zip(free_ports(self.len())?) {
+            let listen = (Ipv4Addr::LOCALHOST, port).into();
+            let advertised = if self.run.has_distance() {
+                // All peers of an etcd use the same address, so the forwarder knows no sender.
+                self.local.network().open(id, id, listen)?
+            } else {
+                listen
+            };
+            self.peer_ports.push(PeerPort { listen, advertised });
+        }
+        Ok(())
+    }
+
     pub(crate) fn start_all(&mut self) -> Result<()> {
-        (0..self.nodes.len()).try_for_each(|node| self.start_node(node))
+        (0..self.len()).try_for_each(|node| self.start_node(node))
     }
 
     /// Starts a node that is not running.
@@ -151,31 +154,20 @@ impl Cluster<'_> {
 
     /// Kills all nodes, and starts them with these options in addition to the usual ones.
     pub(crate) fn restart_with(&mut self, options: Vec<String>) -> Result<()> {
-        (0..self.len()).for_each(|node| self.kill(node));
+        (0..self.len()).try_for_each(|node| self.kill(node))?;
         self.options = options;
         self.start_all()
     }
 
     /// Starts a new node of raft-kv, and adds it as a learner. Returns its number.
     pub(crate) fn add_node(&mut self) -> Result<usize> {
-        // The running nodes would dial its real address.
-        ensure!(
-            !self.run.has_link(),
-            "this part adds a node, so it cannot have --round-trip or --bandwidth"
-        );
-
         let node = self.len();
-        let endpoints = self.endpoints().join(",");
-        self.nodes
-            .push(Node::new(self.side, &free_ports(2)?, &self.link)?);
+        let members = self.local.client();
+        self.local.insert(id(node))?;
         self.start_node(node)?;
 
-        let mut add = Command::new(&self.run.programs.raft_cli);
-        add.args(["--endpoints", &endpoints, "member", "add"]);
-        add.args([(node + 1).to_string(), self.endpoint(node)]);
-        let output = add.output().context("cannot run raft-cli")?;
-        let error = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "cannot add a node: {error}");
+        let added = members.run(&["member", "add", &id(node).to_string(), &self.endpoint(node)])?;
+        added.success().context("cannot add a node")?;
         Ok(node)
     }
 
@@ -186,7 +178,7 @@ impl Cluster<'_> {
         delay: Duration,
     ) -> Result<()> {
         let applied = self.applied(node).await?;
-        self.kill(node);
+        self.kill(node)?;
         // With -D, the server is the child of this process, and strace ends with it.
         let strace = format!(
             "strace -D -f -qq --seccomp-bpf -o /dev/null -e signal=none -e trace=fdatasync \
@@ -206,18 +198,8 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    pub(crate) fn server(&self, node: usize) -> Result<&Server> {
-        let server = self.nodes[node].server.as_ref();
-        server.context("the node does not run")
-    }
-
-    /// Keeps every processor busy, until the result is dropped.
-    pub(crate) fn overload_machine(&self) -> Result<Vec<Server>> {
-        let arguments = ["-c", "while :; do :; done"].map(String::from);
-        let log = self.dir.join("overload.log");
-        (0..std::thread::available_parallelism()?.get())
-            .map(|_| Server::start("", Path::new("sh"), &arguments, &log))
-            .collect()
+    pub(crate) fn pid(&self, node: usize) -> Result<u32> {
+        self.local[id(node)].pid().context("the node does not run")
     }
 
     /// Transfers leadership to a node.
@@ -244,28 +226,15 @@ impl Cluster<'_> {
             Side::Etcd => self.etcd_arguments(node),
             _ => self.raft_kv_arguments(node),
         };
-        let log = self.dir.join(format!("n{}.log", node + 1));
-        let server = Server::start(wrapper, &program, &arguments, &log)?;
-        self.nodes[node].server = Some(server);
-        Ok(())
+
+        let mut command = tied_command();
+        command.args(wrapper.split_whitespace());
+        command.arg(program).args(arguments);
+        self.local.node(id(node))?.start_command(&mut command)
     }
 
     fn raft_kv_arguments(&self, node: usize) -> Vec<String> {
-        let members: Vec<String> = (1..)
-            .zip(&self.nodes)
-            .map(|(id, node)| format!("{id}={}", node.peer_address))
-            .collect();
-        let mut arguments = vec![
-            "serve".to_owned(),
-            format!("--id={}", node + 1),
-            format!("--listen={}", self.endpoint(node)),
-            format!("--data-dir={}", self.data_dir(node)),
-        ];
-        arguments.push(if node < self.initial_nodes {
-            format!("--cluster={}", members[..self.initial_nodes].join(","))
-        } else {
-            "--join".to_owned()
-        });
+        let mut arguments = self.local.serve_arguments(id(node));
         arguments.extend(self.options.iter().cloned());
         if self.side == Side::Tls {
             let dir = self.run.certificate(&format!("node-{}", node + 1));
@@ -276,19 +245,18 @@ impl Cluster<'_> {
 
     fn etcd_arguments(&self, node: usize) -> Vec<String> {
         let peers: Vec<String> = (1..)
-            .zip(&self.nodes)
-            .map(|(id, node)| format!("n{id}=http://{}", node.peer_address))
+            .zip(&self.peer_ports)
+            .map(|(id, port)| format!("n{id}=http://{}", port.advertised))
             .collect();
         let client_url = format!("http://{}", self.endpoint(node));
-        let peer_url = format!("http://127.0.0.1:{}", self.nodes[node].peer_port);
-        let peer_address = self.nodes[node].peer_address;
+        let PeerPort { listen, advertised } = self.peer_ports[node];
         let mut arguments = vec![
             format!("--name=n{}", node + 1),
-            format!("--data-dir={}", self.data_dir(node)),
+            format!("--data-dir={}", self.local.data_dir(id(node)).display()),
             format!("--listen-client-urls={client_url}"),
             format!("--advertise-client-urls={client_url}"),
-            format!("--listen-peer-urls={peer_url}"),
-            format!("--initial-advertise-peer-urls=http://{peer_address}"),
+            format!("--listen-peer-urls=http://{listen}"),
+            format!("--initial-advertise-peer-urls=http://{advertised}"),
             format!("--initial-cluster={}", peers.join(",")),
         ];
         // The benchmark overwrites keys, so large values would soon exceed the default quota.
@@ -298,25 +266,16 @@ impl Cluster<'_> {
         arguments
     }
 
-    fn data_dir(&self, node: usize) -> String {
-        self.dir
-            .join(format!("n{}", node + 1))
-            .display()
-            .to_string()
-    }
-
     fn endpoint(&self, node: usize) -> String {
-        format!("127.0.0.1:{}", self.nodes[node].client_port)
+        self.local.endpoint(id(node))
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        (0..self.nodes.len())
-            .map(|node| self.endpoint(node))
-            .collect()
+        self.local.endpoints()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.nodes.len()
+        self.local.ids().len()
     }
 
     /// The options of our clients.
@@ -370,13 +329,9 @@ impl Cluster<'_> {
     pub(crate) async fn leader_within(&mut self, within: Duration) -> Result<usize> {
         let begun = Instant::now();
         loop {
-            for node in &mut self.nodes {
-                node.server.as_mut().map_or(Ok(()), Server::check)?;
-            }
-            for node in 0..self.nodes.len() {
-                if self.nodes[node].server.is_some()
-                    && self.view(node).await.is_ok_and(|view| view.leads)
-                {
+            self.local.all_well()?;
+            for node in 0..self.len() {
+                if self.pid(node).is_ok() && self.view(node).await.is_ok_and(|view| view.leads) {
                     return Ok(node);
                 }
             }
@@ -397,7 +352,7 @@ impl Cluster<'_> {
     /// How often all nodes have synced their logs.
     pub(crate) async fn syncs(&self) -> Result<f64> {
         let mut all = 0.0;
-        for node in 0..self.nodes.len() {
+        for node in 0..self.len() {
             all += match self.side {
                 Side::Etcd => self.metric(node, ETCD_SYNCS).await?,
                 _ => self.view(node).await?.syncs as f64,
@@ -447,25 +402,25 @@ impl Cluster<'_> {
 
     /// The processor time of all nodes together.
     pub(crate) fn cpu_seconds(&self) -> Result<f64> {
-        let each = self.processes().map(Process::id).map(usage::processor_time);
+        let each = self.pids().into_iter().map(usage::processor_time);
         Ok(each.sum::<io::Result<Duration>>()?.as_secs_f64())
     }
 
     /// The average memory of a node.
     pub(crate) fn resident_mib(&self) -> Result<f64> {
-        let each = self.processes().map(Process::id).map(usage::resident_kib);
+        let each = self.pids().into_iter().map(usage::resident_kib);
         let kib = each.sum::<io::Result<u64>>()?;
         Ok(kib as f64 / 1024.0 / self.len() as f64)
     }
 
     /// Suspends all processes until [`resume`](Cluster::resume).
-    pub(crate) fn pause(&self) -> Result<()> {
-        Ok(self.processes().try_for_each(Process::pause)?)
+    pub(crate) fn pause(&mut self) -> Result<()> {
+        (0..self.len()).try_for_each(|node| self.local.node(id(node))?.pause())
     }
 
     /// Resumes all processes, and waits until the leader has acknowledged a write.
     pub(crate) async fn resume(&mut self) -> Result<()> {
-        self.processes().try_for_each(Process::resume)?;
+        (0..self.len()).try_for_each(|node| self.local.node(id(node))?.resume())?;
         let begun = Instant::now();
         loop {
             let leader = self.leader_within(READY_WITHIN).await?;
@@ -484,45 +439,18 @@ impl Cluster<'_> {
         }
     }
 
-    /// The processes of the nodes that run.
-    pub(crate) fn processes(&self) -> impl Iterator<Item = &Process> {
-        let servers = self.nodes.iter().filter_map(|node| node.server.as_ref());
-        servers.map(|server| &server.process)
+    /// The process ids of the nodes that run.
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.local.pids()
     }
 
     /// Kills a node (SIGKILL), and waits until it has ended.
-    pub(crate) fn kill(&mut self, node: usize) {
-        self.nodes[node].server = None;
+    pub(crate) fn kill(&mut self, node: usize) -> Result<()> {
+        self.local.node(id(node))?.kill()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-
-    #[test]
-    fn a_node_knows_no_address_that_bypasses_the_link() {
-        let run = Run::parse_from(["bench", "--raft-kv=x", "--raft-cli=x", "--round-trip=50"]);
-        let link = Link::new(&run);
-        let nodes = [[701, 702], [703, 704]].map(|it| Node::new(Side::RaftKv, &it, &link).unwrap());
-        let cluster = Cluster {
-            run: &run,
-            side: Side::RaftKv,
-            dir: PathBuf::new(),
-            nodes: nodes.into(),
-            link,
-            initial_nodes: 2,
-            options: Vec::new(),
-            large_values: false,
-            asker: None,
-        };
-
-        let arguments = cluster.raft_kv_arguments(0).join(",");
-        let words: Vec<&str> = arguments.split([',', '=']).collect();
-
-        assert!(words.contains(&&*cluster.nodes[1].peer_address.to_string()));
-        assert!(!words.contains(&&*cluster.endpoint(1)), "{arguments}");
-    }
+/// The id of the node with this number.
+fn id(node: usize) -> u8 {
+    node as u8 + 1
 }

@@ -114,7 +114,7 @@ async fn kill_leader(cluster: &mut Cluster<'_>, keys: &Arc<Keys>) -> Result<Dura
     sleep(BEFORE).await;
     writers.begin();
     let killed = Instant::now();
-    cluster.kill(leader);
+    cluster.kill(leader)?;
     // Acknowledgements that were already on their way may still arrive, so the gap is only known
     // after some time.
     sleep(AFTER).await;

@@ -10,14 +10,13 @@ mod cluster;
 mod coordination;
 mod deletion;
 mod failover;
-mod link;
 #[path = "../../../raft-cli/src/commands/bench/load/mod.rs"]
 mod load;
 mod machine;
+mod processes;
 mod programs;
 mod restart;
 mod run;
-mod server;
 mod slow_node;
 mod table;
 mod transfer;

@@ -23,7 +23,7 @@ const AGAIN: Duration = Duration::from_millis(20);
 pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
     for side in run.sides(turn) {
         let (mut cluster, _) = Shape::of(run).filled(run, side).await?;
-        (0..cluster.len()).for_each(|node| cluster.kill(node));
+        (0..cluster.len()).try_for_each(|node| cluster.kill(node))?;
         let took = started(&mut cluster).await?;
         let sample = vec![
             ("seconds", took.as_secs_f64()),

@@ -38,9 +38,6 @@ pub(crate) struct Run {
     /// Round trip between the nodes in milliseconds; clients have none; not for "distance"
     #[arg(long, value_name = "MS", default_value_t = 0)]
     pub(crate) round_trip: u32,
-    /// Megabits a second of one link that all nodes share [default: no limit]
-    #[arg(long, value_name = "MBIT", value_parser = value_parser!(u32).range(1..=10_000))]
-    pub(crate) bandwidth: Option<u32>,
     /// Directory for the data of the servers, not on a tmpfs
     #[arg(long, default_value = "target/bench")]
     dir: PathBuf,
@@ -142,9 +139,9 @@ impl Run {
         in_turn(sides, turn)
     }
 
-    /// Whether the nodes have a distance or a limited link between them.
-    pub(crate) fn has_link(&self) -> bool {
-        self.round_trip > 0 || self.bandwidth.is_some()
+    /// Whether the nodes have a distance between them.
+    pub(crate) fn has_distance(&self) -> bool {
+        self.round_trip > 0
     }
 
     fn uses_go_client(&self) -> bool {
@@ -253,9 +250,6 @@ impl Run {
 
         if self.round_trip > 0 {
             text += &format!("- round trip between the nodes: {} ms\n", self.round_trip);
-        }
-        if let Some(megabits) = self.bandwidth {
-            text += &format!("- bandwidth of all nodes together: {megabits} Mbit/s\n");
         }
 
         text += &format!(

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use crate::cells::{Shape, close, connections, errors};
 use crate::cluster::Cluster;
 use crate::load::{Keys, Load, Op};
+use crate::processes;
 use crate::run::Run;
 use crate::table::{Sample, Table, quantiles};
 
@@ -66,7 +67,7 @@ impl Puts<'_> {
         self.healthy = self.measure(run.warm_up, run.time).await?;
 
         let follower = (self.leader().await? + 1) % self.cluster.len();
-        let throttle = self.cluster.server(follower)?.throttle(PERIODS[0]);
+        let throttle = processes::throttle(self.cluster.pid(follower)?, PERIODS[0]);
         let case = "follower: a tenth of the time";
         self.compare(case, run.warm_up, run.time).await?;
         drop(throttle);
@@ -76,7 +77,7 @@ impl Puts<'_> {
         // From the second period on, the slow leader is the successor of a slow one.
         for period in PERIODS {
             let leader = self.leader().await?;
-            let throttle = self.cluster.server(leader)?.throttle(period);
+            let throttle = processes::throttle(self.cluster.pid(leader)?, period);
             let case = format!("leader: {:?} in {period:?}, after 5 s", period / 10);
             self.compare(&case, SETTLED, run.time).await?;
             drop(throttle);
@@ -88,18 +89,18 @@ impl Puts<'_> {
     /// Returns the node that was starved.
     async fn with_starved_leader(&mut self, run: &Run) -> Result<usize> {
         // The other processes also cost a cluster whose leader is not starved.
-        let _overload = self.cluster.overload_machine()?;
+        let _overload = processes::overload_machine()?;
         self.healthy = self.measure(run.warm_up, run.time).await?;
 
         let leader = self.leader().await?;
-        self.cluster.server(leader)?.lower_priority()?;
+        processes::lower_priority(self.cluster.pid(leader)?)?;
         let case = "leader: starved by other processes, after 5 s";
         self.compare(case, SETTLED, run.time).await?;
         Ok(leader)
     }
 
     async fn with_slow_disks(&mut self, run: &Run, slow: usize) -> Result<()> {
-        self.cluster.kill(slow);
+        self.cluster.kill(slow)?;
         self.cluster.start_node(slow)?;
         sleep(SETTLED).await;
         self.healthy = self.measure(run.warm_up, run.time).await?;

@@ -42,7 +42,7 @@ async fn returning_node(run: &Run, cluster: &mut Cluster<'_>) -> Result<Sample> 
     let follower = (leader + 1) % cluster.len();
     let backends = cluster.connect(1).await?;
     wait_until_applied(cluster, follower, cluster.applied(leader).await?).await?;
-    cluster.kill(follower);
+    cluster.kill(follower)?;
 
     let changed = Arc::new(Keys::new(run.keys / 100, run.value_size));
     let filled = changed.fill(&backends, 1, &Arc::default()).await;

@@ -78,7 +78,7 @@ pub(super) fn etcd_load_beside(
 }
 
 fn etcd_load_command(run: &Run, cluster: &Cluster<'_>, options: &str) -> Command {
-    let ids: Vec<String> = cluster.processes().map(|it| it.id().to_string()).collect();
+    let ids: Vec<String> = cluster.pids().iter().map(u32::to_string).collect();
     let mut command = Command::new(run.tool(Tool::EtcdLoad));
     command.args([
         format!("-endpoints={}", cluster.endpoints().join(",")),

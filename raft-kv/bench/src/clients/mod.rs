@@ -101,8 +101,8 @@ fn sides(run: &Run, load: Load) -> Vec<Side> {
     if matches!(load.generator(), Generator::RaftCli { .. }) {
         sides.retain(|&side| side != Side::Etcd);
     }
-    // The program for the limit has no link.
-    if load.limit().is_some() && !run.has_link() {
+    // The program for the limit has no distance.
+    if load.limit().is_some() && !run.has_distance() {
         sides.push(Side::Limit);
     }
     sides
@@ -119,8 +119,8 @@ fn generate(run: &Run, cluster: &Cluster<'_>, load: Load) -> Result<Sample> {
 }
 
 fn write_chart(run: &Run, name: &str, chart: Option<Chart>) -> Result<()> {
-    if run.has_link() {
-        eprintln!("There is no {name}. It would not show --round-trip or --bandwidth.");
+    if run.has_distance() {
+        eprintln!("There is no {name}. It would not show --round-trip.");
         return Ok(());
     }
     let Some(chart) = chart else {
