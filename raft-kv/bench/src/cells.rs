@@ -14,7 +14,7 @@ use xtask_process::usage;
 use crate::backend::Backend;
 use crate::cluster::{Cluster, Side};
 use crate::load::{Counts, Keys, Load, Op};
-use crate::machine::{self, Stops};
+use crate::machine::Stops;
 use crate::run::{Part, Run};
 use crate::table::{Sample, Table, quantiles};
 
@@ -72,10 +72,7 @@ pub(crate) async fn measure(run: &Run, part: Part, turn: u32, table: &mut Table)
     for shape in shapes {
         compare(run, shape, clients, turn, table).await?;
     }
-    match part {
-        Part::Load => machine::measure(run, table),
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 /// Measures each operation with each number of clients on one cluster of each side.

@@ -87,7 +87,7 @@ pub(crate) enum Part {
     Clients,
     /// etcd's Go client, with round trips of 0, 10 and 50 ms between the nodes
     Distance,
-    /// Each operation with each number of clients, and the limits of the machine
+    /// Each operation with each number of clients
     Load,
     /// The longest time without an acknowledged write around a SIGKILL of the leader
     Failover,
