@@ -393,7 +393,8 @@ impl FakeState {
             term: self.term,
         };
 
-        let chunks = wire::encode_response(&Response { header, body });
+        let chunks =
+            wire::encode_response(&Response { header, body }, wire::ProtocolVersion::NEWEST);
         let sent = sender
             .try_send(wire::kind::RESPONSE, request_id, chunks)
             .is_ok();
@@ -740,7 +741,8 @@ impl FakeState {
             term: self.term,
         };
 
-        let response = wire::encode_response(&Response { header, body });
+        let response =
+            wire::encode_response(&Response { header, body }, wire::ProtocolVersion::NEWEST);
         if sender
             .try_send(wire::kind::RESPONSE, request_id, response)
             .is_err()

@@ -183,7 +183,8 @@ impl Raw {
 
     /// The node may have closed the connection already.
     async fn send(&self, number: u64, request: &Request) {
-        let request = Bytes::from(wire::encode_request(request).concat());
+        let request =
+            Bytes::from(wire::encode_request(request, wire::ProtocolVersion::NEWEST).concat());
         let _ = soon(self.0.sender.send(kind::REQUEST, number, request)).await;
     }
 

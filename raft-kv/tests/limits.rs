@@ -57,7 +57,7 @@ impl Connection {
             command.first_outstanding = number;
         }
 
-        let body = wire::encode_request(&request);
+        let body = wire::encode_request(&request, wire::ProtocolVersion::NEWEST);
         let sending = self.link.sender.send(kind::REQUEST, number, body);
         soon(sending).await.unwrap();
     }

@@ -50,11 +50,10 @@ use raft_core::{Index, Term};
 use raft_kv_api::access::ADMIN;
 use raft_kv_api::range_ends::range_ends;
 use raft_kv_api::{
-    Alarm, CommandReply, Expire, KeyRange, KvError, LeaseId, LeaseInfo, Operation, PARTS_MAX,
-    Query, QueryReply, RequestError, Revision, RevisionError, SetFull,
+    Alarm, CLUSTER_VERSION_MAX, CommandReply, Expire, KeyRange, KvError, LeaseId, LeaseInfo,
+    Operation, PARTS_MAX, Query, QueryReply, RequestError, Revision, RevisionError, SetFull,
 };
 use raft_node_machine::hash::{ItemHash, Kind};
-use raft_node_protocol::release::CLUSTER_VERSION_MAX;
 use raft_node_protocol::wire::{self, packed};
 
 use access::Rules;

@@ -126,7 +126,12 @@ pub(crate) async fn send<P: Protocol>(
         principal: user.into(),
         ..Command::register_session()
     });
-    let session = match request(wire::encode_request(&register)).await? {
+    let session = match request(wire::encode_request(
+        &register,
+        wire::ProtocolVersion::NEWEST,
+    ))
+    .await?
+    {
         Ok(Reply::Session(SessionReply::Registered { session })) => Some(session),
         _ => None,
     };

@@ -8,7 +8,7 @@ use std::sync::{LazyLock, Mutex};
 use bytes::Bytes;
 use raft_net_tcp::Client;
 use raft_node_database::DATABASE_DIR;
-use raft_node_protocol::wire::encode_request;
+use raft_node_protocol::wire::{ProtocolVersion, encode_request};
 use raft_node_protocol::{Command, Custom, Opaque, Request};
 use raft_sqlite::rusqlite::limits::Limit;
 use raft_sqlite::rusqlite::{self, Connection};
@@ -117,7 +117,9 @@ fn send_command(input: &[u8]) -> Option<()> {
         ..Command::without_session(operation)
     });
 
-    let body = encode_request(&request).concat().into();
+    let body = encode_request(&request, ProtocolVersion::NEWEST)
+        .concat()
+        .into();
     Running::with(&NODE, start, async |node| {
         let address = node.control().local_addr().to_string();
         let client = Client::connect(&address, &running::dial(Bytes::new()))

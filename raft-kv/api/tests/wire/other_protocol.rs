@@ -8,7 +8,10 @@ use xtask_fixtures::wire::join;
 fn received<From: Protocol, To: Protocol>(
     request: &Request<From>,
 ) -> Result<Request<To>, DecodeError> {
-    wire::decode_request(join(&encode_request(request)))
+    wire::decode_request(join(&encode_request(
+        request,
+        wire::ProtocolVersion::NEWEST,
+    )))
 }
 
 fn write<P: Protocol>(operation: P::Operation) -> Request<P> {

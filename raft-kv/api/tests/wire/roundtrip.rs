@@ -181,7 +181,7 @@ proptest! {
 
     #[test]
     fn a_write_request_contains_the_command_as_the_log_stores_it(command in command()) {
-        let request = join(&wire::encode_request(&Request::Write(command.clone())));
+        let request = join(&wire::encode_request(&Request::Write(command.clone()), wire::ProtocolVersion::NEWEST));
         prop_assert_eq!(wire::command_in(&request), wire::encode_command(&command));
         prop_assert_eq!(wire::decode_request(request), Ok(Request::Write(command)));
     }
@@ -189,7 +189,7 @@ proptest! {
     #[test]
     fn reads(query in query(), freshness in freshness(), min_applied in any::<u64>()) {
         let request = Request::App(KvRequest::Read { query, freshness, min_applied });
-        let decoded = wire::decode_request(join(&wire::encode_request(&request)));
+        let decoded = wire::decode_request(join(&wire::encode_request(&request, wire::ProtocolVersion::NEWEST)));
         prop_assert_eq!(decoded, Ok(request));
     }
 
@@ -201,7 +201,7 @@ proptest! {
     ) {
         let header = Header { cluster, node, revision, applied, term };
         let response = Response { header, body: Ok(reply) };
-        let decoded = wire::decode_response(join(&wire::encode_response(&response)));
+        let decoded = wire::decode_response(join(&wire::encode_response(&response, wire::ProtocolVersion::NEWEST)));
         prop_assert_eq!(decoded, Ok(response));
     }
 }
@@ -225,15 +225,21 @@ fn put(value: &Bytes) -> Command {
 fn large_values_are_shared_and_small_ones_copied() {
     let large = Bytes::from(vec![7; 1024]);
     let small = Bytes::from(vec![8; 1023]);
-    let request = wire::encode_request(&Request::Write(put(&large)));
+    let request = wire::encode_request(&Request::Write(put(&large)), wire::ProtocolVersion::NEWEST);
     assert!(shares(&request[1], &large));
-    assert_eq!(wire::encode_request(&Request::Write(put(&small))).len(), 1);
+    assert_eq!(
+        wire::encode_request(&Request::Write(put(&small)), wire::ProtocolVersion::NEWEST).len(),
+        1
+    );
 }
 
 #[test]
 fn received_payloads_share_the_memory_of_the_frame() {
     let value = Bytes::from(vec![7; 100]);
-    let frame = join(&wire::encode_request(&Request::Write(put(&value))));
+    let frame = join(&wire::encode_request(
+        &Request::Write(put(&value)),
+        wire::ProtocolVersion::NEWEST,
+    ));
     let payload = wire::command_in(&frame);
     let Ok(Request::Write(command)) = wire::decode_request(frame.clone()) else {
         panic!("it is a write");

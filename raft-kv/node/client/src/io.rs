@@ -83,14 +83,14 @@ struct Connection<P: Protocol> {
 
 /// Where the requests of an open connection go.
 enum Requests<P: Protocol> {
-    Socket(Sender),
+    Socket(Sender, wire::ProtocolVersion),
     Process(mpsc::UnboundedSender<(u64, Request<P>)>),
 }
 
 impl<P: Protocol> Requests<P> {
     fn send(&self, request_id: u64, request: Request<P>) -> Result<(), NotSent> {
-        let sender = match self {
-            Self::Socket(sender) => sender,
+        let (sender, protocol) = match self {
+            Self::Socket(sender, protocol) => (sender, *protocol),
             Self::Process(node) => {
                 let sent = node.send((request_id, request));
                 return sent.map_err(|_| NotSent::Later);
@@ -100,7 +100,7 @@ impl<P: Protocol> Requests<P> {
         let sent = sender.try_send(
             wire::kind::REQUEST,
             request_id,
-            wire::encode_request(&request),
+            wire::encode_request(&request, protocol),
         );
         sent.map_err(|error| match error {
             SendError::TooLarge { body_bytes, max } => NotSent::TooLarge {
@@ -115,7 +115,7 @@ impl<P: Protocol> Requests<P> {
     /// The requests that are certainly not sent, after the connection has ended.
     fn unsent(&self) -> Vec<u64> {
         match self {
-            Self::Socket(sender) => sender.unsent(),
+            Self::Socket(sender, _) => sender.unsent(),
             // The node may have taken all of them.
             Self::Process(_) => Vec::new(),
         }
@@ -499,7 +499,8 @@ async fn receive<P: Protocol, X: Extension<P>>(
     io: &Weak<ClientIo<P, X>>,
 ) -> String {
     if let Some(io) = io.upgrade() {
-        let requests = Requests::Socket(link.sender.clone());
+        let protocol = wire::ProtocolVersion::negotiated(link.version);
+        let requests = Requests::Socket(link.sender.clone(), protocol);
         let cluster = link.hello.identity.cluster;
         let _ = io.update(|state, now| state.on_up(now, connection, requests, cluster));
     }
@@ -661,7 +662,7 @@ mod tests {
                         header: Header::default(),
                         body: Ok(self.reply(&request)),
                     };
-                    let body = wire::encode_response(&response);
+                    let body = wire::encode_response(&response, wire::ProtocolVersion::NEWEST);
                     let _ = link
                         .sender
                         .try_send(wire::kind::RESPONSE, frame.request_id, body);

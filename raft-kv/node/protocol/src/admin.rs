@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::wire::packed;
+use crate::wire::protocol_2;
 use crate::{FileCheck, MemberStatus};
 
 /// The longest pause of replacements: a day.
@@ -89,7 +89,7 @@ pub enum AdminReply {
         /// Whether the request changed it.
         changed: bool,
         /// All members.
-        #[serde(deserialize_with = "packed::list")]
+        #[serde(with = "protocol_2::members")]
         members: Vec<MemberStatus>,
     },
     /// The leader is transferring leadership, and accepts no writes meanwhile. The status of the

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::release::RELEASE;
 use crate::wire::DecodeError;
 use crate::{AppError, Never, Problem};
 
@@ -95,7 +96,12 @@ impl<E: AppError> RequestError<E> {
 pub fn unreadable_request<E: AppError>(error: DecodeError) -> RequestError<E> {
     match error {
         DecodeError::OtherProtocol { why } => RequestError::Invalid(why.to_owned()),
-        error => RequestError::Invalid(format!("cannot decode the request: {error}")),
+        DecodeError::NewerCommand { .. } => {
+            RequestError::Invalid(format!("{error}; upgrade every node first"))
+        }
+        error => RequestError::Invalid(format!(
+            "cannot decode the request: {error}; if the client is newer than release {RELEASE}, upgrade every node first"
+        )),
     }
 }
 

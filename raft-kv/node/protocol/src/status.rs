@@ -1,4 +1,7 @@
 //! The status of nodes and members.
+//!
+//! The names of the fields are part of the protocol, so never rename one or change its type. A new
+//! field needs no new protocol version. In the status of an older node, it has its default.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -71,6 +74,7 @@ pub enum AccessMode {
 /// What a node of the key-value store counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
+#[serde(default)]
 pub struct StoreCounts {
     /// The number of keys.
     pub keys: u64,
@@ -85,6 +89,7 @@ pub struct StoreCounts {
 /// The status of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
+#[serde(default)]
 pub struct NodeStatus {
     /// The id of the node.
     pub id: u64,
@@ -172,6 +177,7 @@ pub struct QuotaUse {
 /// The load of a node by its clients. Rates are averages over the last five seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
+#[serde(default)]
 pub struct Activity {
     /// Reads per second.
     pub reads: u64,
@@ -378,6 +384,7 @@ pub struct MemberAddresses {
 /// The status of a member, as another node sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
+#[serde(default)]
 pub struct MemberStatus {
     /// The id of the node.
     pub id: u64,

@@ -42,9 +42,13 @@
 //! - **A message is written in the newest version that both sides of its connection speak.** In the
 //!   handshake, each side names the versions of the protocol that it supports
 //!   (`raft-net-tcp/src/frame_format.rs`). The connection uses the newest common one, which
-//!   determines the version of each message. So far there is only protocol 2, whose messages all
-//!   have version 1. Messages that are queued while there is no connection are encoded for
-//!   protocol 2. A decoder accepts every version that ever existed, whatever the connection uses.
+//!   determines the form of each message. Release 0.1.0 has protocol 2. Protocol 3 adds the
+//!   responses of kinds 2 and 3. Messages that are queued while there is no connection are encoded
+//!   for the oldest protocol. A decoder accepts every form, whatever the connection uses.
+//! - **A status can grow without a new version.** Its fields are *named*: a struct is a CBOR map
+//!   (RFC 8949) from the name of each field to its value. Lists and pairs are arrays, a missing
+//!   `Option` is null, and a variant without fields is its name (in lower case for a role). A
+//!   reader skips unknown fields. A missing field is 0, false, empty or none.
 //! - **The cluster version limits what may be written to the log.** It is a number in the
 //!   replicated state. A command is written in the oldest version that supports it. It names the
 //!   lowest cluster version that it needs, at an offset that never changes. A leader proposes only
@@ -141,9 +145,16 @@
 //! | offset | bytes | what |
 //! |---|---|---|
 //! | 0 | 1 | version: 1 |
-//! | 1 | 1 | kind: 0 or 1 |
+//! | 1 | 1 | kind, below |
 //! | 2 | | packed: the header |
-//! | | to the end | kind 0: the output of a command, as the state machine has encoded it. Kind 1, packed: 0 and a reply, or 1 and an error |
+//! | | to the end | the content |
+//!
+//! | kind | content |
+//! |---|---|
+//! | 0 | the output of a command, as the state machine has encoded it |
+//! | 1 | packed: 0 and a reply, or 1 and an error |
+//! | 2 | from protocol 3 on, named: `NodeStatus` in `status.rs` |
+//! | 3 | from protocol 3 on, named: `changed`, and `members`, a list of `MemberStatus` |
 //!
 //! The header contains cluster (16 bytes, 0 while not formed), answering node, revision (0 if the
 //! state has none), applied index and term (`u64` each).
@@ -152,8 +163,8 @@
 //! |---|---|---|
 //! | 0 | to a command, from the session | 0 registered: session `u64`; 1 ended; 2 expired; 3 forgotten; 4 too many outstanding; 5 the state is hashed |
 //! | 1 | confirmed | |
-//! | 2 | status | `NodeStatus` in `status.rs`, in the order of its fields |
-//! | 3 | to an operator's request | 0 members: changed `bool`, list of `MemberStatus`; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64`; 3 the check of the files: `Option` of `FileCheck` in `file_check.rs`, in the order of its fields |
+//! | 2 | status, only in protocol 2 | `StatusLayout` in `wire/protocol_2.rs`, in the order of its fields |
+//! | 3 | to an operator's request | 0 members, only in protocol 2: changed `bool`, list of `MemberLayout`; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64`; 3 the check of the files: `Option` of `FileCheck` in `file_check.rs`, in the order of its fields |
 //! | 4 | a chunk of a backup | the backup's id `u64`, where it begins `u64`, its bytes, whether the file ends with it `bool`. Without bytes, it is not ready yet, and the client asks again |
 //! | 5 | addresses of the members | the log index of the membership `u64`, list of addresses |
 //! | 6 | a reply that the protocol adds | that reply |

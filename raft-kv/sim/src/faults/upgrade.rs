@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use raft_core::Raft;
-use raft_node_protocol::release::CLUSTER_VERSION_MAX;
+use raft_kv_api::CLUSTER_VERSION_MAX;
 
 use crate::app::App;
 use crate::coverage::Mark;

@@ -249,7 +249,7 @@ impl Client {
             write,
         });
 
-        let mut body = wire::encode_request(request);
+        let mut body = wire::encode_request(request, wire::ProtocolVersion::NEWEST);
         self.age(request_id, request, &mut body);
         sim.emit(Effect::SendRequest {
             link,

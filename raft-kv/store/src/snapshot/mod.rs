@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use raft_core::Index;
 use raft_kv_api::access::Access;
-use raft_kv_api::{Alarm, AlarmKind, LeaseId, SetFull};
-use raft_node_protocol::release::{CLUSTER_VERSION_MAX, RELEASE_BYTES_MAX};
+use raft_kv_api::{Alarm, AlarmKind, CLUSTER_VERSION_MAX, LeaseId, SetFull};
+use raft_node_protocol::release::RELEASE_BYTES_MAX;
 
 use super::{FIRST_REVISION, Settings, Store};
 use crate::ItemIds;

@@ -1,21 +1,23 @@
 //! The encodings of commands, requests and responses. `wire_format.rs` specifies them.
 //!
-//! Every encoding starts with its version. So far there is only version 1. When there are two, the
-//! `encode_…` functions will choose: for a message, the newest version that both ends of the
-//! connection support; for a command, which stays in the log, the oldest version that has all of
-//! its fields.
+//! Every encoding starts with its version. A message is encoded for the [`ProtocolVersion`] of its
+//! connection. A command stays in the log, so it has the oldest format that can express it.
 //!
 //! Received bytes may be malicious. No decoder panics, allocates more than a small multiple of its
 //! input, or ignores bytes at the end. Decoded byte strings share the memory of the message. Copy
 //! those that are kept for long, because each of them keeps the whole frame in memory.
 
 pub mod buffer;
+mod named;
 pub mod packed;
+pub(crate) mod protocol_2;
 mod requests;
 
 use raft_net_tcp::Versions;
 
-pub use crate::release::{PROTOCOL_MAX, PROTOCOL_MIN};
+use crate::release::RELEASE;
+
+pub use crate::release::ProtocolVersion;
 pub use buffer::{Chunks, Encoded, Reader};
 pub use requests::{
     CommandHeader, Numbers, Sender, asks_for_hash, command_header, command_in, decode_command,
@@ -35,8 +37,8 @@ pub const COMMAND_FORMAT_MAX: u8 = VERSION;
 
 /// The protocol versions to offer in a handshake.
 pub const PROTOCOL: Versions = Versions {
-    min: PROTOCOL_MIN,
-    max: PROTOCOL_MAX,
+    min: ProtocolVersion::OLDEST as u16,
+    max: ProtocolVersion::NEWEST as u16,
 };
 
 /// The kinds of frames.
@@ -128,6 +130,16 @@ pub enum DecodeError {
         what: &'static str,
         /// What is wrong.
         detail: &'static str,
+    },
+    /// Only a newer release knows the command.
+    #[error(
+        "the command needs cluster version {needed}, but release {RELEASE} supports up to {supported}"
+    )]
+    NewerCommand {
+        /// The lowest cluster version that has the command.
+        needed: u16,
+        /// The newest cluster version that this release supports.
+        supported: u16,
     },
     /// The request is for another kind of state machine.
     #[error("{why}")]

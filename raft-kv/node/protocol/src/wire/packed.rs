@@ -98,21 +98,28 @@ pub fn unpack<T: for<'a> Deserialize<'a>>(
     body: &Bytes,
     elements_max: usize,
 ) -> Result<T, DecodeError> {
-    // serde passes no context to the decoders of fields, so they find the message and its limits in
-    // these thread-local variables.
-    BODY.set(body.clone());
-    ELEMENTS_LEFT.set(elements_max);
-    DEPTH.set(0);
-
-    let unpacked = postcard::take_from_bytes(body);
-    // Do not keep the message in memory.
-    BODY.take();
+    let unpacked = in_message(body, elements_max, || postcard::take_from_bytes(body));
 
     let (value, rest) = unpacked.map_err(|error| malformed(what, &error))?;
     match rest.len() {
         0 => Ok(value),
         bytes => Err(DecodeError::Remainder { what, bytes }),
     }
+}
+
+/// Runs a decoder of `body`, whose lists may have `elements_max` elements altogether.
+#[inline]
+pub(super) fn in_message<T>(body: &Bytes, elements_max: usize, decode: impl FnOnce() -> T) -> T {
+    // serde passes no context to the decoders of fields, so they find the message and its limits in
+    // these thread-local variables.
+    BODY.set(body.clone());
+    ELEMENTS_LEFT.set(elements_max);
+    DEPTH.set(0);
+
+    let decoded = decode();
+    // Do not keep the message in memory.
+    BODY.take();
+    decoded
 }
 
 pub(super) fn malformed(what: &'static str, error: &postcard::Error) -> DecodeError {

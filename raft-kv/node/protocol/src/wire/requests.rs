@@ -4,12 +4,18 @@
 //! every version.
 
 use bytes::{Buf, BufMut, Bytes};
+use serde::{Deserialize, Serialize};
 
 use super::buffer::{Chunks, Reader};
 use super::packed::{append, malformed, pack, unpack};
-use super::{DecodeError, Encoded, LIST_MAX, RESPONSE_LIST_MAX, VERSION, buffer};
+use super::{
+    DecodeError, Encoded, LIST_MAX, ProtocolVersion, RESPONSE_LIST_MAX, VERSION, buffer, named,
+};
 use crate::access::NAME_BYTES_MAX;
-use crate::{Command, Header, LogOperation, Protocol, Reply, Request, Response, SessionId};
+use crate::{
+    AdminReply, Command, Header, LogOperation, MemberStatus, Protocol, Reply, Request, Response,
+    SessionId,
+};
 
 /// The size of a command's header: the format version and the cluster version.
 const COMMAND_HEADER_BYTES: usize = 3;
@@ -23,6 +29,18 @@ const WRITE: u8 = 0;
 const OTHER: u8 = 1;
 /// The kind of a request that only the nodes of one protocol know.
 const APP: u8 = 2;
+/// The kind of a response with a status, from protocol 3 on.
+const STATUS: u8 = 2;
+/// The kind of a response with the members after an operator's request, from protocol 3 on.
+const MEMBERS: u8 = 3;
+
+/// The content of a response of the kind [`MEMBERS`].
+#[derive(Serialize, Deserialize)]
+struct Members {
+    changed: bool,
+    #[serde(deserialize_with = "super::packed::list")]
+    members: Vec<MemberStatus>,
+}
 
 /// The header of a command, which is the same in all versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -183,7 +201,10 @@ pub fn own_command(cluster_version: u16, operation: &Bytes) -> Bytes {
 /// Encodes a request as a frame's body, in chunks: byte strings of 1 KiB and more are shared, not
 /// copied.
 #[must_use]
-pub fn encode_request<P: Protocol>(request: &Request<P>) -> Vec<Bytes> {
+pub fn encode_request<P: Protocol>(request: &Request<P>, protocol: ProtocolVersion) -> Vec<Bytes> {
+    // Requests are the same in these versions.
+    let (ProtocolVersion::V2 | ProtocolVersion::V3) = protocol;
+
     let begin = |kind| {
         let mut out = buffer::open();
         out.put_slice(&[VERSION, kind, P::ID]);
@@ -239,27 +260,38 @@ pub fn decode_request<P: Protocol>(body: Bytes) -> Result<Request<P>, DecodeErro
 /// Encodes a response as a frame's body, in chunks: byte strings of 1 KiB and more are shared, not
 /// copied.
 #[must_use]
-pub fn encode_response<P: Protocol>(response: &Response<P>) -> Vec<Bytes> {
-    if let Ok(Reply::Command(output)) = &response.body {
-        return P::encode_output(before_output(&response.header), output);
-    }
+pub fn encode_response<P: Protocol>(
+    response: &Response<P>,
+    protocol: ProtocolVersion,
+) -> Vec<Bytes> {
+    let begin = |kind| begin_response(kind, &response.header);
+    let has_names = protocol >= ProtocolVersion::V3;
 
-    let mut out = buffer::open();
-    out.put_slice(&[VERSION, OTHER]);
-    pack(out, response)
+    match &response.body {
+        Ok(Reply::Command(output)) => P::encode_output(begin(WRITE), output),
+        Ok(Reply::Status(status)) if has_names => named::encode(begin(STATUS), status),
+        Ok(Reply::Admin(AdminReply::Members { changed, members })) if has_names => {
+            let members = Members {
+                changed: *changed,
+                members: members.clone(),
+            };
+            named::encode(begin(MEMBERS), &members)
+        }
+        body => pack(begin(OTHER), body),
+    }
 }
 
 /// Encodes the response to a command whose output is encoded already: the same bytes as
 /// [`encode_response`] gives, in any protocol.
 pub fn encode_applied(header: &Header, output: &Encoded) -> Vec<Bytes> {
-    let mut chunks = Chunks::begin(before_output(header));
+    let mut chunks = Chunks::begin(begin_response(WRITE, header));
     output.chunks().for_each(|chunk| chunks.add(chunk));
     chunks.finish()
 }
 
-fn before_output(header: &Header) -> Vec<u8> {
+fn begin_response(kind: u8, header: &Header) -> Vec<u8> {
     let mut out = buffer::open();
-    out.put_slice(&[VERSION, WRITE]);
+    out.put_slice(&[VERSION, kind]);
     append(out, header)
 }
 
@@ -273,17 +305,21 @@ pub fn decode_response<P: Protocol>(body: Bytes) -> Result<Response<P>, DecodeEr
     let kind = reader.u8()?;
     let mut rest = reader.rest_taken();
 
-    match kind {
-        WRITE => {
-            let (header, output) =
-                postcard::take_from_bytes(&rest).map_err(|error| malformed(what, &error))?;
-            rest.advance(rest.len() - output.len());
-            let body = Ok(Reply::Command(P::decode_output(rest)?));
-            Ok(Response { header, body })
+    let (header, content) =
+        postcard::take_from_bytes(&rest).map_err(|error| malformed(what, &error))?;
+    rest.advance(rest.len() - content.len());
+
+    let body = match kind {
+        WRITE => Ok(Reply::Command(P::decode_output(rest)?)),
+        OTHER => unpack(what, &rest, RESPONSE_LIST_MAX)?,
+        STATUS => Ok(Reply::Status(named::decode(what, &rest)?)),
+        MEMBERS => {
+            let Members { changed, members } = named::decode(what, &rest)?;
+            Ok(Reply::Admin(AdminReply::Members { changed, members }))
         }
-        OTHER => unpack(what, &rest, RESPONSE_LIST_MAX),
-        kind => Err(DecodeError::UnknownKind { what, kind }),
-    }
+        kind => return Err(DecodeError::UnknownKind { what, kind }),
+    };
+    Ok(Response { header, body })
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The encodings of this crate.
 
+mod growth;
 mod roundtrip;
 mod samples;
 

@@ -19,7 +19,7 @@ proptest! {
             _ => RequestError::Busy,
         };
         let response = Response::<Opaque> { header: Header::default(), body: Err(error) };
-        let decoded = wire::decode_response(join(&wire::encode_response(&response)));
+        let decoded = wire::decode_response(join(&wire::encode_response(&response, wire::ProtocolVersion::NEWEST)));
         prop_assert_eq!(decoded, Ok(response));
     }
 }
@@ -48,7 +48,8 @@ fn an_output_that_is_encoded_already_gives_the_same_response() {
         let applied = wire::encode_applied(&header, &output.clone().into());
 
         let body = Ok(Reply::<Opaque>::Command(output));
-        let plain = wire::encode_response(&Response { header, body });
+        let plain =
+            wire::encode_response(&Response { header, body }, wire::ProtocolVersion::NEWEST);
         assert_eq!(join(&applied), join(&plain));
     }
 }

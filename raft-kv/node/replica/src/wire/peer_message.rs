@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raft_core::Envelope;
-use raft_node_protocol::wire::{DecodeError, kind};
+use raft_node_protocol::wire::{DecodeError, ProtocolVersion, kind};
 
 use super::{
     BootstrapMessage, FetchMessage, HashReport, PingMessage, SnapshotMessage, decode_bootstrap,
@@ -30,9 +30,12 @@ pub enum PeerMessage {
 }
 
 impl PeerMessage {
-    /// The kind of its frame, and the chunks of the body.
+    /// Returns the kind of its frame and the chunks of the body, for a connection with this protocol.
     #[must_use]
-    pub fn encode(&self) -> (u8, Vec<Bytes>) {
+    pub fn encode(&self, protocol: ProtocolVersion) -> (u8, Vec<Bytes>) {
+        // Messages between nodes are the same in these versions.
+        let (ProtocolVersion::V2 | ProtocolVersion::V3) = protocol;
+
         match self {
             Self::Raft(envelope) => (kind::ENVELOPE, encode_envelope(envelope)),
             Self::Bootstrap(message) => (kind::BOOTSTRAP, vec![encode_bootstrap(message)]),

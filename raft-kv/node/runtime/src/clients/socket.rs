@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use raft_net_tcp::{Frame, HEADER_BYTES, Link, SendError, Sender};
 use raft_node_protocol::access::Caller;
+use raft_node_protocol::release::ProtocolVersion;
 use raft_node_protocol::{Protocol, wire};
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
@@ -39,8 +40,9 @@ pub(crate) async fn serve<S: Service>(
     // Needs no limit, because the requests and the streams of a connection have limits.
     let (outgoing, responses) = mpsc::unbounded_channel();
     let traffic = clients.traffic.clone();
+    let protocol = ProtocolVersion::negotiated(link.version);
     // In a task of its own, so that a slow client does not stop the processing of its requests.
-    let sending = send_responses(responses, link.sender.clone(), traffic.clone());
+    let sending = send_responses(responses, link.sender.clone(), protocol, traffic.clone());
     tokio::spawn(sending);
 
     let caller = identify(&link);
@@ -170,9 +172,10 @@ fn identify(link: &Link) -> Option<Caller> {
 async fn send_responses<P: Protocol>(
     responses: mpsc::UnboundedReceiver<Outgoing<P>>,
     sender: Sender,
+    protocol: ProtocolVersion,
     traffic: Arc<Traffic>,
 ) {
-    if let Err(error) = try_send_responses(responses, &sender, &traffic).await {
+    if let Err(error) = try_send_responses(responses, &sender, protocol, &traffic).await {
         debug!(%error, "closing a client's connection: cannot send a response");
     }
     sender.close();
@@ -205,6 +208,7 @@ fn hold_until_sent<H: Send + 'static>(body: &mut [Bytes], held: H) -> Option<H> 
 async fn try_send_responses<P: Protocol>(
     mut responses: mpsc::UnboundedReceiver<Outgoing<P>>,
     sender: &Sender,
+    protocol: ProtocolVersion,
     traffic: &Traffic,
 ) -> Result<(), SendError> {
     let mut batch = Vec::new();
@@ -226,7 +230,7 @@ async fn try_send_responses<P: Protocol>(
                 traffic.answered(*start, &response, now);
             }
 
-            let mut body = response.encode();
+            let mut body = response.encode(protocol);
             bytes += HEADER_BYTES + body.iter().map(Bytes::len).sum::<usize>();
             let held = hold_until_sent(&mut body, held);
             sender.send(wire::kind::RESPONSE, request_id, body).await?;

@@ -12,7 +12,7 @@ use raft_net_tcp::{
     CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Refusal, Role, Transport,
 };
 use raft_node_machine::wire::MEMBERS_MAX;
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{ProtocolVersion, Release};
 use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{PeerMessage, convert};
@@ -242,7 +242,13 @@ impl Peers {
             return;
         };
 
-        let (kind, body) = message.encode();
+        let protocol = match peer.version() {
+            Some(version) => ProtocolVersion::negotiated(version),
+            // The message waits for a connection, which may lead to an older release.
+            None => ProtocolVersion::OLDEST,
+        };
+
+        let (kind, body) = message.encode(protocol);
         let queued = if message.is_bulk() {
             peer.try_send_bulk(kind, 0, body)
         } else {

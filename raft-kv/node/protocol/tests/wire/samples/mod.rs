@@ -15,15 +15,19 @@ type Crafted = xtask_fixtures::wire::Crafted<Value>;
 pub(crate) enum Value {
     Command(Command<Custom>),
     Request(Request<Opaque>),
+    /// A response as protocol 2 has it.
     Response(Response<Opaque>),
+    /// A response whose fields have names from protocol 3 on.
+    Named(Response<Opaque>),
 }
 
 impl Encoding for Value {
     fn encode(&self) -> Vec<Bytes> {
         match self {
             Self::Command(command) => vec![wire::encode_command(command)],
-            Self::Request(request) => wire::encode_request(request),
-            Self::Response(response) => wire::encode_response(response),
+            Self::Request(request) => wire::encode_request(request, wire::ProtocolVersion::NEWEST),
+            Self::Response(response) => wire::encode_response(response, wire::ProtocolVersion::V2),
+            Self::Named(response) => wire::encode_response(response, wire::ProtocolVersion::V3),
         }
     }
 
@@ -31,7 +35,10 @@ impl Encoding for Value {
         Ok(match self {
             Self::Command(_) => Self::Command(wire::decode_command(bytes)?),
             Self::Request(_) => Self::Request(wire::decode_request(bytes)?),
-            Self::Response(_) => Self::Response(wire::decode_response(bytes)?),
+            Self::Response(_) | Self::Named(_) => match *bytes {
+                [_, 2 | 3, ..] => Self::Named(wire::decode_response(bytes)?),
+                _ => Self::Response(wire::decode_response(bytes)?),
+            },
         })
     }
 
@@ -82,6 +89,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         clients::file_check(),
         clients::command_replies(),
         clients::other_replies(),
+        clients::named(),
         clients::no_room(),
         clients::announcements(),
         clients::backups(),
@@ -89,7 +97,7 @@ pub(crate) fn samples() -> Vec<Sample> {
     .concat()
 }
 
-/// The most elements that a response may have, and one more.
+/// The most elements that a response may have, one more, and the smallest ones.
 pub(crate) fn crafted() -> Vec<Crafted> {
     let addresses = |(count, good)| {
         let addresses = vec![String::new(); count];
@@ -98,5 +106,20 @@ pub(crate) fn crafted() -> Vec<Crafted> {
         (value, bytes, good)
     };
     let max = wire::RESPONSE_LIST_MAX;
-    [(max, true), (max + 1, false)].map(addresses).into()
+
+    // Members without any field.
+    let (_, status, _) = clients::named().remove(0);
+    let empty = [
+        &[1, 2][..],
+        &[0; 20],
+        b"\xa1\x67members\x9f",
+        &[0xa0; 8193],
+        &[0xff],
+    ];
+
+    vec![
+        addresses((max, true)),
+        addresses((max + 1, false)),
+        (status, empty.concat(), false),
+    ]
 }
