@@ -16,4 +16,5 @@ mod one_port;
 mod replicated;
 mod services;
 mod test_cluster;
+mod toolkit_version;
 mod types;

@@ -70,7 +70,7 @@ fn an_old_node_holds_the_version_back_and_is_reported() {
     let why = world.replica(1).holds_version_back().unwrap();
     assert_eq!(
         why,
-        "node 3 runs release 1.0, which supports up to version 1"
+        "node 3 runs release 1.0, which supports up to cluster version 1"
     );
     restart(&mut world, 3, 2);
     assert_eq!(versions(&world), [2, 2, 2]);

@@ -5,9 +5,7 @@
 
 use std::io::{self, Write};
 
-use raft_node_machine::{
-    Hosted, SessionTable, Sessions, StateMachine, StateSnapshot, read_while_writing,
-};
+use raft_node_machine::{Hosted, Sessions, StateMachine, StateSnapshot, read_while_writing};
 
 use crate::Store;
 use crate::snapshot::KeySource;
@@ -15,7 +13,7 @@ use crate::snapshot::KeySource;
 /// Like [`Sessions::backup`], but writing it fails at the end if the store would not restore.
 #[must_use]
 pub fn verified_backup(state: &Sessions<Store>) -> StateSnapshot {
-    let no_sessions = SessionTable::new(state.table().settings(), state.applied());
+    let no_sessions = state.table().without_sessions();
     let store = Store::clone(state);
     StateSnapshot::new(move |out| {
         no_sessions.write_before_state(Store::KIND, out)?;

@@ -13,7 +13,7 @@
 //!
 //! | Bytes | What |
 //! |---|---|
-//! | 1 | version: 1 |
+//! | 1 | the toolkit version in force: 1 |
 //! | 4 + … | length and packed head: applied index, the four settings, count of sessions, hash of the sessions (`u64` each) |
 //! | 4 + … each | length and packed session, ascending by number, each once |
 //!

@@ -109,7 +109,7 @@ fn check_state(last: LogId, state: BackupState) -> Option<()> {
 
 /// The hash with which a store should end, if it has another one.
 fn correct_hash(last: LogId, mut state: &[u8]) -> Option<u64> {
-    SessionTable::read_before_state(last.index, StateKind::Store, &mut state).ok()?;
+    SessionTable::read_before_state(last.index, StateKind::Store, u8::MAX, &mut state).ok()?;
     match Store::read_from(&mut state) {
         Err(StoreSnapshotError::HashDiffers { read, .. }) => Some(read),
         _ => None,

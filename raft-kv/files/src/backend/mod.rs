@@ -315,7 +315,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
     #[inline]
     fn status(&self) -> BackendStatus {
         BackendStatus {
-            version: self.machine.version(),
+            versions: self.machine.format_versions(),
             is_waiting: self.values.delays_apply() || self.apply_waits_for_checkpoint(),
             is_applying: false,
             applies_on_thread: false,

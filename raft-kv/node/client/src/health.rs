@@ -358,7 +358,11 @@ impl<E: AppError> Overview<E> {
 
         let in_force = self.leader().map_or(0, |leader| leader.cluster_version);
         let held_back = self.held_back().map(|(newest, why)| {
-            format!("cluster version {in_force} is in force, and not {newest}: {why}")
+            if newest > in_force {
+                format!("cluster version {in_force} is in force, and not {newest}: {why}")
+            } else {
+                format!("the newest toolkit version is not in force: {why}")
+            }
         });
 
         let access = self.leader().and_then(|leader| leader.access);
@@ -411,7 +415,8 @@ impl<E: AppError> Overview<E> {
         leader.flat_map(|leader| leader.replacements.clone())
     }
 
-    /// The newest cluster version that the members could use, and why it is not in force.
+    /// The newest cluster version that the members could use, and why that version or the newest
+    /// toolkit version is not in force.
     pub fn held_back(&self) -> Option<(u16, String)> {
         let leader = self.leader()?;
         if !leader.held_back.is_empty() {

@@ -46,7 +46,9 @@ pub struct NodeInfo<Id> {
     pub cluster_version: u16,
     /// The newest version that it supports.
     pub cluster_version_max: u16,
-    /// On the leader: why the version in force is lower than that.
+    /// The version of the toolkit's own formats that is in force.
+    pub toolkit_version: u8,
+    /// On the leader: why a version in force is lower than the newest that it supports.
     pub held_back: Option<String>,
     /// The approximate size of the data. 0 if the node does not know it, or the client may not.
     pub state_bytes: u64,
@@ -144,6 +146,7 @@ pub fn node_info<Id: From<u64>>(status: &NodeStatus) -> NodeInfo<Id> {
         release: status.version.clone(),
         cluster_version: status.cluster_version,
         cluster_version_max: status.cluster_version_max,
+        toolkit_version: status.toolkit_version.unwrap_or(1),
         held_back: Some(status.held_back.clone()).filter(|why| !why.is_empty()),
         state_bytes: status.state_bytes,
         state_bytes_max: Some(status.state_max).filter(|max| *max > 0),

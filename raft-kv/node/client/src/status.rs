@@ -105,6 +105,7 @@ pub struct MemberRow<'a> {
     version: Option<&'a str>,
     cluster_version: Option<u16>,
     cluster_version_max: Option<u16>,
+    toolkit_version: Option<u8>,
     certificate_days: Option<u64>,
     leader: Option<u64>,
     error: Option<String>,
@@ -267,6 +268,7 @@ pub fn member_row<'a, E: AppError>(
         version: status.map(|s| s.version.as_str()),
         cluster_version: status.map(|s| s.cluster_version),
         cluster_version_max: status.map(|s| s.cluster_version_max),
+        toolkit_version: status.and_then(|s| s.toolkit_version),
         certificate_days: status.and_then(|s| s.certificate_days),
         leader: status
             .and_then(|s| s.leader.as_ref())

@@ -4,6 +4,7 @@
 //!
 //! Both begin like those of any program: with the head, with sessions, of which there are none, and
 //! with the kind of state, which is 2. The next byte is the *form*: 0 in a snapshot, 1 in a backup.
+//! These sessions have toolkit version 1. The version in force is in the [records](crate::records).
 //!
 //! A snapshot ends there. It says that the database is durable, with at least its entries. So it is
 //! equal on all members. A backup continues with an image that has at least its entries:
@@ -21,6 +22,7 @@ use raft_core::{Index, LogId};
 use raft_log::{FileHandle, Files};
 use raft_node_machine::SessionTable;
 use raft_node_protocol::StateKind;
+use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
 
 use crate::Image;
 use crate::loan::Loan;
@@ -38,7 +40,7 @@ pub(crate) fn write_reference(at: Index, out: &mut dyn Write) -> io::Result<()> 
 }
 
 pub(crate) fn read_reference(at: LogId, from: &mut dyn Read) -> io::Result<()> {
-    SessionTable::read_before_state(at.index, StateKind::Database, from)?;
+    SessionTable::read_before_state(at.index, StateKind::Database, TOOLKIT_VERSION_MAX, from)?;
     read_form(REFERENCE, from)
 }
 
@@ -79,7 +81,7 @@ pub(crate) fn write_image(
 
 /// Reads everything of a backup that comes before the content of the files.
 pub(crate) fn read_file_list(at: LogId, from: &mut dyn Read) -> io::Result<Vec<FileEntry>> {
-    SessionTable::read_before_state(at.index, StateKind::Database, from)?;
+    SessionTable::read_before_state(at.index, StateKind::Database, TOOLKIT_VERSION_MAX, from)?;
     read_form_and_list(from)
 }
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_core::{ClusterId, Entries, Entry, Incarnation, Index, LogId};
 use raft_node_machine::hash::{ItemHash, Kind, Scanned};
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{FormatVersions, Release};
 use sha2::{Digest, Sha256};
 
 use crate::batch::Outcome;
@@ -107,7 +107,7 @@ impl Host {
     pub(crate) fn create(&self, dir: &Path) -> Result<(), Failure> {
         let mut store = Store {
             engine: (self.opener)(dir)?,
-            ledger: Ledger::new(self.release.version_max),
+            ledger: Ledger::new(self.release.supported()),
         };
         store.save_ledger()?;
 
@@ -121,7 +121,7 @@ impl Host {
     /// Opens the files in a directory, without making them the database of the node.
     pub(crate) fn load(&self, dir: &Path) -> Result<Store, Failure> {
         let mut engine = (self.opener)(dir)?;
-        let ledger = Ledger::load(engine.records()?, self.release.version_max)?;
+        let ledger = Ledger::load(engine.records()?, self.release.supported())?;
         Ok(Store { engine, ledger })
     }
 
@@ -131,9 +131,9 @@ impl Host {
         let mut engine = (self.opener)(dir)?;
         let records = engine.records()?;
         let ledger = if records.is_empty() {
-            Ledger::new(self.release.version_max)
+            Ledger::new(self.release.supported())
         } else {
-            Ledger::load(records, self.release.version_max)?
+            Ledger::load(records, self.release.supported())?
         };
         Ok(Store { engine, ledger })
     }
@@ -275,7 +275,7 @@ impl Host {
                 Ok(outcome) => outcome,
                 Err(failure) if failure.fault == Fault::Full => {
                     // The ledger is ahead of the database, unless the commit has happened after all.
-                    open.store.load_ledger(self.release.version_max)?;
+                    open.store.load_ledger(self.release.supported())?;
                     open.publish_position();
                     return Err(failure);
                 }
@@ -414,7 +414,7 @@ impl Store {
         }
     }
 
-    fn load_ledger(&mut self, version_max: u16) -> Result<(), Failure> {
+    fn load_ledger(&mut self, supported: FormatVersions) -> Result<(), Failure> {
         // Without the ledger, there is nothing to wait with.
         let records = self
             .engine
@@ -425,7 +425,7 @@ impl Store {
             })?;
 
         let owner = self.ledger.owner;
-        self.ledger = Ledger::load(records, version_max)?;
+        self.ledger = Ledger::load(records, supported)?;
         self.ledger.set_owner(owner);
         Ok(())
     }

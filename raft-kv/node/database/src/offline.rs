@@ -7,6 +7,7 @@ use raft_core::{Index, LogId};
 use raft_log::OsFiles;
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::hash::hash_chunks;
+use raft_node_protocol::release::{FormatVersions, TOOLKIT_VERSION_MAX};
 
 use crate::Image;
 use crate::backup::{CHUNK_BYTES, read_files, read_form_and_list, write_image};
@@ -62,6 +63,10 @@ pub fn unpack(state: &mut dyn Read, dir: &Path) -> io::Result<()> {
 /// [records](crate::Database::records). None if it has none, or if they cannot be read.
 #[must_use]
 pub fn last_applied(records: Vec<(u64, Vec<u8>)>) -> Option<LogId> {
-    let ledger = Ledger::load(records, u16::MAX).ok()?;
+    let supported = FormatVersions {
+        cluster: u16::MAX,
+        toolkit: TOOLKIT_VERSION_MAX,
+    };
+    let ledger = Ledger::load(records, supported).ok()?;
     Some(ledger.position().applied)
 }

@@ -6,7 +6,7 @@
 //!
 //! | bytes | content |
 //! |---|---|
-//! | 1 | the version of this format: 2 |
+//! | 1 | the version of this format: the toolkit version in force, plus 1 |
 //! | 16 | the cluster id; zeros until the first entry is applied |
 //! | 8, 8 | the index and the term of the last applied entry |
 //! | 2 | the version of commands in force |
@@ -22,15 +22,17 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, BufMut, Bytes};
 use raft_core::{ClusterId, Incarnation, Index, LogId};
-use raft_node_machine::{ApplyError, EntryReply, SessionSettings, SessionTable, split_entry};
+use raft_node_machine::{
+    ApplyError, EntryContent, EntryReply, SessionSettings, SessionTable, split_entry,
+};
 use raft_node_protocol::SessionId;
+use raft_node_protocol::release::FormatVersions;
 use raft_node_protocol::wire::own_command;
 
 use crate::engine::Failure;
 use crate::{Command, Record};
 
 const HEAD_KEY: u64 = 0;
-const FORMAT: u8 = 2;
 
 /// What a database has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,8 +40,8 @@ pub(crate) struct Position {
     /// Unknown in a new or restored database.
     pub(crate) cluster: ClusterId,
     pub(crate) applied: LogId,
-    /// The version of commands in force.
-    pub(crate) version: u16,
+    /// The versions in force.
+    pub(crate) versions: FormatVersions,
     pub(crate) session_count: usize,
     /// Other nodes have applied the entries up to this one.
     pub(crate) copied_at: Index,
@@ -53,8 +55,8 @@ pub(crate) struct Ledger {
     sessions: SessionTable,
     /// The version of commands in force.
     version: u16,
-    /// The newest version that the program supports.
-    version_max: u16,
+    /// The newest versions that the program supports.
+    supported: FormatVersions,
     /// The sessions that have records, and the entry up to which those are current.
     stored: BTreeSet<SessionId>,
     stored_at: Index,
@@ -65,13 +67,13 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     /// The ledger of a database that has applied nothing.
-    pub(crate) fn new(version_max: u16) -> Self {
+    pub(crate) fn new(supported: FormatVersions) -> Self {
         Self {
             cluster: ClusterId::UNKNOWN,
             applied: LogId::ZERO,
             sessions: no_sessions(Index::ZERO),
             version: 1,
-            version_max,
+            supported,
             stored: BTreeSet::new(),
             stored_at: Index::ZERO,
             owner: Incarnation(0),
@@ -81,7 +83,7 @@ impl Ledger {
 
     pub(crate) fn load(
         mut records: Vec<(u64, Vec<u8>)>,
-        version_max: u16,
+        supported: FormatVersions,
     ) -> Result<Self, Failure> {
         records.sort_unstable_by_key(|(key, _)| *key);
         let Some(((first_key, head), sessions)) = records.split_first() else {
@@ -99,7 +101,7 @@ impl Ledger {
             ));
         }
 
-        let mut ledger = Self::new(version_max);
+        let mut ledger = Self::new(supported);
         let mut pieces = ledger.decode_head(head)?.to_vec();
         for (id, session) in sessions {
             pieces.extend_from_slice(session);
@@ -107,7 +109,7 @@ impl Ledger {
         }
         ledger.stored_at = ledger.applied.index;
 
-        let restored = SessionTable::from_pieces(ledger.applied.index, &pieces);
+        let restored = SessionTable::from_pieces(ledger.applied.index, supported.toolkit, &pieces);
         ledger.sessions =
             restored.map_err(|why| Failure::damaged(why).during("the sessions are unreadable"))?;
 
@@ -127,7 +129,9 @@ impl Ledger {
         if crc32c::crc32c(fields) != u32::from_le_bytes(*checksum) {
             return Err(damaged());
         }
-        if fields.try_get_u8() != Ok(FORMAT) {
+
+        let format = fields.try_get_u8().map_err(|_| damaged())?;
+        if format < 2 || format - 1 > self.supported.toolkit {
             return Err(Failure::other(
                 "another release of the program has written it; start that release",
             ));
@@ -141,14 +145,14 @@ impl Ledger {
             fields.try_get_u64_le().map(Index)
         };
         self.copied_at = decode().map_err(|_| damaged())?;
-        if self.version > self.version_max {
+        if self.version > self.supported.cluster {
             return Err(Failure::other(NEWER_RELEASE));
         }
         Ok(fields)
     }
 
     fn encode_head(&self) -> Vec<u8> {
-        let mut head = vec![FORMAT];
+        let mut head = vec![self.sessions.toolkit_version() + 1];
         head.put_slice(&self.cluster.0);
         head.put_u64_le(self.applied.index.0);
         head.put_u64_le(self.applied.term.0);
@@ -176,9 +180,16 @@ impl Ledger {
         Position {
             cluster: self.cluster,
             applied: self.applied,
-            version: self.version,
+            versions: self.versions(),
             session_count: self.sessions.session_count(),
             copied_at: self.copied_at,
+        }
+    }
+
+    fn versions(&self) -> FormatVersions {
+        FormatVersions {
+            cluster: self.version,
+            toolkit: self.sessions.toolkit_version(),
         }
     }
 
@@ -203,18 +214,30 @@ impl Ledger {
         payload: &Bytes,
         apply: &mut dyn FnMut(Command<'_>) -> Option<Bytes>,
     ) -> Result<Option<EntryReply>, ApplyError> {
-        let (sender, command) = split_entry(at, payload, self.version)?;
-        let Some(bytes) = command else {
-            self.applied = at;
-            let reply = self.sessions.manage(at.index, sender);
-            return Ok(Some(EntryReply::Session(reply)));
+        let (sender, bytes) = match split_entry(at, payload, self.versions())? {
+            EntryContent::Operation(sender, bytes) => (sender, bytes),
+            EntryContent::Session(sender) => {
+                self.applied = at;
+                let reply = self.sessions.manage(at.index, sender);
+                return Ok(Some(EntryReply::Session(reply)));
+            }
+            EntryContent::ToolkitVersion(version) => {
+                let version_max = self.supported.toolkit;
+                let reply = self
+                    .sessions
+                    .raise_toolkit_version(at, version, version_max)?;
+                self.applied = at;
+                return Ok(Some(reply));
+            }
         };
 
         let mut has_failed = false;
         let reply = self.sessions.apply_once(at.index, sender, || {
             // Only the node's own commands have neither a session nor a number.
             if sender.numbers.session == 0 && sender.numbers.sequence == 0 {
-                self.version = self.version.max(raised_version(&bytes, self.version_max)?);
+                self.version = self
+                    .version
+                    .max(raised_version(&bytes, self.supported.cluster)?);
                 return Ok(Bytes::new().into());
             }
 

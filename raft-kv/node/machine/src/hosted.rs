@@ -7,7 +7,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use raft_core::{LogId, Term};
 use raft_node_protocol::StateKind;
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{FormatVersions, Release};
 use raft_node_protocol::wire::Encoded;
 
 use crate::{ApplyError, StateMachine, StateSnapshot};
@@ -101,6 +101,10 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
 
     fn version(&self) -> u16 {
         self.machine.version()
+    }
+
+    fn format_versions(&self) -> FormatVersions {
+        self.machine.format_versions()
     }
 
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {

@@ -25,7 +25,7 @@ pub use hash::hash_of_snapshot;
 pub use hosted::{AnyMachine, Hosted, Validator};
 pub use read_back::{read_while_writing, restore_all, with_read_back};
 pub use sessions::{
-    AppliedCommand, EntryReply, SessionSettings, SessionTable, Sessions, split_entry,
+    AppliedCommand, EntryContent, EntryReply, SessionSettings, SessionTable, Sessions, split_entry,
 };
 pub use state::{Machine, OldState, State, StateError, assert_convertible, assert_deterministic};
 pub use state_machine::{ApplyError, StateMachine, StateSnapshot};

@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::{LogId, Term};
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{FormatVersions, Release, TOOLKIT_VERSION_MAX};
 
 /// A deterministic state machine. All nodes apply the same commands in the same order, and must
 /// reach the same state. So [`apply`](Self::apply) may depend only on the command and the state. It
@@ -73,6 +73,16 @@ pub trait StateMachine: Any + Send {
     /// error for them.
     fn version(&self) -> u16 {
         1
+    }
+
+    /// Both versions in force. Only [`Sessions`](crate::Sessions) has formats of the toolkit, so
+    /// any other state machine has no toolkit version to raise.
+    #[doc(hidden)]
+    fn format_versions(&self) -> FormatVersions {
+        FormatVersions {
+            cluster: self.version(),
+            toolkit: TOOLKIT_VERSION_MAX,
+        }
     }
 
     /// The command that raises the version in force to `version`. The leader proposes it when all

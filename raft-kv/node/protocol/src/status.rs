@@ -136,8 +136,11 @@ pub struct NodeStatus {
     pub cluster_version: u16,
     /// The newest cluster version that it supports.
     pub cluster_version_max: u16,
-    /// On the leader: why the cluster version is lower than the newest that it supports. Empty if
-    /// it is not.
+    /// The version of the toolkit's own formats in force. None if the node runs release 0.1.0,
+    /// which has version 1.
+    pub toolkit_version: Option<u8>,
+    /// On the leader: why the cluster version or the toolkit version is lower than the newest that
+    /// it supports. Empty if neither is.
     pub held_back: String,
     /// On the leader: whether replacements by standbys are paused, and why silent voters are not
     /// replaced yet.

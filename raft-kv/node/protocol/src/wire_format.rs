@@ -61,6 +61,10 @@
 //!   newer version. Every member has answered recently. The membership is committed and not joint.
 //!   A node that does not support the current cluster version is not added. The comment at the top
 //!   of `raft-kv/node/replica/src/parts/upgrade.rs` explains why these rules are sufficient.
+//! - **The toolkit version follows the same rules.** The cluster version belongs to the state
+//!   machine, and the toolkit version to what these crates add to it. The toolkit version in force
+//!   is the first byte of the sessions in a snapshot. The first byte of a command is the toolkit
+//!   version that it needs.
 //! - **The cluster version determines the version of a store snapshot**, not the newest version
 //!   that the node supports. Equal states must have equal bytes on nodes of different releases, and
 //!   every member must be able to read them.
@@ -117,6 +121,9 @@
 //! ends its session. With session 0, it opens one, or lets every node hash its state if the
 //! sequence is not 0. An operation with session 0 comes from the leader: with sequence 0 from the
 //! node itself, and with 2 from the program that runs it.
+//!
+//! The three bytes *n*, 1, 0 are the command that raises the toolkit version to *n*, which is at
+//! least 2. A node refuses it from a client.
 //!
 //! # Request
 //!

@@ -9,6 +9,7 @@ use raft_core::{
 };
 use raft_node_machine::ApplyError;
 use raft_node_machine::wire::SnapshotFile;
+use raft_node_protocol::release::FormatVersions;
 use raft_node_protocol::{MemberAddresses, Problem};
 
 use crate::bootstrap::{BootstrapError, NodeAddresses};
@@ -388,10 +389,10 @@ pub enum Notice {
         /// Their number.
         count: usize,
     },
-    /// The cluster version has risen.
+    /// The cluster version or the toolkit version has risen.
     VersionRaised {
-        /// The new version.
-        version: u16,
+        /// The versions that are in force now.
+        versions: FormatVersions,
     },
     /// This leader has begun to swap the roles of a dead voter and a standby.
     Replacing {

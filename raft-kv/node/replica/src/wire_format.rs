@@ -125,6 +125,7 @@
 //! | 4 | *n* | the name of its release, UTF-8 |
 //! | 4 + *n* | 2 | length of the address, *m*; at most 1024 |
 //! | 6 + *n* | *m* | where other nodes reach it, `host:port` |
+//! | 6 + *n* + *m* | 1 | the newest toolkit version that it supports; 1 if it is missing, as in release 0.1.0 |
 //!
 //! A later version begins with the same fields. A reader ignores everything after them, as in the
 //! handshake itself, because an older release may read it. A node that sends nothing, or nothing

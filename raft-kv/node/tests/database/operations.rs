@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_node::database::{Image, Import};
+use raft_node::database::{DatabaseHandle, Image, Import};
 use raft_node::{COMMAND_BYTES_MAX, Divergence, NodeError, StateKind};
 use raft_node_replica::wire::decode_identity;
 
 use super::cluster::{Cluster, count};
 use super::example;
 use crate::nodes::{SHORT_TIMEOUT, full_comparison, soon};
+use crate::toolkit_version::check_upgrade;
 
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
@@ -265,4 +266,12 @@ async fn a_database_that_is_outvoted_is_not_copied() {
     let hashes = full_comparison(cluster.node(0).control()).await.hashes;
     assert_eq!(hashes[0].1, hashes[2].1);
     assert_ne!(hashes[0].1, hashes[1].1);
+}
+
+#[tokio::test]
+async fn the_members_of_a_database_agree_on_the_toolkit_version() {
+    check_upgrade(|config, release| {
+        DatabaseHandle::start_as(release, |_| Ok(()), config, example::open)
+    })
+    .await;
 }

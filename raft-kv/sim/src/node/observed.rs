@@ -8,7 +8,7 @@ use raft_core::{LogId, Term};
 use raft_kv_files::{HoldsStore, StoreImage};
 use raft_kv_store::Store;
 use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{FormatVersions, Release};
 
 /// An applied entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +82,10 @@ impl<S: StateMachine> StateMachine for Observed<S> {
 
     fn version(&self) -> u16 {
         self.inner.version()
+    }
+
+    fn format_versions(&self) -> FormatVersions {
+        self.inner.format_versions()
     }
 
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {

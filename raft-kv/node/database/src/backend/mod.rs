@@ -30,7 +30,7 @@ use std::{fmt, io, mem};
 use bytes::Bytes;
 use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Payload, Term};
 use raft_node_machine::{EntryReply, StateSnapshot};
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{FormatVersions, Release};
 use raft_node_protocol::{FileKind, Problem, ProblemKind};
 use raft_node_replica::fetch::Download;
 use raft_node_replica::{
@@ -67,8 +67,8 @@ pub struct DatabaseBackend {
     pub(crate) write_backup: Option<Arc<WriteBackup>>,
     /// The last entry that the replica has passed. The database may be ahead.
     passed: Index,
-    /// The version of commands that was in force when the database was last open.
-    version: u16,
+    /// The versions that were in force when the database was last open.
+    versions: FormatVersions,
     /// None while the database is closed.
     position: Option<Position>,
     /// Whether it is open, has the state of this cluster after all entries that the replica has
@@ -132,7 +132,7 @@ impl DatabaseBackend {
             host,
             write_backup: None,
             passed: Index::ZERO,
-            version: 1,
+            versions: FormatVersions::FIRST,
             position: None,
             is_readable: false,
             is_usable: false,
@@ -161,7 +161,7 @@ impl DatabaseBackend {
 
     fn update_version(&mut self) {
         if let Some(position) = self.position {
-            self.version = position.version;
+            self.versions = position.versions;
         }
     }
 
@@ -509,7 +509,7 @@ impl Backend for DatabaseBackend {
     fn status(&self) -> BackendStatus {
         let is_blocked = self.is_blocked();
         BackendStatus {
-            version: self.version,
+            versions: self.versions,
             is_waiting: self.applying.is_awaited(),
             is_applying: self.applying.is_running(),
             applies_on_thread: true,
@@ -570,7 +570,7 @@ impl Backend for DatabaseBackend {
     }
 
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {
-        Some(raise_command(self.version, version))
+        Some(raise_command(self.versions.cluster, version))
     }
 
     fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_>) {

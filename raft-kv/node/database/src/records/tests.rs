@@ -16,6 +16,13 @@ type Records = BTreeMap<u64, Vec<u8>>;
 
 const CLUSTER: ClusterId = ClusterId([0xcc; 16]);
 
+fn supporting(cluster: u16) -> FormatVersions {
+    FormatVersions {
+        cluster,
+        ..FormatVersions::FIRST
+    }
+}
+
 /// The first command of a session.
 fn command_of(session: SessionId) -> Bytes {
     let command = Bytes::from_static(b"do");
@@ -52,7 +59,7 @@ fn store(ledger: &mut Ledger, records: &mut Records) -> Vec<u64> {
 
 /// The sessions 1 and 2, of which the first has applied a command.
 fn sample() -> (Ledger, Records) {
-    let mut ledger = Ledger::new(2);
+    let mut ledger = Ledger::new(supporting(2));
     ledger.set_owner(Incarnation(7));
     let register = encode_command(&LogCommand::register_session());
     apply(&mut ledger, &register, "");
@@ -66,7 +73,10 @@ fn sample() -> (Ledger, Records) {
 
 /// A database may return its records in any order.
 fn load(records: &Records, version_max: u16) -> Result<Ledger, Failure> {
-    Ledger::load(records.clone().into_iter().rev().collect(), version_max)
+    Ledger::load(
+        records.clone().into_iter().rev().collect(),
+        supporting(version_max),
+    )
 }
 
 fn fault_of(records: &Records) -> Option<Fault> {
@@ -217,12 +227,12 @@ fn a_short_head_with_the_right_checksum_is_refused() {
 #[test]
 fn the_records_of_a_newer_release_are_refused_and_not_replaced() {
     let (mut ledger, mut records) = sample();
-    let newer_format = with_head(&records, |head| head[0] = FORMAT + 1);
+    let newer_format = with_head(&records, |head| head[0] += 1);
     assert_eq!(fault_of(&newer_format), Some(Fault::Other));
 
     apply(&mut ledger, &raise_command(1, 2), "");
     store(&mut ledger, &mut records);
-    assert_eq!(load(&records, 2).unwrap().position().version, 2);
+    assert_eq!(load(&records, 2).unwrap().position().versions.cluster, 2);
     let failure = load(&records, 1).err().unwrap();
     assert_eq!(
         (failure.fault, &*failure.why),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use raft_core::{Index, LogId};
 use raft_node_protocol::StateKind;
+use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
 
 use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary, read_error};
 use crate::{SessionTable, StateSnapshot, hash_of_snapshot};
@@ -64,7 +65,7 @@ fn read_sessions(
     let mut reader = BufReader::with_capacity(BUFFER_BYTES, input.reader()?);
     input.read_head(&mut reader)?;
 
-    let read = SessionTable::read_with_kind(last.index, &mut reader);
+    let read = SessionTable::read_with_kind(last.index, TOOLKIT_VERSION_MAX, &mut reader);
     let (sessions, kind) = read.map_err(|error| read_error(input.path, error))?;
     match kind {
         StateKind::Machine | StateKind::Database => Ok((sessions, kind, reader)),

@@ -1,21 +1,33 @@
 //! What a log entry does to the sessions.
 //!
 //! The owner of a table passes each entry to exactly one of [`SessionTable::skip`],
-//! [`SessionTable::manage`] and [`SessionTable::apply_once`]. They panic if it is not the next one.
+//! [`SessionTable::manage`], [`SessionTable::apply_once`] and
+//! [`SessionTable::raise_toolkit_version`]. They panic if it is not the next one.
 
 use std::fmt;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId};
 use raft_node_protocol::SessionReply;
-use raft_node_protocol::wire::{self, COMMAND_FORMAT_MAX, Encoded, Sender};
+use raft_node_protocol::release::{FormatVersions, RELEASE};
+use raft_node_protocol::wire::{self, Encoded, Sender};
 
 use super::table::{SessionTable, Verdict};
 use super::{EntryReply, whole_hash};
 use crate::ApplyError;
 
-/// Splits the payload of an entry into its sender and the command for the state. An entry without
-/// one is for the sessions. `in_force` is the version of commands in force.
+/// What the command in a log entry is for.
+#[derive(Debug)]
+pub enum EntryContent<'a> {
+    /// An operation of the state machine, for [`SessionTable::apply_once`].
+    Operation(Sender<'a>, Bytes),
+    /// A command about the session itself, for [`SessionTable::manage`].
+    Session(Sender<'a>),
+    /// A new toolkit version, for [`SessionTable::raise_toolkit_version`].
+    ToolkitVersion(u8),
+}
+
+/// Finds out what the payload of an entry is for.
 ///
 /// # Errors
 /// This release cannot apply the entry.
@@ -23,30 +35,65 @@ use crate::ApplyError;
 pub fn split_entry(
     at: LogId,
     payload: &Bytes,
-    in_force: u16,
-) -> Result<(Sender<'_>, Option<Bytes>), ApplyError> {
+    in_force: FormatVersions,
+) -> Result<EntryContent<'_>, ApplyError> {
+    if let Some(version) = wire::raised_toolkit_version(payload) {
+        return Ok(EntryContent::ToolkitVersion(version));
+    }
+
     let halt = |why: &dyn fmt::Display| ApplyError(format!("entry {at}: {why}"));
     let header = wire::command_header(payload).map_err(|error| halt(&error))?;
     // Checked before the rest is decoded, because only this header is the same in all formats.
-    if header.format > COMMAND_FORMAT_MAX {
+    if header.format > in_force.toolkit {
         return Err(halt(&format_args!(
-            "its command has format {}, but this release supports up to {COMMAND_FORMAT_MAX}; start a newer release",
-            header.format
+            "its command has format {}, and toolkit version {} is in force; start a newer release",
+            header.format, in_force.toolkit
         )));
     }
 
     // A leader should never have appended it.
-    if header.cluster_version > in_force {
+    if header.cluster_version > in_force.cluster {
         return Err(halt(&format_args!(
-            "its command needs cluster version {}, and {in_force} is in force; a member runs a release that is too new for this cluster",
-            header.cluster_version
+            "its command needs cluster version {}, and {} is in force; a member runs a release that is too new for this cluster",
+            header.cluster_version, in_force.cluster
         )));
     }
 
-    wire::split_command(payload).map_err(|error| halt(&error))
+    match wire::split_command(payload).map_err(|error| halt(&error))? {
+        (sender, Some(operation)) => Ok(EntryContent::Operation(sender, operation)),
+        (sender, None) => Ok(EntryContent::Session(sender)),
+    }
 }
 
 impl SessionTable {
+    /// The toolkit version in force. It is kept here, because every kind of state has sessions.
+    #[must_use]
+    pub fn toolkit_version(&self) -> u8 {
+        self.toolkit_version
+    }
+
+    /// Applies the entry that raises the toolkit version.
+    ///
+    /// # Errors
+    /// The version is above `version_max`. Then the entry does not count as applied.
+    pub fn raise_toolkit_version(
+        &mut self,
+        at: LogId,
+        version: u8,
+        version_max: u8,
+    ) -> Result<EntryReply, ApplyError> {
+        if version > version_max {
+            return Err(ApplyError(format!(
+                "entry {at}: the cluster moves on to toolkit version {version}, but release {RELEASE} supports up to {version_max}; start a newer release on this data directory"
+            )));
+        }
+
+        self.skip(at.index);
+        // Two leaders may have proposed versions. The higher one counts.
+        self.toolkit_version = self.toolkit_version.max(version);
+        Ok(EntryReply::Machine(Encoded::default()))
+    }
+
     /// The last applied entry.
     #[must_use]
     pub fn applied(&self) -> Index {
@@ -119,7 +166,16 @@ impl SessionTable {
     /// log is never applied a second time: the ids of new sessions are indexes after `at`, which
     /// must be after all that the old log ever had.
     pub fn restart_at(&mut self, at: Index) {
-        *self = Self::new(self.settings(), at);
+        *self = self.without_sessions();
+        self.applied = at;
+    }
+
+    /// A copy in which all sessions have ended.
+    #[must_use]
+    pub fn without_sessions(&self) -> Self {
+        let mut table = Self::new(self.settings(), self.applied);
+        table.toolkit_version = self.toolkit_version;
+        table
     }
 
     #[inline]

@@ -21,7 +21,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
 use raft_node_protocol::SessionReply;
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{FormatVersions, Release};
 use raft_node_protocol::wire::{self, Encoded, Sender};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
@@ -29,7 +29,7 @@ use tokio::sync::broadcast;
 use crate::hash::{ItemHash, Kind, hash_chunks};
 use crate::{AnyMachine, ApplyError, Hosted, StateMachine, StateSnapshot, read_while_writing};
 
-pub use entries::split_entry;
+pub use entries::{EntryContent, split_entry};
 pub use table::SessionTable;
 
 /// The most changes that wait for a receiver. One that is slower misses some, and notices it.
@@ -195,7 +195,8 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// # Errors
     /// The bytes cannot be read, or belong to another state machine.
     pub fn restore_sessions(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        self.table = SessionTable::read_before_state(at.index, S::KIND, from)?;
+        let version_max = self.release().toolkit_version_max;
+        self.table = SessionTable::read_before_state(at.index, S::KIND, version_max, from)?;
         Ok(())
     }
 
@@ -209,19 +210,22 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
     /// replies may contain values that were deleted long ago.
     #[must_use]
     pub fn backup(&self) -> StateSnapshot {
-        self.snapshot_with(SessionTable::new(self.table.settings(), self.applied()))
+        self.snapshot_with(self.table.without_sessions())
     }
 
     fn snapshot_with(&self, table: SessionTable) -> StateSnapshot {
         let machine = self.machine.snapshot();
         let verifies_itself = machine.verifies_itself;
         let at = table.applied();
+        let version = table.toolkit_version();
         let sessions = StateSnapshot::new(move |out| table.write_before_state(S::KIND, out));
 
         let mut snapshot = StateSnapshot::new(move |out| {
             if verifies_itself {
                 // Nothing else reads this snapshot back.
-                read_while_writing(sessions, out, |from| SessionTable::read_with_kind(at, from))?;
+                read_while_writing(sessions, out, |from| {
+                    SessionTable::read_with_kind(at, version, from)
+                })?;
             } else {
                 sessions.write_to(out)?;
             }
@@ -286,11 +290,16 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
 
     fn apply(&mut self, at: LogId, payload: &Bytes) -> Result<EntryReply, ApplyError> {
         self.output_hash = 0;
-        let reply = match split_entry(at, payload, self.machine.version())? {
-            (sender, Some(command)) => self.run(at, sender, &command)?,
-            (sender, None) => EntryReply::Session(self.manage_session(at.index, sender)),
-        };
-        Ok(reply)
+        match split_entry(at, payload, self.format_versions())? {
+            EntryContent::Operation(sender, command) => self.run(at, sender, &command),
+            EntryContent::Session(sender) => {
+                Ok(EntryReply::Session(self.manage_session(at.index, sender)))
+            }
+            EntryContent::ToolkitVersion(version) => {
+                let version_max = self.release().toolkit_version_max;
+                self.table.raise_toolkit_version(at, version, version_max)
+            }
+        }
     }
 
     fn skip(&mut self, at: LogId) {
@@ -304,6 +313,13 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
 
     fn version(&self) -> u16 {
         self.machine.version()
+    }
+
+    fn format_versions(&self) -> FormatVersions {
+        FormatVersions {
+            cluster: self.machine.version(),
+            toolkit: self.table.toolkit_version(),
+        }
     }
 
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {

@@ -30,8 +30,8 @@ impl SessionTable {
     ///
     /// # Errors
     /// The pieces are damaged or incomplete, or do not belong together.
-    pub fn from_pieces(at: Index, mut pieces: &[u8]) -> io::Result<Self> {
-        let table = Self::read_from(at, &mut pieces)?;
+    pub fn from_pieces(at: Index, toolkit_version_max: u8, mut pieces: &[u8]) -> io::Result<Self> {
+        let table = Self::read_from(at, toolkit_version_max, &mut pieces)?;
         if !pieces.is_empty() {
             let why = "there are more sessions than their head says";
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));

@@ -20,13 +20,14 @@ impl SessionTable {
     /// Reads what comes before the state, in a snapshot after the entry `at`.
     ///
     /// # Errors
-    /// The bytes cannot be read, or belong to another kind of state.
+    /// The bytes cannot be read, or belong to another kind of state or a newer toolkit version.
     pub fn read_before_state(
         at: Index,
         kind: StateKind,
+        toolkit_version_max: u8,
         from: &mut dyn io::Read,
     ) -> io::Result<Self> {
-        let (table, found) = Self::read_with_kind(at, from)?;
+        let (table, found) = Self::read_with_kind(at, toolkit_version_max, from)?;
 
         // Another kind of state might decode as nonsense instead of failing.
         if found != kind {
@@ -40,9 +41,10 @@ impl SessionTable {
     /// Like [`read_before_state`](Self::read_before_state), for a state of any kind.
     pub(crate) fn read_with_kind(
         at: Index,
+        toolkit_version_max: u8,
         from: &mut dyn io::Read,
     ) -> io::Result<(Self, StateKind)> {
-        let table = Self::read_from(at, from)?;
+        let table = Self::read_from(at, toolkit_version_max, from)?;
         let mut kind = 0;
         from.read_exact(std::slice::from_mut(&mut kind))?;
         Ok((table, kind.into()))

@@ -13,6 +13,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use raft_core::Index;
 use raft_node_protocol::access::NAME_BYTES_MAX;
+use raft_node_protocol::release::FormatVersions;
 use raft_node_protocol::wire::{DecodeError, Encoded, Numbers, Sender, packed};
 use raft_node_protocol::{SessionId, SessionReply};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -26,9 +27,6 @@ use crate::hash::{HashSum, ItemHash, Kind};
 const HASHED_REPLY_BYTES: usize = 4096;
 /// About what a kept reply takes in memory besides its own bytes.
 const KEPT_OVERHEAD_BYTES: u64 = 96;
-
-/// The version of the format that [`SessionTable::write_to`] writes.
-const SNAPSHOT_VERSION: u8 = 1;
 
 /// How to handle a command.
 pub(super) enum Verdict {
@@ -259,6 +257,7 @@ impl Users {
 #[derive(Clone)]
 pub struct SessionTable {
     pub(super) applied: Index,
+    pub(super) toolkit_version: u8,
     settings: SessionSettings,
     map: BTreeMap<SessionId, Arc<Session>>,
     users: Users,
@@ -286,6 +285,7 @@ impl SessionTable {
     pub fn new(settings: SessionSettings, applied: Index) -> Self {
         Self {
             applied,
+            toolkit_version: FormatVersions::FIRST.toolkit,
             settings,
             map: BTreeMap::new(),
             users: Users::default(),
@@ -547,7 +547,7 @@ impl SessionTable {
             self.map.len() as u64,
             self.hash(),
         );
-        out.write_all(&[SNAPSHOT_VERSION])?;
+        out.write_all(&[self.toolkit_version])?;
         write_packed(&head, out)
     }
 
@@ -578,16 +578,20 @@ impl SessionTable {
     }
 
     /// Reads what [`write_to`](Self::write_to) has written, and nothing after it.
-    pub(super) fn read_from(applied: Index, from: &mut dyn io::Read) -> io::Result<Self> {
+    pub(super) fn read_from(
+        applied: Index,
+        toolkit_version_max: u8,
+        from: &mut dyn io::Read,
+    ) -> io::Result<Self> {
         let mut version = 0;
         from.read_exact(std::slice::from_mut(&mut version))?;
-        if version != SNAPSHOT_VERSION {
+        if !(1..=toolkit_version_max).contains(&version) {
             let newer = DecodeError::UnknownVersion {
                 what: "part of a snapshot with sessions",
                 version,
-                newest: SNAPSHOT_VERSION,
+                newest: toolkit_version_max,
             };
-            return Err(io::Error::new(io::ErrorKind::InvalidData, newer));
+            return Err(newer.into());
         }
 
         let (index, settings, count, hash): (u64, SessionSettings, u64, u64) = read_packed(from)?;
@@ -598,6 +602,7 @@ impl SessionTable {
         }
 
         let mut table = Self::new(settings, applied);
+        table.toolkit_version = version;
         let mut used = BTreeSet::new();
         for number in 1..=count {
             let mut session: Session = read_packed(from)?;

@@ -282,7 +282,8 @@ fn a_session_that_loses_its_replies_is_stored_again() {
     let mut pieces = Vec::new();
     table.encode_head(&mut pieces);
     pieces.extend(stored.into_values().flatten());
-    let mut loaded = SessionTable::from_pieces(table.applied(), &pieces).unwrap();
+    let mut loaded =
+        SessionTable::from_pieces(table.applied(), table.toolkit_version(), &pieces).unwrap();
     assert!(!send(&mut loaded, 1, 1, 0));
     assert!(send(&mut loaded, 1, 2, 0));
 }
@@ -344,4 +345,20 @@ proptest! {
             prop_assert!(sessions.empty().restore(last, &mut &damaged[..]).is_err(), "byte {}", at);
         }
     }
+}
+
+#[test]
+fn the_toolkit_version_rises_only_as_far_as_the_release_supports_and_never_falls() {
+    let mut table = SessionTable::new(SessionSettings::default(), Index::ZERO);
+    let at = |index| LogId::new(index, 1);
+
+    let error = table.raise_toolkit_version(at(1), 4, 3).unwrap_err();
+    assert!(error.0.contains("toolkit version 4"), "{error}");
+    assert_eq!((table.applied(), table.toolkit_version()), (Index::ZERO, 1));
+
+    table.raise_toolkit_version(at(1), 3, 3).unwrap();
+    table.raise_toolkit_version(at(2), 2, 3).unwrap();
+    // A restored cluster keeps the formats of its backup.
+    table.restart_at(Index(100));
+    assert_eq!(table.toolkit_version(), 3);
 }

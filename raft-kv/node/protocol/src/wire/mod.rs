@@ -22,7 +22,8 @@ pub use buffer::{Chunks, Encoded, Reader};
 pub use requests::{
     CommandHeader, Numbers, Sender, asks_for_hash, command_header, command_in, decode_command,
     decode_request, decode_response, encode_applied, encode_command, encode_request,
-    encode_response, hash_command, is_write, operation_in, own_command, split_command,
+    encode_response, hash_command, is_write, operation_in, own_command, raise_toolkit_command,
+    raised_toolkit_version, split_command,
 };
 
 /// The first byte of every encoding without a version of its own.
@@ -31,9 +32,6 @@ pub const VERSION: u8 = 1;
 /// The first byte of a data directory's identity, and of the head of a snapshot or a backup. A node
 /// reads these first, so this version covers the meaning of all commands and states after them.
 pub const DATA_VERSION: u8 = 2;
-
-/// The newest version of the format of commands that this release reads.
-pub const COMMAND_FORMAT_MAX: u8 = VERSION;
 
 /// The protocol versions to offer in a handshake.
 pub const PROTOCOL: Versions = Versions {

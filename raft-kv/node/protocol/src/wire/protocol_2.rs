@@ -37,6 +37,8 @@ struct StatusLayout {
     version: String,
     cluster_version: u16,
     cluster_version_max: u16,
+    #[serde(skip)]
+    toolkit_version: Option<u8>,
     held_back: String,
     #[serde(deserialize_with = "packed::list")]
     replacements: Vec<Problem>,

@@ -45,7 +45,7 @@ struct Members {
 /// The header of a command, which is the same in all versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CommandHeader {
-    /// The version of the command's format.
+    /// The version of the command's format: the lowest toolkit version in which it may be applied.
     pub format: u8,
     /// The lowest cluster version in which it may be applied.
     pub cluster_version: u16,
@@ -112,6 +112,23 @@ pub fn hash_command() -> Bytes {
 pub fn asks_for_hash(command: &[u8]) -> bool {
     // The header has three bytes. Only this command has the session 0 and the sequence 1.
     matches!(command, [VERSION, _, _, 0, 1, .., 0])
+}
+
+/// Encodes the command with which a leader raises the toolkit version. It is only a header in the
+/// new format, so every release that lacks this version stops before it.
+#[must_use]
+pub fn raise_toolkit_command(version: u8) -> Bytes {
+    Bytes::copy_from_slice(&[version, 1, 0])
+}
+
+/// The new toolkit version, if this is a [`raise_toolkit_command`].
+#[inline]
+#[must_use]
+pub fn raised_toolkit_version(command: &[u8]) -> Option<u8> {
+    match *command {
+        [version @ 2..=u8::MAX, 1, 0] => Some(version),
+        _ => None,
+    }
 }
 
 /// Reads the header of a command. The rest may be of a newer release.

@@ -81,3 +81,13 @@ fn a_kind_of_file_of_a_newer_release_decodes() {
     let decoded = wire::packed::unpack("check", &vec![100].into(), 0);
     assert_eq!(decoded, Ok(raft_node_protocol::FileKind::Unknown));
 }
+
+#[test]
+fn a_client_cannot_raise_the_toolkit_version() {
+    let raise = wire::raise_toolkit_command(2);
+    assert_eq!(*raise, [2, 1, 0]);
+    assert_eq!(wire::raised_toolkit_version(&raise), Some(2));
+
+    let request = [&[wire::VERSION, 0, Opaque::ID], &*raise].concat();
+    assert!(wire::decode_request::<Opaque>(request.into()).is_err());
+}

@@ -44,7 +44,7 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
 
     fn status(&self) -> BackendStatus {
         BackendStatus {
-            version: self.machine.version(),
+            versions: self.machine.format_versions(),
             is_waiting: false,
             is_applying: false,
             applies_on_thread: false,

@@ -38,7 +38,7 @@ use raft_core::{Entry, Index, LogId, Term};
 use raft_node_machine::wire::SnapshotHead;
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::Problem;
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{FormatVersions, Release};
 
 use crate::fetch::Download;
 use crate::{Fatal, FoundDamage, Garbage, Lane, ObjectToRead};
@@ -155,8 +155,8 @@ pub trait WithSessions: Backend<Output = EntryReply> {
 /// Whether a backend can take more work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackendStatus {
-    /// The version of commands in force.
-    pub version: u16,
+    /// The versions in force.
+    pub versions: FormatVersions,
     /// The next entry waits for a job.
     pub is_waiting: bool,
     /// A thread applies entries. A leader takes requests meanwhile, for the next batch.

@@ -12,6 +12,8 @@
 //! or is truncated (paper §5.3). So once an entry of its own term is applied, a leader knows all of
 //! them.
 //!
+//! The cluster version and the toolkit version follow the same rules. An entry raises one of them.
+//!
 //! Each node compacts its log when the version has risen. So the next release needs to read only
 //! the state and the commands of this one. A leader first lets its followers receive the entries,
 //! because each of them would need the whole snapshot otherwise.
@@ -23,7 +25,8 @@ use raft_core::{
     Status,
 };
 use raft_node_protocol::Problem;
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{FormatVersions, Release};
+use raft_node_protocol::wire::raise_toolkit_command;
 
 use super::local_node::Phase;
 use super::{LocalNode, Outbox};
@@ -35,7 +38,7 @@ const HEARD_MAX: usize = 2 * Membership::MEMBERS_MAX;
 /// How long a leader keeps the entries of an older version for followers, in election timeouts.
 const CATCH_UP_TIMEOUTS: u64 = 30;
 
-/// The releases of the nodes, and the next version. `in_force` is the version of the state machine.
+/// The releases of the nodes, and the next version. `in_force` are the versions of the state.
 #[derive(Clone, Debug)]
 pub(crate) struct Upgrade {
     /// The release of this node.
@@ -44,7 +47,7 @@ pub(crate) struct Upgrade {
     heard: BTreeMap<MemberId, (Boot, Release)>,
     /// The proposal of this node that raises the version, and the new version. None once it is
     /// applied or lost.
-    raising: Option<(ProposalId, u16)>,
+    raising: Option<(ProposalId, FormatVersions)>,
     look_in_ticks: u32,
     /// The applied index when this process last saw the version rise.
     raised_at: Index,
@@ -123,23 +126,28 @@ impl Upgrade {
 
     /// Whether the log may contain an entry that raises the version and is not applied yet. Only
     /// for a leader.
-    pub(crate) fn is_raising(&self, in_force: u16, local: &LocalNode) -> bool {
-        self.own.version_max > in_force
+    pub(crate) fn is_raising(&self, in_force: FormatVersions, local: &LocalNode) -> bool {
+        !in_force.covers(self.own.supported())
             && (self.raising.is_some() || local.applied_term != local.term())
     }
 
-    /// Why the cluster version is lower than this node supports, in words. None if it is not, or if
+    /// Why a version in force is lower than this node supports, in words. None if it is not, or if
     /// this node does not lead.
-    pub(crate) fn holds_version_back(&self, in_force: u16, local: &LocalNode) -> Option<String> {
-        let wanted = self.own.version_max;
+    pub(crate) fn holds_version_back(
+        &self,
+        in_force: FormatVersions,
+        local: &LocalNode,
+    ) -> Option<String> {
+        let wanted = self.own.supported();
         let status = local.status()?;
-        if wanted <= in_force || status.role != RoleName::Leader {
+        if in_force.covers(wanted) || status.role != RoleName::Leader {
             return None;
         }
 
         // First, because all members support the version then.
-        if let Some((_, version)) = self.raising {
-            return Some(format!("the upgrade to version {version} is in progress"));
+        if let Some((_, next)) = self.raising {
+            let Gap { name, wanted, .. } = Gap::between(in_force, next);
+            return Some(format!("the upgrade to {name} {wanted} is in progress"));
         }
         if !is_settled(&status) {
             return Some("a membership change is in progress".into());
@@ -151,11 +159,12 @@ impl Upgrade {
                 self.supported_version(&status, member, local),
                 self.heard.get(&member),
             ) {
-                (Some(supported), _) if supported >= wanted => None,
+                (Some(supported), _) if supported.covers(wanted) => None,
                 (Some(supported), Some((_, release))) => {
-                    let name = named(release);
+                    let release = named(release);
+                    let Gap { name, present, .. } = Gap::between(supported, wanted);
                     Some(format!(
-                        "node {node} runs {name}, which supports up to version {supported}"
+                        "node {node} runs {release}, which supports up to {name} {present}"
                     ))
                 }
                 _ => Some(format!("node {node} does not answer")),
@@ -171,48 +180,57 @@ impl Upgrade {
     }
 
     /// Ticks until a leader checks again whether the version can rise.
-    pub(crate) fn ticks_until_upgrade(&self, in_force: u16, local: &LocalNode) -> u32 {
+    pub(crate) fn ticks_until_upgrade(&self, in_force: FormatVersions, local: &LocalNode) -> u32 {
         let waits = local.role() == RoleName::Leader
             && self.raising.is_none()
-            && self.own.version_max > in_force;
+            && !in_force.covers(self.own.supported());
         if waits { self.look_in_ticks } else { u32::MAX }
     }
 
     /// Proposes the next version if every member supports it.
     pub(crate) fn raise_version(&mut self, backend: &impl Backend, local: &mut LocalNode) {
-        let in_force = backend.status().version;
+        let in_force = backend.status().versions;
         if self.ticks_until_upgrade(in_force, local) > 0 {
             return;
         }
         self.look_in_ticks = local.config.core.heartbeat_ticks;
 
         let status = local.core().status();
-        let Some(version) = self.version_of_all(&status, local) else {
+        let Some(common) = self.version_of_all(&status, local) else {
             return;
         };
-        if version <= in_force {
-            return;
-        }
 
-        if let Some(command) = backend.upgrade_command(version)
-            && let Ok(ids) = local.core_mut().propose(vec![command])
+        // The cluster version comes first, because snapshots may wait for it.
+        let mut next = in_force;
+        let command = if common.cluster > in_force.cluster
+            && let Some(command) = backend.upgrade_command(common.cluster)
         {
+            next.cluster = common.cluster;
+            command
+        } else if common.toolkit > in_force.toolkit {
+            next.toolkit = common.toolkit;
+            raise_toolkit_command(common.toolkit)
+        } else {
+            return;
+        };
+
+        if let Ok(ids) = local.core_mut().propose(vec![command]) {
             // One upgrade at a time. `note_version` ends it.
-            self.raising = ids.iter().next().map(|id| (id, version));
+            self.raising = ids.iter().next().map(|id| (id, next));
         }
     }
 
     /// The newest version that every member supports, if that is known of all of them.
-    fn version_of_all(&self, status: &Status, local: &LocalNode) -> Option<u16> {
+    fn version_of_all(&self, status: &Status, local: &LocalNode) -> Option<FormatVersions> {
         // A member that is being added may not support the next version.
         if !is_settled(status) {
             return None;
         }
 
-        let members = started_members(&status.membership);
-        members
-            .map(|member| self.supported_version(status, member, local))
-            .min()?
+        let mut members = started_members(&status.membership);
+        members.try_fold(self.own.supported(), |common, member| {
+            Some(common.common(self.supported_version(status, member, local)?))
+        })
     }
 
     /// The newest version that a member supports. None unless the member answers, and has said so
@@ -222,9 +240,9 @@ impl Upgrade {
         status: &Status,
         member: MemberId,
         local: &LocalNode,
-    ) -> Option<u16> {
+    ) -> Option<FormatVersions> {
         if member == local.me() {
-            return Some(self.own.version_max);
+            return Some(self.own.supported());
         }
 
         // A silent member may be starting again with an older release.
@@ -233,14 +251,14 @@ impl Upgrade {
         peer.silent_ticks.filter(|ticks| *ticks <= lately)?;
 
         let (_, release) = self.heard.get(&member)?;
-        Some(release.version_max)
+        Some(release.supported())
     }
 
     /// Why a change must not be made, if it adds a node that cannot apply an entry of the log.
     pub(crate) fn reason_not_to_add(
         &self,
         change: &MembershipChange,
-        in_force: u16,
+        in_force: FormatVersions,
         local: &LocalNode,
     ) -> Option<NotApplied> {
         let mut added = change.steps.iter().filter_map(|step| match step {
@@ -260,16 +278,17 @@ impl Upgrade {
         [first].into_iter().chain(added).find_map(|member| {
             let heard = self.heard.get(&member);
             let release = heard.map_or_else(Release::unknown, |(_, release)| release.clone());
-            (release.version_max < in_force).then(|| {
-                NotApplied::Refused(format!(
-                    "node {} runs {}, which supports up to cluster version {}, and {in_force} is in force; start {} or a later \
-                     release there",
-                    member.node,
-                    named(&release),
-                    release.version_max,
-                    self.own.name
-                ))
-            })
+            if release.supported().covers(in_force) {
+                return None;
+            }
+
+            let Gap { name, present, wanted } = Gap::between(release.supported(), in_force);
+            Some(NotApplied::Refused(format!(
+                "node {} runs {}, which supports up to {name} {present}, and {wanted} is in force; start {} or a later release there",
+                member.node,
+                named(&release),
+                self.own.name
+            )))
         })
     }
 
@@ -324,14 +343,19 @@ impl Upgrade {
     }
 
     /// Reports if the entries that were just applied have raised the version from `before`.
-    pub(crate) fn note_version(&mut self, before: u16, version: u16, out: &mut impl Outbox) {
-        if version > before {
-            let raised = Notice::VersionRaised { version };
+    pub(crate) fn note_version(
+        &mut self,
+        before: FormatVersions,
+        versions: FormatVersions,
+        out: &mut impl Outbox,
+    ) {
+        if !before.covers(versions) {
+            let raised = Notice::VersionRaised { versions };
             out.notify(raised);
         }
 
         // An earlier leader may have raised the version as well.
-        let arrived = |(_, raising): &(ProposalId, u16)| *raising <= version;
+        let arrived = |(_, raising): &(ProposalId, FormatVersions)| versions.covers(*raising);
         if self.raising.as_ref().is_some_and(arrived) {
             self.raising = None;
         }
@@ -352,6 +376,31 @@ fn has_follower_before(index: Index, local: &LocalNode) -> bool {
         .any(|peer| peer.match_index < index && peer.silent_ticks.is_some_and(is_recent))
 }
 
+/// The first of the two versions that is lower than wanted, for a message.
+struct Gap {
+    name: &'static str,
+    present: u16,
+    wanted: u16,
+}
+
+impl Gap {
+    fn between(present: FormatVersions, wanted: FormatVersions) -> Self {
+        if present.cluster < wanted.cluster || present.toolkit >= wanted.toolkit {
+            Self {
+                name: "cluster version",
+                present: present.cluster,
+                wanted: wanted.cluster,
+            }
+        } else {
+            Self {
+                name: "toolkit version",
+                present: present.toolkit.into(),
+                wanted: wanted.toolkit.into(),
+            }
+        }
+    }
+}
+
 fn named(release: &Release) -> String {
     match release.name.as_str() {
         "" => "an unknown release".to_owned(),
@@ -368,6 +417,10 @@ mod tests {
 
     fn release(version_max: u16) -> Release {
         Release::new(format!("r{version_max}"), version_max)
+    }
+
+    fn versions(cluster: u16) -> FormatVersions {
+        release(cluster).supported()
     }
 
     /// The part of a leader that supports version 2, and has heard this of nodes 2 and 3.
@@ -387,10 +440,15 @@ mod tests {
         let mut out = Actions::new();
 
         upgrade.raise_version(&Probe::backend(), local);
-        assert!(upgrade.is_raising(1, local));
+        assert!(upgrade.is_raising(versions(1), local));
 
-        upgrade.note_version(1, 2, &mut out);
-        assert_eq!(notices(&mut out), [Notice::VersionRaised { version: 2 }]);
+        upgrade.note_version(versions(1), versions(2), &mut out);
+        assert_eq!(
+            notices(&mut out),
+            [Notice::VersionRaised {
+                versions: versions(2)
+            }]
+        );
         assert_eq!(upgrade.raising, None);
     }
 
@@ -403,8 +461,47 @@ mod tests {
 
         upgrade.raise_version(&Probe::backend(), local);
         assert_eq!(
-            upgrade.holds_version_back(1, local).unwrap(),
-            "node 3 runs release r1, which supports up to version 1"
+            upgrade.holds_version_back(versions(1), local).unwrap(),
+            "node 3 runs release r1, which supports up to cluster version 1"
+        );
+    }
+
+    /// A release of the same application, built with the next toolkit.
+    fn with_next_toolkit() -> Release {
+        let mut release = release(1);
+        release.toolkit_version_max += 1;
+        release
+    }
+
+    #[test]
+    fn an_old_toolkit_holds_the_toolkit_version_back() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut upgrade = Upgrade::new(with_next_toolkit());
+        upgrade.hear_release(member(2), Boot(2), with_next_toolkit(), local);
+        // A newer application does not make up for it.
+        upgrade.hear_release(member(3), Boot(2), release(2), local);
+
+        upgrade.raise_version(&Probe::backend(), local);
+        let why = upgrade.holds_version_back(versions(1), local).unwrap();
+        assert!(
+            why.starts_with("node 3 runs release r2, which supports up to toolkit version"),
+            "{why}"
+        );
+    }
+
+    #[test]
+    fn a_node_that_lacks_the_toolkit_version_in_force_is_not_added() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut upgrade = Upgrade::new(with_next_toolkit());
+        upgrade.hear_release(member(4), Boot(1), release(1), local);
+        let change =
+            MembershipChange::of(ChangeStep::add(member(4), "n4".into(), MemberRole::Learner));
+
+        let refused = upgrade.reason_not_to_add(&change, with_next_toolkit().supported(), local);
+        assert!(
+            matches!(refused, Some(NotApplied::Refused(why)) if why.contains("toolkit version"))
         );
     }
 
@@ -418,7 +515,7 @@ mod tests {
 
         upgrade.raise_version(&Probe::backend(), local);
         assert_eq!(
-            upgrade.holds_version_back(1, local).unwrap(),
+            upgrade.holds_version_back(versions(1), local).unwrap(),
             "node 3 does not answer"
         );
     }
@@ -471,11 +568,11 @@ mod tests {
             priority: 0,
         });
         assert!(matches!(
-            upgrade.reason_not_to_add(&change, 2, local),
+            upgrade.reason_not_to_add(&change, versions(2), local),
             Some(NotApplied::Refused(_))
         ));
 
         upgrade.hear_release(member(4), Boot(1), release(2), local);
-        assert_eq!(upgrade.reason_not_to_add(&change, 2, local), None);
+        assert_eq!(upgrade.reason_not_to_add(&change, versions(2), local), None);
     }
 }

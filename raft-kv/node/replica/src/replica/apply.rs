@@ -4,6 +4,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use raft_core::{Entry, Payload};
+use raft_node_protocol::release::FormatVersions;
 
 use super::Replica;
 use crate::parts::announcer::announce_members;
@@ -35,7 +36,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Applies entries until the time is over, and answers the clients that wait for them. Returns
     /// the number of entries.
     fn apply_entries(&mut self, entries: &[Entry], is_over: impl Fn() -> bool) -> usize {
-        let version = self.version();
+        let versions = self.format_versions();
         let mut count = 0;
         let mut rest = entries.iter();
 
@@ -71,7 +72,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
 
         if count > 0 {
-            self.report_applied(version);
+            self.report_applied(versions);
         }
         count
     }
@@ -100,17 +101,17 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     }
 
     /// Tells the core and the parts that entries were applied.
-    fn report_applied(&mut self, version_before: u16) {
-        let version = self.version();
+    fn report_applied(&mut self, versions_before: FormatVersions) {
+        let versions = self.format_versions();
         self.upgrade
-            .note_version(version_before, version, &mut self.actions);
+            .note_version(versions_before, versions, &mut self.actions);
         self.reads.on_applied(&self.local, &mut self.actions);
 
         let applied = self.local.applied;
         let answer = self.local.core_mut().applied(applied);
         answer.expect("the core has handed out the applied entries");
 
-        if version > version_before {
+        if !versions_before.covers(versions) {
             self.upgrade.on_version_raised(&mut self.local);
             self.compact_old_version();
         }

@@ -1,6 +1,7 @@
 //! Connects the [`Backend`] to the replica.
 
 use raft_core::Index;
+use raft_node_protocol::release::FormatVersions;
 
 use super::Replica;
 use crate::{Backend, Context, Defragmentation};
@@ -23,7 +24,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// The version of commands in force.
     #[must_use]
     pub fn version(&self) -> u16 {
-        self.backend.status().version
+        self.format_versions().cluster
+    }
+
+    /// The cluster version and the toolkit version in force.
+    #[must_use]
+    pub fn format_versions(&self) -> FormatVersions {
+        self.backend.status().versions
     }
 
     /// Frees the space of everything that is compacted at the entry `from`. One that is in progress

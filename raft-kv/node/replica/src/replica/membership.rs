@@ -29,9 +29,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if let Some(why) = self.refusal() {
             return Err(why);
         }
-        if let Some(why) = self
-            .upgrade
-            .reason_not_to_add(&change, self.version(), &self.local)
+        if let Some(why) =
+            self.upgrade
+                .reason_not_to_add(&change, self.format_versions(), &self.local)
         {
             return Err(why);
         }

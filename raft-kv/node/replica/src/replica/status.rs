@@ -165,14 +165,15 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// for a leader.
     #[must_use]
     pub fn is_raising(&self) -> bool {
-        self.upgrade.is_raising(self.version(), &self.local)
+        self.upgrade.is_raising(self.format_versions(), &self.local)
     }
 
-    /// Why the cluster version is lower than this node supports, in words. None if it is not, or if
+    /// Why a version in force is lower than this node supports, in words. None if it is not, or if
     /// this node does not lead.
     #[must_use]
     pub fn holds_version_back(&self) -> Option<String> {
-        self.upgrade.holds_version_back(self.version(), &self.local)
+        self.upgrade
+            .holds_version_back(self.format_versions(), &self.local)
     }
 
     /// The time of the last [`Replica::advance`], in ticks.

@@ -84,7 +84,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .ticks_until_deadline()
             .min(self.reads.ticks_until_deadline())
             .min(self.announcer.ticks_until_announcement(local))
-            .min(self.upgrade.ticks_until_upgrade(self.version(), local))
+            .min(
+                self.upgrade
+                    .ticks_until_upgrade(self.format_versions(), local),
+            )
             .min(until_request)
     }
 

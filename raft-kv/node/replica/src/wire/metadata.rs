@@ -7,7 +7,7 @@ use raft_node_machine::wire::ADDRESS_BYTES_MAX;
 use raft_node_protocol::wire::{DATA_VERSION, DecodeError, Reader, VERSION};
 
 use super::{DirectoryIdentity, Fallback, Metadata};
-use raft_node_protocol::release::{self, Release};
+use raft_node_protocol::release::{self, FormatVersions, Release};
 
 /// Encodes the metadata of a log, as 52 bytes, or 68 with a claim.
 #[must_use]
@@ -139,7 +139,7 @@ pub fn decode_identity(bytes: Bytes) -> Result<DirectoryIdentity, DecodeError> {
 pub fn encode_node_info(release: &Release, address: &str) -> Bytes {
     let name = release::clip(&release.name);
 
-    let mut out = Vec::with_capacity(6 + name.len() + address.len());
+    let mut out = Vec::with_capacity(7 + name.len() + address.len());
     out.put_u8(VERSION);
     out.put_u16_le(release.version_max);
     // The length is at most 64.
@@ -151,6 +151,8 @@ pub fn encode_node_info(release: &Release, address: &str) -> Bytes {
     let address = address.unwrap_or_default();
     out.put_u16_le(u16::try_from(address.len()).unwrap_or(0));
     out.put_slice(address.as_bytes());
+
+    out.put_u8(release.toolkit_version_max);
     out.into()
 }
 
@@ -174,6 +176,8 @@ pub fn decode_node_info(bytes: Bytes) -> Result<(Release, String), DecodeError> 
     let length = usize::from(reader.u16()?);
     let address = String::from_utf8_lossy(&reader.take(length)?).into_owned();
 
-    let release = Release::new(release::clip(&name), version_max);
+    let mut release = Release::new(release::clip(&name), version_max);
+    // Release 0.1.0 sends nothing more.
+    release.toolkit_version_max = reader.u8().unwrap_or(FormatVersions::FIRST.toolkit);
     Ok((release, address))
 }

@@ -262,9 +262,14 @@ fn the_context_of_a_member_begins_with_its_address() {
 /// An older release must understand the handshake of a newer one.
 #[test]
 fn the_release_of_a_newer_node_can_be_read() {
-    let release = Release::new("1.2.0", 513);
+    let mut release = Release::new("1.2.0", 513);
+    release.toolkit_version_max = 9;
     let bytes = wire::encode_node_info(&release, "b:2");
-    assert_eq!(hex(&bytes), "01010205312e322e300300623a32");
+    assert_eq!(hex(&bytes), "01010205312e322e300300623a3209");
+
+    let of_0_1_0 = wire::decode_node_info(bytes.slice(..bytes.len() - 1));
+    assert_eq!(of_0_1_0.unwrap().0.toolkit_version_max, 1);
+
     let mut later = bytes.to_vec();
     later[0] = 7;
     later.extend_from_slice(b"more");

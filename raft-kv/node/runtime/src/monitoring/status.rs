@@ -66,6 +66,7 @@ pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) ->
     node.version = replica.release().name.clone();
     node.cluster_version = replica.version();
     node.cluster_version_max = replica.release().version_max;
+    node.toolkit_version = Some(replica.format_versions().toolkit);
     node.held_back = replica.holds_version_back().unwrap_or_default();
     node.election_timeout_ms = millis(replica.election_timeout_ticks().into());
     node.activity = inspection.activity;

@@ -25,7 +25,11 @@ pub(super) fn notice(notice: &Notice, advisor: Advisor) {
         Notice::Warning(problem) => warn!("{}", advisor.advise(*problem.clone())),
         // The thread that has done the job logs it.
         Notice::StateSaved | Notice::StateNotSaved { .. } => {}
-        Notice::VersionRaised { version } => info!(version, "cluster version changed"),
+        Notice::VersionRaised { versions } => info!(
+            version = versions.cluster,
+            toolkit_version = versions.toolkit,
+            "cluster version changed"
+        ),
         Notice::Replacing { voter, standby } => {
             let node = voter.node.0;
             let standby = standby.node.0;

@@ -91,7 +91,12 @@ impl Replica {
         packed.state.write_to(&mut bytes)?;
 
         let mut state = bytes.as_slice();
-        SessionTable::read_before_state(Default::default(), StateKind::Database, &mut state)?;
+        SessionTable::read_before_state(
+            Default::default(),
+            StateKind::Database,
+            u8::MAX,
+            &mut state,
+        )?;
         let copy = tempdir()?;
         offline::unpack(&mut state, copy.path())?;
         Self::open(copy)

@@ -5,7 +5,7 @@ use raft_core::{MemberId, Membership, Payload};
 use raft_kv_api::{KeyRange, Operation, Step, Transaction};
 use raft_log::OwnedRecord;
 use raft_node_machine::wire::decode_payload;
-use raft_node_protocol::wire::decode_command;
+use raft_node_protocol::wire::{decode_command, raised_toolkit_version};
 use raft_node_protocol::{Command, Custom};
 use raft_node_replica::wire::MemberContext;
 use serde_json::{Value, json};
@@ -52,6 +52,11 @@ fn entry(line: &mut Line, record: &OwnedRecord, owner: Owner) {
         }
         Payload::Command(bytes) => {
             line.add("type", "command");
+            if let Some(version) = raised_toolkit_version(&bytes) {
+                line.add("toolkit_version", version);
+                return Ok(());
+            }
+
             match owner {
                 Owner::OtherMachine => custom_command(line, &decode_command(bytes)?),
                 Owner::Store | Owner::Other => store_command(line, &decode_command(bytes)?),

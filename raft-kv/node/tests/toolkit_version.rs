@@ -1,0 +1,102 @@
+//! An application keeps its own version, and is built with a simulated successor of the toolkit.
+
+use std::io;
+
+use raft_core::LogId;
+use raft_node::testing::Cluster;
+use raft_node::{
+    ApplyError, Bytes, Encoded, Machine, NodeConfig, NodeControl, NodeHandle, Release, StartError,
+    StateMachine, StateSnapshot,
+};
+use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
+
+use crate::nodes::{Counter, found};
+
+const NEXT: u8 = TOOLKIT_VERSION_MAX + 1;
+
+/// Waits until a node has this toolkit version in force.
+async fn reaches(node: &impl AsRef<NodeControl>, version: u8) {
+    found(async || {
+        let status = node.as_ref().status().await.ok()?;
+        (status.toolkit_version == version).then_some(())
+    })
+    .await;
+}
+
+/// Upgrades two nodes, one at a time. `start` starts a node of a release without waiting.
+pub(crate) async fn check_upgrade<H, F>(start: impl Fn(NodeConfig, Release) -> F)
+where
+    H: AsRef<NodeControl>,
+    F: Future<Output = Result<H, StartError>>,
+{
+    let mut successor = Release::new("next", 1);
+    successor.toolkit_version_max = NEXT;
+    let old = |config| start(config, Release::default());
+    let new = |config| start(config, successor.clone());
+
+    // Until the last node is upgraded, a node can return to the old release.
+    let mut cluster = Cluster::new(2);
+    cluster.start(1, new).await.unwrap();
+    cluster.start(2, old).await.unwrap();
+    let first = cluster.restart(1, old).await.unwrap();
+    cluster.check().await.unwrap();
+    reaches(&first, TOOLKIT_VERSION_MAX).await;
+
+    let first = cluster.restart(1, new).await.unwrap();
+    let second = cluster.restart(2, new).await.unwrap();
+    reaches(&first, NEXT).await;
+    reaches(&second, NEXT).await;
+    cluster.check().await.unwrap();
+    cluster.stop_all().await;
+
+    // The old release neither starts, nor takes the data for corrupt.
+    let refused = cluster
+        .start(1, old)
+        .await
+        .map(drop)
+        .unwrap_err()
+        .to_string();
+    assert!(refused.contains("release"), "{refused}");
+    assert!(
+        !refused.contains("replace") && !refused.contains("damage"),
+        "{refused}"
+    );
+
+    // Without a quorum, the version can only come from the node's own files.
+    reaches(&cluster.start(1, new).await.unwrap(), NEXT).await;
+}
+
+/// A `State` in a build with this release.
+struct Built(Machine<Counter>, Release);
+
+impl StateMachine for Built {
+    type Output = Encoded;
+
+    fn apply(&mut self, at: LogId, command: &Bytes) -> Result<Encoded, ApplyError> {
+        self.0.apply(at, command)
+    }
+
+    fn release(&self) -> Release {
+        self.1.clone()
+    }
+
+    fn snapshot(&self) -> StateSnapshot {
+        self.0.snapshot()
+    }
+
+    fn empty(&self) -> Self {
+        Self(self.0.empty(), self.release())
+    }
+
+    fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
+        self.0.restore(at, from)
+    }
+}
+
+#[tokio::test]
+async fn the_members_of_a_state_agree_on_the_toolkit_version() {
+    check_upgrade(|config, release| {
+        NodeHandle::start_without_waiting(config, Built(Machine::default(), release))
+    })
+    .await;
+}
