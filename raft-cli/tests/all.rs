@@ -21,6 +21,7 @@ mod export;
 mod keys;
 mod lock;
 mod locks;
+mod newer_cluster;
 mod past;
 #[cfg(feature = "tls")]
 mod releases;

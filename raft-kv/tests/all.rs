@@ -40,6 +40,7 @@ mod metrics;
 mod node_embedded;
 mod node_snapshots;
 mod node_upgrade;
+mod other_releases;
 mod own_state;
 mod serve_binary;
 mod serve_clients;

@@ -132,7 +132,7 @@ fn missing_newer_and_damaged_backups_have_different_errors() {
     let head = last.unwrap().head;
     let mut state = Vec::new();
     store().snapshot().write_to(&mut state).unwrap();
-    state[0] = 2;
+    state[0] = u8::MAX;
     let mut encoder = SnapshotEncoder::new(3, 1, Vec::new()).unwrap();
     encoder
         .write_all(&wire::encode_snapshot_head(&head))
@@ -157,6 +157,27 @@ fn a_newer_backup_is_refused_by_its_head_whatever_its_state() {
     let newer = Backup::read(&file).map(drop);
 
     assert!(matches!(newer, Err(BackupError::Newer { .. })), "{newer:?}");
+}
+
+#[test]
+fn a_backup_in_a_newer_file_format_is_kept_whatever_its_length() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("backup.snap");
+    // No file of this release ends right after its header.
+    let mut header = bytes()[..512].to_vec();
+    header[8] += 1;
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&header[..12]), &header[16..]);
+    header[12..16].copy_from_slice(&crc.to_le_bytes());
+
+    let mut draft = BackupWriter::create(&file, false).unwrap();
+    draft.write_all(&header).unwrap();
+    let error = draft.finish::<BackupState>().unwrap_err();
+
+    assert!(
+        matches!(&error, BackupWriteError::SavedUnverified(it) if it.intact.is_none()),
+        "{error}"
+    );
+    assert_eq!(std::fs::read(&file).unwrap(), header);
 }
 
 #[test]

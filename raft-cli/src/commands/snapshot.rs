@@ -12,12 +12,14 @@ use raft_kv_client::api::RequestError;
 use raft_kv_client::{BackupFailure, BackupStream};
 use raft_kv_command_line::advice;
 use raft_kv_store::backup::{
-    Backup, BackupError, BackupState, BackupWriteError, BackupWriter, Summary, is_stdout,
+    Backup, BackupError, BackupState, BackupWriteError, BackupWriter, NewerBackup, SnapshotFile,
+    Summary, is_stdout,
 };
 use serde_json::json;
 
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
+use crate::output::note;
 
 /// Save a backup, or check one
 ///
@@ -36,6 +38,9 @@ pub(crate) enum SnapshotCommand {
     /// With - or a pipe as FILE, the complete and verified backup is written there; until then it
     /// is in $TMPDIR, or in memory if that cannot be written. If it goes to standard output,
     /// nothing else is printed there.
+    ///
+    /// If the cluster is newer than this raft-cli, the backup is saved too. A note says what could
+    /// not be verified.
     Save {
         /// File to create, a pipe, or - for standard output
         file: PathBuf,
@@ -45,7 +50,8 @@ pub(crate) enum SnapshotCommand {
     },
     /// Check that a backup is complete and undamaged
     ///
-    /// This needs no cluster, but enough memory for the keys and small values.
+    /// This needs no cluster, but enough memory for the keys and small values. In a backup of a
+    /// newer release, only the checksums are verified, and a note says so.
     Verify {
         /// Backup file, a pipe, or - for standard input
         file: PathBuf,
@@ -57,6 +63,13 @@ pub(crate) enum SnapshotCommand {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         _rest: Vec<OsString>,
     },
+}
+
+/// How much of a backup was verified, with what that has shown.
+enum Verified {
+    Content(Summary),
+    Checksums(SnapshotFile),
+    Nothing,
 }
 
 pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) -> Outcome {
@@ -72,8 +85,11 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
         }
         SnapshotCommand::Verify { file } => {
             context.check_input(&file)?;
-            let backup = blocking(move || Backup::read(&file)).await?;
-            print(context, &backup?.summary())
+            let report = match blocking(move || Backup::read(&file)).await? {
+                Err(BackupError::Newer(newer)) if newer.intact.is_some() => report_newer(&newer),
+                backup => Verified::Content(backup?.summary()),
+            };
+            print(context, &report)
         }
         SnapshotCommand::Restore { .. } => {
             let message = "raft-cli cannot restore a backup into a running cluster; `raft-kv restore` creates a new cluster from it";
@@ -82,7 +98,7 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
     }
 }
 
-async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Summary, Failure> {
+async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Verified, Failure> {
     let interrupted = || Failure::new(Exit::Other, "interrupted; nothing was saved");
     // Create the file first. If that is impossible, the user learns it before a long transfer.
     let mut draft = BackupWriter::create(file, force)?;
@@ -102,16 +118,33 @@ async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Summary
     let part = BackupWriter::part_of(file);
     let mut finished = pin!(blocking(move || draft.finish::<BackupState>()));
     let backup = tokio::select! {
-        backup = &mut finished => backup??,
+        backup = &mut finished => backup?,
         // Until the file has its final name, removing it is enough to stop the other thread.
         () = caught.signal() => match part.map(std::fs::remove_file) {
             Some(Ok(())) => return Err(interrupted()),
             // The file has its final name already, or the backup is for a pipe. Finish that; a
             // second signal ends the process.
-            _ => finished.await??,
+            _ => finished.await?,
         },
     };
-    Ok(backup.summary())
+
+    match backup {
+        Err(BackupWriteError::SavedUnverified(newer)) => Ok(report_newer(&newer)),
+        backup => Ok(Verified::Content(backup?.summary())),
+    }
+}
+
+/// Tells the user what could not be verified in the backup of a newer release.
+fn report_newer(newer: &NewerBackup) -> Verified {
+    let (report, verified) = match newer.intact {
+        Some(id) => (Verified::Checksums(id), "only its checksums were verified"),
+        None => (Verified::Nothing, "it was not verified"),
+    };
+    note(format_args!(
+        "the backup is newer than this raft-cli ({}), so {verified}; upgrade raft-cli to verify its content",
+        newer.what
+    ));
+    report
 }
 
 async fn fetch(
@@ -159,42 +192,56 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-fn print(context: &mut Context, summary: &Summary) -> Outcome {
-    let Summary {
-        cluster,
-        last,
-        revision,
-        keys,
-        bytes,
-        checksum,
-        state_hash,
-    } = *summary;
-    let state_hash = format!("{state_hash:016x}");
-    let checksum = format!("{checksum:08x}");
+fn print(context: &mut Context, report: &Verified) -> Outcome {
+    let (verified, file, content) = match report {
+        Verified::Content(summary) => {
+            let Summary {
+                last,
+                bytes,
+                checksum,
+                ..
+            } = *summary;
+            let file = SnapshotFile {
+                last,
+                bytes,
+                checksum,
+            };
+            ("content", Some(file), Some(summary))
+        }
+        Verified::Checksums(file) => ("checksums", Some(*file), None),
+        Verified::Nothing => ("nothing", None, None),
+    };
+
+    let cluster = content.map(|it| it.cluster.to_string());
+    let state_hash = content.map(|it| format!("{:016x}", it.state_hash));
+    let checksum = file.map(|it| format!("{:08x}", it.checksum));
+    // Only the key-value store has these two.
+    let revision = content.and_then(|it| it.revision);
+    let keys = content.and_then(|it| it.keys);
 
     if context.output.is_json() {
         context.output.json(&json!({
-            "cluster": cluster.to_string(),
-            "index": last.index.0,
-            "term": last.term.0,
+            "cluster": cluster,
+            "index": file.map(|it| it.last.index.0),
+            "term": file.map(|it| it.last.term.0),
             "revision": revision,
             "keys": keys,
-            "bytes": bytes,
+            "bytes": file.map(|it| it.bytes),
             "checksum": checksum,
             "state_hash": state_hash,
+            "verified": verified,
         }))?;
         return Ok(());
     }
 
     let lines = [
-        ("cluster", Some(cluster.to_string())),
-        ("last entry", Some(last.to_string())),
-        // Only the key-value store has these two.
+        ("cluster", cluster),
+        ("last entry", file.map(|it| it.last.to_string())),
         ("revision", revision.map(|revision| revision.to_string())),
         ("keys", keys.map(|keys| keys.to_string())),
-        ("bytes", Some(bytes.to_string())),
-        ("checksum", Some(checksum)),
-        ("state hash", Some(state_hash)),
+        ("bytes", file.map(|it| it.bytes.to_string())),
+        ("checksum", checksum),
+        ("state hash", state_hash),
     ];
     for (name, value) in lines {
         if let Some(value) = value {

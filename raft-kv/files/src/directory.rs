@@ -73,13 +73,22 @@ impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
                 machine.restore(last, content)?;
             }
             StateSource::Snapshot { parts: Some(list) } => {
-                let ids = ItemIds::decode(list).map_err(io::Error::from)?;
                 data.catalog
                     .note_snapshot(last.index, SnapshotForm::Checkpoint);
-                let items = data
-                    .load(&ids, from.is_cancelled)
-                    .map_err(|error| on_load_error(data, error))?;
-                machine.store_mut().supply_items(items);
+                let ids = ItemIds::decode(list).map_err(io::Error::from);
+                match ids.and_then(|ids| data.load(&ids, from.is_cancelled)) {
+                    Ok(items) => machine.store_mut().supply_items(items),
+                    Err(error) => {
+                        // A newer release may keep the items in files that this one does not know.
+                        // A repair would then discard an intact snapshot.
+                        return Err(match machine.empty().restore(last, content) {
+                            Err(newer) if newer.kind() == io::ErrorKind::Unsupported => {
+                                newer.into()
+                            }
+                            _ => on_load_error(data, error),
+                        });
+                    }
+                }
                 machine.restore(last, content)?;
             }
             StateSource::Backup { file, offset } => {

@@ -109,7 +109,7 @@ pub type Members = raft_node_client::Members<NodeId>;
 pub type Comparison = raft_node_client::Comparison<NodeId>;
 
 // Backups.
-pub use raft_node_machine::backup_file::{BackupError, JumpTooFar, Summary};
+pub use raft_node_machine::backup_file::{BackupError, JumpTooFar, NewerBackup, Summary};
 pub use restore::{RestoreError, restore, restore_checked};
 
 // Errors. Their causes are in `error`.

@@ -99,6 +99,10 @@ impl Snapshot {
         let has_all_items = found.items.len() == self.ids.as_ref().map_or(0, Vec::len);
         let mut state = match self.restore(&found) {
             Ok(state) => state,
+            // A newer release has written it, and may find the items that seem to be missing.
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                return Err(self.content(error));
+            }
             Err(error) if self.is_complete && has_all_items && found.corrected.is_empty() => {
                 return Err(self.content(error));
             }

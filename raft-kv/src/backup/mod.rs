@@ -13,7 +13,7 @@ pub use raft_kv_recover::{
     Candidate, Obstacle, OlderState, RecoverError, Recovered, Report, Unapplied, Unused, recover,
 };
 pub use raft_kv_store::LostKeys;
-pub use raft_kv_store::backup::{BackupError, BackupWriteError, JumpTooFar, Summary};
+pub use raft_kv_store::backup::{BackupError, BackupWriteError, JumpTooFar, NewerBackup, Summary};
 pub use raft_log::FlippedBit;
 pub use raft_log::inspect::InspectError;
 pub use raft_node_disk::DirectoryError;

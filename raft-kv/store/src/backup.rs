@@ -20,8 +20,9 @@ use crate::large_value::ValueFile;
 use crate::{Settings, Store, StoreSessions, StoreSnapshotError, ValuesInFile, with_sessions};
 
 pub use raft_node_machine::backup_file::{
-    BackupError, BackupWriteError, BackupWriter, JumpTooFar, directory_of, is_stdout,
+    BackupError, BackupWriteError, BackupWriter, JumpTooFar, NewerBackup, directory_of, is_stdout,
 };
+pub use raft_node_machine::wire::SnapshotFile;
 
 /// The memory for the large values of a backup. The others stay in its file.
 const VALUE_MEMORY_BYTES: u64 = 64 << 20;
@@ -90,13 +91,16 @@ impl BackupContent for BackupState {
         let mut store = with_sessions(Settings::default());
         store.leave_values_in(values);
 
-        match store.restore(last, &mut reader) {
-            Ok(()) => Ok(Self::Store(store)),
+        let Err(error) = store.restore(last, &mut reader) else {
+            return Ok(Self::Store(store));
+        };
+        match error.downcast::<StoreSnapshotError>() {
+            Ok(error) => Err(explain(input.path, error)),
             // It belongs to another program.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 BackupContent::read(input, last).map(Self::Other)
             }
-            Err(error) => Err(explain(input.path, error)),
+            Err(error) => Err(read_error(input.path, error)),
         }
     }
 
@@ -167,22 +171,21 @@ impl<F: Files> ValueFile for Payload<F> {
 }
 
 /// Converts an error of restoring the store.
-fn explain(path: &Path, error: io::Error) -> BackupError {
-    let file = path.to_path_buf();
-    let error = match error.downcast::<StoreSnapshotError>() {
-        Ok(error) => error,
-        Err(error) => return read_error(path, error),
-    };
-
+fn explain(path: &Path, error: StoreSnapshotError) -> BackupError {
     match error {
         StoreSnapshotError::Io { source, .. } => read_error(path, source),
-        error @ (StoreSnapshotError::UnknownVersion { .. }
-        | StoreSnapshotError::ClusterVersionTooNew { .. }) => BackupError::Newer {
-            file,
-            what: error.to_string(),
-        },
+        StoreSnapshotError::UnknownVersion { version, release } => BackupError::newer(
+            path,
+            format!("it has format version {version} of raft-kv {release}"),
+        ),
+        StoreSnapshotError::ClusterVersionTooNew {
+            version, release, ..
+        } => BackupError::newer(
+            path,
+            format!("it has cluster version {version} of raft-kv {release}"),
+        ),
         error => BackupError::Content {
-            file,
+            file: path.to_path_buf(),
             what: error.to_string(),
         },
     }

@@ -127,8 +127,8 @@ impl StateMachine for Store {
     }
 
     fn restore(&mut self, _: LogId, from: &mut dyn io::Read) -> io::Result<()> {
-        *self = Self::read_supporting(from, self.version_max, std::mem::take(&mut self.key_source))
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        *self =
+            Self::read_supporting(from, self.version_max, std::mem::take(&mut self.key_source))?;
         Ok(())
     }
 }

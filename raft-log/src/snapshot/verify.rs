@@ -32,15 +32,7 @@ impl Verifier {
         file_bytes: u64,
         id: SnapshotId,
     ) -> Result<Verifier, SnapshotReadError> {
-        if id.bytes != file_bytes {
-            let what = SnapshotDamage::Length {
-                expected: id.bytes,
-                found: file_bytes,
-            };
-            let offset = id.bytes.min(file_bytes);
-            return Err(SnapshotReadError::corrupt(path, offset, what));
-        }
-
+        check_length(path, file_bytes, id)?;
         Ok(Verifier {
             path: path.to_path_buf(),
             id,
@@ -125,6 +117,19 @@ impl Verifier {
     }
 }
 
+fn check_length(path: &Path, file_bytes: u64, id: SnapshotId) -> Result<(), SnapshotReadError> {
+    if id.bytes == file_bytes {
+        return Ok(());
+    }
+
+    let what = SnapshotDamage::Length {
+        expected: id.bytes,
+        found: file_bytes,
+    };
+    let offset = id.bytes.min(file_bytes);
+    Err(SnapshotReadError::corrupt(path, offset, what))
+}
+
 fn layout(path: &Path, file_bytes: u64) -> Result<Layout, SnapshotReadError> {
     let found = file_bytes;
     let impossible = SnapshotDamage::LengthImpossible { found };
@@ -132,15 +137,19 @@ fn layout(path: &Path, file_bytes: u64) -> Result<Layout, SnapshotReadError> {
         .ok_or_else(|| SnapshotReadError::corrupt(path, file_bytes, impossible))
 }
 
+fn unknown_version(path: &Path, found: u32) -> SnapshotReadError {
+    SnapshotReadError::UnknownVersion {
+        file: path.to_path_buf(),
+        found,
+        known: SNAPSHOT_VERSION,
+    }
+}
+
 fn read_header(path: &Path, bytes: &[u8], layout: Layout) -> Result<Header, SnapshotReadError> {
     let damaged = |what| SnapshotReadError::corrupt(path, 0, what);
     let header = Header::decode(bytes).map_err(|bad| match bad {
         BadBlock::Damaged => damaged(SnapshotDamage::Header),
-        BadBlock::Version(found) => SnapshotReadError::UnknownVersion {
-            file: path.to_path_buf(),
-            found,
-            known: SNAPSHOT_VERSION,
-        },
+        BadBlock::Version(found) => unknown_version(path, found),
     })?;
 
     if header.metadata_bytes as u64 > layout.payload_bytes() {
@@ -183,12 +192,17 @@ pub(super) fn read_outline_within<H: FileHandle>(
     bytes: u64,
 ) -> Result<Outline, SnapshotReadError> {
     let failed = |source| Failure::of_read("read the snapshot", path, source);
-    let layout = layout(path, bytes)?;
-
     let mut header = [0; HEADER_BYTES];
     let mut footer = [0; FOOTER_BYTES];
     // If the file has become shorter, the zeros in the buffers fail the checks.
     read_full(file, &mut header, 0).map_err(failed)?;
+
+    // A newer format may have lengths that are impossible in this one.
+    if let Err(BadBlock::Version(found)) = Header::decode(&header) {
+        return Err(unknown_version(path, found));
+    }
+
+    let layout = layout(path, bytes)?;
     let header = read_header(path, &header, layout)?;
     read_full(file, &mut footer, layout.footer()).map_err(failed)?;
 
@@ -220,9 +234,10 @@ pub(crate) fn open_checked<F: Files>(
     let file = open(files, path)?;
     let length = file.len();
     let length = length.map_err(|source| Failure::of_read("read the snapshot", path, source))?;
-    let verifier = Verifier::new(path, length, *id)?;
+    check_length(path, length, *id)?;
 
     let outline = read_outline(&file, path)?;
+    let verifier = Verifier::new(path, length, *id)?;
     let found = outline.id;
     if found == *id {
         return Ok((file, outline, verifier));

@@ -39,6 +39,18 @@ pub enum DiskError {
     },
 }
 
+impl DiskError {
+    /// Whether the content is intact, but has the format of another release.
+    #[must_use]
+    pub fn is_other_version(&self) -> bool {
+        match self {
+            Self::Decode { source, .. } => crate::is_other_version(source),
+            Self::Snapshot(source) => source.kind() == std::io::ErrorKind::Unsupported,
+            Self::Partial(_) | Self::Read(_) | Self::SnapshotOfOtherCluster { .. } => false,
+        }
+    }
+}
+
 /// Converts the recovered state of a log into the initial state of a replica. None if the node has
 /// not joined a cluster yet. `head` reads the header of the snapshot, if there is one.
 ///

@@ -93,7 +93,9 @@ impl Findings {
     fn add_restored_state(&mut self, dir: &Path) {
         let path = restored_state::path(dir);
         match SnapshotReader::open_file(&OsFiles, &path).and_then(SnapshotReader::verify) {
-            Ok(()) | Err(SnapshotReadError::Missing { .. }) => {}
+            Ok(())
+            | Err(SnapshotReadError::Missing { .. } | SnapshotReadError::UnknownVersion { .. }) => {
+            }
             Err(error) => {
                 self.is_restored_state_damaged = true;
                 let found = FoundDamage::new(FileKind::Snapshot, &path, error.to_string());

@@ -9,6 +9,7 @@ use raft_log::{Files, FlippedBit, OpenError, RecordId, Recovery, Remains, Salvag
 use raft_node_disk::{is_other_version, members_file, safe_metadata};
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_protocol::StateKind;
+use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::convert;
 use raft_node_replica::wire::{Metadata, decode_identity, decode_metadata};
 
@@ -63,9 +64,10 @@ impl<F: Files> Directories<F> {
             let lock = lock.map_err(RecoverError::from);
             match lock.and_then(|lock| Directory::read(files, dir, lock, kind)) {
                 Ok(directory) => used.push(directory),
-                // It has the newest writes, and the operator only needs to stop it.
+                // It may have the newest writes. The operator only needs to stop its node, or to
+                // use the release that has written it.
                 Err(RecoverError::Inspect(InspectError::Open(
-                    error @ OpenError::Locked { .. },
+                    error @ (OpenError::Locked { .. } | OpenError::UnknownVersion { .. }),
                 ))) => return Err(InspectError::Open(error).into()),
                 Err(
                     error @ (RecoverError::OtherKind { .. } | RecoverError::OtherVersion { .. }),
@@ -197,10 +199,15 @@ impl<F: Files> Directory<F> {
         drop(lock);
         let log = LogFacts::read(view(&flipped), dir);
         let lock = Inspection::open_with(files.clone(), dir)?;
-        let mut log = log?;
 
         let best = corrected.as_ref().unwrap_or(&remains);
         let snapshots = best.snapshot_copies();
+        if let Some(source) = find_other_version(best, &snapshots) {
+            let dir = dir.to_path_buf();
+            return Err(RecoverError::OtherVersion { dir, source });
+        }
+
+        let mut log = log?;
         let first = first_membership(best);
         let heads: Vec<SnapshotHead> = snapshots.iter().filter_map(head_of).collect();
         let named = stored_metadata(best).map(|(_, metadata)| metadata.cluster);
@@ -282,6 +289,22 @@ fn member_of<F: Files>(
     }))
 }
 
+/// Finds metadata or the head of a snapshot in the format of another release. A recovery would take
+/// it for corruption, and lose what it contains.
+fn find_other_version<F: Files>(
+    remains: &Remains<F>,
+    snapshots: &[SnapshotCopy<F>],
+) -> Option<DecodeError> {
+    let in_metadata = remains
+        .metadata()
+        .filter_map(|(_, bytes)| decode_metadata(bytes.to_vec().into()).err());
+    let in_heads = snapshots.iter().filter_map(|copy| {
+        let error = wire::read_head_before_ids(&mut &copy.first_block()?[..]).err()?;
+        error.downcast().ok()
+    });
+    in_metadata.chain(in_heads).find(is_other_version)
+}
+
 fn last_of(copy: &SnapshotCopy<impl Files>) -> LogId {
     LogId::new(copy.last.index, copy.last.term)
 }
@@ -312,6 +335,9 @@ impl LogFacts {
     fn read<F: Files>(files: F, dir: &Path) -> Result<Self, RecoverError> {
         // A salvage takes an incomplete last write for damage, so it is the second choice.
         let verified = Inspection::open_with(files.clone(), dir)?.verify();
+        if let Err(error @ OpenError::UnknownVersion { .. }) = verified {
+            return Err(InspectError::Open(error).into());
+        }
         let Ok(verified) = verified else {
             let salvage = Salvage::open_with(files, dir).ok();
             let facts = salvage.and_then(|salvage| {

@@ -107,9 +107,7 @@ impl<A: App> World<A> {
         let lacks_items = matches!(exit, Exit::PartsLost(_) | Exit::Snapshot(_));
         let machine = &self.hosts[host];
         let why = exit.to_string();
-        // After a downgrade, a received snapshot may be too new. The next start checks that.
-        let is_too_new = why.contains("the cluster is at version");
-        let has_cause = machine.damaged || lost_power(&why) || is_too_new;
+        let has_cause = machine.damaged || lost_power(&why);
 
         if lacks_items && !has_cause && self.setup.tuning.has_large_values {
             Err(Violation {

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use raft_kv_api::{counted, escape_json};
-use raft_kv_store::ItemIds;
+use raft_kv_store::{ItemIds, Settings, Store};
 use raft_log::inspect::{InspectError, Inspection, Verified};
 use raft_log::{OpenError, OsFiles, OwnedRecord, Position, ReadError, Remains, peek_identity};
 use raft_node_disk::verify::{Findings, IntactLog};
@@ -151,7 +151,14 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
         .map(|mut verified| node(&mut verified, &inspection, &flags.dir))
     {
         Ok(Ok(found)) => found,
-        Ok(Err(message)) => return refused(format, true, message, json!({ "code": "not_a_node" })),
+        Ok(Err(Unchecked::NotANode(why))) => {
+            let message = format!("the log is intact, but {why}");
+            return refused(format, true, message, json!({ "code": "not_a_node" }));
+        }
+        Ok(Err(Unchecked::OtherRelease(why))) => {
+            let message = format!("the log is intact, but another release has written it: {why}");
+            return refused(format, true, message, json!({ "code": "unknown_version" }));
+        }
         Err(error) => return unreadable(format, &inspection, &flags.dir, &error),
     };
 
@@ -250,22 +257,27 @@ fn damage(error: &OpenError) -> Value {
     }
 }
 
+/// Why the other files beside an intact log cannot be checked.
+enum Unchecked {
+    NotANode(String),
+    OtherRelease(String),
+}
+
 /// Checks an intact log like `serve`, and then the other files. Returns the summary too.
 fn node(
     verified: &mut Verified<OsFiles>,
     inspection: &Inspection,
     dir: &Path,
-) -> Result<(Line, Findings), String> {
+) -> Result<(Line, Findings), Unchecked> {
     if is_foreign(&verified.identity) {
         let identity = foreign(&verified.identity);
-        return Err(format!(
-            "the log is intact, but does not belong to raft-kv: its identity is {identity}"
-        ));
+        return Err(Unchecked::NotANode(format!(
+            "does not belong to raft-kv: its identity is {identity}"
+        )));
     }
 
-    let identity = wire::decode_identity(verified.identity.clone().into()).map_err(|error| {
-        format!("the log is intact, but another release has written it: {error}")
-    })?;
+    let identity = wire::decode_identity(verified.identity.clone().into())
+        .map_err(|error| Unchecked::OtherRelease(error.to_string()))?;
 
     let recovery = &verified.recovery;
     let snapshot = verified.snapshot.take();
@@ -274,10 +286,20 @@ fn node(
         let mut snapshot = snapshot.ok_or(io::ErrorKind::NotFound)?;
         let (head, found_ids) = ItemIds::read_with_head(&mut snapshot)?;
         ids = found_ids;
+
+        // The data files and history files of a newer store might look corrupt.
+        if identity.kind == StateKind::Store {
+            Store::new(Settings::default())
+                .check_versions(head.snapshot.last.index, &mut snapshot)?;
+        }
         Ok(head)
     };
     let disk = raft_node_disk::recovered(recovery, &verified.reader, head).map_err(|error| {
-        format!("the log is intact, but its content does not belong to a node: {error}")
+        if error.is_other_version() {
+            Unchecked::OtherRelease(error.to_string())
+        } else {
+            Unchecked::NotANode(format!("its content does not belong to a node: {error}"))
+        }
     })?;
 
     let log = IntactLog {

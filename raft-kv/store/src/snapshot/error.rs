@@ -84,6 +84,18 @@ pub enum StoreSnapshotError {
     },
 }
 
+impl From<StoreSnapshotError> for io::Error {
+    fn from(error: StoreSnapshotError) -> Self {
+        // By the kind, callers tell the snapshot of a newer release from corruption.
+        let kind = match error {
+            StoreSnapshotError::UnknownVersion { .. }
+            | StoreSnapshotError::ClusterVersionTooNew { .. } => io::ErrorKind::Unsupported,
+            _ => io::ErrorKind::InvalidData,
+        };
+        Self::new(kind, error)
+    }
+}
+
 /// A position in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreSnapshotPosition {

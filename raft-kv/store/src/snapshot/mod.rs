@@ -16,7 +16,9 @@ use std::sync::Arc;
 use raft_core::Index;
 use raft_kv_api::access::Access;
 use raft_kv_api::{Alarm, AlarmKind, CLUSTER_VERSION_MAX, LeaseId, SetFull};
-use raft_node_protocol::release::RELEASE_BYTES_MAX;
+use raft_node_machine::SessionTable;
+use raft_node_protocol::StateKind;
+use raft_node_protocol::release::{RELEASE_BYTES_MAX, TOOLKIT_VERSION_MAX};
 
 use super::{FIRST_REVISION, Settings, Store};
 use crate::ItemIds;
@@ -201,6 +203,17 @@ impl Store {
     /// error of the reader.
     pub fn read_from(from: &mut dyn io::Read) -> Result<Self, StoreSnapshotError> {
         Self::read_supporting(from, CLUSTER_VERSION_MAX, KeySource::default())
+    }
+
+    /// Checks only the versions of a snapshot after the entry `at`. `from` begins with its sessions.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::Unsupported`] if a newer release has written it. Any other kind if its start
+    /// cannot be read.
+    pub fn check_versions(&self, at: Index, from: &mut dyn io::Read) -> io::Result<()> {
+        SessionTable::read_before_state(at, StateKind::Store, TOOLKIT_VERSION_MAX, from)?;
+        read_front(&mut FieldReader::new(from), self.version_max)?;
+        Ok(())
     }
 
     /// Like [`read_from`](Self::read_from), but supports cluster versions up to `version_max`.

@@ -5,7 +5,10 @@ use std::{fmt, io};
 
 use raft_log::SnapshotReadError;
 use raft_node_protocol::StateKind;
+use raft_node_protocol::release::RELEASE;
 use raft_node_protocol::wire::DecodeError;
+
+use crate::wire::SnapshotFile;
 
 /// Why a backup cannot be read.
 #[derive(thiserror::Error)]
@@ -86,13 +89,8 @@ pub enum BackupError {
         kind: StateKind,
     },
     /// A newer release has created the file.
-    #[error("{}: {what}; use the release that created it, or a newer one", file.display())]
-    Newer {
-        /// The file.
-        file: PathBuf,
-        /// What this release does not support.
-        what: String,
-    },
+    #[error(transparent)]
+    Newer(NewerBackup),
     /// The file cannot be read.
     #[error("{}: {what}", file.display())]
     Io {
@@ -103,7 +101,33 @@ pub enum BackupError {
     },
 }
 
+/// A backup whose content only a newer release can read.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {what}, which release {RELEASE} cannot read; use the release that created it, or a newer one", file.display())]
+#[non_exhaustive]
+pub struct NewerBackup {
+    /// The file.
+    pub file: PathBuf,
+    /// What this release does not support.
+    pub what: String,
+    /// The identity of the file, whose checksums are all correct. None if even the checksums have a
+    /// newer format, so that nothing could be verified.
+    #[doc(hidden)]
+    pub intact: Option<SnapshotFile>,
+}
+
 impl BackupError {
+    /// Creates a [`Newer`](Self::Newer) error, for a file whose checksums are not verified yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn newer(path: &Path, what: String) -> Self {
+        Self::Newer(NewerBackup {
+            file: path.to_path_buf(),
+            what,
+            intact: None,
+        })
+    }
+
     /// Whether the caller has named the wrong files, as opposed to damaged ones.
     #[must_use]
     pub fn is_misnamed(&self) -> bool {
@@ -125,12 +149,9 @@ impl BackupError {
                 offset,
                 what: what.to_string(),
             },
-            SnapshotReadError::UnknownVersion { found, known, .. } => Self::Newer {
-                file,
-                what: format!(
-                    "it has snapshot format version {found}, but this release supports versions up to {known}"
-                ),
-            },
+            SnapshotReadError::UnknownVersion { found, .. } => {
+                Self::newer(path, format!("it has snapshot format version {found}"))
+            }
             SnapshotReadError::Io(failure) => Self::Io {
                 file,
                 what: failure.source.to_string(),
@@ -163,10 +184,9 @@ pub fn read_error(path: &Path, error: io::Error) -> BackupError {
         Err(inner) => inner,
     };
     match inner.downcast_ref::<DecodeError>() {
-        Some(DecodeError::UnknownVersion { what, version, .. }) => BackupError::Newer {
-            file,
-            what: format!("{what}: format version {version} is unknown to this release"),
-        },
+        Some(DecodeError::UnknownVersion { what, version, .. }) => {
+            BackupError::newer(path, format!("the {what} has format version {version}"))
+        }
         Some(_) => BackupError::Content { file, what },
         None if is_content => BackupError::Content { file, what },
         None => BackupError::Io { file, what },

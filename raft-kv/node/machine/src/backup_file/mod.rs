@@ -16,12 +16,13 @@ use std::io::BufReader;
 use std::path::Path;
 
 use raft_core::{ClusterId, Index, LogId};
+use raft_log::SnapshotReader;
 use raft_node_protocol::StateKind;
 
 use crate::StateSnapshot;
 use crate::wire::{self, SnapshotFile, SnapshotHead};
 
-pub use error::{BackupError, read_error};
+pub use error::{BackupError, NewerBackup, read_error};
 pub use input::BackupInput;
 pub use state::{EncodedState, JumpTooFar, RESTORED_NUMBERS_END};
 pub use writer::{BackupWriteError, BackupWriter, directory_of, is_stdout};
@@ -112,13 +113,24 @@ impl<S: BackupContent> Backup<S> {
     }
 
     fn decode(input: &BackupInput<'_>) -> Result<Self, BackupError> {
+        match Self::decode_content(input) {
+            // The checksums still show whether the file is complete and intact.
+            Err(BackupError::Newer(mut newer)) => {
+                let reader = input.reader()?;
+                let file = identity_of(&reader);
+                let verified = reader.verify();
+                verified.map_err(|error| BackupError::of_file(input.path, error))?;
+
+                newer.intact = Some(file);
+                Err(BackupError::Newer(newer))
+            }
+            decoded => decoded,
+        }
+    }
+
+    fn decode_content(input: &BackupInput<'_>) -> Result<Self, BackupError> {
         let reader = input.reader()?;
-        let id = reader.id();
-        let file = SnapshotFile {
-            last: LogId::new(id.index, id.term),
-            bytes: id.bytes,
-            checksum: id.checksum,
-        };
+        let file = identity_of(&reader);
         let head = input.read_head(&mut BufReader::new(reader))?;
 
         if head.snapshot.last != file.last {
@@ -137,5 +149,14 @@ impl<S: BackupContent> Backup<S> {
     pub fn summary(&self) -> S::Summary {
         let common = summary_of(self.head.cluster, self.file, self.state.hash());
         self.state.summarize(common)
+    }
+}
+
+fn identity_of(reader: &SnapshotReader) -> SnapshotFile {
+    let id = reader.id();
+    SnapshotFile {
+        last: LogId::new(id.index, id.term),
+        bytes: id.bytes,
+        checksum: id.checksum,
     }
 }

@@ -69,11 +69,15 @@ fn read_sessions(
     let (sessions, kind) = read.map_err(|error| read_error(input.path, error))?;
     match kind {
         StateKind::Machine | StateKind::Database => Ok((sessions, kind, reader)),
-        // A copy of the bytes does not restore these. The store must raise its revision.
-        StateKind::Store | StateKind::Unknown(_) => Err(BackupError::OtherKind {
+        // A copy of the bytes does not restore the store, which must raise its revision.
+        StateKind::Store => Err(BackupError::OtherKind {
             file: input.path.to_owned(),
             kind,
         }),
+        StateKind::Unknown(_) => Err(BackupError::newer(
+            input.path,
+            format!("it contains {kind}"),
+        )),
     }
 }
 

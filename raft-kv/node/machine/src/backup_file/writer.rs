@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 
 use raft_log::{Files, OsFiles, SnapshotEncoder};
 
-use super::{BUFFER_BYTES, Backup, BackupContent, BackupError, BackupInput, scratch};
+use super::{BUFFER_BYTES, Backup, BackupContent, BackupError, BackupInput, NewerBackup, scratch};
 use crate::StateSnapshot;
 use crate::system::{self, stdout_if};
 use crate::wire::{self, SnapshotHead};
 
-/// Why a backup was not written. No partial file is left.
+/// Why a backup was not written, or not verified. No partial file is left.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupWriteError {
@@ -54,6 +54,9 @@ pub enum BackupWriteError {
     /// The written file could not be verified.
     #[error("the new file could not be read back and was removed: {0}")]
     Verify(#[from] BackupError),
+    /// The backup was saved, but only a newer release can verify its content.
+    #[error("the backup was saved, but its content is not verified: {0}")]
+    SavedUnverified(NewerBackup),
 }
 
 impl fmt::Debug for BackupWriteError {
@@ -183,7 +186,8 @@ impl BackupWriter {
     /// copies it to the pipe.
     ///
     /// # Errors
-    /// See [`BackupWriteError`]. No file is left.
+    /// See [`BackupWriteError`]. No file is left, except after
+    /// [`SavedUnverified`](BackupWriteError::SavedUnverified).
     pub fn finish<S: BackupContent>(mut self) -> Result<Backup<S>, BackupWriteError> {
         let failed = |what, source| BackupWriteError::Io {
             file: self.path.clone(),
@@ -196,7 +200,12 @@ impl BackupWriter {
         // Damage should be noticed now, and not when the backup is needed.
         let written = self.file.try_clone();
         let written = written.map_err(|source| failed("read it", source))?;
-        let backup = Backup::decode(&BackupInput::of(written, &self.path))?;
+        let saved = match Backup::decode(&BackupInput::of(written, &self.path)) {
+            Ok(backup) => Ok(backup),
+            // Backups must go on when the cluster is upgraded before the host that saves them.
+            Err(BackupError::Newer(newer)) => Err(BackupWriteError::SavedUnverified(newer)),
+            Err(error) => return Err(error.into()),
+        };
 
         let (part, force) = match &mut self.target {
             Target::File { part, force } => (part, *force),
@@ -204,7 +213,7 @@ impl BackupWriter {
                 let rewound = self.file.rewind();
                 let copied = rewound.and_then(|()| io::copy(&mut self.file, stream));
                 copied.map_err(|source| failed("write to it", source))?;
-                return Ok(backup);
+                return saved;
             }
         };
 
@@ -217,7 +226,7 @@ impl BackupWriter {
         fs::rename(part, &self.path).map_err(|source| failed("give it its name", source))?;
         let synced = OsFiles.sync_dir(directory_of(&self.path));
         synced.map_err(|source| failed("sync its directory", source))?;
-        Ok(backup)
+        saved
     }
 }
 

@@ -587,7 +587,7 @@ impl SessionTable {
         from.read_exact(std::slice::from_mut(&mut version))?;
         if !(1..=toolkit_version_max).contains(&version) {
             let newer = DecodeError::UnknownVersion {
-                what: "part of a snapshot with sessions",
+                what: "session table",
                 version,
                 newest: toolkit_version_max,
             };

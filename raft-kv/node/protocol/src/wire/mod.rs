@@ -149,6 +149,11 @@ pub enum DecodeError {
 
 impl From<DecodeError> for std::io::Error {
     fn from(error: DecodeError) -> Self {
-        Self::new(std::io::ErrorKind::InvalidData, error)
+        // By the kind, callers tell the data of another release from corruption.
+        let kind = match error {
+            DecodeError::UnknownVersion { .. } => std::io::ErrorKind::Unsupported,
+            _ => std::io::ErrorKind::InvalidData,
+        };
+        Self::new(kind, error)
     }
 }
