@@ -132,15 +132,19 @@ fn missing_newer_and_damaged_backups_have_different_errors() {
     let head = last.unwrap().head;
     let mut state = Vec::new();
     store().snapshot().write_to(&mut state).unwrap();
-    state[0] = u8::MAX;
-    let mut encoder = SnapshotEncoder::new(3, 1, Vec::new()).unwrap();
-    encoder
-        .write_all(&wire::encode_snapshot_head(&head))
-        .unwrap();
-    encoder.write_all(&state).unwrap();
-    std::fs::write(&file, encoder.finish().unwrap().1).unwrap();
-    let newer = Backup::read(&file).map(drop);
-    assert!(matches!(newer, Err(BackupError::Newer { .. })), "{newer:?}");
+    let mut read_as_version = |version| {
+        state[0] = version;
+        let mut encoder = SnapshotEncoder::new(3, 1, Vec::new()).unwrap();
+        encoder
+            .write_all(&wire::encode_snapshot_head(&head))
+            .unwrap();
+        encoder.write_all(&state).unwrap();
+        std::fs::write(&file, encoder.finish().unwrap().1).unwrap();
+        Backup::read(&file).unwrap_err()
+    };
+
+    assert!(matches!(read_as_version(u8::MAX), BackupError::Newer(_)));
+    assert!(matches!(read_as_version(0), BackupError::Content { .. }));
 }
 
 #[test]

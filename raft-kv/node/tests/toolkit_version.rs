@@ -1,12 +1,13 @@
 //! An application keeps its own version, and is built with a simulated successor of the toolkit.
 
 use std::io;
+use std::path::PathBuf;
 
 use raft_core::LogId;
 use raft_node::testing::Cluster;
 use raft_node::{
-    ApplyError, Bytes, Encoded, Machine, NodeConfig, NodeControl, NodeHandle, Release, StartError,
-    StateMachine, StateSnapshot,
+    ApplyError, Bytes, Encoded, Machine, NodeConfig, NodeControl, NodeError, NodeHandle, Release,
+    StartError, StateMachine, StateSnapshot, Summary,
 };
 use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
 
@@ -24,8 +25,10 @@ async fn reaches(node: &impl AsRef<NodeControl>, version: u8) {
 }
 
 /// Upgrades two nodes, one at a time. `start` starts a node of a release without waiting.
-pub(crate) async fn check_upgrade<H, F>(start: impl Fn(NodeConfig, Release) -> F)
-where
+pub(crate) async fn check_upgrade<H, F>(
+    start: impl Fn(NodeConfig, Release) -> F,
+    backup: impl AsyncFn(&H, PathBuf) -> Result<Summary, NodeError>,
+) where
     H: AsRef<NodeControl>,
     F: Future<Output = Result<H, StartError>>,
 {
@@ -47,6 +50,11 @@ where
     reaches(&first, NEXT).await;
     reaches(&second, NEXT).await;
     cluster.check().await.unwrap();
+
+    // The code that verifies a backup is that of this release.
+    let file = cluster.path().join("backup");
+    let why = backup(&first, file.clone()).await.unwrap_err().to_string();
+    assert!(why.contains("not verified") && file.exists(), "{why}");
     cluster.stop_all().await;
 
     // The old release neither starts, nor takes the data for corrupt.
@@ -95,8 +103,11 @@ impl StateMachine for Built {
 
 #[tokio::test]
 async fn the_members_of_a_state_agree_on_the_toolkit_version() {
-    check_upgrade(|config, release| {
-        NodeHandle::start_without_waiting(config, Built(Machine::default(), release))
-    })
+    check_upgrade(
+        |config, release| {
+            NodeHandle::start_without_waiting(config, Built(Machine::default(), release))
+        },
+        async |node, file| node.backup(file).await,
+    )
     .await;
 }

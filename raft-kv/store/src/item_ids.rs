@@ -1,9 +1,8 @@
 //! Sorted lists of item ids. Neighbours are close, so an id takes one or two bytes.
 
-use std::{fmt, io};
+use std::fmt;
 
 use bytes::Bytes;
-use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_protocol::wire::packed::append;
 use raft_node_protocol::wire::{DecodeError, Reader};
 
@@ -59,16 +58,6 @@ impl ItemIds {
         } else {
             Err(Reader::part("list of items", bytes).malformed("the ids do not ascend"))
         }
-    }
-
-    /// Reads everything of a snapshot that comes before the state: its header, and if it is a
-    /// checkpoint, the ids of its items.
-    ///
-    /// # Errors
-    /// Errors of the reader, or [`io::ErrorKind::InvalidData`] with a [`DecodeError`].
-    pub fn read_with_head(from: &mut dyn io::Read) -> io::Result<(SnapshotHead, Option<Self>)> {
-        let (head, ids) = wire::read_head_and_ids(from)?;
-        Ok((head, ids.map(Self::decode).transpose()?))
     }
 
     /// The encoded list.

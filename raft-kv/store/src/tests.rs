@@ -478,18 +478,19 @@ fn the_hash_is_the_same_on_every_platform() {
 /// release to start.
 #[test]
 fn a_snapshot_of_a_newer_cluster_version_names_the_release_to_start() {
-    let mut store = Store::supporting(Settings::default(), 2);
+    let next = CLUSTER_VERSION_MAX + 1;
+    let mut store = Store::supporting(Settings::default(), next);
     let raise = Operation::SetClusterVersion(SetClusterVersion {
-        version: 2,
+        version: next,
         release: "9.8.7".into(),
     });
     store.execute(Index(1), &raise);
-    assert_eq!(store.cluster_version(), 2);
+    assert_eq!(store.cluster_version(), next);
     let mut bytes = Vec::new();
     store.write_to(&mut bytes).unwrap();
-    let back = Store::read_supporting(&mut bytes.as_slice(), 2, KeySource::default()).unwrap();
+    let back = Store::read_supporting(&mut bytes.as_slice(), next, KeySource::default()).unwrap();
     assert_eq!(back.state_hash(), store.state_hash());
-    assert_eq!((back.cluster_version(), back.version_max()), (2, 2));
+    assert_eq!((back.cluster_version(), back.version_max()), (next, next));
     let refused = Store::read_from(&mut bytes.as_slice()).unwrap_err();
     let said = refused.to_string();
     assert!(said.contains("start raft-kv 9.8.7 or later"), "{said}");

@@ -153,9 +153,8 @@ impl From<SnapshotReadError> for io::Error {
         let kind = match &error {
             SnapshotReadError::Missing { .. } => io::ErrorKind::NotFound,
             SnapshotReadError::Io(failure) => failure.source.kind(),
-            SnapshotReadError::Corrupt { .. } | SnapshotReadError::UnknownVersion { .. } => {
-                io::ErrorKind::InvalidData
-            }
+            SnapshotReadError::Corrupt { .. } => io::ErrorKind::InvalidData,
+            SnapshotReadError::UnknownVersion { .. } => io::ErrorKind::Unsupported,
         };
         io::Error::new(kind, error)
     }

@@ -4,7 +4,7 @@
 //!
 //! Both begin like those of any program: with the head, with sessions, of which there are none, and
 //! with the kind of state, which is 2. The next byte is the *form*: 0 in a snapshot, 1 in a backup.
-//! These sessions have toolkit version 1. The version in force is in the [records](crate::records).
+//! In a backup, the sessions have the toolkit version of the image. In a snapshot, they have 1.
 //!
 //! A snapshot ends there. It says that the database is durable, with at least its entries. So it is
 //! equal on all members. A backup continues with an image that has at least its entries:
@@ -22,7 +22,7 @@ use raft_core::{Index, LogId};
 use raft_log::{FileHandle, Files};
 use raft_node_machine::SessionTable;
 use raft_node_protocol::StateKind;
-use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
+use raft_node_protocol::release::{FormatVersions, TOOLKIT_VERSION_MAX};
 
 use crate::Image;
 use crate::loan::Loan;
@@ -36,7 +36,7 @@ const IMAGE: u8 = 1;
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
 
 pub(crate) fn write_reference(at: Index, out: &mut dyn Write) -> io::Result<()> {
-    write_start(at, REFERENCE, out)
+    write_start(at, FormatVersions::FIRST.toolkit, REFERENCE, out)
 }
 
 pub(crate) fn read_reference(at: LogId, from: &mut dyn Read) -> io::Result<()> {
@@ -51,6 +51,7 @@ pub(crate) fn closed() -> io::Error {
 /// `verified` has the hashes that the chunks had when the image was restored on trial.
 pub(crate) fn write_image(
     at: Index,
+    toolkit_version: u8,
     image: &Loan<Image>,
     verified: &[Hash],
     out: &mut dyn Write,
@@ -58,7 +59,7 @@ pub(crate) fn write_image(
     let files = image.with(Image::entries).ok_or_else(closed)??;
     let list = postcard::to_allocvec(&files).map_err(io::Error::other)?;
 
-    write_start(at, IMAGE, out)?;
+    write_start(at, toolkit_version, IMAGE, out)?;
     out.write_all(&(list.len() as u32).to_le_bytes())?;
     out.write_all(&list)?;
 
@@ -123,8 +124,9 @@ pub(crate) fn read_files(
     Ok(())
 }
 
-fn write_start(at: Index, form: u8, out: &mut dyn Write) -> io::Result<()> {
-    no_sessions(at).write_before_state(StateKind::Database, out)?;
+fn write_start(at: Index, toolkit_version: u8, form: u8, out: &mut dyn Write) -> io::Result<()> {
+    let sessions = no_sessions(at).with_toolkit_version(toolkit_version);
+    sessions.write_before_state(StateKind::Database, out)?;
     out.write_all(&[form])
 }
 
@@ -157,14 +159,14 @@ mod tests {
     fn backup() -> Vec<u8> {
         let (_lender, image) = image_of(&[("a", b"xyz"), ("b", b"!")]);
         let mut bytes = Vec::new();
-        write_image(AT.index, &image, &[hash(b"xyz"), hash(b"!")], &mut bytes).unwrap();
+        write_image(AT.index, 1, &image, &[hash(b"xyz"), hash(b"!")], &mut bytes).unwrap();
         bytes
     }
 
     /// A backup that ends after this list, for which it announces `length` bytes.
     fn with_list(length: u32, list: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        write_start(AT.index, IMAGE, &mut bytes).unwrap();
+        write_start(AT.index, 1, IMAGE, &mut bytes).unwrap();
         [&bytes[..], &length.to_le_bytes(), list].concat()
     }
 
@@ -189,7 +191,7 @@ mod tests {
     #[test]
     fn only_the_bytes_that_were_verified_become_a_backup() {
         let (_lender, image) = image_of(&[("a", b"xyz")]);
-        let write = |verified| write_image(AT.index, &image, &[verified], &mut io::sink());
+        let write = |verified| write_image(AT.index, 1, &image, &[verified], &mut io::sink());
 
         write(hash(b"xyz")).unwrap();
         write(hash(b"xyZ")).unwrap_err();

@@ -312,10 +312,10 @@ impl Host {
     }
 
     /// An image with the entry `needed`, and its last entry.
-    pub(crate) fn image(&self, needed: Index) -> Result<(Loan<Image>, LogId), Failure> {
+    pub(crate) fn image(&self, needed: Index) -> Result<(Loan<Image>, Position), Failure> {
         let image = self.with_open(needed, Usage::Commands, |open| {
             let image = open.lender.lend(open.store.engine.image()?);
-            Ok((image, open.store.ledger.position().applied))
+            Ok((image, open.store.ledger.position()))
         });
         image.unwrap_or_else(|| Err(not_usable()))
     }

@@ -9,11 +9,11 @@ use raft_node_machine::StateSnapshot;
 use raft_node_machine::hash::hash_chunks;
 use raft_node_protocol::release::{FormatVersions, TOOLKIT_VERSION_MAX};
 
-use crate::Image;
 use crate::backup::{CHUNK_BYTES, read_files, read_form_and_list, write_image};
 use crate::loan::Lender;
 use crate::manifest::hash;
 use crate::records::Ledger;
+use crate::{Fault, Image};
 
 /// An image, as the first state of a cluster.
 pub struct Packed {
@@ -46,7 +46,13 @@ pub fn pack(image: Image, at: Index) -> io::Result<Packed> {
         hash: hash_chunks([hashes.as_flattened()]),
         state: StateSnapshot::new(move |out| {
             let mut lender = Lender::default();
-            write_image(at, &lender.lend(image), &hashes, out)
+            write_image(
+                at,
+                FormatVersions::FIRST.toolkit,
+                &lender.lend(image),
+                &hashes,
+                out,
+            )
         }),
     })
 }
@@ -60,13 +66,22 @@ pub fn unpack(state: &mut dyn Read, dir: &Path) -> io::Result<()> {
 }
 
 /// The last entry that a database has applied, according to its
-/// [records](crate::Database::records). None if it has none, or if they cannot be read.
-#[must_use]
-pub fn last_applied(records: Vec<(u64, Vec<u8>)>) -> Option<LogId> {
+/// [records](crate::Database::records). None if it has none, or if they are corrupt.
+///
+/// # Errors
+/// Another release has written the records.
+pub fn last_applied(records: Vec<(u64, Vec<u8>)>) -> io::Result<Option<LogId>> {
+    if records.is_empty() {
+        return Ok(None);
+    }
+
     let supported = FormatVersions {
         cluster: u16::MAX,
         toolkit: TOOLKIT_VERSION_MAX,
     };
-    let ledger = Ledger::load(records, supported).ok()?;
-    Some(ledger.position().applied)
+    match Ledger::load(records, supported) {
+        Ok(ledger) => Ok(Some(ledger.position().applied)),
+        Err(failure) if failure.fault == Fault::Damaged => Ok(None),
+        Err(failure) => Err(io::Error::new(io::ErrorKind::Unsupported, failure.why)),
+    }
 }

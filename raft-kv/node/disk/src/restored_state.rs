@@ -126,7 +126,7 @@ pub(crate) fn load<D: BackendFiles<F>, F: Files>(
                 dir: dir.to_path_buf(),
             });
         }
-        Err(error) => return Err(unreadable(dir, io::Error::other(error))),
+        Err(error) => return Err(unreadable(dir, error.into())),
     };
 
     read(reader, other, data, state).map_err(|source| unreadable(dir, source))

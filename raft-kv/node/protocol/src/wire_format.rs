@@ -47,8 +47,10 @@
 //!   for the oldest protocol. A decoder accepts every form, whatever the connection uses.
 //! - **A status can grow without a new version.** Its fields are *named*: a struct is a CBOR map
 //!   (RFC 8949) from the name of each field to its value. Lists and pairs are arrays, a missing
-//!   `Option` is null, and a variant without fields is its name (in lower case for a role). A
-//!   reader skips unknown fields. A missing field is 0, false, empty or none.
+//!   `Option` is null, and a variant without fields is its name (in lower case for a role). The
+//!   kind of a problem is a byte string, as below. A reader skips unknown fields. In the structs of
+//!   `status.rs`, a missing field is 0, false, empty or none. Problems, alarms and the leader's
+//!   address are also part of packed messages, so their fields are fixed.
 //! - **The cluster version limits what may be written to the log.** It is a number in the
 //!   replicated state. A command is written in the oldest version that supports it. It names the
 //!   lowest cluster version that it needs, at an offset that never changes. A leader proposes only

@@ -40,6 +40,15 @@ pub(crate) enum Work {
     Enable(BTreeSet<ExtensionName>),
 }
 
+impl Work {
+    /// The lowest cluster version in which all members know this work.
+    pub(crate) fn cluster_version(&self) -> u16 {
+        match self {
+            Self::Transaction(_) | Self::Migration { .. } | Self::Enable(_) => 1,
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ExtensionName {
     /// In lower case.

@@ -301,7 +301,11 @@ impl Sqlite {
             quota_bytes: self.limits.quota_bytes,
         };
 
-        let output = self.node.propose(encode(&command)).await?;
+        let version = command.work.cluster_version();
+        let output = self
+            .node
+            .propose_for(version, encode(&command).into())
+            .await?;
         let effects = decode::<Output>(&output).map_err(unreadable_output)??;
         Ok(effects.into_iter().map(Executed::new).collect())
     }

@@ -270,8 +270,9 @@ async fn a_database_that_is_outvoted_is_not_copied() {
 
 #[tokio::test]
 async fn the_members_of_a_database_agree_on_the_toolkit_version() {
-    check_upgrade(|config, release| {
-        DatabaseHandle::start_as(release, |_| Ok(()), config, example::open)
-    })
+    check_upgrade(
+        |config, release| DatabaseHandle::start_as(release, |_| Ok(()), config, example::open),
+        async |node, file| node.backup(file).await,
+    )
     .await;
 }

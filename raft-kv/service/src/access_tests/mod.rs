@@ -22,6 +22,7 @@ use raft_kv_api::*;
 use raft_kv_files::StoreBackend;
 use raft_kv_store::{Settings, Store, decode_reply, with_sessions};
 use raft_node_machine::StateMachine;
+use raft_node_protocol::release::FormatVersions;
 use raft_node_replica::View;
 use raft_node_runtime::{Admission, Admitted, Observed, Right, Service, decode};
 
@@ -244,7 +245,7 @@ impl Node {
 fn observed(leads: bool) -> Observed {
     Observed {
         header: Header::default(),
-        cluster_version: 1,
+        versions: FormatVersions::FIRST,
         leads,
         hears_leader: true,
         has_caught_up: true,

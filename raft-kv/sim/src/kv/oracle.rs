@@ -95,7 +95,9 @@ impl Oracle {
 
             let mut state = oracle.state(index - 1).clone();
             let mut oldest = oracle.oldest(index - 1);
-            if let Some(payload) = &entry.command {
+            if let Some(payload) = &entry.command
+                && wire::raised_toolkit_version(payload).is_none()
+            {
                 let command = wire::decode_command(payload.clone())
                     .map_err(|error| wrong(format!("entry {}: {error}", entry.at)))?;
                 if let Some(operation) = &command.operation {

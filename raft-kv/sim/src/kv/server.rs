@@ -243,7 +243,7 @@ impl Server {
 
         let observed = Observed {
             header: header(replica),
-            cluster_version: replica.version(),
+            versions: replica.format_versions(),
             leads: polled.leads,
             hears_leader: replica.view().hears_leader,
             has_caught_up: replica.has_caught_up(),

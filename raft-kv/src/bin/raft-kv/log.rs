@@ -7,12 +7,20 @@ use std::io::{self, BufWriter, Write};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
+use raft_core::Index;
 use raft_kv_api::{counted, escape_json};
 use raft_kv_store::{ItemIds, Settings, Store};
 use raft_log::inspect::{InspectError, Inspection, Verified};
-use raft_log::{OpenError, OsFiles, OwnedRecord, Position, ReadError, Remains, peek_identity};
+use raft_log::{
+    OpenError, OsFiles, OwnedRecord, Position, ReadError, Remains, SnapshotReadError,
+    SnapshotReader, peek_identity,
+};
+use raft_node_disk::restored_state;
 use raft_node_disk::verify::{Findings, IntactLog};
+use raft_node_machine::SessionTable;
+use raft_node_machine::wire::read_head_and_ids;
 use raft_node_protocol::StateKind;
+use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
 use raft_node_replica::{FormedDisk, wire};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -279,19 +287,20 @@ fn node(
     let identity = wire::decode_identity(verified.identity.clone().into())
         .map_err(|error| Unchecked::OtherRelease(error.to_string()))?;
 
+    let restored = SnapshotReader::open_file(&OsFiles, &restored_state::path(dir));
+    if let Err(error @ SnapshotReadError::UnknownVersion { .. }) = restored {
+        return Err(Unchecked::OtherRelease(error.to_string()));
+    }
+
     let recovery = &verified.recovery;
     let snapshot = verified.snapshot.take();
     let mut ids = None;
     let head = |_| {
         let mut snapshot = snapshot.ok_or(io::ErrorKind::NotFound)?;
-        let (head, found_ids) = ItemIds::read_with_head(&mut snapshot)?;
-        ids = found_ids;
-
-        // The data files and history files of a newer store might look corrupt.
-        if identity.kind == StateKind::Store {
-            Store::new(Settings::default())
-                .check_versions(head.snapshot.last.index, &mut snapshot)?;
-        }
+        let (head, list) = read_head_and_ids(&mut snapshot)?;
+        // The versions come first, because everything else of a newer release might look corrupt.
+        check_versions(identity.kind, head.snapshot.last.index, &mut snapshot)?;
+        ids = list.map(ItemIds::decode).transpose()?;
         Ok(head)
     };
     let disk = raft_node_disk::recovered(recovery, &verified.reader, head).map_err(|error| {
@@ -311,6 +320,14 @@ fn node(
     let of_store = raft_kv_files::verify(dir, Some((identity.incarnation, ids.as_ref())));
     let findings = Findings::of(inspection, dir, Ok(&log), of_store);
     Ok((summary(verified, &identity, disk), findings))
+}
+
+/// Fails with [`io::ErrorKind::Unsupported`] if a newer release has written the state in a snapshot.
+fn check_versions(kind: StateKind, at: Index, state: &mut dyn io::Read) -> io::Result<()> {
+    match kind {
+        StateKind::Store => Store::new(Settings::default()).check_versions(at, state),
+        kind => SessionTable::read_before_state(at, kind, TOOLKIT_VERSION_MAX, state).map(drop),
+    }
 }
 
 /// The line that describes the intact log of a node.

@@ -98,7 +98,7 @@ impl<F: Files> DatabaseFiles<F> {
     pub(super) fn write_backup(&self, needed: Index, out: &mut dyn Write) -> io::Result<()> {
         let turn = self.trials.wait_for_turn(out)?;
         out.flush()?;
-        let (image, applied) = self.host.image(needed)?;
+        let (image, position) = self.host.image(needed)?;
         let dir = self.trial_dir(&image)?;
 
         // A flush tells the client that the backup makes progress, and fails if it has left.
@@ -109,13 +109,19 @@ impl<F: Files> DatabaseFiles<F> {
         };
         let copied = self.copy_image(&image, &dir, &is_cancelled);
         let verified = copied.and_then(|hashes| {
-            self.verify_copy(&dir, applied, &is_cancelled)?;
+            self.verify_copy(&dir, position.applied, &is_cancelled)?;
             Ok(hashes)
         });
         self.remove_trial();
         drop(turn);
 
-        write_image(needed, &image, &verified?, out.into_inner())
+        write_image(
+            needed,
+            position.versions.toolkit,
+            &image,
+            &verified?,
+            out.into_inner(),
+        )
     }
 
     fn trial_dir(&self, image: &Loan<Image>) -> io::Result<PathBuf> {

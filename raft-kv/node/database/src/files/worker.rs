@@ -142,11 +142,11 @@ impl<F: Files> DatabaseWorker<F> {
     }
 
     fn make_image(&self, is_cancelled: &dyn Fn() -> bool) -> Result<Offered, Failure> {
-        let (image, applied) = self.data.host.image(Index::ZERO)?;
+        let (image, position) = self.data.host.image(Index::ZERO)?;
         let manifest = Manifest::of(&image, is_cancelled)?;
         let offer = Offer {
             id: hash(&manifest.encoded),
-            applied: applied.index.0,
+            applied: position.applied.index.0,
             manifest_bytes: manifest.encoded.len() as u64,
             block_bytes: manifest.block_bytes,
         };

@@ -227,8 +227,10 @@ fn a_short_head_with_the_right_checksum_is_refused() {
 #[test]
 fn the_records_of_a_newer_release_are_refused_and_not_replaced() {
     let (mut ledger, mut records) = sample();
-    let newer_format = with_head(&records, |head| head[0] += 1);
+    let newer_format = with_head(&records, |head| head[0] = u8::MAX);
     assert_eq!(fault_of(&newer_format), Some(Fault::Other));
+    // An export must not take it for the database of no node.
+    assert!(crate::offline::last_applied(newer_format.into_iter().collect()).is_err());
 
     apply(&mut ledger, &raise_command(1, 2), "");
     store(&mut ledger, &mut records);

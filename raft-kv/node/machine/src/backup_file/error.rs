@@ -184,7 +184,11 @@ pub fn read_error(path: &Path, error: io::Error) -> BackupError {
         Err(inner) => inner,
     };
     match inner.downcast_ref::<DecodeError>() {
-        Some(DecodeError::UnknownVersion { what, version, .. }) => {
+        Some(DecodeError::UnknownVersion {
+            what,
+            version,
+            newest,
+        }) if version > newest => {
             BackupError::newer(path, format!("the {what} has format version {version}"))
         }
         Some(_) => BackupError::Content { file, what },

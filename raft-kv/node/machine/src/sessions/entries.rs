@@ -46,7 +46,7 @@ pub fn split_entry(
     // Checked before the rest is decoded, because only this header is the same in all formats.
     if header.format > in_force.toolkit {
         return Err(halt(&format_args!(
-            "its command has format {}, and toolkit version {} is in force; start a newer release",
+            "its command has format {}, and toolkit version {} is in force; a member runs a release that is too new for this cluster",
             header.format, in_force.toolkit
         )));
     }
@@ -173,9 +173,14 @@ impl SessionTable {
     /// A copy in which all sessions have ended.
     #[must_use]
     pub fn without_sessions(&self) -> Self {
-        let mut table = Self::new(self.settings(), self.applied);
-        table.toolkit_version = self.toolkit_version;
-        table
+        Self::new(self.settings(), self.applied).with_toolkit_version(self.toolkit_version)
+    }
+
+    /// Sets the toolkit version, for a table that is written before a state of that version.
+    #[must_use]
+    pub fn with_toolkit_version(mut self, version: u8) -> Self {
+        self.toolkit_version = version;
+        self
     }
 
     #[inline]

@@ -585,7 +585,10 @@ impl SessionTable {
     ) -> io::Result<Self> {
         let mut version = 0;
         from.read_exact(std::slice::from_mut(&mut version))?;
-        if !(1..=toolkit_version_max).contains(&version) {
+        if version == 0 {
+            return Err(invalid("its sessions have no version".into()));
+        }
+        if version > toolkit_version_max {
             let newer = DecodeError::UnknownVersion {
                 what: "session table",
                 version,
@@ -601,8 +604,7 @@ impl SessionTable {
             return Err(invalid(why));
         }
 
-        let mut table = Self::new(settings, applied);
-        table.toolkit_version = version;
+        let mut table = Self::new(settings, applied).with_toolkit_version(version);
         let mut used = BTreeSet::new();
         for number in 1..=count {
             let mut session: Session = read_packed(from)?;

@@ -25,7 +25,7 @@ use raft_core::{
     Status,
 };
 use raft_node_protocol::Problem;
-use raft_node_protocol::release::{FormatVersions, Release};
+use raft_node_protocol::release::{FormatVersions, Release, VersionGap};
 use raft_node_protocol::wire::raise_toolkit_command;
 
 use super::local_node::Phase;
@@ -145,8 +145,9 @@ impl Upgrade {
         }
 
         // First, because all members support the version then.
-        if let Some((_, next)) = self.raising {
-            let Gap { name, wanted, .. } = Gap::between(in_force, next);
+        if let Some((_, next)) = self.raising
+            && let Some(VersionGap { name, wanted, .. }) = in_force.gap_to(next)
+        {
             return Some(format!("the upgrade to {name} {wanted} is in progress"));
         }
         if !is_settled(&status) {
@@ -159,10 +160,10 @@ impl Upgrade {
                 self.supported_version(&status, member, local),
                 self.heard.get(&member),
             ) {
-                (Some(supported), _) if supported.covers(wanted) => None,
+                _ if member == local.me() => None,
                 (Some(supported), Some((_, release))) => {
                     let release = named(release);
-                    let Gap { name, present, .. } = Gap::between(supported, wanted);
+                    let VersionGap { name, present, .. } = supported.gap_to(wanted)?;
                     Some(format!(
                         "node {node} runs {release}, which supports up to {name} {present}"
                     ))
@@ -278,11 +279,7 @@ impl Upgrade {
         [first].into_iter().chain(added).find_map(|member| {
             let heard = self.heard.get(&member);
             let release = heard.map_or_else(Release::unknown, |(_, release)| release.clone());
-            if release.supported().covers(in_force) {
-                return None;
-            }
-
-            let Gap { name, present, wanted } = Gap::between(release.supported(), in_force);
+            let VersionGap { name, present, wanted } = release.supported().gap_to(in_force)?;
             Some(NotApplied::Refused(format!(
                 "node {} runs {}, which supports up to {name} {present}, and {wanted} is in force; start {} or a later release there",
                 member.node,
@@ -374,31 +371,6 @@ fn has_follower_before(index: Index, local: &LocalNode) -> bool {
     peers
         .iter()
         .any(|peer| peer.match_index < index && peer.silent_ticks.is_some_and(is_recent))
-}
-
-/// The first of the two versions that is lower than wanted, for a message.
-struct Gap {
-    name: &'static str,
-    present: u16,
-    wanted: u16,
-}
-
-impl Gap {
-    fn between(present: FormatVersions, wanted: FormatVersions) -> Self {
-        if present.cluster < wanted.cluster || present.toolkit >= wanted.toolkit {
-            Self {
-                name: "cluster version",
-                present: present.cluster,
-                wanted: wanted.cluster,
-            }
-        } else {
-            Self {
-                name: "toolkit version",
-                present: present.toolkit.into(),
-                wanted: wanted.toolkit.into(),
-            }
-        }
-    }
 }
 
 fn named(release: &Release) -> String {

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use raft_core::Index;
 use raft_node_protocol::access::Caller;
+use raft_node_protocol::release::{FormatVersions, VersionGap};
 use raft_node_protocol::{
     Admin, Header, Protocol, Request, RequestError, at_most, unreadable_request, wire,
 };
@@ -109,7 +110,7 @@ pub struct Admission<'a, A: Admit> {
 #[derive(Clone, Copy, Debug)]
 pub struct Observed {
     pub header: Header,
-    pub cluster_version: u16,
+    pub versions: FormatVersions,
     /// Whether the node leads and has applied an entry of its term. Then it knows all rights in
     /// force.
     pub leads: bool,
@@ -167,15 +168,22 @@ impl<A: Admit> Admission<'_, A> {
     /// Checks the version and the size of a command.
     fn check_encoded(&self, command: &Bytes) -> Result<(), AdmitError<A>> {
         let header = wire::command_header(command).map_err(unreadable_request)?;
-        let needed = header.cluster_version;
-        let in_force = self.observed.cluster_version;
+        let needed = FormatVersions {
+            cluster: header.cluster_version,
+            toolkit: header.format,
+        };
 
         // A command of a later version would stop every node that applies it, so it must not reach
         // the log.
-        if needed > in_force {
+        if let Some(VersionGap {
+            name,
+            present,
+            wanted,
+        }) = self.observed.versions.gap_to(needed)
+        {
             // A new leader may still have to apply the upgrade, so the client tries again.
             return Err(RequestError::NotNow(format!(
-                "the command needs cluster version {needed}, but version {in_force} is in force; upgrade every node first"
+                "the command needs {name} {wanted}, but version {present} is in force; upgrade every node first"
             ).into()));
         }
 

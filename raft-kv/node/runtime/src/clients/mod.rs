@@ -139,7 +139,7 @@ impl<S: Service> Clients<S> {
             operator: tokio::sync::Mutex::new(()),
             observed: Mutex::new(Observed {
                 header: Header::default(),
-                cluster_version: backend.status().versions.cluster,
+                versions: backend.status().versions,
                 leads: false,
                 hears_leader: false,
                 has_caught_up,
@@ -226,7 +226,7 @@ impl<S: Service> Clients<S> {
         let view = replica.view();
         *self.observed() = Observed {
             header: header::<S>(&view, replica.backend()),
-            cluster_version: replica.backend().status().versions.cluster,
+            versions: replica.format_versions(),
             leads: polled.leads,
             hears_leader: view.hears_leader,
             has_caught_up: needs_no_leader || self.has_caught_up.load(Ordering::Relaxed),

@@ -28,7 +28,7 @@ pub(super) fn notice(notice: &Notice, advisor: Advisor) {
         Notice::VersionRaised { versions } => info!(
             version = versions.cluster,
             toolkit_version = versions.toolkit,
-            "cluster version changed"
+            "the version in force has risen"
         ),
         Notice::Replacing { voter, standby } => {
             let node = voter.node.0;

@@ -58,7 +58,8 @@ impl<'a> WorkingCopy<'a> {
         let (connection, panics) = open(&file, &source.extensions).at(path)?;
 
         // Other files have no such tables.
-        let last_applied = schema::records(&connection).ok().and_then(last_applied);
+        let records = schema::records(&connection).unwrap_or_default();
+        let last_applied = last_applied(records).at(path)?;
         let origin = if schema::migrations(&connection).is_ok() {
             Origin::Cluster
         } else {
