@@ -8,7 +8,7 @@ use raft_core::{ClusterId, Payload};
 use raft_kv_api::Revision;
 use raft_kv_files::data::SalvagedFile;
 use raft_kv_files::history::salvage_items;
-use raft_kv_store::{Item, ItemId, puts_in};
+use raft_kv_store::{Item, ItemId, key_values_in};
 use raft_log::{Files, FlippedBit};
 use raft_node_recover::{Directories, Log};
 
@@ -128,9 +128,9 @@ impl<'a, F: Files> Items<'a, F> {
             let Payload::Command(command) = &entry.payload else {
                 continue;
             };
-            for put in puts_in(command) {
-                for item in by_key.get(&put.key[..]).into_iter().flatten() {
-                    item.repair_value(&Item::new(&put.key, &put.value, &[], item.metadata()));
+            for (key, value) in key_values_in(command) {
+                for item in by_key.get(&key[..]).into_iter().flatten() {
+                    item.repair_value(&Item::new(&key, &value, &[], item.metadata()));
                 }
             }
         }

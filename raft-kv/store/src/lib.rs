@@ -70,7 +70,7 @@ pub use import::Import;
 pub use item::{Item, ItemId, Metadata};
 pub use item_ids::ItemIds;
 pub use lessor::CLOCK_STEP_MS;
-pub use losses::{Losses, LostKeys, puts_in};
+pub use losses::{Losses, LostKeys, key_values_in};
 pub use machine::{StoreSessions, decode_reply, with_sessions};
 pub use query::{SORTED_MAX, answer};
 pub use read_back::verified_backup;

@@ -21,8 +21,9 @@ impl Alarms {
     pub(super) fn against(&self, operation: &Operation) -> Option<AlarmKind> {
         let needs_space = match operation {
             Operation::SetAlarm(_) | Operation::SetAccess(_) => return None,
-            Operation::Grant(_) => true,
-            _ => !operation.puts().is_empty(),
+            Operation::Put(..) | Operation::Grant(_) => true,
+            Operation::Transaction(transaction) => !transaction.puts().is_empty(),
+            _ => false,
         };
 
         let kinds = self.0.iter().map(|alarm| alarm.kind);

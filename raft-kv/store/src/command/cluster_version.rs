@@ -3,10 +3,14 @@
 use raft_kv_api::{CommandReply, SetClusterVersion};
 use raft_node_protocol::release;
 
-use super::{Execute, Origin};
+use super::{Execute, Origin, Writes};
 use crate::Store;
 
 impl Execute for SetClusterVersion {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        Writes::Maintenance
+    }
+
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         // Two leaders may have proposed versions. The higher one counts.
         if self.version > store.cluster_version {

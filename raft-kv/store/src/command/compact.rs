@@ -2,10 +2,14 @@
 
 use raft_kv_api::{CommandReply, Compact, CompactReply, Refusal};
 
-use super::{Execute, Origin};
+use super::{Execute, Origin, Writes};
 use crate::Store;
 
 impl Execute for Compact {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        Writes::Deletion
+    }
+
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         if self.revision > store.revision {
             return CommandReply::Refused(Refusal::FutureRevision);

@@ -3,11 +3,15 @@
 use raft_kv_api::{CommandReply, Delete, DeleteReply};
 
 use super::transaction::Run;
-use super::{Execute, Origin};
+use super::{Execute, Origin, Writes};
 use crate::Store;
 use crate::large_value::{Fetch, fetch_or_panic};
 
 impl Execute for Delete {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        Writes::Deletion
+    }
+
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         // Like a transaction with one step, so both have the same limits.
         let fetch = &mut fetch_or_panic;

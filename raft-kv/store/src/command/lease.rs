@@ -6,11 +6,15 @@ use raft_kv_api::{
     RevokeReply,
 };
 
-use super::{Execute, Origin};
+use super::{Execute, Origin, Writes};
 use crate::Store;
 use crate::leases::Lease;
 
 impl Execute for Grant {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        Writes::Lease
+    }
+
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         if store.leases.len() >= store.settings.leases_max {
             return CommandReply::Refused(Refusal::TooManyLeases);
@@ -34,6 +38,10 @@ impl Execute for Grant {
 }
 
 impl Execute for Revoke {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        Writes::Deletion
+    }
+
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         match store.leases.get(self.lease) {
             Some(_) => CommandReply::Revoked(store.end_leases(&[self.lease])),
@@ -43,6 +51,11 @@ impl Execute for Revoke {
 }
 
 impl Execute for Expire {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        // Leases must end during an alarm too, or the lock of a dead holder would never be free.
+        Writes::Maintenance
+    }
+
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         let mut leases = self.leases.clone();
         leases.retain(|&lease| store.leases.was_granted_by(lease, self.granted_until));
@@ -51,6 +64,10 @@ impl Execute for Expire {
 }
 
 impl Execute for LeaseCheckpoint {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        Writes::Maintenance
+    }
+
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         for &(lease, remaining_ms) in &self.leases {
             if store.leases.was_granted_by(lease, self.granted_until) {

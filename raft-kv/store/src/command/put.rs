@@ -2,7 +2,7 @@
 
 use raft_kv_api::{CommandReply, DELETED_MAX, LeaseId, Put, PutReply, Refusal};
 
-use super::{Execute, Origin};
+use super::{Execute, KeyWrite, Origin, ValueWrite, Writes};
 use crate::Store;
 use crate::history::KeyChange;
 use crate::item::{Item, ItemId};
@@ -10,6 +10,23 @@ use crate::large_value::{Fetch, fetch_or_panic};
 use crate::leases::Leases;
 
 impl Execute for Put {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        let value = if self.keep_value {
+            ValueWrite::Unchanged
+        } else {
+            ValueWrite::New {
+                len_max: self.value.len(),
+                literal: Some(&self.value),
+            }
+        };
+        Writes::Key(KeyWrite {
+            key: &self.key,
+            value,
+            lease: self.lease,
+            keeps_lease: self.keep_lease,
+        })
+    }
+
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         // `Store::put` searches the key too, so search it here only if necessary.
         let current = self.keeps().then(|| store.keys.item(&self.key).cloned());

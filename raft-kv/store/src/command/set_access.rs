@@ -5,11 +5,15 @@ use std::sync::Arc;
 use raft_kv_api::access::Access;
 use raft_kv_api::{CommandReply, Refusal, SetAccess};
 
-use super::{Execute, Origin};
+use super::{Execute, Origin, Writes};
 use crate::Store;
 use crate::access::Rules;
 
 impl Execute for SetAccess {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        Writes::Maintenance
+    }
+
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         let version = store.rules.version();
         if self.expected_version != version {

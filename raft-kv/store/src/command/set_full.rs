@@ -2,10 +2,14 @@
 
 use raft_kv_api::{CommandReply, SetFull};
 
-use super::{Execute, Origin};
+use super::{Execute, Origin, Writes};
 use crate::Store;
 
 impl Execute for SetFull {
+    fn writes(&self, _: &Store) -> Writes<'_> {
+        Writes::Maintenance
+    }
+
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         let before = store.full.replace(*self);
         // Keys may have been deleted since the leader proposed this.

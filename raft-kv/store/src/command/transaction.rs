@@ -8,7 +8,7 @@ use raft_kv_api::{
 };
 
 use super::draft::Draft;
-use super::{Execute, Origin, put};
+use super::{Execute, Origin, Writes, put};
 use crate::Store;
 use crate::item::{Item, ItemId};
 use crate::keys::KEY_VALUE_OVERHEAD_BYTES;
@@ -26,6 +26,14 @@ const SORTED_BYTES_MAX: usize = 1 << 20;
 const COUNTED_PER_VISIT: usize = 10_000;
 
 impl Execute for Transaction {
+    fn writes(&self, store: &Store) -> Writes<'_> {
+        Writes::Branches {
+            conditions: &self.conditions,
+            then: writes_of(&self.then, store),
+            otherwise: writes_of(&self.otherwise, store),
+        }
+    }
+
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         let fetch = &mut fetch_or_panic;
         let mut run = Run::new(store, origin.user, fetch);
@@ -49,30 +57,14 @@ impl Execute for Transaction {
     }
 }
 
-/// The steps that would be executed in this state, with those of nested transactions instead of
-/// these. Empty if the conditions are refused.
-pub(super) fn chosen_steps<'a>(
-    transaction: &'a Transaction,
-    store: &Store,
-    fetch: Fetch<'_>,
-) -> Vec<&'a Step> {
-    let mut run = Run::new(store, &[], fetch);
-    match run.decide(store, transaction) {
-        Ok(()) => steps_after(transaction, &mut run.decisions),
-        Err(_) => Vec::new(),
-    }
-}
-
-fn steps_after<'a>(transaction: &'a Transaction, decisions: &mut VecDeque<bool>) -> Vec<&'a Step> {
-    let succeeded = decisions.pop_front().unwrap_or_default();
-    let steps = transaction
-        .branch(succeeded)
-        .iter()
-        .flat_map(|step| match step {
-            Step::Transaction(nested) => steps_after(nested, decisions),
-            step => vec![step],
-        });
-    steps.collect()
+fn writes_of<'a>(steps: &'a [Step], store: &Store) -> Vec<Writes<'a>> {
+    let writes = steps.iter().filter_map(|step| match step {
+        Step::Put(put) => Some(put.writes(store)),
+        Step::Delete(delete) => Some(delete.writes(store)),
+        Step::Transaction(nested) => Some(nested.writes(store)),
+        Step::Get(_) => None,
+    });
+    writes.collect()
 }
 
 impl Store {

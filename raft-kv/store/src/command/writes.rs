@@ -1,0 +1,221 @@
+//! What a command may write, as it declares before it is executed.
+//!
+//! Quotas, alarms and recovery read this declaration, so they apply to a new command without
+//! knowing it. Debug builds compare each declaration with the effect of its command.
+
+use std::collections::BTreeMap;
+use std::iter;
+
+use bytes::Bytes;
+use raft_kv_api::{CommandReply, Condition, LeaseId};
+
+use crate::Store;
+use crate::item::Item;
+
+/// The most that a command may write.
+pub(crate) enum Writes<'a> {
+    /// The command sets a key. Quotas apply, and every alarm refuses it.
+    Key(KeyWrite<'a>),
+    /// The command grants a lease. Every alarm refuses it.
+    Lease,
+    /// The command removes keys, leases or history. Only a corruption alarm refuses it.
+    Deletion,
+    /// The command adds no key or lease, and the cluster needs it even during an alarm.
+    Maintenance,
+    /// The command makes all writes of `then` if the conditions are true or there are none.
+    /// Otherwise, it makes all writes of `otherwise`.
+    Branches {
+        conditions: &'a [Condition],
+        then: Vec<Self>,
+        otherwise: Vec<Self>,
+    },
+}
+
+/// A key that a command may set.
+pub(crate) struct KeyWrite<'a> {
+    pub(crate) key: &'a Bytes,
+    pub(crate) value: ValueWrite<'a>,
+    /// The lease to bind the key to; 0 for none.
+    pub(crate) lease: LeaseId,
+    /// Whether the key keeps its lease, instead of being bound to `lease`.
+    pub(crate) keeps_lease: bool,
+}
+
+/// The value that a command gives to a key.
+pub(crate) enum ValueWrite<'a> {
+    /// The key must exist, and keeps its value.
+    Unchanged,
+    /// The key gets a new value.
+    New {
+        /// The largest length of the whole value, in bytes.
+        len_max: usize,
+        /// The value, unless the command computes it. Recovery repairs corrupt values with it.
+        literal: Option<&'a Bytes>,
+    },
+}
+
+impl<'a> Writes<'a> {
+    /// The keys that the command may set, in any branch.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &KeyWrite<'a>> {
+        self.all().filter_map(|writes| match writes {
+            Self::Key(write) => Some(write),
+            _ => None,
+        })
+    }
+
+    /// Whether the command may set a key or grant a lease, in any branch.
+    pub(super) fn may_add(&self) -> bool {
+        self.all().any(|writes| match writes {
+            Self::Key(_) | Self::Lease => true,
+            Self::Deletion | Self::Maintenance | Self::Branches { .. } => false,
+        })
+    }
+
+    /// Visits this declaration and all nested ones, in order. Allocates only for branches.
+    fn all(&self) -> impl Iterator<Item = &Self> {
+        let mut pending = Vec::new();
+        iter::successors(Some(self), move |&writes| {
+            if let Self::Branches {
+                then, otherwise, ..
+            } = writes
+            {
+                pending.extend(then.iter().chain(otherwise).rev());
+            }
+            pending.pop()
+        })
+    }
+
+    /// Executes a command, and panics if it writes more than this declaration allows.
+    pub(super) fn assert_covers(
+        &self,
+        store: &mut Store,
+        execute: impl FnOnce(&mut Store) -> CommandReply,
+    ) -> CommandReply {
+        let revision = store.next_revision();
+        let lease_count = store.lease_count();
+        let reply = execute(store);
+
+        let may_grant = self.all().any(|it| matches!(it, Self::Lease));
+        assert!(
+            may_grant || store.lease_count() <= lease_count,
+            "a command declares that it grants a lease"
+        );
+
+        let may_delete = self
+            .all()
+            .any(|it| matches!(it, Self::Deletion | Self::Maintenance));
+        let mut by_key = BTreeMap::<&[u8], Vec<_>>::new();
+        for write in self.keys() {
+            by_key.entry(write.key).or_default().push(write);
+        }
+
+        for change in store
+            .history
+            .iter_from(revision)
+            .flat_map(|(_, changes)| changes)
+        {
+            let Some(after) = &change.after else {
+                assert!(may_delete, "a command declares that it deletes keys");
+                continue;
+            };
+            let before = change.before.as_ref();
+            let writes = by_key
+                .get(after.key())
+                .expect("a command declares each key that it sets");
+
+            // In a transaction, the value and the lease may come from different steps.
+            assert!(
+                writes
+                    .iter()
+                    .any(|it| after.value_len() <= it.value_len_max(before)),
+                "a command declares the largest length of each value"
+            );
+            assert!(
+                writes
+                    .iter()
+                    .any(|it| after.metadata().lease == it.lease_after(before)),
+                "a command declares the lease of each key"
+            );
+        }
+        reply
+    }
+}
+
+impl KeyWrite<'_> {
+    /// The largest length of the value after the write. `before` is the key's current item.
+    pub(crate) fn value_len_max(&self, before: Option<&Item>) -> usize {
+        match self.value {
+            ValueWrite::Unchanged => before.map_or(0, Item::value_len),
+            ValueWrite::New { len_max, .. } => len_max,
+        }
+    }
+
+    /// The lease of the key after the write; 0 for none. `before` is the key's current item.
+    pub(crate) fn lease_after(&self, before: Option<&Item>) -> LeaseId {
+        match before {
+            Some(item) if self.keeps_lease => item.metadata().lease,
+            _ => self.lease,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::Index;
+    use raft_kv_api::{Delete, Grant, KeyRange, Put};
+
+    use super::*;
+    use crate::Settings;
+    use crate::command::{Execute, Origin};
+
+    /// Executes a command with the declaration of another one, in a store that has the key `a`.
+    fn execute_as(command: &dyn Execute, declared: &dyn Execute) {
+        let origin = Origin {
+            index: Index(1),
+            user: &[],
+        };
+        let mut store = Store::new(Settings::default());
+        Put::new("a", "1").execute(&mut store, origin);
+
+        let writes = declared.writes(&store);
+        writes.assert_covers(&mut store, |store| command.execute(store, origin));
+    }
+
+    #[test]
+    #[should_panic(expected = "declares each key")]
+    fn an_undeclared_key_is_caught() {
+        execute_as(&Put::new("b", "1"), &Put::new("a", "1"));
+    }
+
+    #[test]
+    #[should_panic(expected = "declares the largest length")]
+    fn a_longer_value_than_declared_is_caught() {
+        execute_as(&Put::new("a", "12"), &Put::new("a", "2"));
+    }
+
+    #[test]
+    #[should_panic(expected = "declares the lease")]
+    fn another_lease_than_declared_is_caught() {
+        let leased = Put {
+            lease: 7,
+            ..Put::new("a", "1")
+        };
+        execute_as(&Put::new("a", "1"), &leased);
+    }
+
+    #[test]
+    #[should_panic(expected = "declares that it grants")]
+    fn an_undeclared_grant_is_caught() {
+        execute_as(&Grant::new(1000), &Put::new("a", "1"));
+    }
+
+    #[test]
+    #[should_panic(expected = "declares that it deletes")]
+    fn an_undeclared_deletion_is_caught() {
+        let delete = Delete {
+            keys: KeyRange::Key("a".into()),
+            want_previous: false,
+        };
+        execute_as(&delete, &Put::new("a", "1"));
+    }
+}
