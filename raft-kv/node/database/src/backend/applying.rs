@@ -67,7 +67,7 @@ impl Applying {
         self.wake();
     }
 
-    /// The reply to the next entry. `applied` is the last one in the database, if that is usable.
+    /// The reply to the next entry. `applied` is the last entry of a writable database.
     pub(super) fn reply(
         &mut self,
         at: LogId,
@@ -103,9 +103,9 @@ impl Applying {
         Poll::Ready(Ok(reply.map(|(_, reply)| reply)))
     }
 
-    /// Starts the next batch. `usable` is the position of the database, if it is usable.
-    pub(super) fn poll(&mut self, usable: Option<Position>, context: &mut Context<'_>) {
-        let Some(position) = usable else {
+    /// Starts the next batch. `writable` is the position of the database, if it is writable.
+    pub(super) fn poll(&mut self, writable: Option<Position>, context: &mut Context<'_>) {
+        let Some(position) = writable else {
             return;
         };
         let now = context.ticks();

@@ -1,25 +1,15 @@
 //! The decisions about the database. Like the replica, this code does no I/O: it starts jobs, and
 //! gets their results.
 //!
-//! | state | how to tell | next |
-//! | --- | --- | --- |
-//! | closed | no `position`, no damage | opening |
-//! | opening | no `position`, `is_busy` | usable, unfit; closed if it fails |
-//! | usable | `is_usable` | unfit; syncing or asking, for a snapshot |
-//! | syncing | a `position`, `is_busy` | usable, unfit |
-//! | unfit | [damaged](crate::damage), or open and not `is_usable` | asking; opening if closed |
-//! | asking | a replacement that has not closed the database | replacing, or the state before |
-//! | replacing | a replacement that has closed it | usable; closed or unfit if it fails |
-//!
-//! A damaged database is unfit and usable at once if no member has a better one.
-//! A usable database goes on applying entries while it is syncing or asking. After a failure,
-//! `backoff` delays the next attempt. Threads note damage at any time, so `is_usable` is computed
-//! once for each round and result, and all decisions in between agree.
+//! [`DatabaseState`] says what the database can do, and [`Task`] what is being done to it. After a
+//! failure, `backoff` delays the next task. Threads note damage at any time, so the [`Fitness`] is
+//! computed once for each round and result, and all decisions in between agree.
 
 mod applying;
 mod job;
 mod offers;
 mod replacement;
+mod state;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -51,6 +41,7 @@ pub use offers::Object;
 use offers::Offers;
 pub(crate) use offers::{Offered, Readable};
 use replacement::Replacement;
+use state::{DatabaseState, Fitness, Task};
 
 /// The staged files of a failed replacement stay for this number of election timeouts.
 const STAGED_TIMEOUTS: u64 = 60;
@@ -69,21 +60,13 @@ pub struct DatabaseBackend {
     passed: Index,
     /// The versions that were in force when the database was last open.
     versions: FormatVersions,
-    /// None while the database is closed.
-    position: Option<Position>,
-    /// Whether it is open, has the state of this cluster after all entries that the replica has
-    /// passed, and may be read.
-    is_readable: bool,
-    /// Whether it also takes commands.
-    is_usable: bool,
-    /// Whether it also has no known damage.
-    is_intact: bool,
-    /// Whether it needs the image of another member.
-    is_unfit: bool,
+    database: DatabaseState,
+    task: Task,
+    /// Whether the last round has found that the node needs the image of another member. Even a
+    /// healthy database needs one if it is behind the snapshot that the node receives.
+    needs_image: bool,
     /// The database is durable at least up to this entry.
     synced: Index,
-    /// Whether a thread syncs or opens the database.
-    is_busy: bool,
     applying: Applying,
     offers: Offers,
     replacements: Replacements,
@@ -97,7 +80,6 @@ pub struct DatabaseBackend {
 /// The attempts to replace the database by that of another member.
 #[derive(Default)]
 struct Replacements {
-    current: Option<Replacement>,
     /// The number of those that have begun since the last success.
     attempts: usize,
     /// The number of those whose image was damaged.
@@ -133,13 +115,10 @@ impl DatabaseBackend {
             write_backup: None,
             passed: Index::ZERO,
             versions: FormatVersions::FIRST,
-            position: None,
-            is_readable: false,
-            is_usable: false,
-            is_intact: false,
-            is_unfit: false,
+            database: DatabaseState::Closed,
+            task: Task::Idle,
+            needs_image: false,
             synced: Index::ZERO,
-            is_busy: false,
             applying: Applying::default(),
             offers: Offers::default(),
             replacements: Replacements::default(),
@@ -153,21 +132,21 @@ impl DatabaseBackend {
     /// being replaced.
     #[must_use]
     pub fn read_access(&self) -> Option<ReadAccess> {
-        self.is_readable.then(|| ReadAccess {
+        self.database.is_readable().then(|| ReadAccess {
             host: self.host.clone(),
             needed: self.passed,
         })
     }
 
     fn update_version(&mut self) {
-        if let Some(position) = self.position {
+        if let Some(position) = self.database.position() {
             self.versions = position.versions;
         }
     }
 
     /// The database was opened, or closed.
     pub(crate) fn set_position(&mut self, position: Option<Position>) {
-        self.position = position;
+        self.database = DatabaseState::at(position);
         self.synced = Index::ZERO;
         self.update_version();
         self.applying.forget_results();
@@ -185,21 +164,13 @@ impl DatabaseBackend {
     /// Why the last batch did not fit on the disk, or the attempt to open or replace the database.
     fn why_full(&self) -> Option<&str> {
         match &self.backoff {
-            Some(Backoff { cause, .. }) if cause.fault == Fault::Full && !self.is_usable => {
+            Some(Backoff { cause, .. })
+                if cause.fault == Fault::Full && !self.database.is_writable() =>
+            {
                 Some(&cause.why)
             }
             _ => self.applying.full(),
         }
-    }
-
-    /// The position of a usable database.
-    fn usable(&self) -> Option<Position> {
-        if self.is_usable { self.position } else { None }
-    }
-
-    /// The position of a database that is usable and has no known damage.
-    fn intact(&self) -> Option<Position> {
-        if self.is_intact { self.position } else { None }
     }
 
     /// Tells the host what the answers of the other members allow for a damaged database.
@@ -229,36 +200,45 @@ impl DatabaseBackend {
         });
     }
 
-    fn update_usable(&mut self, context: &mut Context<'_>) {
-        if let Some(position) = self.position {
-            context.set_copied_at(position.copied_at);
-        }
+    fn update_fitness(&mut self, context: &mut Context<'_>) {
         self.update_allowed_usage(context);
-
-        let passed = context.applied();
-        let has_state = |position: Position| {
-            let applied = position.applied.index;
-            // A new or restored database learns its cluster with the next entry. A restored one
-            // does not fit if its node has joined another cluster instead.
-            if position.cluster == ClusterId::UNKNOWN {
-                applied == passed
-            } else {
-                applied >= passed
-            }
+        let Some(position) = self.database.position() else {
+            return;
         };
+        context.set_copied_at(position.copied_at);
 
-        let was_usable = self.is_usable;
-        let usage = self.host.usage();
-        self.is_readable = self.position.is_some_and(has_state) && usage >= Usage::Reads;
-        self.is_usable = self.is_readable && usage == Usage::Commands;
-        self.is_intact = self.is_usable && self.damage().is_none();
-        if self.is_usable != was_usable {
+        let was_writable = self.database.is_writable();
+        let fitness = self.fitness_at(position, context.applied());
+        self.database = DatabaseState::Open { position, fitness };
+        if self.database.is_writable() != was_writable {
             self.applying.wake();
         }
     }
 
+    /// What the open database can do, if the replica has passed all entries up to `passed`.
+    fn fitness_at(&self, position: Position, passed: Index) -> Fitness {
+        let applied = position.applied.index;
+        // A new or restored database learns its cluster with the next entry. A restored one does
+        // not fit if its node has joined another cluster instead.
+        let has_state = if position.cluster == ClusterId::UNKNOWN {
+            applied == passed
+        } else {
+            applied >= passed
+        };
+        if !has_state {
+            return Fitness::Unreadable;
+        }
+
+        match self.host.usage() {
+            Usage::Nothing => Fitness::Unreadable,
+            Usage::Reads => Fitness::ReadOnly,
+            Usage::Commands if self.damage().is_some() => Fitness::Degraded,
+            Usage::Commands => Fitness::Healthy,
+        }
+    }
+
     fn is_blocked(&self) -> bool {
-        self.is_full() || (self.has_cluster && !self.is_usable)
+        self.is_full() || (self.has_cluster && !self.database.is_writable())
     }
 
     fn problem(&self) -> Option<Problem> {
@@ -267,21 +247,23 @@ impl DatabaseBackend {
                 "the disk of the database is full, so this node applies no commands: {why}; free some space"
             )));
         }
-        if self.is_intact || !self.has_cluster {
+        if self.database.is_healthy() || !self.has_cluster {
             return None;
         }
 
         let awaited = self.replacements.awaited.iter();
         let awaited: Vec<_> = awaited.map(|it| format!("node {}", it.node)).collect();
         let state = match (self.damage(), &self.backoff) {
-            (Some(_), Some(_)) if self.is_usable => "is damaged, but stays in use",
-            (Some(_), Some(_)) if self.is_readable && !awaited.is_empty() => &format!(
+            (Some(_), Some(_)) if self.database.is_writable() => "is damaged, but stays in use",
+            (Some(_), Some(_)) if self.database.is_readable() && !awaited.is_empty() => &format!(
                 "is damaged, and serves only reads while {} may have an intact one",
                 awaited.join(" or ")
             ),
-            (Some(_), Some(_)) if self.is_readable => "is damaged, and serves only reads",
+            (Some(_), Some(_)) if self.database.is_readable() => {
+                "is damaged, and serves only reads"
+            }
             (Some(_), _) => "is damaged",
-            (None, None) if self.replacements.current.is_some() => "is behind",
+            (None, None) if self.task.is_replacing() => "is behind",
             (None, _) => "is not usable",
         };
         Some(Problem::other(match &self.backoff {
@@ -314,31 +296,27 @@ impl DatabaseBackend {
     fn provide_state(&mut self, context: &mut Context<'_>) {
         let snapshot = context.receiving().map(|it| it.file.last.index);
         let needed = context.applied().max(snapshot.unwrap_or_default());
-        let has_state = self.intact().is_some_and(|it| it.applied.index >= needed);
-        self.is_unfit = !has_state && (self.position.is_some() || self.damage().is_some());
+        let healthy = self.database.position_if(Fitness::Healthy);
+        let has_state = healthy.is_some_and(|it| it.applied.index >= needed);
+        self.needs_image = !has_state && (self.database.is_open() || self.damage().is_some());
 
         // The log may have brought the state meanwhile. An older image would lose entries then.
-        let can_cancel = self
-            .replacements
-            .current
-            .as_ref()
-            .is_some_and(|it| !it.has_closed());
+        let can_cancel = matches!(&self.task, Task::Replacing(it) if !it.has_closed());
         if has_state && can_cancel {
-            self.replacements.current = None;
+            self.task = Task::Idle;
         }
-        if let Some(replacement) = &mut self.replacements.current {
-            return replacement.require(needed);
-        }
-        if self.is_busy {
-            return;
+        match &mut self.task {
+            Task::Replacing(replacement) => return replacement.require(needed),
+            Task::Opening | Task::Syncing => return,
+            Task::Idle => {}
         }
 
         // A failed replacement has left it closed, or the disk was full at the start.
         let can_open = self.damage().is_none_or(|it| it.possible > Usage::Nothing);
-        let is_closed = self.position.is_none() && can_open;
+        let is_closed = !self.database.is_open() && can_open;
         let is_full = self.pause().is_some_and(|it| it.fault == Fault::Full);
         if is_closed && !is_full {
-            self.is_busy = true;
+            self.task = Task::Opening;
             Work::Open(context.cluster()).start(context);
         } else if has_state {
             self.make_durable(snapshot.unwrap_or_default(), context);
@@ -352,7 +330,7 @@ impl DatabaseBackend {
         if needed <= self.synced {
             self.backoff = None;
         } else if self.pause().is_none() {
-            self.is_busy = true;
+            self.task = Task::Syncing;
             Work::Sync.start(context);
         }
     }
@@ -369,7 +347,7 @@ impl DatabaseBackend {
         let sources = self.sources(context);
         self.replacements.attempts += 1;
         self.replacements.was_for_snapshot = context.receiving().is_some();
-        self.replacements.current = Some(Replacement::new(needed, sources));
+        self.task = Task::Replacing(Box::new(Replacement::new(needed, sources)));
     }
 
     /// Whether the node receives a snapshot, and the last attempt began without one. A snapshot
@@ -397,16 +375,16 @@ impl DatabaseBackend {
     }
 
     fn poll_replacement(&mut self, context: &mut Context<'_>) {
-        let Some(replacement) = &mut self.replacements.current else {
+        let Task::Replacing(replacement) = &mut self.task else {
             return;
         };
 
         let may_close = !self.applying.is_running();
         let steps = &mut self.replacements.steps;
         match replacement.poll(may_close, steps, &mut self.replacements.unfit, context) {
-            Ok(()) if replacement.has_closed() && self.position.is_some() => {
+            Ok(()) if replacement.has_closed() && self.database.is_open() => {
                 self.set_position(None);
-                self.update_usable(context);
+                self.update_fitness(context);
             }
             Ok(()) => {}
             Err(failure) => self.give_up_replacement(failure, context),
@@ -415,13 +393,14 @@ impl DatabaseBackend {
 
     fn on_step(&mut self, done: Result<StepDone, Failure>, context: &mut Context<'_>) {
         self.replacements.steps += 1;
-        let replacement = self.replacements.current.as_mut();
-        let replacement = replacement.expect("a replacement does not end while a step runs");
+        let Task::Replacing(replacement) = &mut self.task else {
+            unreachable!("a replacement does not end while a step runs");
+        };
 
         match done.and_then(|done| replacement.on_step(done)) {
             Ok(None) => {}
             Ok(Some(position)) => {
-                self.replacements.current = None;
+                self.task = Task::Idle;
                 self.replacements.attempts = 0;
                 self.replacements.damaged_images = 0;
                 self.backoff = None;
@@ -434,11 +413,9 @@ impl DatabaseBackend {
     }
 
     fn give_up_replacement(&mut self, failure: Failure, context: &mut Context<'_>) {
-        let replacement = self
-            .replacements
-            .current
-            .take()
-            .expect("it has just failed");
+        let Task::Replacing(replacement) = mem::replace(&mut self.task, Task::Idle) else {
+            unreachable!("only a running replacement fails");
+        };
         self.replacements.has_found_none =
             !replacement.has_closed() || failure.fault == Fault::Damaged;
         Work::EndReplacement.start(context);
@@ -464,14 +441,8 @@ impl DatabaseBackend {
     }
 
     fn check_invariants(&self) {
-        let is_open = self.position.is_some();
-        assert!(is_open || !self.is_usable, "a usable database is open");
-
-        let Some(replacement) = &self.replacements.current else {
-            return;
-        };
-        assert!(!self.is_busy, "no sync or opening overlaps a replacement");
-        if replacement.has_closed() {
+        if matches!(&self.task, Task::Replacing(it) if it.has_closed()) {
+            let is_open = self.database.is_open();
             assert!(!is_open, "only its replacement opens the database again");
             assert!(!self.applying.is_running(), "a batch needs the database");
         }
@@ -482,7 +453,7 @@ impl DatabaseBackend {
     }
 
     fn remove_staged(&mut self, context: &mut Context<'_>) {
-        let is_needed = self.replacements.current.is_some() || !self.is_usable;
+        let is_needed = self.task.is_replacing() || !self.database.is_writable();
         if !is_needed && self.replacements.tidy_at.is_some_and(|at| at <= self.now) {
             self.replacements.tidy_at = None;
             Work::RemoveStaged.start(context);
@@ -516,7 +487,7 @@ impl Backend for DatabaseBackend {
             // The core limits the entries that wait for the database.
             is_behind: false,
             is_blocked,
-            is_unusable: self.has_cluster && (is_blocked || !self.is_intact),
+            is_unusable: self.has_cluster && (is_blocked || !self.database.is_healthy()),
             reuses_state: true,
         }
     }
@@ -551,7 +522,8 @@ impl Backend for DatabaseBackend {
         _: &[Entry],
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<EntryReply>, Fatal>> {
-        let applied = self.usable().map(|position| position.applied);
+        let writable = self.database.position_if(Fitness::Degraded);
+        let applied = writable.map(|position| position.applied);
         let reply = ready!(self.applying.reply(entry.id, applied))?;
         self.passed = entry.id.index;
         self.update_version();
@@ -586,7 +558,7 @@ impl Backend for DatabaseBackend {
         if snapshot.parts.is_some() {
             return context.refuse_parts(snapshot);
         }
-        if self.is_usable && snapshot.file.last.index <= self.synced {
+        if self.database.is_writable() && snapshot.file.last.index <= self.synced {
             return StateOfSnapshot::Present;
         }
 
@@ -609,11 +581,12 @@ impl Backend for DatabaseBackend {
     }
 
     fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<Object>> {
+        let healthy = self.database.position_if(Fitness::Healthy);
         let object = Name::decode(name).and_then(|name| {
-            match self.offers.object(name, self.intact(), self.now) {
+            match self.offers.object(name, healthy, self.now) {
                 // A node that waits for an image does not catch up, so nobody may wait for it.
                 None | Some(Object(Readable::Answer(Answer::Behind(_))))
-                    if self.is_unfit && matches!(name, Name::Offer { .. }) =>
+                    if self.needs_image && matches!(name, Name::Offer { .. }) =>
                 {
                     Some(Object(Readable::Answer(Answer::Unfit)))
                 }
@@ -624,13 +597,9 @@ impl Backend for DatabaseBackend {
     }
 
     fn downloads(&mut self, priority: Priority) -> impl Iterator<Item = &mut Download> {
-        let download = match priority {
-            Priority::High => None,
-            Priority::Low => self
-                .replacements
-                .current
-                .as_mut()
-                .and_then(Replacement::download),
+        let download = match (priority, &mut self.task) {
+            (Priority::Low, Task::Replacing(replacement)) => replacement.download(),
+            _ => None,
         };
         download.into_iter()
     }
@@ -644,23 +613,23 @@ impl Backend for DatabaseBackend {
 
         match done {
             Done::Applied(applied) => {
-                self.position = Some(applied.position);
+                self.database = DatabaseState::at(Some(applied.position));
                 self.applying.on_applied(*applied, context);
             }
             Done::NotApplied { position, full } => {
-                self.position = position;
+                self.database = DatabaseState::at(position);
                 self.applying.on_not_applied(full, context);
             }
             Done::Hashed(at, scanned) => context.end_scan(at, scanned),
             Done::Synced(synced) => {
-                self.is_busy = false;
+                self.task = Task::Idle;
                 match synced {
                     Ok(synced) => self.synced = synced,
                     Err(failure) => self.back_off(failure, context),
                 }
             }
             Done::Opened(opened) => {
-                self.is_busy = false;
+                self.task = Task::Idle;
                 match opened {
                     Ok(position) => self.set_position(Some(position)),
                     Err(failure) => self.back_off(failure, context),
@@ -669,7 +638,7 @@ impl Backend for DatabaseBackend {
             Done::Offered(offered) => self.offers.on_offered(offered, context),
             Done::Step(done) => self.on_step(done, context),
         }
-        self.update_usable(context);
+        self.update_fitness(context);
     }
 
     fn poll(&mut self, context: &mut Context<'_>) {
@@ -683,12 +652,13 @@ impl Backend for DatabaseBackend {
             self.keep_staged(context);
         }
         self.now = context.ticks();
-        self.update_usable(context);
+        self.update_fitness(context);
 
         self.provide_state(context);
         self.poll_replacement(context);
-        self.applying.poll(self.usable(), context);
-        self.offers.poll(self.is_intact, context);
+        let writable = self.database.position_if(Fitness::Degraded);
+        self.applying.poll(writable, context);
+        self.offers.poll(self.database.is_healthy(), context);
         self.remove_staged(context);
 
         self.update_version();
@@ -698,7 +668,9 @@ impl Backend for DatabaseBackend {
 
 impl WithSessions for DatabaseBackend {
     fn session_count(&self) -> usize {
-        self.position.map_or(0, |position| position.session_count)
+        self.database
+            .position()
+            .map_or(0, |position| position.session_count)
     }
 
     /// The image is made only when the backup is written, so it may have later entries.
@@ -715,8 +687,7 @@ impl WithSessions for DatabaseBackend {
 impl fmt::Debug for DatabaseBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DatabaseBackend")
-            .field("position", &self.position)
-            .field("is_usable", &self.is_usable)
+            .field("database", &self.database)
             .finish_non_exhaustive()
     }
 }

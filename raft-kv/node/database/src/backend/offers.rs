@@ -48,15 +48,15 @@ pub(super) struct Offers {
 }
 
 impl Offers {
-    /// None if this node has no such object. `intact` is the position of its database.
+    /// None if this node has no such object. `healthy` is the position of its database.
     pub(super) fn object(
         &mut self,
         name: Name,
-        intact: Option<Position>,
+        healthy: Option<Position>,
         now: u64,
     ) -> Option<Object> {
         // Only a database that names its cluster can be verified by the receiver.
-        let position = intact.filter(|position| position.cluster != ClusterId::UNKNOWN)?;
+        let position = healthy.filter(|position| position.cluster != ClusterId::UNKNOWN)?;
 
         let readable = match name {
             Name::Manifest(id) => Readable::Manifest(self.find(|offer| offer.id == id, now)?),
@@ -84,11 +84,11 @@ impl Offers {
         Some(offered.clone())
     }
 
-    pub(super) fn poll(&mut self, is_intact: bool, context: &mut Context<'_>) {
+    pub(super) fn poll(&mut self, is_healthy: bool, context: &mut Context<'_>) {
         let now = context.ticks();
         let idle_max = context.timeouts(IDLE_TIMEOUTS);
         let has_ended = |(offered, asked_at): &mut (Arc<Offered>, u64)| {
-            !is_intact || offered.is_spoiled.load(Ordering::Relaxed) || now >= *asked_at + idle_max
+            !is_healthy || offered.is_spoiled.load(Ordering::Relaxed) || now >= *asked_at + idle_max
         };
         for (offered, _) in self.images.extract_if(.., has_ended) {
             Work::Forget(offered).start(context);
@@ -96,7 +96,7 @@ impl Offers {
 
         // A member that has to wait asks again.
         let is_wanted = std::mem::take(&mut self.is_wanted);
-        if is_wanted && is_intact && !self.is_preparing && self.images.len() < IMAGES_MAX {
+        if is_wanted && is_healthy && !self.is_preparing && self.images.len() < IMAGES_MAX {
             self.is_preparing = true;
             Work::Offer.start(context);
         }
