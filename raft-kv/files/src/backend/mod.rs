@@ -24,8 +24,8 @@ use raft_node_protocol::wire::operation_in;
 use raft_node_replica::fetch::Download;
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::{
-    Backend, BackendReport, BackendStatus, Fatal, IncomingSnapshot, Lane, Notice, ObjectToRead,
-    Priority, SnapshotRequest, StateOfSnapshot, WithSessions, apply_entry,
+    Applied, Backend, BackendReport, BackendStatus, Fatal, HashEvent, IncomingSnapshot, Lane,
+    Notice, ObjectToRead, Priority, SnapshotRequest, StateOfSnapshot, WithSessions, apply_entry,
 };
 
 use crate::data::{Catalog, DataConfig};
@@ -324,6 +324,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             // A value that blocks this node is lost on the others too.
             is_unusable: false,
             reuses_state: true,
+            copied_at: Index::ZERO,
         }
     }
 
@@ -351,11 +352,14 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
             garbage_since,
             // A checkpoint is small, but visits all keys.
             snapshot_interval_factor: store.key_count().div_ceil(KEYS_PER_INTERVAL) as u64,
-            state_hash: self.machine.state_hash(),
             // Only the version in force decides what a command does, so all releases are compared.
             hash_format: 0,
             defers_snapshots: false,
         }
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.machine.state_hash()
     }
 
     fn check_command(&self, command: &Bytes) -> Result<(), String> {
@@ -370,7 +374,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         entry: &Entry,
         following: &[Entry],
         context: &mut Context<'_, M>,
-    ) -> Poll<Result<Option<M::Output>, Fatal>> {
+    ) -> Poll<Result<Applied<M::Output>, Fatal>> {
         if entry.id.index > self.prepared {
             self.prepare(entry, following);
         }
@@ -384,13 +388,13 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
 
         store.set_proposer(context.has_proposed(entry.id));
         let output = apply_entry(&mut self.machine, entry)?;
-        context.note_applied(entry, &self.machine);
+        let applied = Applied::hashed(output, &self.machine);
 
         if let Some(bytes) = &mut self.unsaved_bytes {
             *bytes += entry.len_bytes() as u64;
         }
         self.values.finish_entry();
-        Poll::Ready(Ok(output))
+        Poll::Ready(Ok(applied))
     }
 
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
@@ -483,13 +487,19 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         self.archive().clone()
     }
 
-    fn on_result(&mut self, result: StoreResult, context: &mut Context<'_, M>) {
+    fn on_result(
+        &mut self,
+        result: StoreResult,
+        context: &mut Context<'_, M>,
+    ) -> Option<HashEvent<Self::Job>> {
         match result {
             StoreResult::History(result) => self.on_history_result(result, context),
             StoreResult::ValuesLoaded(loaded) => self.values.on_loaded(loaded, context),
             StoreResult::LacksValues(lost) => self.values.fetch(lost.items, context),
             StoreResult::Items(transfer, stored) => self.on_items_stored(transfer, stored, context),
         }
+        // The store needs no scans, and no job replaces it.
+        None
     }
 
     fn poll(&mut self, context: &mut Context<'_, M>) {

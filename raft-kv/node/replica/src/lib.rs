@@ -29,9 +29,9 @@ pub use action::{
     WriteFailure,
 };
 pub use backend::{
-    Backend, BackendReport, BackendStatus, Context, DiskSpace, IncomingSnapshot, MemoryBackend,
-    NotReceived, Priority, SnapshotRequest, StateOfSnapshot, WithSessions, apply_entry,
-    panic_message,
+    Applied, Backend, BackendReport, BackendStatus, Context, DiskSpace, HashEvent,
+    IncomingSnapshot, MemoryBackend, NotReceived, Priority, SnapshotRequest, StateOfSnapshot,
+    WithSessions, apply_entry, panic_message,
 };
 pub use parts::addresses::addresses;
 pub use parts::comparison::Divergence;

@@ -13,25 +13,19 @@ use std::task::Poll;
 
 use raft_core::{Entries, Index, LogId};
 use raft_node_machine::EntryReply;
-use raft_node_replica::Fatal;
+use raft_node_replica::{Applied, Fatal};
 
 use super::{Backoff, Context, Job, Work};
 use crate::batch::BatchReply;
 use crate::engine::Failure;
 use crate::files::DATABASE_DIR;
-use crate::host::Applied;
+use crate::host;
 use crate::records::Position;
-
-/// A reply, with the hash that members compare.
-pub(super) struct HashedReply {
-    pub(super) reply: EntryReply,
-    pub(super) hash: u64,
-}
 
 #[derive(Default)]
 pub(super) struct Applying {
     /// The replies to the commands that the replica has not passed yet.
-    replies: VecDeque<(Index, HashedReply)>,
+    replies: VecDeque<(Index, Applied<EntryReply>)>,
     is_running: bool,
     /// Whether the replica has asked for an entry that the database lacks.
     is_awaited: bool,
@@ -72,7 +66,7 @@ impl Applying {
         &mut self,
         at: LogId,
         applied: Option<LogId>,
-    ) -> Poll<Result<Option<HashedReply>, Fatal>> {
+    ) -> Poll<Result<Applied<EntryReply>, Fatal>> {
         if let Some((entry, fatal)) = &self.unknown_command
             && *entry == at
         {
@@ -100,7 +94,7 @@ impl Applying {
             .is_some()
         {}
         let reply = self.replies.pop_front_if(|(index, _)| *index == at.index);
-        Poll::Ready(Ok(reply.map(|(_, reply)| reply)))
+        Poll::Ready(Ok(reply.map_or(Applied::NoOutput, |(_, reply)| reply)))
     }
 
     /// Starts the next batch. `writable` is the position of the database, if it is writable.
@@ -126,13 +120,14 @@ impl Applying {
         let batch = Work::Apply {
             cluster: context.cluster(),
             entries,
-            may_compare: context.scans_running() == 0,
+            may_compare: !context.is_scanning(),
         };
         batch.start(context);
     }
 
-    pub(super) fn on_applied(&mut self, applied: Applied, context: &mut Context<'_>) {
-        let Applied {
+    /// Keeps the replies of a batch. Returns the scan that the batch has prepared, if any.
+    pub(super) fn on_applied(&mut self, applied: host::Applied) -> Option<Job> {
+        let host::Applied {
             outcome,
             output_hashes,
             scan,
@@ -142,7 +137,11 @@ impl Applying {
         self.full = None;
         let replies = outcome.replies.into_iter().zip(output_hashes);
         for (BatchReply { index, reply, .. }, hash) in replies {
-            self.replies.push_back((index, HashedReply { reply, hash }));
+            let applied = Applied::Output {
+                output: reply,
+                hash,
+            };
+            self.replies.push_back((index, applied));
         }
         self.wake();
 
@@ -150,9 +149,7 @@ impl Applying {
         self.unknown_command =
             (outcome.unknown_command).map(|error| (at, Fatal::Apply { at, error }));
 
-        if let Some(scan) = scan {
-            context.start_scan(Job(Work::Hash(scan)));
-        }
+        scan.map(|scan| Job(Work::Hash(scan)))
     }
 
     pub(super) fn on_not_applied(&mut self, full: Option<Failure>, context: &Context<'_>) {

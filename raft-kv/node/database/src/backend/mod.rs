@@ -18,14 +18,15 @@ use std::task::{Poll, ready};
 use std::{fmt, io, mem};
 
 use bytes::Bytes;
-use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Payload, Term};
+use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Term};
 use raft_node_machine::{EntryReply, StateSnapshot};
 use raft_node_protocol::release::{FormatVersions, Release};
 use raft_node_protocol::{FileKind, Problem, ProblemKind};
 use raft_node_replica::fetch::Download;
 use raft_node_replica::{
-    Backend, BackendReport, BackendStatus, Fatal, FoundDamage, IncomingSnapshot, NotReceived,
-    ObjectToRead, Priority, SnapshotRequest, StateOfSnapshot, WithSessions,
+    Applied, Backend, BackendReport, BackendStatus, Fatal, FoundDamage, HashEvent,
+    IncomingSnapshot, NotReceived, ObjectToRead, Priority, SnapshotRequest, StateOfSnapshot,
+    WithSessions,
 };
 
 use crate::damage::{Damage, Usage};
@@ -67,6 +68,8 @@ pub struct DatabaseBackend {
     needs_image: bool,
     /// The database is durable at least up to this entry.
     synced: Index,
+    /// The entry up to which the database was a copy of another member's when it was last open.
+    copied_at: Index,
     applying: Applying,
     offers: Offers,
     replacements: Replacements,
@@ -119,6 +122,7 @@ impl DatabaseBackend {
             task: Task::Idle,
             needs_image: false,
             synced: Index::ZERO,
+            copied_at: Index::ZERO,
             applying: Applying::default(),
             offers: Offers::default(),
             replacements: Replacements::default(),
@@ -200,12 +204,12 @@ impl DatabaseBackend {
         });
     }
 
-    fn update_fitness(&mut self, context: &mut Context<'_>) {
+    fn update_fitness(&mut self, context: &Context<'_>) {
         self.update_allowed_usage(context);
         let Some(position) = self.database.position() else {
             return;
         };
-        context.set_copied_at(position.copied_at);
+        self.copied_at = position.copied_at;
 
         let was_writable = self.database.is_writable();
         let fitness = self.fitness_at(position, context.applied());
@@ -391,14 +395,18 @@ impl DatabaseBackend {
         }
     }
 
-    fn on_step(&mut self, done: Result<StepDone, Failure>, context: &mut Context<'_>) {
+    fn on_step(
+        &mut self,
+        done: Result<StepDone, Failure>,
+        context: &mut Context<'_>,
+    ) -> Option<HashEvent<Job>> {
         self.replacements.steps += 1;
         let Task::Replacing(replacement) = &mut self.task else {
             unreachable!("a replacement does not end while a step runs");
         };
 
         match done.and_then(|done| replacement.on_step(done)) {
-            Ok(None) => {}
+            Ok(None) => None,
             Ok(Some(position)) => {
                 self.task = Task::Idle;
                 self.replacements.attempts = 0;
@@ -406,9 +414,12 @@ impl DatabaseBackend {
                 self.backoff = None;
                 self.set_position(Some(position));
                 self.synced = position.applied.index;
-                context.restart_hashes(context.applied());
+                Some(HashEvent::StateReplaced)
             }
-            Err(failure) => self.give_up_replacement(failure, context),
+            Err(failure) => {
+                self.give_up_replacement(failure, context);
+                None
+            }
         }
     }
 
@@ -489,6 +500,7 @@ impl Backend for DatabaseBackend {
             is_blocked,
             is_unusable: self.has_cluster && (is_blocked || !self.database.is_healthy()),
             reuses_state: true,
+            copied_at: self.copied_at,
         }
     }
 
@@ -504,11 +516,14 @@ impl Backend for DatabaseBackend {
             awaited_lanes: Vec::new(),
             garbage_since: None,
             snapshot_interval_factor: 1,
-            state_hash: None,
             // Another version may scan in another way.
             hash_format: self.host.release.version_max.into(),
             defers_snapshots: false,
         }
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        None
     }
 
     /// A damaged database is replaced as a whole, so no single command depends on the damage.
@@ -520,21 +535,14 @@ impl Backend for DatabaseBackend {
         &mut self,
         entry: &Entry,
         _: &[Entry],
-        context: &mut Context<'_>,
-    ) -> Poll<Result<Option<EntryReply>, Fatal>> {
+        _: &mut Context<'_>,
+    ) -> Poll<Result<Applied<EntryReply>, Fatal>> {
         let writable = self.database.position_if(Fitness::Degraded);
         let applied = writable.map(|position| position.applied);
         let reply = ready!(self.applying.reply(entry.id, applied))?;
         self.passed = entry.id.index;
         self.update_version();
-
-        match (&reply, &entry.payload) {
-            (Some(reply), _) => context.note_output(self.passed, reply.hash),
-            // The database was ahead, so the output is not known.
-            (None, Payload::Command(_)) => context.restart_hashes(self.passed),
-            (None, _) => context.note_output(self.passed, 0),
-        }
-        Poll::Ready(Ok(reply.map(|it| it.reply)))
+        Poll::Ready(Ok(reply))
     }
 
     fn tick(&mut self, _: Option<Term>, _: u32) -> Vec<Bytes> {
@@ -606,21 +614,27 @@ impl Backend for DatabaseBackend {
 
     fn file_list(&self) {}
 
-    fn on_result(&mut self, JobResult(done): JobResult, context: &mut Context<'_>) {
+    fn on_result(
+        &mut self,
+        JobResult(done): JobResult,
+        context: &mut Context<'_>,
+    ) -> Option<HashEvent<Self::Job>> {
         if let Some(notice) = done.notice() {
             context.notify(notice);
         }
 
+        let mut event = None;
         match done {
             Done::Applied(applied) => {
                 self.database = DatabaseState::at(Some(applied.position));
-                self.applying.on_applied(*applied, context);
+                let scan = self.applying.on_applied(*applied);
+                event = scan.map(HashEvent::ScanPrepared);
             }
             Done::NotApplied { position, full } => {
                 self.database = DatabaseState::at(position);
                 self.applying.on_not_applied(full, context);
             }
-            Done::Hashed(at, scanned) => context.end_scan(at, scanned),
+            Done::Hashed(at, scanned) => event = Some(HashEvent::ScanEnded(at, scanned)),
             Done::Synced(synced) => {
                 self.task = Task::Idle;
                 match synced {
@@ -636,9 +650,10 @@ impl Backend for DatabaseBackend {
                 }
             }
             Done::Offered(offered) => self.offers.on_offered(offered, context),
-            Done::Step(done) => self.on_step(done, context),
+            Done::Step(done) => event = self.on_step(done, context),
         }
         self.update_fitness(context);
+        event
     }
 
     fn poll(&mut self, context: &mut Context<'_>) {

@@ -2,16 +2,16 @@
 
 use std::collections::VecDeque;
 
-use raft_core::{ClusterId, Entries, Entry, Index, LogId, MemberId, Payload, Raft, RoleName};
-use raft_node_machine::StateMachine;
-use raft_node_machine::hash::Scanned;
-use raft_node_protocol::wire::asks_for_hash;
+use raft_core::{ClusterId, Entries, Entry, Index, LogId, MemberId, Raft, RoleName};
 
 use super::{Backend, IncomingSnapshot, NotReceived, SnapshotRequest, StateOfSnapshot};
-use crate::parts::comparison::hashes::STATE_STEP;
+use crate::parts::comparison::hashes::is_hash_request;
 use crate::parts::local_node::{LocalNode, Phase, sources};
 use crate::parts::unapplied::Unapplied;
 use crate::{Action, Lane, Notice, WorkerJob};
+
+/// Each scan holds a copy of the state. Further requests are ignored, and their senders ask again.
+const SCANS_MAX: usize = 2;
 
 /// The replica, as its [`Backend`] sees it.
 pub struct Context<'a, B: Backend> {
@@ -127,7 +127,8 @@ impl<B: Backend> Context<'_, B> {
         self.local.sources()
     }
 
-    /// The same by the membership in the log, and only while this node knows a leader.
+    /// Like [`sources`](Self::sources), but uses the membership in the log. Returns `None` if no
+    /// leader is known.
     pub fn sources_with_leader(&self) -> Option<Vec<MemberId>> {
         let raft = self.local.raft()?;
         let leader = raft.leader()?;
@@ -179,68 +180,25 @@ impl<B: Backend> Context<'_, B> {
             core.retry_snapshot();
         }
     }
-}
 
-/// The hashes that members compare.
-impl<B: Backend> Context<'_, B> {
-    /// Passes the hash of the output of the next entry; 0 if it has no command.
-    pub fn note_output(&mut self, at: Index, hash: u64) {
-        self.local.hashes.add_output(at, hash);
+    /// Whether a thread is hashing the whole state.
+    pub fn is_scanning(&self) -> bool {
+        self.local.hashes.scans_running > 0
     }
 
-    /// Passes the hashes of a state machine that has just applied this entry.
-    pub fn note_applied(&mut self, entry: &Entry, machine: &impl StateMachine) {
-        let at = entry.id.index;
-        let output = match entry.payload {
-            Payload::Command(_) => machine.output_hash(),
-            Payload::Noop | Payload::Membership(_) => None,
-        };
-        self.note_output(at, output.unwrap_or(0));
-
-        let is_requested = is_hash_request(entry);
-        if is_requested || at.0.is_multiple_of(STATE_STEP) {
-            match machine.state_hash() {
-                None => {}
-                Some(hash) if is_requested => self.local.hashes.add_requested_state(at, hash),
-                Some(hash) => self.local.hashes.add_regular_state(at, hash),
-            }
+    /// Offers a job that hashes the whole state, after an entry that requests it. The replica
+    /// decides whether the job is created. `following` are some of the entries after the request.
+    pub fn offer_scan(&mut self, following: &[Entry], job: impl FnOnce() -> B::Job) {
+        // A node that catches up passes many old requests.
+        let is_outdated = following.iter().any(is_hash_request);
+        let hashes = &self.local.hashes;
+        if !is_outdated && !hashes.is_unstable && hashes.scans_running < SCANS_MAX {
+            self.start_scan(job());
         }
     }
 
-    /// Says that the state up to this entry does not come from the outputs that were passed.
-    pub fn restart_hashes(&mut self, at: Index) {
-        self.local.hashes.restart(at);
-    }
-
-    /// Says up to which entry the state is a copy of another member's; zero if it is none.
-    pub fn set_copied_at(&mut self, at: Index) {
-        self.local.hashes.copied_at = at;
-    }
-
-    /// Lets a thread hash the whole state. Pass its result to [`end_scan`](Self::end_scan).
-    pub fn start_scan(&mut self, job: B::Job) {
+    pub(crate) fn start_scan(&mut self, job: B::Job) {
         self.local.hashes.begin_scan();
         self.start_job(Lane::StateRead, job);
     }
-
-    /// False once a scan has found that equal states have different hashes.
-    pub fn is_comparable(&self) -> bool {
-        !self.local.hashes.is_unstable
-    }
-
-    /// The number of scans that have not ended.
-    pub fn scans_running(&self) -> usize {
-        self.local.hashes.scans_running
-    }
-
-    /// Passes the result for the state after the entry `at`, or why there is none.
-    pub fn end_scan(&mut self, at: Index, scanned: Result<Scanned, String>) {
-        self.local.hashes.end_scan(at, scanned);
-    }
-}
-
-/// Whether all members hash their whole states after this entry.
-#[inline]
-pub(super) fn is_hash_request(entry: &Entry) -> bool {
-    matches!(&entry.payload, Payload::Command(command) if asks_for_hash(command))
 }

@@ -12,16 +12,13 @@ use raft_node_machine::hash::{Scanned, StateScan};
 use raft_node_machine::{AnyMachine, Sessions, StateMachine, StateSnapshot, with_read_back};
 use raft_node_protocol::release::Release;
 
-use super::context::is_hash_request;
 use super::{
-    Backend, BackendReport, BackendStatus, Context, IncomingSnapshot, Priority, SnapshotRequest,
-    StateOfSnapshot, WithSessions,
+    Applied, Backend, BackendReport, BackendStatus, Context, HashEvent, IncomingSnapshot, Priority,
+    SnapshotRequest, StateOfSnapshot, WithSessions,
 };
 use crate::fetch::Download;
+use crate::parts::comparison::hashes::is_hash_request;
 use crate::{Fatal, ObjectToRead};
-
-/// Each scan holds a copy of the state. Further requests are ignored, and their senders ask again.
-const SCANS_MAX: usize = 2;
 
 /// A state machine that is in memory, and writes all of its state to a snapshot.
 #[derive(Debug, Default)]
@@ -52,6 +49,7 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
             is_blocked: false,
             is_unusable: false,
             reuses_state: false,
+            copied_at: Index::ZERO,
         }
     }
 
@@ -63,10 +61,13 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
             awaited_lanes: Vec::new(),
             garbage_since: None,
             snapshot_interval_factor: 1,
-            state_hash: self.machine.state_hash(),
             hash_format: self.machine.hash_format(),
             defers_snapshots: self.machine.defers_snapshots(),
         }
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.machine.state_hash()
     }
 
     fn check_command(&self, _: &Bytes) -> Result<(), String> {
@@ -78,18 +79,14 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
         entry: &Entry,
         following: &[Entry],
         context: &mut Context<'_, Self>,
-    ) -> Poll<Result<Option<M::Output>, Fatal>> {
+    ) -> Poll<Result<Applied<M::Output>, Fatal>> {
         let output = apply_entry(&mut self.machine, entry)?;
-        context.note_applied(entry, &self.machine);
+        let applied = Applied::hashed(output, &self.machine);
 
         if is_hash_request(entry) && self.machine.state_hash().is_none() {
-            // A node that catches up passes many old requests.
-            let is_outdated = following.iter().any(is_hash_request);
-            if !is_outdated && context.is_comparable() && context.scans_running() < SCANS_MAX {
-                context.start_scan(StateScan::new(&self.machine, entry.id));
-            }
+            context.offer_scan(following, || StateScan::new(&self.machine, entry.id));
         }
-        Poll::Ready(Ok(output))
+        Poll::Ready(Ok(applied))
     }
 
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
@@ -135,8 +132,12 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
 
     fn file_list(&self) {}
 
-    fn on_result(&mut self, (at, scanned): Self::JobResult, context: &mut Context<'_, Self>) {
-        context.end_scan(at, scanned);
+    fn on_result(
+        &mut self,
+        (at, scanned): Self::JobResult,
+        _: &mut Context<'_, Self>,
+    ) -> Option<HashEvent<Self::Job>> {
+        Some(HashEvent::ScanEnded(at, scanned))
     }
 
     fn poll(&mut self, _: &mut Context<'_, Self>) {}

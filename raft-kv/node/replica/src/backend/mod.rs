@@ -35,8 +35,9 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use raft_core::{Entry, Index, LogId, Term};
+use raft_node_machine::hash::Scanned;
 use raft_node_machine::wire::SnapshotHead;
-use raft_node_machine::{EntryReply, StateSnapshot};
+use raft_node_machine::{EntryReply, StateMachine, StateSnapshot};
 use raft_node_protocol::Problem;
 use raft_node_protocol::release::{FormatVersions, Release};
 
@@ -74,15 +75,17 @@ pub trait Backend: Send + Sized + 'static {
     /// What the node needs to know about the files, a few times for each tick.
     fn report(&self) -> BackendReport;
 
+    /// A hash of the present state, if that is cheap. Otherwise, members compare it by scans.
+    fn state_hash(&self) -> Option<u64>;
+
     // Commands.
 
     /// Checks a valid command before a leader proposes it. An error says why no node could apply
     /// it, which would stop the cluster.
     fn check_command(&self, command: &Bytes) -> Result<(), String>;
 
-    /// Returns the output of the next committed entry, once the state has its effect. There is
-    /// none if the entry has no command, or if its output is not known here. `following` are some
-    /// of the entries after it. The backend passes each entry to [`Context::note_output`].
+    /// Returns the result of the next committed entry, once the state has its effect. `following`
+    /// are some of the entries after it.
     ///
     /// After [`Poll::Pending`], [`BackendStatus::is_waiting`] must be set. When it is no longer,
     /// the replica asks for the same entry again.
@@ -91,7 +94,7 @@ pub trait Backend: Send + Sized + 'static {
         entry: &Entry,
         following: &[Entry],
         context: &mut Context<'_, Self>,
-    ) -> Poll<Result<Option<Self::Output>, Fatal>>;
+    ) -> Poll<Result<Applied<Self::Output>, Fatal>>;
 
     /// Passes the time, and returns the commands that a leader proposes because of it. See
     /// [`StateMachine::tick`](raft_node_machine::StateMachine::tick).
@@ -133,8 +136,12 @@ pub trait Backend: Send + Sized + 'static {
     /// The files that a check should find now.
     fn file_list(&self) -> Self::FileList;
 
-    /// Passes the result of a job.
-    fn on_result(&mut self, result: Self::JobResult, context: &mut Context<'_, Self>);
+    /// Passes the result of a job. Returns what it means for comparing members, if anything.
+    fn on_result(
+        &mut self,
+        result: Self::JobResult,
+        context: &mut Context<'_, Self>,
+    ) -> Option<HashEvent<Self::Job>>;
 
     /// Starts the jobs that are due. Called at the end of each round, once the node belongs to a
     /// cluster.
@@ -152,7 +159,40 @@ pub trait WithSessions: Backend<Output = EntryReply> {
     fn backup(&self, last: LogId) -> StateSnapshot;
 }
 
-/// Whether a backend can take more work.
+/// The result of an entry whose effect the state has.
+#[derive(Debug)]
+pub enum Applied<O> {
+    /// The command has this output. Members compare its hash.
+    Output { output: O, hash: u64 },
+    /// The entry has no command, or the state already had its effect, so the output is not known.
+    NoOutput,
+}
+
+impl<O> Applied<O> {
+    /// Adds the hash to the output that [`apply_entry`] has just returned for this state machine.
+    pub fn hashed(output: Option<O>, machine: &impl StateMachine) -> Self {
+        match output {
+            Some(output) => Self::Output {
+                output,
+                hash: machine.output_hash().unwrap_or(0),
+            },
+            None => Self::NoOutput,
+        }
+    }
+}
+
+/// What the result of a job means for the hashes that members compare.
+#[derive(Debug)]
+pub enum HashEvent<J> {
+    /// A thread has prepared this job, which hashes the whole state. The replica starts it.
+    ScanPrepared(J),
+    /// The scan of the state after this entry has ended. An error says why it has no result.
+    ScanEnded(Index, Result<Scanned, String>),
+    /// The state was replaced, so it no longer comes from the outputs that the replica has seen.
+    StateReplaced,
+}
+
+/// What the replica needs to know about a backend in each round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackendStatus {
     /// The versions in force.
@@ -171,6 +211,8 @@ pub struct BackendStatus {
     pub is_unusable: bool,
     /// The more entries the state has, the less of a snapshot's state has to be fetched.
     pub reuses_state: bool,
+    /// The entry up to which the state is a copy of another member's; zero if it is no copy.
+    pub copied_at: Index,
 }
 
 /// The condition of a backend's state and files.
@@ -188,8 +230,6 @@ pub struct BackendReport {
     pub garbage_since: Option<Index>,
     /// At least how many times less often than configured snapshots should be taken.
     pub snapshot_interval_factor: u64,
-    /// A hash of the present state, if that is cheap.
-    pub state_hash: Option<u64>,
     /// See [`StateMachine::hash_format`](raft_node_machine::StateMachine::hash_format).
     pub hash_format: u64,
     /// No snapshot should be taken before the next version is in force.

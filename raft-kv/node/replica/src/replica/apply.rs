@@ -9,7 +9,7 @@ use raft_node_protocol::release::FormatVersions;
 use super::Replica;
 use crate::parts::announcer::announce_members;
 use crate::parts::unapplied::Task;
-use crate::{Action, Backend};
+use crate::{Action, Applied, Backend};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Does the next task for the state machine, or a part of it. Returns false if there is none,
@@ -51,7 +51,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
             let (backend, mut context) = self.backend_in_context();
             match backend.apply(entry, rest.as_slice(), &mut context) {
-                Poll::Ready(Ok(output)) => self.on_applied(entry, output),
+                Poll::Ready(Ok(applied)) => self.on_applied(entry, applied),
                 Poll::Ready(Err(fatal)) => {
                     self.fail(fatal);
                     return count;
@@ -77,13 +77,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         count
     }
 
-    fn on_applied(&mut self, entry: &Entry, output: Option<B::Output>) {
+    fn on_applied(&mut self, entry: &Entry, applied: Applied<B::Output>) {
         let at = entry.id;
         self.local.applied = at.index;
         self.local.applied_term = at.term;
+        self.local.hashes.add_entry(entry, &applied, &self.backend);
 
-        match (&entry.payload, output) {
-            (Payload::Command(_), Some(output)) => {
+        match (&entry.payload, applied) {
+            (Payload::Command(_), Applied::Output { output, .. }) => {
                 // Only the node that has proposed the command has a waiter for it.
                 if let Some(waiter) = self.writes.applied(at) {
                     self.actions
@@ -91,12 +92,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 }
             }
             // The client tries again, and gets the output from its session.
-            (Payload::Command(_), None) => self.writes.give_up(at.index, &mut self.actions),
-            (Payload::Membership(membership), None) => {
+            (Payload::Command(_), Applied::NoOutput) => {
+                self.writes.give_up(at.index, &mut self.actions);
+            }
+            (Payload::Membership(membership), Applied::NoOutput) => {
                 announce_members(at.index, membership, &mut self.actions);
             }
-            (Payload::Noop, None) => {}
-            (_, Some(_)) => panic!("entry {at} has an output, but no command"),
+            (Payload::Noop, Applied::NoOutput) => {}
+            (_, Applied::Output { .. }) => panic!("entry {at} has an output, but no command"),
         }
     }
 

@@ -4,7 +4,7 @@ use raft_core::Index;
 use raft_node_protocol::release::FormatVersions;
 
 use super::Replica;
-use crate::{Backend, Context, Defragmentation};
+use crate::{Backend, Context, Defragmentation, HashEvent};
 
 /// The interval between two looks for files to remove or replace, in ticks.
 const TIDY_TICKS: u64 = 10;
@@ -60,7 +60,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     pub(super) fn on_backend_result(&mut self, result: B::JobResult) {
         let (backend, mut context) = self.backend_in_context();
-        backend.on_result(result, &mut context);
+        match backend.on_result(result, &mut context) {
+            Some(HashEvent::ScanPrepared(job)) => context.start_scan(job),
+            Some(HashEvent::ScanEnded(at, scanned)) => self.local.hashes.end_scan(at, scanned),
+            Some(HashEvent::StateReplaced) => self.local.hashes.restart(self.local.applied),
+            None => {}
+        }
+        self.local.hashes.copied_at = self.backend.status().copied_at;
     }
 
     /// Goes on with a defragmentation, and with the replacement of damaged segments.
@@ -84,9 +90,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             let (backend, mut context) = self.backend_in_context();
             backend.poll(&mut context);
 
-            let is_unusable = self.backend.status().is_unusable;
-            if is_unusable != self.local.is_backend_unusable {
-                self.local.is_backend_unusable = is_unusable;
+            let status = self.backend.status();
+            self.local.hashes.copied_at = status.copied_at;
+            if status.is_unusable != self.local.is_backend_unusable {
+                self.local.is_backend_unusable = status.is_unusable;
                 self.local.report_unusable();
             }
         }

@@ -131,7 +131,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Hashes of the state after some recent entries, with their indexes, ascending.
     #[must_use]
     pub fn state_hashes(&self) -> Vec<(u64, u64)> {
-        self.local.hashes.states(self.backend.report().state_hash)
+        self.local.hashes.states(self.backend.state_hash())
     }
 
     /// The newest entry after which the whole state was compared with that of another member.

@@ -2,8 +2,11 @@
 
 use std::collections::VecDeque;
 
-use raft_core::{Identity, Index};
+use raft_core::{Entry, Identity, Index, Payload};
 use raft_node_machine::hash::{HashSum, ItemHash, Kind, Scanned};
+use raft_node_protocol::wire::asks_for_hash;
+
+use crate::{Applied, Backend};
 
 /// The node keeps the last sums at multiples of each of these numbers. So two members have a sum
 /// for the same entry even if one is far ahead, and for each entry if they are close.
@@ -11,7 +14,7 @@ const SUM_STEPS: [u64; 5] = [1, 1 << 4, 1 << 8, 1 << 12, 1 << 16];
 const SUMS_MAX: usize = 32;
 
 /// The interval at which a cheap hash of the state is kept, in entries.
-pub(crate) const STATE_STEP: u64 = 256;
+const STATE_STEP: u64 = 256;
 const REGULAR_STATES_MAX: usize = 16;
 const REQUESTED_STATES_MAX: usize = 4;
 
@@ -61,9 +64,34 @@ impl OwnHashes {
         };
     }
 
-    pub(crate) fn add_output(&mut self, at: Index, hash: u64) {
+    /// Keeps the hashes for an entry that the backend has just applied.
+    pub(crate) fn add_entry<B: Backend>(
+        &mut self,
+        entry: &Entry,
+        applied: &Applied<B::Output>,
+        backend: &B,
+    ) {
+        let at = entry.id.index;
+        match (applied, &entry.payload) {
+            (Applied::Output { hash, .. }, _) => self.add_output(at, *hash),
+            // The other members have added an output that this node does not know.
+            (Applied::NoOutput, Payload::Command(_)) => self.restart(at),
+            (Applied::NoOutput, Payload::Noop | Payload::Membership(_)) => self.add_output(at, 0),
+        }
+
+        let is_requested = is_hash_request(entry);
+        if is_requested || at.0.is_multiple_of(STATE_STEP) {
+            match backend.state_hash() {
+                None => {}
+                Some(hash) if is_requested => self.add_requested_state(at, hash),
+                Some(hash) => self.add_regular_state(at, hash),
+            }
+        }
+    }
+
+    pub(super) fn add_output(&mut self, at: Index, hash: u64) {
         let run = &mut self.run;
-        assert_eq!(at, run.last.next(), "the backend reports each entry");
+        assert_eq!(at, run.last.next(), "a run has no gap");
         run.last = at;
         run.sum
             .add(ItemHash::new(Kind::WHOLE).word(at.0).word(hash).finish());
@@ -76,11 +104,11 @@ impl OwnHashes {
         }
     }
 
-    pub(crate) fn add_regular_state(&mut self, at: Index, hash: u64) {
+    pub(super) fn add_regular_state(&mut self, at: Index, hash: u64) {
         keep(&mut self.run.regular_states, REGULAR_STATES_MAX, at, hash);
     }
 
-    pub(crate) fn add_requested_state(&mut self, at: Index, hash: u64) {
+    pub(super) fn add_requested_state(&mut self, at: Index, hash: u64) {
         keep(
             &mut self.run.requested_states,
             REQUESTED_STATES_MAX,
@@ -164,6 +192,12 @@ impl OwnHashes {
         states.dedup();
         states
     }
+}
+
+/// Whether all members hash their whole states after this entry.
+#[inline]
+pub(crate) fn is_hash_request(entry: &Entry) -> bool {
+    matches!(&entry.payload, Payload::Command(command) if asks_for_hash(command))
 }
 
 fn keep(recent: &mut Recent, count_max: usize, at: Index, hash: u64) {

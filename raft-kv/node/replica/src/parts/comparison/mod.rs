@@ -25,9 +25,9 @@ use raft_node_protocol::wire::hash_command;
 use raft_node_protocol::{Problem, ProblemKind};
 
 use super::{LocalNode, Outbox};
+use crate::Backend;
 use crate::ticks::ticks_in;
 use crate::wire::{Difference, HashReport, PeerMessage};
-use crate::{Backend, BackendReport};
 pub use divergence::Divergence;
 use pair::Pair;
 
@@ -115,12 +115,11 @@ impl Comparisons {
         }
         self.report_at_ticks = local.ticks + local.timeouts(1).min(ticks_in(REPORT_PAUSE_MAX));
 
-        let backend = backend.report();
         self.update_members(local);
         self.judge(local);
-        self.send_reports(&backend, local, out);
+        self.send_reports(backend, local, out);
 
-        if backend.state_hash.is_none() && self.is_scan_due(local) && self.needs_scan(local) {
+        if backend.state_hash().is_none() && self.is_scan_due(local) && self.needs_scan(local) {
             // A refused proposal is repeated with the next reports.
             let proposed = local.core_mut().propose(vec![hash_command()]);
             if proposed.is_ok() {
@@ -146,7 +145,7 @@ impl Comparisons {
         peer.confirmed = report.heard;
         peer.wants_reply |= report.wants_reply;
 
-        let own = own_hashes(&backend.report(), local);
+        let own = own_hashes(backend, local);
         peer.applied = match report.outputs.last() {
             Some(&(index, _)) if report.format == own.format => Some(Index(index)),
             _ => None,
@@ -175,7 +174,7 @@ impl Comparisons {
         }
     }
 
-    fn send_reports(&mut self, backend: &BackendReport, local: &LocalNode, out: &mut impl Outbox) {
+    fn send_reports(&mut self, backend: &impl Backend, local: &LocalNode, out: &mut impl Outbox) {
         for (member, peer) in &mut self.peers {
             let stamp = stamp(peer.pair.difference, local);
             let wants_reply = peer.confirmed != Some(stamp);
@@ -297,12 +296,12 @@ impl Comparisons {
 }
 
 /// The part of a report that is the same for all members.
-fn own_hashes(backend: &BackendReport, local: &LocalNode) -> HashReport {
+fn own_hashes(backend: &impl Backend, local: &LocalNode) -> HashReport {
     HashReport {
-        format: backend.hash_format,
+        format: backend.report().hash_format,
         run: local.hashes.run_id(local.identity),
         outputs: local.hashes.outputs(),
-        states: local.hashes.states(backend.state_hash),
+        states: local.hashes.states(backend.state_hash()),
         copied_at: local.hashes.copied_at.0,
         ..HashReport::default()
     }

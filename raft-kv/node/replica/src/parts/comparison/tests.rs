@@ -135,7 +135,7 @@ fn a_failed_scan_or_another_format_is_not_comparable() {
         .hashes
         .end_scan(first.applied, Err("it has failed".into()));
     let backend = Probe::backend();
-    let mut report = own_hashes(&backend.report(), third);
+    let mut report = own_hashes(&backend, third);
     report.format ^= 1;
     members.parts[1].receive(member(3), &report, &backend, second);
 
