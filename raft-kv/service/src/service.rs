@@ -4,7 +4,7 @@ use std::borrow::Borrow;
 use std::marker::PhantomData;
 use std::sync::OnceLock;
 
-use raft_kv_api::{Kv, KvReply, NodeStatus, Readability, Reply, RequestError};
+use raft_kv_api::{Kv, KvReply, NodeStatus, Reply, RequestError};
 use raft_kv_files::data::DataConfig;
 use raft_kv_files::history::HistoryConfig;
 use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles};
@@ -169,11 +169,11 @@ where
     }
 
     fn select_writes(&mut self, batch: &mut Vec<Write<Kv>>, context: &Context<'_, Self>) {
-        let store: &Sessions<Store> = context.replica.backend().machine.borrow();
+        let store: &Sessions<Store> = context.backend().machine.borrow();
         // This adds long writes of earlier rounds, so it must run before the data limit is checked.
         self.long_writes.take_turns(batch, store);
         if store.limits_data(self.state_max) {
-            limit_data(batch, store, &context.replica.view(), self.state_max);
+            limit_data(batch, store, &context.view(), self.state_max);
         }
     }
 
@@ -182,9 +182,10 @@ where
         pending: PendingRead<KvRules>,
         context: &mut Context<'_, Self>,
     ) -> Option<PendingRead<KvRules>> {
-        let view = context.replica.view();
-        let backend = context.replica.backend_mut();
-        self.read(pending, backend, view, context.scheduler, context.deadline)
+        let view = context.view();
+        let scheduler = context.scheduler;
+        let deadline = context.deadline;
+        self.read(pending, context.backend_mut(), view, scheduler, deadline)
     }
 
     fn change_stream(&mut self, stream: StreamRequest<Self>, context: &Context<'_, Self>) {
@@ -210,33 +211,29 @@ where
 
         // A watch "from now" would begin in the past. Before the cluster is formed, the state may
         // be that of a backup, and the client still that of the old cluster.
-        if let Some(why) = context.replica.reason_not_to_show() {
+        if let Some(why) = context.reason_not_to_show() {
             return responder.send(header, Err(not_applied(why)));
         }
-        if context.replica.is_shutting_down() {
+        if context.is_leaving() {
             return responder.send(header, Ok(ENDED));
         }
 
-        let store = context.replica.backend().store();
+        let store = context.backend().store();
         watches.begin(responder, &stream.caller, watch, store, header);
     }
 
     fn poll(&mut self, context: &Context<'_, Self>) -> Polled<KvRules> {
-        let Context {
-            replica, scheduler, ..
-        } = context;
-        let view = replica.view();
-        let store = replica.backend().store();
-        let archive = replica.backend().archive();
+        let scheduler = context.scheduler;
+        let view = context.view();
+        let store = context.backend().store();
+        let archive = context.backend().archive();
         let rules = store.rules();
         self.long_reads.begin(store, archive, view, scheduler);
 
         // This node may not know yet who was removed. Clients continue their watches elsewhere.
         let may_miss_rights = rules.is_closed() && !view.hears_leader;
-        let is_leaving =
-            replica.is_shutting_down() || replica.readability() == Readability::Removed;
         let header = header(&view, store);
-        if may_miss_rights || is_leaving {
+        if may_miss_rights || context.is_leaving() {
             self.watch_streams.end_all(header);
         }
         let has_more_changes = self.watch_streams.notify(store, archive, header, scheduler);

@@ -8,8 +8,10 @@ use std::fmt::Debug;
 
 use raft_node_disk::BackendFiles;
 use raft_node_protocol::access::Caller;
-use raft_node_protocol::{Command, Header, NodeStatus, Protocol, Request, RequestError};
-use raft_node_replica::{Replica, WithSessions};
+use raft_node_protocol::{
+    Command, Header, NodeStatus, Protocol, Readability, Request, RequestError,
+};
+use raft_node_replica::{NotApplied, Replica, View, WithSessions};
 use tokio::time::Instant;
 
 use crate::clients::admission::{Admitted, Observed};
@@ -126,17 +128,50 @@ pub trait Service: Send + Sized + 'static {
 
 /// The node, as its service sees it in a round.
 pub struct Context<'a, S: Service> {
-    /// A read may change what the backend keeps besides the replicated state.
-    pub replica: &'a mut ReplicaOf<S>,
+    replica: &'a mut ReplicaOf<S>,
     pub scheduler: &'a Scheduler,
     /// When the round's time for clients ends.
     pub deadline: Instant,
 }
 
-impl<S: Service> Context<'_, S> {
+impl<'a, S: Service> Context<'a, S> {
+    /// The context for a round whose time for clients ends at `deadline`.
+    pub fn new(replica: &'a mut ReplicaOf<S>, scheduler: &'a Scheduler, deadline: Instant) -> Self {
+        Self {
+            replica,
+            scheduler,
+            deadline,
+        }
+    }
+
+    /// The state, which has applied everything up to [`View::applied`].
+    pub fn backend(&self) -> &S::Backend {
+        self.replica.backend()
+    }
+
+    /// The state, for changes to what is not replicated.
+    pub fn backend_mut(&mut self) -> &mut S::Backend {
+        self.replica.backend_mut()
+    }
+
+    /// The role, term and progress of the node.
+    pub fn view(&self) -> View {
+        self.replica.view()
+    }
+
+    /// Why the node serves no stale reads or watches now, if so.
+    pub fn reason_not_to_show(&self) -> Option<NotApplied> {
+        self.replica.reason_not_to_show()
+    }
+
+    /// Whether the node shuts down, or was removed from the cluster.
+    pub fn is_leaving(&self) -> bool {
+        self.replica.is_shutting_down() || self.replica.readability() == Readability::Removed
+    }
+
     /// The header of a response at this moment.
     pub fn header(&self) -> Header {
-        header::<S>(&self.replica.view(), self.replica.backend())
+        header::<S>(&self.view(), self.backend())
     }
 }
 

@@ -373,12 +373,9 @@ fn context<'a>(
     replica: &'a mut AppReplica<Kv>,
     scheduler: &'a Scheduler,
 ) -> Context<'a, SimService> {
-    Context {
-        replica,
-        scheduler,
-        // It never passes, because the clock does not move within a round.
-        deadline: scheduler.now() + Duration::from_millis(1),
-    }
+    // It never passes, because the clock does not move within a round.
+    let deadline = scheduler.now() + Duration::from_millis(1);
+    Context::new(replica, scheduler, deadline)
 }
 
 pub(super) fn header(replica: &AppReplica<Kv>) -> Header {

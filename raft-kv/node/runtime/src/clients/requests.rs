@@ -219,15 +219,15 @@ impl<S: Service> ClientRead<S> {
                 return Some(ReadRequest {
                     // Its leadership is confirmed already.
                     freshness: Freshness::Stale,
-                    min_applied: context.replica.view().applied.plus(1),
+                    min_applied: context.view().applied.plus(1),
                     waiter: Self::Client(waiting),
                 });
             }
             Self::Confirm { caller, responder } => {
-                let allowed = S::authorize(context.replica.backend(), &caller, Right::User);
+                let allowed = S::authorize(context.backend(), &caller, Right::User);
                 responder.send(context.header(), allowed.map(|()| Reply::Confirmed));
             }
-            Self::Process(inspect) => inspect(Ok(context.replica.backend())),
+            Self::Process(inspect) => inspect(Ok(context.backend())),
         }
         None
     }

@@ -451,11 +451,8 @@ impl<S: Service> NodeLoop<S> {
 
     /// The service, and what it works with.
     fn service(&mut self) -> (&mut S, Context<'_, S>) {
-        let context = Context {
-            replica: &mut self.parts.replica,
-            scheduler: &self.parts.clients.scheduler,
-            deadline: self.round.ends,
-        };
+        let scheduler = &self.parts.clients.scheduler;
+        let context = Context::new(&mut self.parts.replica, scheduler, self.round.ends);
         (&mut self.parts.service, context)
     }
 
