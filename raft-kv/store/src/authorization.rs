@@ -69,12 +69,6 @@ impl Store {
         if let Some(kind) = self.alarm_against(operation) {
             return CommandReply::Refused(Refusal::Alarm(kind));
         }
-        // No user may take all leases, because then others could not lock anything.
-        if let Operation::Grant(_) = operation
-            && !self.leases.has_capacity_for(user, self.settings.leases_max)
-        {
-            return CommandReply::Refused(Refusal::TooManyLeases);
-        }
 
         let revision = self.revision;
         // No other operation changes the rules.

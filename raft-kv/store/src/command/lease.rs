@@ -16,7 +16,9 @@ impl Execute for Grant {
     }
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
-        if store.leases.len() >= store.settings.leases_max {
+        // No user may take all leases, because then others could not lock anything.
+        let max = store.settings.leases_max;
+        if !store.leases.has_capacity_for(origin.user, max) {
             return CommandReply::Refused(Refusal::TooManyLeases);
         }
 
