@@ -1,5 +1,7 @@
 //! Sets a key.
 
+use std::borrow::Cow;
+
 use raft_kv_api::{CommandReply, DELETED_MAX, LeaseId, Put, PutReply, Refusal};
 
 use super::{Execute, KeyWrite, Origin, ValueWrite, Writes};
@@ -20,7 +22,7 @@ impl Execute for Put {
             }
         };
         Writes::Key(KeyWrite {
-            key: &self.key,
+            key: Cow::Borrowed(&self.key),
             value,
             lease: self.lease,
             keeps_lease: self.keep_lease,

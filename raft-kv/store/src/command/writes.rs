@@ -1,8 +1,9 @@
 //! What a command may write, as it declares before it is executed.
 //!
-//! Quotas, alarms and recovery read this declaration, so they apply to a new command without
-//! knowing it. Debug builds compare each declaration with the effect of its command.
+//! Quotas and alarms read this declaration, so they apply to a new command without knowing it.
+//! Debug builds compare each declaration with the effect of its command.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::iter;
 
@@ -16,7 +17,8 @@ use crate::item::Item;
 pub(crate) enum Writes<'a> {
     /// The command sets a key. Quotas apply, and every alarm refuses it.
     Key(KeyWrite<'a>),
-    /// The command grants a lease. Every alarm refuses it.
+    /// The command grants a lease, by executing a `Grant`, which applies the quota for leases. Every
+    /// alarm refuses it.
     Lease,
     /// The command removes keys, leases or history. Only a corruption alarm refuses it.
     Deletion,
@@ -33,7 +35,8 @@ pub(crate) enum Writes<'a> {
 
 /// A key that a command may set.
 pub(crate) struct KeyWrite<'a> {
-    pub(crate) key: &'a Bytes,
+    /// The key. It is owned if the command computes it.
+    pub(crate) key: Cow<'a, Bytes>,
     pub(crate) value: ValueWrite<'a>,
     /// The lease to bind the key to; 0 for none.
     pub(crate) lease: LeaseId,
@@ -47,7 +50,8 @@ pub(crate) enum ValueWrite<'a> {
     Unchanged,
     /// The key gets a new value.
     New {
-        /// The largest length of the whole value, in bytes.
+        /// The largest length of the whole value, in bytes. It should be close to the real length:
+        /// if this much does not fit, the store counts as full for all users.
         len_max: usize,
         /// The value, unless the command computes it. Recovery repairs corrupt values with it.
         literal: Option<&'a Bytes>,
@@ -89,16 +93,25 @@ impl<'a> Writes<'a> {
     pub(super) fn assert_covers(
         &self,
         store: &mut Store,
+        user: &[u8],
         execute: impl FnOnce(&mut Store) -> CommandReply,
     ) -> CommandReply {
         let revision = store.next_revision();
         let lease_count = store.lease_count();
+        let may_have_lease = store
+            .leases
+            .has_capacity_for(user, store.settings.leases_max);
         let reply = execute(store);
+
+        assert!(
+            may_have_lease || store.lease_count() <= lease_count,
+            "a command must keep the quota for leases"
+        );
 
         let may_grant = self.all().any(|it| matches!(it, Self::Lease));
         assert!(
             may_grant || store.lease_count() <= lease_count,
-            "a command declares that it grants a lease"
+            "a command must declare that it grants a lease"
         );
 
         let may_delete = self
@@ -106,7 +119,7 @@ impl<'a> Writes<'a> {
             .any(|it| matches!(it, Self::Deletion | Self::Maintenance));
         let mut by_key = BTreeMap::<&[u8], Vec<_>>::new();
         for write in self.keys() {
-            by_key.entry(write.key).or_default().push(write);
+            by_key.entry(&write.key).or_default().push(write);
         }
 
         for change in store
@@ -115,26 +128,26 @@ impl<'a> Writes<'a> {
             .flat_map(|(_, changes)| changes)
         {
             let Some(after) = &change.after else {
-                assert!(may_delete, "a command declares that it deletes keys");
+                assert!(may_delete, "a command must declare that it deletes keys");
                 continue;
             };
             let before = change.before.as_ref();
             let writes = by_key
                 .get(after.key())
-                .expect("a command declares each key that it sets");
+                .expect("a command must declare each key that it sets");
 
             // In a transaction, the value and the lease may come from different steps.
             assert!(
                 writes
                     .iter()
                     .any(|it| after.value_len() <= it.value_len_max(before)),
-                "a command declares the largest length of each value"
+                "a command must declare the largest length of each value"
             );
             assert!(
                 writes
                     .iter()
                     .any(|it| after.metadata().lease == it.lease_after(before)),
-                "a command declares the lease of each key"
+                "a command must declare the lease of each key"
             );
         }
         reply
@@ -178,23 +191,25 @@ mod tests {
         Put::new("a", "1").execute(&mut store, origin);
 
         let writes = declared.writes(&store);
-        writes.assert_covers(&mut store, |store| command.execute(store, origin));
+        writes.assert_covers(&mut store, origin.user, |store| {
+            command.execute(store, origin)
+        });
     }
 
     #[test]
-    #[should_panic(expected = "declares each key")]
+    #[should_panic(expected = "must declare each key")]
     fn an_undeclared_key_is_caught() {
         execute_as(&Put::new("b", "1"), &Put::new("a", "1"));
     }
 
     #[test]
-    #[should_panic(expected = "declares the largest length")]
+    #[should_panic(expected = "must declare the largest length")]
     fn a_longer_value_than_declared_is_caught() {
         execute_as(&Put::new("a", "12"), &Put::new("a", "2"));
     }
 
     #[test]
-    #[should_panic(expected = "declares the lease")]
+    #[should_panic(expected = "must declare the lease")]
     fn another_lease_than_declared_is_caught() {
         let leased = Put {
             lease: 7,
@@ -204,13 +219,13 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "declares that it grants")]
+    #[should_panic(expected = "must declare that it grants")]
     fn an_undeclared_grant_is_caught() {
         execute_as(&Grant::new(1000), &Put::new("a", "1"));
     }
 
     #[test]
-    #[should_panic(expected = "declares that it deletes")]
+    #[should_panic(expected = "must declare that it deletes")]
     fn an_undeclared_deletion_is_caught() {
         let delete = Delete {
             keys: KeyRange::Key("a".into()),

@@ -300,7 +300,7 @@ impl DatabaseBackend {
     fn provide_state(&mut self, context: &mut Context<'_>) {
         let snapshot = context.receiving().map(|it| it.file.last.index);
         let needed = context.applied().max(snapshot.unwrap_or_default());
-        let healthy = self.database.position_if(Fitness::Healthy);
+        let healthy = self.database.healthy();
         let has_state = healthy.is_some_and(|it| it.applied.index >= needed);
         self.needs_image = !has_state && (self.database.is_open() || self.damage().is_some());
 
@@ -537,7 +537,7 @@ impl Backend for DatabaseBackend {
         _: &[Entry],
         _: &mut Context<'_>,
     ) -> Poll<Result<Applied<EntryReply>, Fatal>> {
-        let writable = self.database.position_if(Fitness::Degraded);
+        let writable = self.database.writable();
         let applied = writable.map(|position| position.applied);
         let reply = ready!(self.applying.reply(entry.id, applied))?;
         self.passed = entry.id.index;
@@ -589,7 +589,7 @@ impl Backend for DatabaseBackend {
     }
 
     fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<Object>> {
-        let healthy = self.database.position_if(Fitness::Healthy);
+        let healthy = self.database.healthy();
         let object = Name::decode(name).and_then(|name| {
             match self.offers.object(name, healthy, self.now) {
                 // A node that waits for an image does not catch up, so nobody may wait for it.
@@ -671,7 +671,7 @@ impl Backend for DatabaseBackend {
 
         self.provide_state(context);
         self.poll_replacement(context);
-        let writable = self.database.position_if(Fitness::Degraded);
+        let writable = self.database.writable();
         self.applying.poll(writable, context);
         self.offers.poll(self.database.is_healthy(), context);
         self.remove_staged(context);

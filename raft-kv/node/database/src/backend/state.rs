@@ -6,7 +6,8 @@ use crate::records::Position;
 /// Whether the database is open, and what it can do.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum DatabaseState {
-    /// The database is not open yet, has failed to open, or was closed by a replacement.
+    /// The database is not open yet, or has failed to open. A replacement closes it, and so may a
+    /// batch that fails.
     Closed,
     /// The engine has the database open.
     Open {
@@ -47,8 +48,18 @@ impl DatabaseState {
         self.position_if(Fitness::Unreadable)
     }
 
+    /// The position of the database, if it applies commands.
+    pub(super) fn writable(self) -> Option<Position> {
+        self.position_if(Fitness::Degraded)
+    }
+
+    /// The position of the database, if it has no known damage.
+    pub(super) fn healthy(self) -> Option<Position> {
+        self.position_if(Fitness::Healthy)
+    }
+
     /// The position of the database, if it is open and has at least this fitness.
-    pub(super) fn position_if(self, required: Fitness) -> Option<Position> {
+    fn position_if(self, required: Fitness) -> Option<Position> {
         match self {
             Self::Open { position, fitness } if fitness >= required => Some(position),
             Self::Open { .. } | Self::Closed => None,
@@ -64,11 +75,11 @@ impl DatabaseState {
     }
 
     pub(super) fn is_writable(self) -> bool {
-        self.position_if(Fitness::Degraded).is_some()
+        self.writable().is_some()
     }
 
     pub(super) fn is_healthy(self) -> bool {
-        self.position_if(Fitness::Healthy).is_some()
+        self.healthy().is_some()
     }
 }
 
