@@ -44,9 +44,9 @@ pub struct Arguments {
     /// First seed [default: that of a failed or interrupted attempt, or else a random one]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(..1 << 62))]
     first: Option<u64>,
-    /// Commit that the parts `upgrade` and `interfaces` compare with [default: the newest release tag]
-    #[arg(long, value_name = "COMMIT")]
-    baseline: Option<String>,
+    /// Commit that the parts `upgrade` and `interfaces` compare with; by default the newest release
+    #[arg(long, value_name = "COMMIT", default_value = baseline::NEWEST_RELEASE)]
+    baseline: String,
 }
 
 /// This part is never skipped, because its result changes without a commit.
@@ -87,17 +87,12 @@ const PARTS: [LongPart; 24] = [
     Part {
         name: INTERFACES,
         what: "the public interfaces are compatible with those of the baseline",
-        run: |_| {
-            baseline::run_with(
-                "the comparison of the interfaces",
-                baseline::interfaces::check,
-            )
-        },
+        run: |_| baseline::interfaces::check(),
     },
     Part {
         name: UPGRADE,
         what: "a rolling upgrade from the baseline, under load",
-        run: |_| baseline::run_with("the rolling upgrade", baseline::upgrade::check),
+        run: |_| baseline::upgrade::check(),
     },
     Part {
         name: "counts",
@@ -212,7 +207,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
     let _lock = record::lock(&folder())?;
     let mut record = Record::read(&folder())?;
-    baseline::export(baseline::find(arguments.baseline.as_deref())?.as_deref())?;
+    if parts.iter().any(|part| needs_baseline(part)) {
+        baseline::export(&arguments.baseline)?;
+    }
 
     let mut outcomes = Vec::new();
     for part in parts {
@@ -252,8 +249,8 @@ fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Resu
     if let Some(error) = &mut outcome.error {
         let name = part.name;
         *error += &format!("\nOn another machine: cargo xtask long --only {name} {first} {count}");
-        if let Some(baseline) = &arguments.baseline {
-            *error += &format!(" --baseline={baseline}");
+        if needs_baseline(part) {
+            *error += &format!(" --baseline={}", arguments.baseline);
         }
     }
 
@@ -261,10 +258,14 @@ fn run_part(part: &LongPart, record: &mut Record, arguments: &Arguments) -> Resu
     Ok(outcome)
 }
 
+fn needs_baseline(part: &LongPart) -> bool {
+    [UPGRADE, INTERFACES].contains(&part.name)
+}
+
 /// Names the commits for which the result of a part holds.
 fn source_of(part: &LongPart) -> Result<String> {
     let commit = git::commit()?;
-    if [UPGRADE, INTERFACES].contains(&part.name)
+    if needs_baseline(part)
         && let Some(baseline) = baseline::exported()
     {
         return Ok(format!("{commit} against {baseline}"));

@@ -10,52 +10,46 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 
-use crate::checks::{needs, passes};
+use crate::checks::passes;
 use crate::{cargo, git};
 
-/// The commit with this name, or else that of the newest release before `HEAD`, if there is one.
-pub(super) fn find(name: Option<&str>) -> Result<Option<String>> {
-    let tags = git::output(&["tag", "--merged", "HEAD", "--no-contains", "HEAD"])?;
-    let Some(name) = name.or(newest_release(&tags)) else {
-        return Ok(None);
-    };
+/// The commit of the newest release, 0.1.0. It is the default baseline.
+pub(super) const NEWEST_RELEASE: &str = "7e4c4556";
 
-    let commit = git::output(&["rev-parse", "--short=8", &format!("{name}^{{commit}}")]).ok();
-    let commit = commit.with_context(|| format!("--baseline: git knows no commit `{name}`"))?;
-    Ok(Some(commit.trim().to_owned()))
+/// Returns the short hash of the commit with this name.
+fn find(name: &str) -> Result<String> {
+    let is_shallow = git::output(&["rev-parse", "--is-shallow-repository"])?.trim() == "true";
+
+    match git::output(&["rev-parse", "--short=8", &format!("{name}^{{commit}}")]) {
+        Ok(commit) => Ok(commit.trim().to_owned()),
+        Err(_) if is_shallow => {
+            bail!("this shallow clone lacks the baseline `{name}`; run `git fetch --unshallow`")
+        }
+        Err(_) => bail!("git knows no commit `{name}`; name another one with --baseline"),
+    }
 }
 
-/// The highest of the tags that have the form `v1.2.3`.
-fn newest_release(tags: &str) -> Option<&str> {
-    let version = |tag: &str| -> Option<Vec<u64>> {
-        let numbers = tag.strip_prefix('v')?.split('.');
-        numbers.map(|number| number.parse().ok()).collect()
-    };
-    let releases = tags.lines().filter(|tag| version(tag).is_some());
-    releases.max_by_key(|tag| version(tag))
-}
-
-/// Makes this commit the baseline, or leaves none.
-pub(super) fn export(commit: Option<&str>) -> Result<()> {
-    let source = source();
-    if commit.is_some() && exported().as_deref() == commit {
+/// Makes the commit with this name the baseline. If it is the baseline already, its files stay
+/// untouched, so that cargo does not compile them again.
+pub(super) fn export(name: &str) -> Result<()> {
+    let commit = find(name)?;
+    if exported().as_ref() == Some(&commit) {
         return Ok(());
     }
+
+    let source = source();
     if source.exists() {
         fs::remove_dir_all(&source)
             .with_context(|| format!("cannot remove {}", source.display()))?;
     }
-    let Some(commit) = commit else {
-        return Ok(());
-    };
 
     let archive = tempfile::NamedTempFile::new()?;
     git::output(&[
         "archive",
         &format!("--output={}", archive.path().display()),
-        commit,
+        &commit,
     ])?;
 
     // With the times of the commit, cargo would take the build of another baseline for current.
@@ -67,16 +61,6 @@ pub(super) fn export(commit: Option<&str>) -> Result<()> {
             .current_dir(&source),
     )?;
     Ok(fs::write(commit_file(), commit)?)
-}
-
-/// Runs a check if there is a baseline. Otherwise it does not pass: a clone may just lack the tags.
-pub(super) fn run_with(check: &str, run: fn() -> Result<()>) -> Result<()> {
-    let Some(commit) = exported() else {
-        let advice = "add --baseline COMMIT, or fetch a release tag such as v0.1.0";
-        needs::note_not_run(check, advice);
-        return Ok(());
-    };
-    run().with_context(|| format!("with --baseline {commit}"))
 }
 
 /// A command of cargo for the baseline. It shares the dependencies in `target` with this source.
@@ -103,18 +87,4 @@ fn commit_file() -> PathBuf {
 /// The commit of the baseline.
 pub(super) fn exported() -> Option<String> {
     fs::read_to_string(commit_file()).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_newest_release_has_the_highest_numbers() {
-        assert_eq!(
-            newest_release("v0.10.0\nv0.9.1\nv1.0.0-rc1\nwork\n"),
-            Some("v0.10.0")
-        );
-        assert_eq!(newest_release("verified\n"), None);
-    }
 }
