@@ -91,8 +91,12 @@ const PARTS: [LongPart; 24] = [
     },
     Part {
         name: UPGRADE,
-        what: "a rolling upgrade from the baseline, under load",
-        run: |_| baseline::upgrade::check(),
+        what: "rolling upgrades from the baseline, with old and new clients",
+        run: |seeds| {
+            needs::run_with("the rolling upgrades", "etcdctl", || {
+                baseline::upgrade::check(seeds.first)
+            })
+        },
     },
     Part {
         name: "counts",

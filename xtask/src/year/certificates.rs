@@ -8,7 +8,7 @@ use anyhow::Result;
 use super::cluster::IDS;
 use crate::local::Client;
 
-pub(super) struct Certificates {
+pub(crate) struct Certificates {
     cli: Client,
     folder: PathBuf,
     users: Vec<&'static str>,
@@ -30,7 +30,7 @@ impl Certificates {
         Ok(certificates)
     }
 
-    pub(super) fn of_user(&self, user: &str) -> PathBuf {
+    pub(crate) fn of_user(&self, user: &str) -> PathBuf {
         self.folder.join(user)
     }
 

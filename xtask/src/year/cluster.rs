@@ -33,17 +33,17 @@ const ROUND_TRIP: Duration = Duration::from_millis(30);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Dropping it kills the nodes.
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     /// Comes first, so that it stops before the nodes do.
     pub(super) monitor: Monitor,
-    pub(super) local: LocalCluster,
+    pub(crate) local: LocalCluster,
     /// The server is for the next start of a node.
-    pub(super) binaries: Binaries,
+    pub(crate) binaries: Binaries,
     /// Further arguments for the next start of a node.
     pub(super) arguments: Vec<String>,
-    pub(super) certificates: Certificates,
+    pub(crate) certificates: Certificates,
     pub(super) cases: Cases,
-    pub(super) folder: PathBuf,
+    pub(crate) folder: PathBuf,
     /// One for each of [`IDS`].
     pub(super) ports: Vec<u16>,
     /// For a node outside of the cluster, such as a restored one.
@@ -54,7 +54,7 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Starts the nodes, and waits until they are healthy. `users` get certificates.
-    pub(super) fn form(
+    pub(crate) fn form(
         binaries: Binaries,
         arguments: Vec<String>,
         users: &[&'static str],
@@ -99,13 +99,13 @@ impl Cluster {
     }
 
     /// Prints an event with the time since the start.
-    pub(super) fn announce(&self, event: &str) {
+    pub(crate) fn announce(&self, event: &str) {
         let seconds = self.begun.elapsed().as_secs();
         println!("{:3}:{:02}  {event}", seconds / 60, seconds % 60);
     }
 
     /// A client that also knows the addresses of future members.
-    pub(super) fn client(&self, user: &str) -> Client {
+    pub(crate) fn client(&self, user: &str) -> Client {
         let endpoints = IDS.map(|id| self.local.endpoint(id)).collect();
         Client::new(&self.binaries.client, endpoints)
             .with_tls(self.certificates.of_user(user))
@@ -113,12 +113,12 @@ impl Cluster {
     }
 
     /// Runs a command of `raft-cli` as `admin`. It must succeed.
-    pub(super) fn admin(&self, line: &str) -> Result<Value> {
+    pub(crate) fn admin(&self, line: &str) -> Result<Value> {
         let client = self.client("admin").with_endpoints(self.local.endpoints());
         ask(&client, &line.split(' ').collect::<Vec<_>>())
     }
 
-    pub(super) fn start(&mut self, id: u8) -> Result<()> {
+    pub(crate) fn start(&mut self, id: u8) -> Result<()> {
         let mut arguments = self.local.serve_arguments(id);
         let tls_dir = self.certificates.of_node(id);
         arguments.push(format!("--tls-dir={}", tls_dir.display()));
@@ -145,14 +145,14 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn kill(&mut self, id: u8) -> Result<()> {
+    pub(crate) fn kill(&mut self, id: u8) -> Result<()> {
         self.monitor.unwatch(id)?;
         self.cases.add("kills", 1);
         self.local.node(id)?.kill()
     }
 
     /// Stops a node with SIGTERM.
-    pub(super) fn stop(&mut self, id: u8) -> Result<()> {
+    pub(crate) fn stop(&mut self, id: u8) -> Result<()> {
         self.monitor.unwatch(id)?;
 
         let node = self.local.node(id)?;
@@ -163,14 +163,14 @@ impl Cluster {
     }
 
     /// Waits until all members have caught up, and no alarm is left.
-    pub(super) fn wait_healthy(&self) -> Result<()> {
+    pub(crate) fn wait_healthy(&self) -> Result<()> {
         wait_until("all members to be healthy", || {
             self.admin("health --all --wait 5s").map(drop)
         })
     }
 
     /// Checks the states, the alarms and the logs of a healthy cluster.
-    pub(super) fn inspect(&self) -> Result<()> {
+    pub(crate) fn inspect(&self) -> Result<()> {
         self.announce("inspect the cluster");
         self.compare_members()?;
 
@@ -198,7 +198,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn make_leader(&self, id: u8) -> Result<()> {
+    pub(crate) fn make_leader(&self, id: u8) -> Result<()> {
         wait_until(&format!("n{id} to lead"), || {
             self.admin(&format!("leader move {id}")).map(drop)
         })
@@ -233,7 +233,7 @@ impl Cluster {
     }
 
     /// Stops all nodes, and checks their last metrics and log lines.
-    pub(super) fn finish(&mut self) -> Result<()> {
+    pub(crate) fn finish(&mut self) -> Result<()> {
         for id in self.local.ids() {
             self.stop(id)?;
         }

@@ -12,7 +12,7 @@ mod alarms;
 mod cases;
 mod certificates;
 mod chart;
-mod cluster;
+pub(crate) mod cluster;
 mod damage;
 mod faults;
 mod growth;
@@ -20,7 +20,7 @@ mod logs;
 mod members;
 mod monitor;
 pub mod programs;
-mod store;
+pub(crate) mod store;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -91,7 +91,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 }
 
 /// Gives a run a temporary folder, which stays if the run fails.
-fn in_folder(seed: u64, run: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+pub(crate) fn in_folder(seed: u64, run: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     abort::on_signals()?;
     let folder = tempfile::Builder::new().prefix("year-").tempdir()?;
     println!("seed {seed}, in {}", folder.path().display());
@@ -104,7 +104,7 @@ fn in_folder(seed: u64, run: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
 }
 
 /// Like [`abort::retry`], with longer pauses, because most attempts start a process.
-fn wait_until<T>(what: &str, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) fn wait_until<T>(what: &str, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
     abort::retry(what, || {
         let outcome = ask();
         if outcome.is_err() {

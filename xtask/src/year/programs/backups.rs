@@ -5,28 +5,27 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 
-use super::Run;
 use super::connection::Connection;
-use super::writers::Seen;
+use super::writers::{Seen, Writers};
 use crate::abort::{self, WAIT_TIMEOUT};
 use crate::local::{Journal, Node, free_port};
-use crate::year::cluster::ask;
+use crate::year::cluster::{Cluster, ask};
 use crate::year::wait_until;
 
 pub(super) const RESTORED: &str = "backups restored and compared";
 
-pub(super) struct Backup {
+pub(crate) struct Backup {
     file: PathBuf,
     /// What it must contain.
     seen: Seen,
 }
 
-impl Run<'_> {
-    pub(super) fn save_backup(&self) -> Result<Backup> {
-        let file = self.cluster.folder.join("backup");
-        let seen = self.writers.seen();
+impl Backup {
+    pub(crate) fn save(cluster: &Cluster, writers: &Writers) -> Result<Backup> {
+        let file = cluster.folder.join("backup");
+        let seen = writers.seen();
 
-        let client = self.cluster.client("admin");
+        let client = cluster.client("admin");
         wait_until("a backup", || {
             ask(&client, &["snapshot", "save", &file.to_string_lossy()])
         })?;
@@ -34,8 +33,7 @@ impl Run<'_> {
     }
 
     /// Restores a cluster of one node, with the present release.
-    pub(super) fn restore(&self, backup: Backup) -> Result<()> {
-        let cluster = &self.cluster;
+    pub(crate) fn restore(self, cluster: &Cluster, writers: &Writers) -> Result<()> {
         cluster.announce("restore a backup");
         let data_dir = cluster.folder.join("restored");
         let port = free_port()?;
@@ -54,7 +52,7 @@ impl Run<'_> {
         let program = &cluster.binaries.server;
         node.start(
             program,
-            &arguments(["restore", &backup.file.to_string_lossy()]),
+            &arguments(["restore", &self.file.to_string_lossy()]),
         )?;
         let status = node.wait(WAIT_TIMEOUT)?;
         ensure!(
@@ -64,8 +62,8 @@ impl Run<'_> {
         );
 
         node.start(program, &arguments(["serve", "--exit-with-stdin"]))?;
-        self.writers
-            .check(&endpoint, &backup.seen)
+        writers
+            .check(&endpoint, &self.seen)
             .context("the restored backup")?;
         abort::retry("a write to the restored cluster", || {
             Connection::open(&endpoint)?.add(0, "restored")?.done()
@@ -73,7 +71,7 @@ impl Run<'_> {
 
         node.kill()?;
         fs::remove_dir_all(data_dir)?;
-        fs::remove_file(backup.file)?;
+        fs::remove_file(self.file)?;
         cluster.cases.add(RESTORED, 1);
         Ok(())
     }

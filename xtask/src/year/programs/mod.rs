@@ -3,16 +3,17 @@
 //! First the cluster goes through all releases of the program, and loses each disk once. Then it
 //! has equal rounds of faults, in which its resources must stop growing. Writers run all the time.
 
-mod backups;
+pub(crate) mod backups;
 mod connection;
 mod damage;
 mod history;
 mod upgrades;
-mod writers;
+pub(crate) mod writers;
 
 use anyhow::Result;
 use clap::{Args, ValueEnum, value_parser};
 
+use self::backups::Backup;
 use self::connection::Connection;
 use self::writers::Writers;
 use super::cluster::{Cluster, NEVER_REPLACED, NEVER_STOPPED};
@@ -56,7 +57,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    fn arguments(self, release: u8) -> Vec<String> {
+    pub(crate) fn arguments(self, release: u8) -> Vec<String> {
         let mut arguments = vec![format!("--release={release}")];
         if self == Kind::Sqlite {
             arguments.push("--sqlite".to_owned());
@@ -167,7 +168,7 @@ impl Run<'_> {
             |run| run.cluster.leave_behind(NEVER_STOPPED),
             |run| run.damage_leader(NEVER_STOPPED),
             Self::replace_member,
-            |run| run.restore(run.save_backup()?),
+            |run| Backup::save(&run.cluster, run.writers)?.restore(&run.cluster, run.writers),
         ];
         self.cluster.random.shuffle(&mut events);
 

@@ -3,6 +3,7 @@
 
 use anyhow::{Result, ensure};
 
+use super::backups::Backup;
 use super::{Kind, Run};
 use crate::year::alarms::Releases;
 use crate::year::members::Replacement;
@@ -16,7 +17,7 @@ const WRITES_PER_STEP: u64 = 50;
 impl Run<'_> {
     /// Upgrades all nodes from the release before. `replaced` loses its disk.
     pub(super) fn upgrade(&mut self, release: u8, replaced: u8) -> Result<()> {
-        let old_backup = self.save_backup()?;
+        let old_backup = Backup::save(&self.cluster, self.writers)?;
         let mut ids = self.cluster.local.ids();
         self.cluster.random.shuffle(&mut ids);
 
@@ -49,7 +50,7 @@ impl Run<'_> {
         self.cluster.inspect()?;
         self.cluster.monitor.expect_releases(Releases::Equal);
         self.cluster.cases.add(UPGRADES, 1);
-        self.restore(old_backup)
+        old_backup.restore(&self.cluster, self.writers)
     }
 
     fn start_release(&mut self, id: u8, release: u8) -> Result<()> {

@@ -26,7 +26,7 @@ const PAUSE_MILLIS_MAX: u64 = 200;
 const WRITES_PER_CONNECTION: usize = 8;
 const PADDING_BYTES_MAX: usize = 400;
 
-pub(super) struct Writers {
+pub(crate) struct Writers {
     histories: [Mutex<History>; WRITERS],
     endpoints: Vec<String>,
     cases: Cases,
@@ -34,10 +34,10 @@ pub(super) struct Writers {
 }
 
 /// The last position that each writer had seen at some moment.
-pub(super) struct Seen([usize; WRITERS]);
+pub(crate) struct Seen([usize; WRITERS]);
 
 impl Writers {
-    pub(super) fn new(cluster: &Cluster) -> Writers {
+    pub(crate) fn new(cluster: &Cluster) -> Writers {
         Writers {
             histories: Default::default(),
             endpoints: IDS.map(|id| cluster.local.endpoint(id)).collect(),
@@ -47,7 +47,7 @@ impl Writers {
     }
 
     /// Writes until `events` returns.
-    pub(super) fn during<T>(
+    pub(crate) fn during<T>(
         &self,
         mut random: Rng,
         events: impl FnOnce() -> Result<T>,
@@ -68,12 +68,12 @@ impl Writers {
         abort::check().and(outcome)
     }
 
-    pub(super) fn seen(&self) -> Seen {
+    pub(crate) fn seen(&self) -> Seen {
         Seen(self.histories.each_ref().map(|it| lock(it).count()))
     }
 
     /// Waits until this number of further writes were acknowledged.
-    pub(super) fn wait_acknowledged(&self, count: u64) -> Result<()> {
+    pub(crate) fn wait_acknowledged(&self, count: u64) -> Result<()> {
         let before = self.cases.count(ACKNOWLEDGED);
         abort::retry(&format!("{count} writes"), || {
             self.cases.require(ACKNOWLEDGED, before + count)
@@ -81,7 +81,7 @@ impl Writers {
     }
 
     /// Checks that a node has all that the writers had `seen`, and contradicts none of them.
-    pub(super) fn check(&self, endpoint: &str, seen: &Seen) -> Result<()> {
+    pub(crate) fn check(&self, endpoint: &str, seen: &Seen) -> Result<()> {
         let mut connection = abort::retry(&format!("the program at {endpoint}"), || {
             Connection::open(endpoint)
         })?;
@@ -143,7 +143,7 @@ impl Writers {
     }
 
     /// Checks that the writers have seen the note at each position. A gap could hide a doubled one.
-    pub(super) fn check_complete(&self) -> Result<()> {
+    pub(crate) fn check_complete(&self) -> Result<()> {
         for (writer, history) in self.histories.iter().enumerate() {
             ensure!(
                 !lock(history).has_gap(),

@@ -14,7 +14,7 @@ use crate::local::{Journal, Node};
 use crate::year::cluster::{Cluster, ask};
 use crate::year::lock;
 
-pub(super) fn restore_and_compare(cluster: &Cluster, clients: &Clients) -> Result<()> {
+pub(crate) fn restore_and_compare(cluster: &Cluster, clients: &Clients) -> Result<()> {
     cluster.announce("save and restore a backup");
     let folder = cluster.folder.join("restored");
     fs::create_dir(&folder)?;

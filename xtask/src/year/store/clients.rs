@@ -35,7 +35,7 @@ pub(super) trait Workload: Send {
 
 /// What the clients share with each other and with the schedule.
 #[derive(Default)]
-pub(super) struct Clients {
+pub(crate) struct Clients {
     pub(super) cases: Cases,
     /// The number of acknowledged transactions of each writer.
     pub(super) written: Mutex<BTreeMap<String, u64>>,
@@ -54,7 +54,7 @@ struct Progress {
 }
 
 /// Runs all clients until `schedule` returns.
-pub(super) fn run_beside<T>(
+pub(crate) fn run_beside<T>(
     cluster: &mut Cluster,
     schedule: impl FnOnce(&mut Cluster, &Clients) -> Result<T>,
 ) -> Result<T> {
@@ -138,7 +138,7 @@ fn workloads(cluster: &mut Cluster) -> Result<BTreeMap<String, Box<dyn Workload>
 
 impl Clients {
     /// Waits until each client has completed another step.
-    pub(super) fn wait_for_progress(&self) -> Result<()> {
+    pub(crate) fn wait_for_progress(&self) -> Result<()> {
         for progress in lock(&self.progress).values_mut() {
             *progress = Progress::default();
         }
@@ -155,7 +155,7 @@ impl Clients {
         })
     }
 
-    pub(super) fn wait_for_watches(&self, revision: u64) -> Result<()> {
+    pub(crate) fn wait_for_watches(&self, revision: u64) -> Result<()> {
         abort::retry(
             &format!("all watchers to reach revision {revision}"),
             || {

@@ -1,7 +1,7 @@
 //! The year of the key-value store: its settings, its events, and what it must have reached.
 
-mod backup;
-mod clients;
+pub(crate) mod backup;
+pub(crate) mod clients;
 mod compactor;
 mod etcd;
 #[cfg(test)]
@@ -11,8 +11,8 @@ mod ledger;
 mod locks;
 mod native;
 mod program;
-mod protocol;
-mod users;
+pub(crate) mod protocol;
+pub(crate) mod users;
 mod watches;
 
 use std::path::Path;
@@ -185,7 +185,7 @@ fn cause(event: Event, cluster: &mut Cluster, clients: &Clients) -> Result<()> {
 }
 
 /// Checks the data, the watches and the alarms of a healthy cluster.
-fn inspect(cluster: &Cluster, clients: &Clients) -> Result<()> {
+pub(crate) fn inspect(cluster: &Cluster, clients: &Clients) -> Result<()> {
     cluster.inspect()?;
 
     let acknowledged = clients.acknowledged();

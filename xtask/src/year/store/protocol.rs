@@ -82,7 +82,7 @@ pub(super) fn text<'a>(json: &'a Value, pointer: &str) -> Result<&'a str> {
 }
 
 /// etcd's JSON has numbers as texts.
-pub(super) fn number(json: &Value, pointer: &str) -> Result<u64> {
+pub(crate) fn number(json: &Value, pointer: &str) -> Result<u64> {
     match json.pointer(pointer).and_then(Value::as_u64) {
         Some(number) => Ok(number),
         None => Ok(text(json, pointer)?.parse()?),

@@ -17,10 +17,10 @@ use crate::year::wait_until;
 pub(super) const NATIVE: &str = "native";
 /// The user of the clients with the etcd API.
 pub(super) const ETCD: &str = "etcd";
-pub(super) const WITH_CERTIFICATES: [&str; 2] = [NATIVE, ETCD];
+pub(crate) const WITH_CERTIFICATES: [&str; 2] = [NATIVE, ETCD];
 const WITH_TOKENS: &str = "guest";
 
-pub(super) fn define(cluster: &Cluster) -> Result<()> {
+pub(crate) fn define(cluster: &Cluster) -> Result<()> {
     cluster.admin("role add app --allow rw:app/*")?;
     for user in [NATIVE, ETCD, WITH_TOKENS] {
         cluster.admin(&format!("user add {user} --role app"))?;

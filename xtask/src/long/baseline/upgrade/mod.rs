@@ -1,0 +1,152 @@
+//! Rolling upgrades from the baseline: of the store, of a `State` and of SQLite.
+//!
+//! The cluster and its clients come from [`crate::year`]. So the nodes use TLS, and the check fails
+//! if a node raises an alarm, repairs a file or logs an error. `schedule` has the steps of an
+//! upgrade, and `transcript` runs the commands of raft-cli.
+
+mod load;
+mod schedule;
+mod transcript;
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use fastrand::Rng;
+
+use self::load::Load;
+use crate::cargo::{self, Binaries};
+use crate::writers::Writers;
+use crate::year::cluster::Cluster;
+use crate::year::in_folder;
+use crate::year::programs::{self, Kind};
+use crate::year::store::{clients, users};
+
+/// Naming a test gives the binaries all features, and the same libraries as `cargo test`.
+const BUILD: [&str; 6] = [
+    "build",
+    "--locked",
+    "--profile=test",
+    "--bin=raft-kv",
+    "--bin=xtask-notes",
+    "--test=raft-cli",
+];
+
+/// With these limits, the store soon has checkpoints, data files and history files.
+const STORE_SETTINGS: [&str; 4] = [
+    "--snapshot-bytes=256KiB",
+    "--segment-bytes=256KiB",
+    "--value-memory=0",
+    "--history-max=63MiB",
+];
+
+/// The application `xtask/notes` keeps these types and this schema. Only our libraries change.
+const NOTES_RELEASE: u8 = 4;
+
+/// The binaries of one commit. Each server comes with raft-cli.
+struct Build {
+    store: Binaries,
+    notes: Binaries,
+}
+
+impl Build {
+    /// Runs cargo, and keeps the binaries in a folder with this name.
+    fn run(command: &mut Command, name: &str) -> Result<Build> {
+        let [server, client, built_notes] =
+            cargo::executables(command, ["raft-kv", "raft-cli", "xtask-notes"])?;
+
+        let folder = crate::long::folder().join("programs").join(name);
+        let store = Binaries { server, client }.kept_in(&folder)?;
+        let notes = Binaries {
+            server: folder.join("xtask-notes"),
+            client: store.client.clone(),
+        };
+        cargo::keep(&built_notes, &notes.server)?;
+        Ok(Build { store, notes })
+    }
+}
+
+pub(crate) fn check(seed: u64) -> Result<()> {
+    // The baseline comes first, so that cargo's folder has the binaries of this source in the end.
+    let mut baseline = super::cargo_command(&BUILD, &cargo::workspace_root().join("target"));
+    let old = Build::run(baseline.env("CARGO_INCREMENTAL", "0"), "old")?;
+    let new = Build::run(&mut cargo::command(&BUILD), "new")?;
+    transcript::check_complete(&old.store.client)?;
+
+    println!("\nUpgrade the store");
+    in_folder(seed, |folder| {
+        upgrade_store(&old.store, &new.store, folder, seed)
+    })
+    .context("the store")?;
+
+    for (name, kind) in [("a State", Kind::State), ("SQLite", Kind::Sqlite)] {
+        println!("\nUpgrade {name}");
+        in_folder(seed, |folder| {
+            upgrade_notes(kind, &old.notes, &new.notes, folder, seed)
+        })
+        .context(name)?;
+    }
+    Ok(())
+}
+
+fn upgrade_store(old: &Binaries, new: &Binaries, folder: &Path, seed: u64) -> Result<()> {
+    let settings = STORE_SETTINGS.map(str::to_owned).to_vec();
+    let mut cluster = Cluster::form(
+        old.clone(),
+        settings,
+        &users::WITH_CERTIFICATES,
+        folder,
+        seed,
+    )?;
+    users::define(&cluster)?;
+
+    // The leases of the clients are too short to last through the upgrade.
+    cluster.admin("put leased value --ttl=1d")?;
+    let before = cluster.admin("range leased")?;
+
+    clients::run_beside(&mut cluster, |cluster, clients| {
+        // Those clients tolerate failed requests, and use only the old raft-cli.
+        let old_writers = Writers::start(&cluster.client("admin"), "old/", 1)?;
+        cluster.binaries = new.clone();
+        let new_writers = Writers::start(&cluster.client("admin"), "new/", 1)?;
+
+        schedule::run(cluster, Load::Store(clients), old, new)?;
+
+        for writers in [old_writers, new_writers] {
+            let verdict = writers.check(&cluster.client("admin"))?;
+            ensure!(
+                verdict.unknown + verdict.refused == 0,
+                "writes have failed: {verdict:?}"
+            );
+        }
+        Ok(())
+    })?;
+
+    let after = cluster.admin("range leased")?;
+    ensure!(
+        after.get("kvs") == before.get("kvs"),
+        "a key with a lease has changed from {before} to {after}"
+    );
+    cluster.finish()
+}
+
+fn upgrade_notes(
+    kind: Kind,
+    old: &Binaries,
+    new: &Binaries,
+    folder: &Path,
+    seed: u64,
+) -> Result<()> {
+    let settings = kind.arguments(NOTES_RELEASE);
+    let mut cluster = Cluster::form(old.clone(), settings, &[], folder, seed)?;
+    let writers = programs::writers::Writers::new(&cluster);
+    let load = Load::Notes(&writers);
+
+    writers.during(Rng::with_seed(seed), || {
+        schedule::run(&mut cluster, load, old, new)
+    })?;
+
+    load.inspect(&cluster)?;
+    writers.check_complete()?;
+    cluster.finish()
+}
