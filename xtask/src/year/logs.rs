@@ -25,7 +25,7 @@ impl Cluster {
     }
 
     /// The lines of a node that contain `text`.
-    pub(super) fn logged(&self, id: u8, text: &str) -> Result<Vec<String>> {
+    pub(crate) fn logged(&self, id: u8, text: &str) -> Result<Vec<String>> {
         let log = fs::read_to_string(self.local.log_file(id))?;
         let lines = log.lines().filter(|line| line.contains(text));
         Ok(lines.map(str::to_owned).collect())

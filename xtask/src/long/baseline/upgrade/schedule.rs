@@ -14,6 +14,9 @@ use crate::year::wait_until;
 /// The node that [`transcript::MEMBERS`] adds and removes.
 const JOINING: u8 = 4;
 
+/// [`Upgrade::check_snapshot_failures`] replaces the alarm on this metric.
+const SNAPSHOT_FAILURES: &str = r#"raft_kv_task_failures_total{task="snapshot"}"#;
+
 #[derive(Clone, Copy, Debug)]
 enum Release {
     Old,
@@ -45,6 +48,7 @@ pub(super) fn run(
     old: &Binaries,
     new: &Binaries,
 ) -> Result<()> {
+    cluster.monitor.ignore(SNAPSHOT_FAILURES);
     let mut upgrade = Upgrade {
         cluster,
         load,
@@ -78,7 +82,8 @@ pub(super) fn run(
     // From here on, the files may have formats that only the new release knows.
     upgrade.wait_for_newest_version()?;
     upgrade.restart(1, Outage::Crash, New)?;
-    upgrade.operate(1, New, &[Old]).context("with new nodes")
+    upgrade.operate(1, New, &[Old]).context("with new nodes")?;
+    upgrade.check_snapshot_failures()
 }
 
 impl<'a> Upgrade<'a> {
@@ -169,6 +174,17 @@ impl<'a> Upgrade<'a> {
         let release = client.run(&["--version"])?.success()?;
         let version = number(&self.cluster.admin("status")?, "/cluster_version")?;
         Ok(release.trim() != "raft-cli 0.1.0" || version == 1)
+    }
+
+    /// Fails if a node could not take a snapshot. Release 0.1.0 also reports a failure if it has
+    /// received a newer snapshot meanwhile. That is harmless, and only its log tells the two apart.
+    fn check_snapshot_failures(&self) -> Result<()> {
+        for id in 1..=JOINING {
+            for line in self.cluster.logged(id, "cannot take a snapshot")? {
+                ensure!(line.contains("comes too late"), "n{id} has logged: {line}");
+            }
+        }
+        Ok(())
     }
 
     /// Waits until the running nodes have replaced all present entries by a snapshot.
