@@ -95,6 +95,26 @@ fn a_snapshot_that_is_taken_again_keeps_its_form() {
 }
 
 #[test]
+fn a_snapshot_that_a_newer_one_overtakes_is_no_failure() {
+    let mut node = Node::new();
+    node.apply([put(0, 10)]);
+    let older = WorkerJob::Take {
+        request: SnapshotRequest {
+            head: Box::new(head(node.applied)),
+            garbage: Garbage::Limit,
+        },
+        image: node.store.store_image(),
+    };
+
+    node.checkpoint().unwrap();
+
+    assert!(matches!(
+        node.run(older),
+        Some(WorkerResult::Superseded { .. })
+    ));
+}
+
+#[test]
 fn a_data_file_has_these_bytes() {
     let mut node = Node::new();
     node.apply([put(1, 2), put(2, LARGE_VALUE_BYTES)]);

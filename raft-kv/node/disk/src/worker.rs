@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raft_log::{Files, SnapshotReader, Snapshots};
+use raft_log::{Files, SnapshotReader, SnapshotWriteError, Snapshots};
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_replica::{
     Backend, Fatal, SnapshotRequest, WorkerJob, WorkerResult, Written, convert,
@@ -128,6 +128,9 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
             .write_snapshot(&self.snapshots, request, image, is_cancelled);
         let finished = match taken {
             Ok(finished) => Ok(finished),
+            Err(TakeError::Io(error)) if is_superseded(&error) => {
+                return WorkerResult::Superseded { last };
+            }
             Err(TakeError::Io(error)) => Err(error.to_string()),
             Err(TakeError::Backend(cause)) => return WorkerResult::NotTaken { last, cause },
             Err(TakeError::Fatal(why)) => return WorkerResult::Fatal(why),
@@ -214,4 +217,10 @@ pub fn log_result<B: Backend>(result: &WorkerResult<B>, took: Duration) {
         }
         _ => {}
     }
+}
+
+/// Whether a snapshot has failed only because the log has a newer one by now.
+fn is_superseded(error: &std::io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(SnapshotWriteError::Superseded { index, newest }) if newest.index > *index)
 }

@@ -155,6 +155,10 @@ pub enum WorkerResult<B: Backend> {
         /// Why a block of a snapshot file is missing.
         error: Option<String>,
     },
+    /// The node has received a newer snapshot while it was taking this one. That is no failure.
+    Superseded {
+        last: LogId,
+    },
     /// The snapshot was not taken, for a reason that the backend can remove.
     NotTaken {
         last: LogId,
@@ -264,6 +268,7 @@ impl<B: Backend> WorkerResult<B> {
                 replica.snapshot_taken(last, file);
             }
             Self::Read { to, id, blocks, .. } => replica.on_blocks_read(to, id, blocks),
+            Self::Superseded { last } => replica.snapshot_taken(last, None),
             Self::NotTaken { last, cause } => {
                 replica.snapshot_taken(last, None);
                 replica.on_backend_result(cause);
