@@ -207,7 +207,8 @@ impl Listener {
         Listener::from_tcp(socket, config, Arc::new(Plain), local, policy, None)
     }
 
-    /// Like [`bind`](Listener::bind), with an existing socket.
+    /// Like [`bind`](Listener::bind), with an existing socket. When the listener ends, all
+    /// duplicates of the socket stop listening too.
     ///
     /// `http` receives the connections that speak HTTP. They do not count towards the quotas of the
     /// listener. Without `http`, they are refused.
@@ -357,6 +358,14 @@ impl Drop for Listener {
 enum Source {
     Tcp(TcpListener),
     Tunnels(mpsc::Receiver<Tunnel>),
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        if let Source::Tcp(socket) = self {
+            crate::system::stop_listening(socket);
+        }
+    }
 }
 
 impl Source {
@@ -577,5 +586,26 @@ fn decide(
         (Some(reason), _) => Err(reason.clone()),
         (None, Some(slot)) => Ok((hello, slot)),
         (None, None) => unreachable!("an accepted connection has a slot"),
+    }
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use std::os::fd::AsFd;
+
+    use rustix::net::sockopt::socket_acceptconn;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_duplicate_in_a_child_process_does_not_keep_the_address() {
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let duplicate = socket.as_fd().try_clone_to_owned().unwrap();
+        assert_eq!(socket_acceptconn(&duplicate), Ok(true));
+
+        drop(Source::Tcp(socket));
+
+        assert_eq!(socket_acceptconn(&duplicate), Ok(false));
     }
 }

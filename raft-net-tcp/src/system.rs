@@ -5,8 +5,8 @@ use std::fs::Metadata;
 use std::io;
 use std::time::Duration;
 
-use rustix::net::sockopt;
-use tokio::net::TcpStream;
+use rustix::net::{Shutdown, shutdown, sockopt};
+use tokio::net::{TcpListener, TcpStream};
 
 /// Lets the operating system end a connection whose other side is silent for about this time.
 pub(crate) fn end_after_silence(tcp: &TcpStream, silence_max: Duration) -> io::Result<()> {
@@ -23,6 +23,15 @@ pub(crate) fn end_after_silence(tcp: &TcpStream, silence_max: Duration) -> io::R
     }
 
     Ok(sockopt::set_socket_keepalive(tcp, true)?)
+}
+
+/// Frees the address of a socket that is about to be closed.
+///
+/// Closing it is not enough while another thread starts a process, because the child has duplicates
+/// of all sockets until it calls `exec`.
+pub(crate) fn stop_listening(socket: &TcpListener) {
+    // Only Linux supports this for a listening socket.
+    let _ = shutdown(socket, Shutdown::Read);
 }
 
 /// A number that tells a file from the one that it has replaced.
