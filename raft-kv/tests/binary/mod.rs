@@ -7,7 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
+use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities, set_no_new_privs};
 use xtask_process::{Process, Signal, hermetic_command};
 
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -149,10 +149,16 @@ pub(crate) fn run_unprivileged(command: &mut Command) -> Output {
     // Capabilities belong to a thread, so the caller keeps its own.
     let child = std::thread::scope(|scope| {
         let starter = scope.spawn(|| {
-            for capability in [CapabilitySet::DAC_OVERRIDE, CapabilitySet::DAC_READ_SEARCH] {
-                // This fails for an ordinary user, whose children get no capabilities anyway.
-                let _ = remove_capability_from_bounding_set(capability);
-            }
+            let none = CapabilitySet::empty();
+            let sets = CapabilitySets {
+                effective: none,
+                permitted: none,
+                inheritable: none,
+            };
+            set_capabilities(None, sets).unwrap();
+            // Otherwise, a child of root would get all capabilities again.
+            set_no_new_privs(true).unwrap();
+
             command.spawn().unwrap()
         });
         starter.join().unwrap()
