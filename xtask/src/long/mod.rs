@@ -10,7 +10,7 @@ mod record;
 mod seeds;
 mod sqlite;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use self::record::Record;
@@ -212,7 +212,8 @@ fn run_parts(parts: &[&LongPart], arguments: &Arguments) -> Result<()> {
     let _lock = record::lock(&folder())?;
     let mut record = Record::read(&folder())?;
     if parts.iter().any(|part| needs_baseline(part)) {
-        baseline::export(&arguments.baseline)?;
+        baseline::export(&arguments.baseline)
+            .context("there is no baseline; `--skip upgrade,interfaces` runs the other checks")?;
     }
 
     let mut outcomes = Vec::new();

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use super::cluster::{Cluster, IDS};
 
 pub(super) const SNAPSHOT_TAKEN: &str = "snapshot taken";
-pub(super) const SNAPSHOT_INSTALLED: &str = "snapshot installed";
+pub(crate) const SNAPSHOT_INSTALLED: &str = "snapshot installed";
 
 impl Cluster {
     /// Fails if a node has logged an error. Updates the count of snapshots.

@@ -16,7 +16,7 @@ pub(crate) mod cluster;
 mod damage;
 mod faults;
 mod growth;
-mod logs;
+pub(crate) mod logs;
 mod members;
 mod monitor;
 pub mod programs;

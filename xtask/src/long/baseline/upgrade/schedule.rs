@@ -8,6 +8,7 @@ use super::transcript::{self, Session};
 use crate::cargo::Binaries;
 use crate::local::Client;
 use crate::year::cluster::Cluster;
+use crate::year::logs::SNAPSHOT_INSTALLED;
 use crate::year::store::protocol::number;
 use crate::year::wait_until;
 
@@ -100,9 +101,18 @@ impl<'a> Upgrade<'a> {
             }
         }
 
+        let installed_before = self.cluster.logged(id, SNAPSHOT_INSTALLED)?.len();
         self.cluster.binaries = self.binaries(release).clone();
         self.cluster.start(id)?;
         self.cluster.wait_healthy()?;
+
+        if let Outage::FallBehind = outage {
+            wait_until("a fetched snapshot", || {
+                let installed = self.cluster.logged(id, SNAPSHOT_INSTALLED)?.len();
+                ensure!(installed > installed_before, "n{id} has installed none");
+                Ok(())
+            })?;
+        }
         self.lead(id)
     }
 
@@ -137,6 +147,7 @@ impl<'a> Upgrade<'a> {
         };
         let mut session = Session::new(self.cluster, &self.binaries(cli).client)?;
         session.set("other_cli", other_cli.client.to_string_lossy());
+        session.set("new_cli", self.new.client.to_string_lossy());
         session.set("leader", leader);
         session.run(transcript::CLUSTER)?;
 
