@@ -199,7 +199,7 @@ fn build_cluster(
 
     // The forwarder has several sockets for each pair of nodes.
     xtask_process::raise_soft_limits();
-    let cluster = LocalCluster::new(Settings {
+    let mut cluster = LocalCluster::new(Settings {
         binaries,
         data_dir,
         nodes: arguments.nodes,
@@ -208,6 +208,14 @@ fn build_cluster(
         forwarded: true,
         echo: Echo::Files,
     })?;
+    // The nodes inherit no settings, but a user may want to debug them.
+    cluster.customize(|_, serve| {
+        for name in ["RUST_LOG", "RUST_BACKTRACE"] {
+            if let Some(value) = std::env::var_os(name) {
+                serve.env(name, value);
+            }
+        }
+    });
 
     if arguments.slow {
         cluster.network().delay(SLOW_MESSAGE);
@@ -269,7 +277,7 @@ fn page_listener(arguments: &Arguments) -> Result<Option<TcpListener>> {
 fn next_steps(cluster: &LocalCluster, has_etcd: bool, folder: &str) -> String {
     let client = cluster.client().command();
     let mut program = short_path(Path::new(client.get_program()));
-    if program.contains(' ') {
+    if program.contains([' ', '\'', '(', ')', '&']) {
         program = format!("\"{program}\"");
     }
     let default_endpoints = [7101, 7102, 7103].map(|port| format!("127.0.0.1:{port}"));
