@@ -76,6 +76,9 @@ fn content(engine: &mut Engine) -> Vec<u8> {
 }
 
 fn new_engine() -> (TempDir, Engine) {
+    // The engines of all tests share the limits of this process.
+    xtask_process::raise_soft_limits();
+
     let dir = tempdir().unwrap();
     let engine = Engine::open(dir.path()).unwrap();
     (dir, engine)
