@@ -11,6 +11,7 @@
 )]
 
 mod binary;
+mod node_slots;
 mod nodes;
 mod processes;
 

@@ -100,6 +100,7 @@ pub(crate) async fn stop_node(node: &impl AsRef<NodeControl>) {
 pub(crate) fn config(home: &Path, id: u64, cluster: &BTreeMap<u64, String>) -> NodeConfig {
     // The nodes of all tests share the limits of this process.
     xtask_process::raise_soft_limits();
+    crate::node_slots::wait_for_slot();
 
     let mut config = NodeConfig::new(id, home.join(id.to_string()), cluster.clone());
     config.advisor = advice::STORE;
