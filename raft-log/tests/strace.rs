@@ -389,7 +389,7 @@ fn killed_at_every_write() {
 #[ignore = "needs strace"]
 fn nothing_is_acknowledged_before_it_is_synced() {
     let root = tempfile::tempdir().unwrap();
-    let dir = root.path().join("traced-log");
+    let dir = root.path().canonicalize().unwrap().join("traced-log");
     let run = Run::start(&dir, &[]);
     assert!(run.closed(), "{:?}", run.said);
     // strace may escape characters in the rest of the path.
