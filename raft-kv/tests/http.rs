@@ -94,10 +94,15 @@ async fn alone() -> (Nodes, Client, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_json_status_extends_that_of_the_command_line() {
     let (_nodes, client, address) = alone().await;
-    let overview = raw::overview(&client).await;
-    let Value::Object(expected) = json!(member_row(&overview, &overview.members[0], None)) else {
-        panic!("no row");
-    };
+    // The node measures its directory in the background.
+    let expected = found(async || {
+        let overview = raw::overview(&client).await;
+        let row = json!(member_row(&overview, &overview.members[0], None));
+        row["disk_bytes"].is_u64().then_some(row)
+    })
+    .await;
+    let expected = expected.as_object().unwrap();
+
     let answer = spawn_blocking(move || get(&address, "/status.json")).await;
     let answer = answer.unwrap();
     assert_eq!(answer.status, 200);
