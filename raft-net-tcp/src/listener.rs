@@ -207,8 +207,8 @@ impl Listener {
         Listener::from_tcp(socket, config, Arc::new(Plain), local, policy, None)
     }
 
-    /// Like [`bind`](Listener::bind), with an existing socket. When the listener ends, all
-    /// duplicates of the socket stop listening too.
+    /// Like [`bind`](Listener::bind), with an existing socket. On Linux, duplicates of the socket
+    /// stop listening too when the listener ends.
     ///
     /// `http` receives the connections that speak HTTP. They do not count towards the quotas of the
     /// listener. Without `http`, they are refused.

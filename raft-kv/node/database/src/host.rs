@@ -311,7 +311,7 @@ impl Host {
         })
     }
 
-    /// An image with the entry `needed`, and its last entry.
+    /// An image with the entry `needed`, and its position.
     pub(crate) fn image(&self, needed: Index) -> Result<(Loan<Image>, Position), Failure> {
         let image = self.with_open(needed, Usage::Commands, |open| {
             let image = open.lender.lend(open.store.engine.image()?);

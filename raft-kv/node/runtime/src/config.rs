@@ -14,7 +14,8 @@ use raft_node_replica::ticks::TICK;
 
 use crate::port::custom::CustomTransport;
 
-/// Limit on the size of a command, in bytes. Log records may be slightly larger.
+/// Limit on the size of a command, in bytes. It includes a header of up to 100 bytes with the
+/// session and the user.
 pub const COMMAND_BYTES_MAX: usize = 2 << 20;
 
 /// Limit on the bytes of entries in one append request, which contains at least one entry in any
