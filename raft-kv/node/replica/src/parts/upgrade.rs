@@ -14,9 +14,10 @@
 //!
 //! The cluster version and the toolkit version follow the same rules. An entry raises one of them.
 //!
-//! Each node compacts its log when the version has risen. So the next release needs to read only
-//! the state and the commands of this one. A leader first lets its followers receive the entries,
-//! because each of them would need the whole snapshot otherwise.
+//! Each node compacts its log when the cluster version has risen. So the next release of an
+//! application needs to read only the state and the commands of this one. A leader first lets its
+//! followers receive the entries, because each of them would need the whole snapshot otherwise. A
+//! new toolkit version needs no compaction, because the toolkit reads all of its earlier formats.
 
 use std::collections::BTreeMap;
 
@@ -289,7 +290,7 @@ impl Upgrade {
         })
     }
 
-    /// The version has risen. A snapshot has to replace all entries of the older one.
+    /// The cluster version has risen. A snapshot has to replace all entries of the older one.
     pub(crate) fn on_version_raised(&mut self, local: &mut LocalNode) {
         self.raised_at = local.applied;
         self.compact_by_ticks = Some(local.ticks + local.timeouts(CATCH_UP_TIMEOUTS));

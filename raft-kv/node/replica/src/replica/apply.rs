@@ -114,7 +114,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let answer = self.local.core_mut().applied(applied);
         answer.expect("the core has handed out the applied entries");
 
-        if !versions_before.covers(versions) {
+        if versions.cluster > versions_before.cluster {
             self.upgrade.on_version_raised(&mut self.local);
             self.compact_old_version();
         }
