@@ -45,6 +45,7 @@ async fn filled(count: u64) -> (Nodes, Client, PathBuf) {
     let mut nodes = Nodes::new(count);
     nodes.start_all(small).await;
     let client = nodes.client();
+    nodes.wait_for_versions(&client).await;
     for number in 0..35 {
         let value = vec![number; 40_000];
         client.put(format!("k{number}"), value).await.unwrap();

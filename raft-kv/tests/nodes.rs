@@ -9,7 +9,8 @@ use raft_kv::backup::{RestoreOptions, restore};
 use raft_kv::client::{AdminError, Client, Options, raw};
 use raft_kv::{Exit, NodeConfig, Server, ServerConfig};
 use raft_kv_api::Admin;
-use raft_kv_api::{NodeStatus, ProblemKind, RequestError};
+use raft_kv_api::release::TOOLKIT_VERSION_MAX;
+use raft_kv_api::{CLUSTER_VERSION_MAX, NodeStatus, ProblemKind, RequestError};
 use raft_kv_command_line::advice;
 use raft_node::NodeControl;
 use tempfile::TempDir;
@@ -210,6 +211,20 @@ impl Nodes {
 
     pub(crate) fn client(&self) -> Client {
         Client::connect(self.cluster.values().cloned(), patient()).unwrap()
+    }
+
+    /// Waits until the newest versions are in force. Until then, the leader of a new cluster writes
+    /// entries and compacts its log by itself.
+    pub(crate) async fn wait_for_versions(&self, client: &Client) {
+        until(async || {
+            let leader = &self.cluster[&self.leader(client).await];
+            let status = client.status(leader).await;
+            status.is_ok_and(|it| {
+                it.cluster_version == CLUSTER_VERSION_MAX
+                    && it.toolkit_version == TOOLKIT_VERSION_MAX
+            })
+        })
+        .await;
     }
 
     /// Waits for a leader and returns its id.

@@ -10,7 +10,7 @@ use raft_core::{
     Boot, Config, Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot, SnapshotPolicy,
 };
 use raft_kv_api::wire::{encode_command, split_command};
-use raft_kv_api::{Command, FileKind, Operation, Put};
+use raft_kv_api::{CLUSTER_VERSION_MAX, Command, FileKind, Operation, Put};
 use raft_kv_files::data::{DataConfig, VALUE_MEMORY_BYTES};
 use raft_kv_files::history::{HISTORY_BYTES_MAX, HistoryConfig, HistoryTask, HistoryWorker};
 use raft_kv_files::{HoldsStore, StoreBackend, StoreFiles, StoreJob, StoreResult};
@@ -41,6 +41,8 @@ fn dir() -> &'static Path {
 fn empty_store() -> Store {
     Store::new(Settings {
         history_revisions_max: 3,
+        // Raising the version would cause a snapshot.
+        cluster_version: CLUSTER_VERSION_MAX,
         ..Settings::default()
     })
 }

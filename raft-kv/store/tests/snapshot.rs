@@ -359,9 +359,10 @@ fn snapshots_of_newer_releases_are_reported_as_such() {
         );
         assert!(error.to_string().contains("start raft-kv"));
     }
+    let next = CLUSTER_VERSION_MAX + 1;
     let mut named = bytes.clone();
     named[1] = 5;
-    named[4] = 2;
+    named[4..6].copy_from_slice(&next.to_le_bytes());
     named.splice(8..8, *b"9.8.7");
     for version in [2, 3] {
         named[0] = version;
@@ -369,11 +370,11 @@ fn snapshots_of_newer_releases_are_reported_as_such() {
         assert!(error.contains("start raft-kv 9.8.7 or later"), "{error}");
     }
     let mut newer = bytes;
-    newer[4] = 2;
+    newer[4..6].copy_from_slice(&next.to_le_bytes());
     let error = read(&newer).expect_err("newer");
     assert!(matches!(
         error,
-        StoreSnapshotError::ClusterVersionTooNew { version: 2, .. }
+        StoreSnapshotError::ClusterVersionTooNew { version, .. } if version == next
     ));
     assert!(error.to_string().contains("start raft-kv"));
 }

@@ -22,6 +22,7 @@ fn value(response: &Value) -> &Value {
 async fn a_transaction_that_only_reads_writes_no_entry() {
     let (nodes, etcd) = alone().await;
     let client = nodes.client();
+    nodes.wait_for_versions(&client).await;
     client.put("a", "old").await.unwrap();
     client.put("a", "new").await.unwrap();
     // Together, they exceed one reply of the store.

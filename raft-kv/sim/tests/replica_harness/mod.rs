@@ -257,7 +257,18 @@ impl World {
 
     /// Starts a new node that waits until it is added. Returns its member id.
     pub fn join(&mut self, node: u64) -> MemberId {
-        self.start_new(node, NodeAddresses::new())
+        let member = self.start_new(node, NodeAddresses::new());
+
+        // A real leader learns the release when it contacts the node, before it adds it.
+        let boot = self.replica(node).identity().boot;
+        let release = self.replica(node).release().clone();
+        for other in self.nodes() {
+            if other != node && self.is_up(other) {
+                self.replica_mut(other)
+                    .hear_release(member, boot, release.clone());
+            }
+        }
+        member
     }
 
     /// Starts a node on an empty disk. Without initial members, it waits until it is added.
