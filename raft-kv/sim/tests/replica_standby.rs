@@ -1,7 +1,7 @@
 //! Standbys replace dead voters, with whole nodes. Each test breaks one condition, checks that
 //! nothing is replaced, and then lets the replacement happen.
 
-use raft_core::{ChangeStep, LogId, MemberId, MemberRole, MembershipChange, Status};
+use raft_core::{Boot, ChangeStep, LogId, MemberId, MemberRole, MembershipChange, Status};
 use raft_kv_api::Problem;
 use raft_node_replica::wire::MemberContext;
 use raft_node_replica::{Notice, pause_replacements, standbys};
@@ -340,11 +340,23 @@ fn a_damaged_voter_counts_as_silent_when_its_repair_makes_no_progress() {
 #[test]
 fn a_wiped_voter_rejoins_only_when_it_is_a_standby() {
     let mut world = cluster(3, 1);
+    // Above version 1, the leader has to know the release of the wiped node.
+    world.version_max = (1..=4).map(|node| (node, 2)).collect();
+    restart(&mut world, &[1, 2, 3, 4]);
+    world.elect();
+    world.run(SOON);
+    move_leadership(&mut world, 1);
+    world.run(T / 2);
+    assert_eq!(world.replica(1).version(), 2);
+
     world.wipe(3);
     world.hosts.get_mut(&3).unwrap().joins = true;
     world.start(3);
     let new = world.replica(3).identity().member;
-    world.replica_mut(1).on_node_without_cluster(new);
+    let release = world.replica(3).release().clone();
+    world
+        .replica_mut(1)
+        .on_node_without_cluster(new, Boot(1), release);
     stays(&mut world, T - ELECTION_TICKS, "it may return");
     assert!(!status(&world).membership.contains(new));
     becomes(&mut world, 2 * SOON, &[1, 2, 4]);
@@ -365,7 +377,10 @@ fn a_second_node_with_its_id_does_not_displace_a_standby() {
     };
     // The standby is away for a short time.
     world.crash(4);
-    world.replica_mut(1).on_node_without_cluster(second);
+    let release = world.replica(1).release().clone();
+    world
+        .replica_mut(1)
+        .on_node_without_cluster(second, Boot(1), release);
     world.run(T / 2);
     world.start(4);
     world.run(2 * T);

@@ -4,8 +4,9 @@
 //! Nothing is said in the name of the new cluster before its first membership, and the state that
 //! it begins with, are durable here.
 
-use raft_core::{Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
+use raft_core::{Boot, Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
 use raft_node_machine::wire::{RestoredState, SnapshotHead, cluster_id};
+use raft_node_protocol::release::Release;
 use raft_node_protocol::{Problem, ProblemKind};
 
 use super::Replica;
@@ -169,7 +170,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     ///
     /// Its `cluster` may not list the other members. And if only learners are left, there is no
     /// leader or candidate that would tell it.
-    pub fn on_node_without_cluster(&mut self, node: MemberId) {
+    pub fn on_node_without_cluster(&mut self, node: MemberId, boot: Boot, release: Release) {
+        // A wiped standby is added again only if it supports the versions in force.
+        self.hear_release(node, boot, release);
+
         if wiped_member(node, &self.local).is_some()
             && let Some(status) = self.local.status()
         {

@@ -59,7 +59,8 @@ impl<S: Service> NodeLoop<S> {
         self.parts.replica.set_processor_wait(wait);
         self.parts.replica.set_moved(self.parts.peers.moved_nodes());
         for node in self.parts.peers.connected_without_cluster() {
-            self.parts.replica.on_node_without_cluster(node);
+            let replica = &mut self.parts.replica;
+            replica.on_node_without_cluster(node.member, node.boot, node.release);
         }
         self.bind_started_nodes();
     }

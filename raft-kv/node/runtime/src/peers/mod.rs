@@ -282,7 +282,7 @@ impl Peers {
 
     /// Nodes that have connected since the last call and belong to no cluster. Each connection
     /// counts once, because the membership may replace the node later.
-    pub(crate) fn connected_without_cluster(&mut self) -> Vec<MemberId> {
+    pub(crate) fn connected_without_cluster(&mut self) -> Vec<FoundNode> {
         let mut nodes = Vec::new();
         self.seen.retain(|node, _| self.peers.contains_key(node));
 
@@ -297,7 +297,7 @@ impl Peers {
             // Each connection has its own object, even if it leads to the same node.
             let is_new = seen.is_none_or(|seen| !Arc::ptr_eq(&seen, &last));
             if is_new && !identity.has_cluster() {
-                nodes.push(convert::member_from_net(&identity));
+                nodes.push(FoundNode::of(&last.hello));
             }
         }
 
