@@ -110,6 +110,7 @@ fn for_store_under_systemd(kind: &ProblemKind) -> Option<String> {
 fn for_any_program(kind: &ProblemKind) -> Option<String> {
     Some(match kind {
         ProblemKind::DetailsInStatus => "see `raft-cli status`".into(),
+        ProblemKind::NeedsUpgrade => "`raft-cli status` names the nodes to upgrade".into(),
         ProblemKind::CertificateExpires => "renew it with `raft-cli certs node`".into(),
         ProblemKind::InitialMembersOutdated => {
             "use `raft-cli member add` or `raft-cli member update`".into()

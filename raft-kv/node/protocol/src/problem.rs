@@ -144,6 +144,8 @@ pub enum ProblemKind {
     NeedsTlsEverywhere,
     /// The node cannot hash its state, so the members cannot compare it.
     NotComparable,
+    /// A command needs a version that is not in force yet.
+    NeedsUpgrade,
 }
 
 impl ProblemKind {

@@ -60,8 +60,8 @@ pub(crate) enum Verb {
     /// is lost" in the README of raft-sqlite.
     ///
     /// Exit status: 0 a backup was written, even if it lacks something; 2 wrong usage or only empty
-    /// directories; 3 nothing can be saved, or a directory is in use or of another program; 1 other
-    /// error, such as a full disk; 128+N stopped by signal N.
+    /// directories; 3 nothing can be saved, or a directory is in use, of another program or of a
+    /// newer release; 1 other error, such as a full disk; 128+N stopped by signal N.
     Recover(RecoverFlags),
     /// Create a backup from a running etcd
     ///
@@ -155,8 +155,8 @@ pub(crate) enum LogVerb {
     /// An incomplete write at the end of the log is normal after a crash, and the next start
     /// removes it. Damage to the last writes before a crash can look the same.
     ///
-    /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged, in use, not of a node, or with a
-    /// database, which only its own program can check.
+    /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged, in use, not of a node, of a newer
+    /// release, or with a database, which only its own program can check.
     Verify(VerifyFlags),
 }
 

@@ -191,6 +191,9 @@ pub fn read_error(path: &Path, error: io::Error) -> BackupError {
         }) if version > newest => {
             BackupError::newer(path, format!("the {what} has format version {version}"))
         }
+        Some(DecodeError::NewerToolkit { version, .. }) => {
+            BackupError::newer(path, format!("it has toolkit version {version}"))
+        }
         Some(_) => BackupError::Content { file, what },
         None if is_content => BackupError::Content { file, what },
         None => BackupError::Io { file, what },

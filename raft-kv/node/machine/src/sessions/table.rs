@@ -589,10 +589,9 @@ impl SessionTable {
             return Err(invalid("its sessions have no version".into()));
         }
         if version > toolkit_version_max {
-            let newer = DecodeError::UnknownVersion {
-                what: "session table",
+            let newer = DecodeError::NewerToolkit {
                 version,
-                newest: toolkit_version_max,
+                supported: toolkit_version_max,
             };
             return Err(newer.into());
         }

@@ -129,6 +129,16 @@ pub enum DecodeError {
         /// What is wrong.
         detail: &'static str,
     },
+    /// A newer release has written the state.
+    #[error(
+        "the state has toolkit version {version}, but release {RELEASE} supports up to {supported}; use a newer release"
+    )]
+    NewerToolkit {
+        /// The toolkit version of the state.
+        version: u8,
+        /// The newest toolkit version that this release supports.
+        supported: u8,
+    },
     /// Only a newer release knows the command.
     #[error(
         "the command needs cluster version {needed}, but release {RELEASE} supports up to {supported}"
@@ -151,7 +161,9 @@ impl From<DecodeError> for std::io::Error {
     fn from(error: DecodeError) -> Self {
         // By the kind, callers tell the data of another release from corruption.
         let kind = match error {
-            DecodeError::UnknownVersion { .. } => std::io::ErrorKind::Unsupported,
+            DecodeError::UnknownVersion { .. } | DecodeError::NewerToolkit { .. } => {
+                std::io::ErrorKind::Unsupported
+            }
             _ => std::io::ErrorKind::InvalidData,
         };
         Self::new(kind, error)

@@ -6,7 +6,7 @@ use raft_core::Index;
 use raft_node_protocol::access::Caller;
 use raft_node_protocol::release::{FormatVersions, VersionGap};
 use raft_node_protocol::{
-    Admin, Header, Protocol, Request, RequestError, at_most, unreadable_request, wire,
+    Admin, Header, ProblemKind, Protocol, Request, RequestError, at_most, unreadable_request, wire,
 };
 use raft_node_replica::Freshness;
 
@@ -182,9 +182,10 @@ impl<A: Admit> Admission<'_, A> {
         }) = self.observed.versions.gap_to(needed)
         {
             // A new leader may still have to apply the upgrade, so the client tries again.
-            return Err(RequestError::NotNow(format!(
+            let problem = ProblemKind::NeedsUpgrade.with_text(format!(
                 "the command needs {name} {wanted}, but version {present} is in force; upgrade every node first"
-            ).into()));
+            ));
+            return Err(RequestError::NotNow(problem.into()));
         }
 
         at_most("the request", command.len(), COMMAND_BYTES_MAX)
