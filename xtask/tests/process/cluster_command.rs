@@ -33,9 +33,9 @@ pub(crate) fn xtask() -> Command {
     command
 }
 
-/// The first of three consecutive free ports.
+/// Reserves ports for up to nine nodes, and returns the first. The page takes the port before it.
 pub(crate) fn base_port() -> u16 {
-    free_ports(3).unwrap()[0]
+    free_ports(10).unwrap()[1]
 }
 
 fn lines(source: impl Read + Send + 'static) -> Receiver<String> {
