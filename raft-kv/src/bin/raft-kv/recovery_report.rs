@@ -328,5 +328,6 @@ pub(crate) fn summary_json(summary: &Summary) -> Value {
         "bytes": summary.bytes,
         "checksum": format!("{:08x}", summary.checksum),
         "state_hash": format!("{:016x}", summary.state_hash),
+        "verified": "content",
     })
 }
