@@ -378,6 +378,10 @@ async fn a_node_fetches_a_snapshot_if_the_others_no_longer_have_a_value_that_it_
         matches!(&exit, Exit::PartsLost(why) if why.contains("data-")),
         "{exit}"
     );
+    let lock = fs::File::open(config.node.data_dir.join("lock")).unwrap();
+    lock.try_lock().expect("the directory is free at the end");
+    lock.unlock().unwrap();
+
     client.put(key(0), value(0)).await.unwrap();
     let address = nodes.run(config).await;
     until(async || client_of(&address).get(key(0)).stale().await.is_ok()).await;

@@ -1,4 +1,4 @@
-//! Closes the log after the shutdown of a node.
+//! Releases the data directory and the port of a node that has shut down or failed.
 
 use std::time::Duration;
 
@@ -17,7 +17,32 @@ use crate::threads::DiskThreads;
 /// then, the disk does not respond.
 pub(super) const CLOSE_MAX: Duration = Duration::from_millis(4700);
 
+/// How long a node that has failed waits for its threads, which may hang in a broken disk.
+const RELEASE_MAX: Duration = Duration::from_secs(3);
+
 impl<S: Service> NodeLoop<S> {
+    /// Waits until the data directory and the port are free. Many errors advise another start, and
+    /// an application may follow that advice at once, in the same process.
+    pub(super) async fn release_after_failure(self) {
+        // Everything else ends now, so that no client or peer waits for this node.
+        let (threads, port) = {
+            let node = self;
+            (node.parts.threads, node.parts.port)
+        };
+
+        let (ended, end) = oneshot::channel();
+        std::thread::spawn(move || {
+            drop((threads.fetches, threads.checks, threads.name_checks));
+            threads.workers.stop();
+            drop(threads.writer);
+            let _ = ended.send(());
+        });
+
+        let ends_by = Instant::now() + RELEASE_MAX;
+        let _ = timeout_at(ends_by, end).await;
+        let _ = timeout_at(ends_by, port.closed()).await;
+    }
+
     /// Writes what the writer has, and closes the log cleanly.
     pub(super) async fn close(self) -> Exit {
         // The node no longer leads, however long the rest takes.

@@ -192,8 +192,7 @@ impl<S: Service> NodeLoop<S> {
         match result {
             Ok(()) => self.close().await,
             Err(failed) => {
-                // Dropping the writer waits for its thread, which may hang in a disk that failed.
-                std::thread::spawn(move || drop(self.parts.threads));
+                self.release_after_failure().await;
                 failed
             }
         }
