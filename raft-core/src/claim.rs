@@ -127,7 +127,22 @@ impl Raft {
 
     /// Whether this node lacks entries, and knows no leader that sends them.
     fn may_repair(&self) -> bool {
-        self.claim.is_some() && self.leader.is_none()
+        self.claim.is_some() && self.leader.is_none() && self.may_replace_log()
+    }
+
+    /// The disk has forgotten entries that this node has acknowledged. `claim` is a committed entry
+    /// at or after them. An uncommitted one could be lost everywhere, and block elections for good.
+    pub(crate) fn claim_forgotten(&mut self, claim: LogId) {
+        // A node with a claim knows of its loss already.
+        if self.claim.is_some() || claim <= self.log.last() {
+            return;
+        }
+
+        self.become_follower(self.term, None);
+        self.claim = Some(claim);
+        self.pending_writes.state_changed();
+        self.outbox
+            .push(Effect::Event(Event::EntriesForgotten { claim }));
     }
 
     /// Ends the claim if the log has reached it.

@@ -16,8 +16,15 @@ pub struct Config {
     /// The interval between heartbeats, in ticks. The default is 10. At most a third of the
     /// election timeout.
     pub heartbeat_ticks: u32,
-    /// The seed for random election timeouts. It is combined with the node's identity, so all nodes
-    /// may use the same one.
+    /// How long a restarted node waits for silent voters in its [survey](crate#rollbacks), in ticks.
+    /// It waits as long again for the election of the voter with the best log. The default is none,
+    /// which means five election timeouts.
+    ///
+    /// While a voter is down, each restart takes this much longer. 0 turns the survey off, so that
+    /// a single rolled-back disk can lose committed entries.
+    pub survey_timeout_ticks: Option<u32>,
+    /// The seed for election timeouts and request numbers. It is combined with the node's identity,
+    /// so all nodes may use the same one. Outside of tests, draw it at random for each start.
     pub seed: u64,
     /// The most bytes of entries in one append or apply job. A single larger entry is still
     /// allowed. The default is 1 MiB.
@@ -152,6 +159,7 @@ impl Config {
         Self {
             election_timeout_ticks: 100,
             heartbeat_ticks: 10,
+            survey_timeout_ticks: None,
             seed,
             batch_bytes_max: 1 << 20,
             inflight_appends_max: 512,
@@ -165,6 +173,12 @@ impl Config {
             snapshots: None,
             state_machine: StateMachineKind::OnDisk,
         }
+    }
+
+    /// The survey timeout that is in force.
+    pub(crate) fn survey_ticks(&self) -> u64 {
+        let default = 5 * u64::from(self.election_timeout_ticks);
+        self.survey_timeout_ticks.map_or(default, u64::from)
     }
 
     /// Checks the settings.

@@ -1,6 +1,7 @@
 //! What the core asks its driver to do.
 
 use crate::entries::Entries;
+use crate::fork::Fork;
 use crate::message::Envelope;
 use crate::role::RoleName;
 use crate::snapshot::Snapshot;
@@ -97,6 +98,12 @@ pub enum Effect {
     /// The result of a proposal. Each proposal has exactly one, which comes before its
     /// [`Effect::Apply`].
     Outcome(ProposalId, Outcome),
+    /// The node has proof of a second history, and has stopped: it rejects all envelopes, proposals
+    /// and reads. See [Rollbacks](crate#rollbacks).
+    ///
+    /// Serve nothing more from the state machine. Record the fork durably, and do not start from
+    /// this disk again. Keep its data, which may be the only copy of committed entries.
+    Forked(Fork),
     /// Something that an operator may want to know.
     Event(Event),
 }
@@ -206,17 +213,29 @@ pub enum Event {
         /// The node that has sent a message.
         now: MemberId,
     },
-    /// A member no longer has entries that it had acknowledged. Its data directory was probably
-    /// replaced by an older copy. Replace the member. Reported for each append that shows it.
+    /// A member no longer has entries that it had acknowledged, after corruption or a rollback. The
+    /// leader sends them again.
     EntriesLost {
         /// The member.
         member: MemberId,
     },
-    /// A member with a [claim](HardState::claim) has lost entries that it had acknowledged. The
-    /// leader sends them again.
-    PeerDamaged {
-        /// The member.
+    /// The leader has proved that this node's disk has forgotten entries. The node repairs its log
+    /// as after corruption, until [`Event::ClaimEnded`].
+    EntriesForgotten {
+        /// The new [claim](HardState::claim) of this node.
+        claim: LogId,
+    },
+    /// A voter has not answered the [survey](crate#rollbacks) in time. If this node has forgotten
+    /// entries that only this voter has, they may be lost.
+    VoterSilent {
+        /// The voter.
         member: MemberId,
+    },
+    /// The voter with the best log in the [survey](crate#rollbacks) was not elected in time. This
+    /// node now helps to elect other logs too.
+    BestLogAbandoned {
+        /// The last entry of that log.
+        last: LogId,
     },
     /// This node has received what its disk had lost, and may campaign again. The next
     /// [`PersistJob`] stores that.

@@ -16,7 +16,7 @@ use crate::raft::Raft;
 use crate::read_index::Reads;
 use crate::role::{Campaign, Leadership, Role};
 use crate::small_map::SmallMap;
-use crate::types::{JobId, LogId, MemberId, Term};
+use crate::types::{Index, JobId, LogId, MemberId, Term};
 
 /// How far a message can raise this node's term above the one that is on its disk.
 ///
@@ -111,13 +111,16 @@ impl Raft {
     }
 
     pub(crate) fn ask_voters(&mut self, request: &Message) {
-        let voters: Vec<MemberId> = self.membership().members().map(|(id, _)| id).collect();
+        let voters: Vec<MemberId> = self.other_voters().collect();
         for voter in voters {
-            // Learners do not vote, but they receive the log (thesis §4.2.1).
-            if voter != self.me() && self.membership().is_voter(voter) {
-                self.send(voter, request.clone(), None);
-            }
+            self.send(voter, request.clone(), None);
         }
+    }
+
+    /// The voters except this node. In a joint membership, those of both halves.
+    pub(crate) fn other_voters(&self) -> impl Iterator<Item = MemberId> {
+        let members = self.membership().members().map(|(id, _)| id);
+        members.filter(|&id| id != self.me() && self.membership().is_voter(id))
     }
 
     /// Counts the candidate's vote for itself, now that writes up to `job` are on disk.
@@ -152,6 +155,8 @@ impl Raft {
 
         let answer = |node| campaign.answers.get(&node).copied();
         match quorum::tally(self.membership(), answer) {
+            // This node's own vote follows the same rules as its vote for another candidate.
+            Tally::Won if pre_vote && !self.is_up_to_date(self.log.last()) => {}
             // A majority would vote for this node, so a real election is worth the disturbance.
             Tally::Won if pre_vote => self.become_candidate(false),
             // At most one candidate can get a majority in a term (paper §5.2).
@@ -227,9 +232,11 @@ impl Raft {
 
     /// The election restriction (paper §5.4.1): whether a log that ends at `last` is at least as
     /// up-to-date as this one.
-    fn is_up_to_date(&self, last: LogId) -> bool {
-        // This node may have helped to commit the entries that it has lost.
-        last >= self.log.last() && self.claim.is_none_or(|claim| last >= claim)
+    pub(crate) fn is_up_to_date(&self, last: LogId) -> bool {
+        // This node may have helped to commit the entries that it has lost or forgotten.
+        last >= self.log.last()
+            && self.claim.is_none_or(|claim| last >= claim)
+            && self.survey.accepts(last)
     }
 
     /// A node that knows no membership does not vote. Every other node votes for any candidate,
@@ -296,13 +303,19 @@ impl Raft {
             self.become_follower(self.limit_term_jump(term), None);
         }
 
+        let is_vote_free = match self.voted_for {
+            Some(vote) => vote == from,
+            // Before its restart, this node may have cast a vote that it has forgotten.
+            None => term > self.survey.term,
+        };
+
         // One vote per term, for the first candidate with an up-to-date log (paper §5.2, §5.4.1).
         let granted = self.may_vote()
             && term == self.term
             // A leader of this term already exists. A late candidate could not win.
             && self.leader.is_none()
             && matches!(self.role, Role::Follower | Role::PreCandidate(_))
-            && self.voted_for.is_none_or(|vote| vote == from)
+            && is_vote_free
             && self.is_up_to_date(last);
 
         // A repeated request gets the same answer, and needs no second write. It does not postpone
@@ -385,9 +398,9 @@ impl Raft {
         self.leader_number = 0;
         self.rejected_append = None;
 
-        // The new leader's log may differ, except for committed entries: every leader has those
-        // (Leader Completeness, paper §5.4.3).
-        self.verified = self.commit;
+        // Even committed entries have to be compared. Leader Completeness (paper §5.4.3) holds only
+        // while no disk forgets.
+        self.verified = Index::ZERO;
 
         self.pending_writes.state_changed();
         // Messages that still wait for the disk belong to the old term. Like any message, they may

@@ -102,8 +102,8 @@ pub enum Rejected {
     AckBeyondLog(Index),
     /// It contradicts a committed entry.
     CommittedConflict(Index),
-    /// The sender has been restarted since.
-    StaleBoot,
+    /// This node has stopped after [`Effect::Forked`](crate::Effect::Forked).
+    Forked,
 }
 
 /// Why a proposal was refused. It was not appended.
@@ -301,7 +301,7 @@ impl fmt::Display for Rejected {
             Self::CommittedConflict(index) => {
                 write!(f, "entry {index} is committed and would be overwritten")
             }
-            Self::StaleBoot => f.write_str("the sender has been restarted since"),
+            Self::Forked => f.write_str("this node has stopped because of a fork"),
         }
     }
 }

@@ -19,36 +19,25 @@ impl Raft {
             };
         }
 
-        // The logs differ before the new entries, so these cannot be judged.
-        if !self.matches_at(prev) {
-            // Logs may differ after the commit index, but not before it.
-            return if prev.index <= self.commit {
-                Err(Rejected::CommittedConflict(prev.index))
-            } else {
-                Ok(())
-            };
+        let mut ids = [prev].into_iter().chain(entries.iter().map(|it| it.id));
+        if let Some(id) = ids.find(|&id| self.contradicts_committed(id)) {
+            return Err(Rejected::CommittedConflict(id.index));
         }
 
-        // The compacted part is no longer known, except for its last entry.
-        let base = self.log.base();
-        if entries
-            .iter()
-            .any(|entry| entry.id.index == base.index && entry.id != base)
-        {
-            return Err(Rejected::CommittedConflict(base.index));
+        // The logs differ before the new entries, so these cannot be judged.
+        if !self.matches_at(prev) {
+            return Ok(());
         }
 
         match entries.iter().find(|entry| !self.is_known(entry)) {
-            Some(first) if first.id.index <= self.commit => {
-                Err(Rejected::CommittedConflict(first.id.index))
-            }
             Some(first) if !self.keeps_membership(first) => Err(Rejected::Malformed),
             _ => Ok(()),
         }
     }
 
-    /// Whether this log contains the entry `prev`. Compacted entries are committed, so they match
-    /// every leader's log.
+    /// Whether this log contains the entry `prev`. A compacted entry counts, because `check_append`
+    /// has compared it as far as possible. That is exact for the entries of the leader's own term,
+    /// and only those decide a commit.
     fn matches_at(&self, prev: LogId) -> bool {
         prev.index < self.log.base().index || self.log.contains(prev)
     }
@@ -96,7 +85,7 @@ impl Raft {
         // there.
         self.commit_to(commit.min(self.verified));
 
-        let match_index = verified.max(self.commit);
+        let match_index = verified.max(self.commit.min(self.verified));
         // The leader stops sending commands until this node reports free space.
         let result = if self.full {
             AppendResult::Full(match_index)

@@ -17,7 +17,7 @@ use crate::quorum;
 use crate::raft::Raft;
 use crate::read_index::ReadOrigin;
 use crate::role::Role;
-use crate::types::{Index, MemberId, Term};
+use crate::types::{Index, LogId, MemberId, Term};
 
 /// The reads of a node that does not lead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -44,7 +44,8 @@ pub(crate) struct Asked {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Confirmed {
-    index: Index,
+    /// The read index. Its entry is always of the term of the leader that has confirmed it.
+    at: LogId,
     pub(crate) reads: Vec<u64>,
     /// When the reads fail.
     pub(crate) until: u64,
@@ -93,10 +94,17 @@ impl Raft {
         let applied = self.apply.applied;
         // While a snapshot replaces the state machine, the driver may have nothing to read from.
         let installs = self.snapshots.replaces_state();
+        // After a fork, this node may have applied other entries than the leader.
+        let log = &self.log;
+        let is_applied = |at: LogId| {
+            let own_term = log.term_at(at.index).unwrap_or(log.base().term);
+            at.index <= applied && own_term >= at.term
+        };
+
         while let Some(batch) = self
             .forwarded
             .confirmed
-            .pop_front_if(|batch| batch.index <= applied && !installs)
+            .pop_front_if(|batch| is_applied(batch.at) && !installs)
         {
             let boot = self.identity.boot;
             for number in batch.reads {
@@ -188,7 +196,10 @@ impl Raft {
             // `verified` may differ from the leader's.
             self.commit_to(index.min(self.verified));
             self.forwarded.confirmed.push_back(Confirmed {
-                index,
+                at: LogId {
+                    index,
+                    term: self.term,
+                },
                 reads: asked.reads,
                 until: asked.until,
             });

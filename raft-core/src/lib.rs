@@ -43,6 +43,7 @@
 //! | [`Effect::CompactLog`] | may remove the start of the log | |
 //! | [`Effect::ReadReady`], [`Effect::ReadFailed`] | answers a read | |
 //! | [`Effect::Outcome`] | tells a client the result of its proposal | |
+//! | [`Effect::Forked`] | stops the node for good, and keeps its data | |
 //! | [`Effect::Event`] | logs it, or ignores it | |
 //!
 //! A synchronous driver answers at once, between two effects. An asynchronous one answers later,
@@ -120,6 +121,17 @@
 //! The leader then sends the node what it has lost. Until [`Event::ClaimEnded`], the node votes but
 //! cannot lead. So the cluster needs an undamaged voter whose log a majority accepts.
 //!
+//! # Rollbacks
+//!
+//! A node cannot notice that its disk was rolled back to an old copy, or that its last write was
+//! corrupted and trimmed. So [`Raft::recover`] begins with a *survey*: the node asks all other
+//! voters for their terms and logs, before it votes or follows a leader. If one node has forgotten
+//! entries but knows the current membership, and the others answer within
+//! [`Config::survey_timeout_ticks`], nothing committed is lost. The driver has nothing to do.
+//!
+//! Beyond that, the history can *fork*. A node with proof of that stops with [`Effect::Forked`].
+//! `docs/rollbacks.md` in the repository has the rules and their limits.
+//!
 //! # Snapshots
 //!
 //! With [`Config::snapshots`], the core decides when to take a snapshot, who needs one, and when
@@ -151,6 +163,8 @@
 //!
 //! - **Raise the boot number before [`Raft::recover`], and make it durable.** With the same number,
 //!   responses to the previous process would count for the new one.
+//! - **Draw a new [`Config::seed`] at each start.** An old copy of a disk repeats a boot number, and
+//!   only the seed tells the two boots apart.
 //! - **Draw the incarnation at random when you create a data directory.** The examples that run
 //!   in memory derive it from the node id, which gives no protection against lost disks.
 //! - **Answer nodes that are not in the membership.** A new node does not know the leader yet, and
@@ -195,6 +209,7 @@ mod error;
 mod flush;
 mod follower;
 mod follower_read;
+mod fork;
 mod invariants;
 mod log;
 mod log_cache;
@@ -222,6 +237,7 @@ mod start;
 mod status;
 mod step;
 mod succession;
+mod survey;
 #[cfg(feature = "test-hooks")]
 #[doc(hidden)]
 pub mod test_hooks;
@@ -241,9 +257,10 @@ pub use error::{
     ChangeError, CompletionError, ParseMemberIdError, ProposeError, ReadError, RecoverError,
     Rejected, StartError, TransferError,
 };
+pub use fork::Fork;
 pub use membership::{Member, Membership, MembershipError, MembershipParts};
 pub use membership_change::{ChangeStep, MemberRole, MembershipChange};
-pub use message::{AppendResult, Envelope, Message, RequestId, Sender};
+pub use message::{AppendResult, Envelope, LogReport, Message, RequestId, Sender};
 pub use raft::Raft;
 pub use role::RoleName;
 pub use slow_members::{Delays, ProcessorWait, Slowness};

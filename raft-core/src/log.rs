@@ -10,6 +10,9 @@ use crate::entry::{Entry, Payload};
 use crate::log_cache::LogCache;
 use crate::types::{Index, LogId, Term};
 
+/// The most terms that a log remembers after their entries were compacted.
+const COMPACTED_TERMS_MAX: usize = 16;
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Log {
     /// The last compacted entry, right before the first one of the log.
@@ -18,6 +21,8 @@ pub(crate) struct Log {
     /// The first index and the term of each run, in ascending order. They cover all entries after
     /// the base.
     runs: Vec<(Index, Term)>,
+    /// The first known entry of each of the last terms that this process has compacted.
+    compacted_terms: Vec<LogId>,
     /// The newest entries, up to `last`.
     cache: LogCache,
 }
@@ -29,6 +34,7 @@ impl Log {
             base,
             last: base,
             runs: Vec::new(),
+            compacted_terms: Vec::new(),
             cache: LogCache::default(),
         }
     }
@@ -73,6 +79,7 @@ impl Log {
                 term: before.term,
             },
             runs,
+            compacted_terms: Vec::new(),
             cache: LogCache::default(),
         })
     }
@@ -202,6 +209,7 @@ impl Log {
         };
 
         let passed = self.runs.partition_point(|&(first, _)| first <= up_to);
+        self.remember_terms(passed);
         self.runs.drain(..passed.saturating_sub(1));
 
         // The run that contains `up_to` may continue after it.
@@ -221,6 +229,19 @@ impl Log {
 
         self.cache.compact(up_to);
         self.base = LogId { index: up_to, term };
+    }
+
+    /// Remembers where the first `count` runs begin.
+    fn remember_terms(&mut self, count: usize) {
+        let terms = &mut self.compacted_terms;
+        let runs = self.runs.iter().take(count);
+        terms.extend(runs.map(|&(index, term)| LogId { index, term }));
+        terms.dedup_by_key(|first| first.term);
+        terms.drain(..terms.len().saturating_sub(COMPACTED_TERMS_MAX));
+    }
+
+    pub(crate) fn compacted_terms(&self) -> &[LogId] {
+        &self.compacted_terms
     }
 
     /// Returns entries from `from` to `to`, and their size. They have at most `bytes_max` bytes,

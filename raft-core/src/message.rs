@@ -181,6 +181,35 @@ pub enum Message {
         /// Set if the leader is much slower than a majority.
         slow: Option<SlowLeader>,
     },
+    /// Asks a voter about its log, after a restart or after proof of a fork. See
+    /// [Rollbacks](crate#rollbacks).
+    ///
+    /// Version 0.1 lacks this message. Send such a node a [`Message::PreVoteRequest`] with the same
+    /// id instead. Its response counts as an answer that tells only the term.
+    SurveyRequest {
+        /// Identifies the round.
+        id: RequestId,
+    },
+    /// The response to a [`Message::SurveyRequest`].
+    SurveyResponse {
+        /// The request.
+        id: RequestId,
+        /// What the sender knows.
+        report: LogReport,
+    },
+}
+
+/// What a voter says about its log in a [`Message::SurveyResponse`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct LogReport {
+    /// The last entry of the voter's log, durable or not.
+    pub last: LogId,
+    /// The last entry that the voter knows to be committed.
+    pub committed: LogId,
+    /// The last committed entry that the asking node has acknowledged to this voter. 0 unless the
+    /// voter leads.
+    pub acknowledged: Index,
 }
 
 impl Message {
@@ -210,8 +239,8 @@ pub enum AppendResult {
         prev: Index,
         /// The last entry of the follower that the leader's log may contain (paper §5.3).
         hint: LogId,
-        /// Whether the follower has a [claim](crate::HardState::claim). Then it may lack entries
-        /// that it has acknowledged.
+        /// Whether the follower has a [claim](crate::HardState::claim). Only then does a leader
+        /// of version 0.1 send acknowledged entries again. Later leaders always do.
         has_claim: bool,
     },
 }

@@ -1,7 +1,7 @@
 //! What the leader knows about a peer's log, and what it may send to the peer next.
 //!
 //! Invariants: `match_index < next_index`, and `match_index` decreases only if the peer's disk was
-//! damaged.
+//! damaged or rolled back.
 
 use alloc::collections::VecDeque;
 

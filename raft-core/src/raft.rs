@@ -11,6 +11,7 @@ use crate::effect::{Effect, Event, FetchId, ProposalId, ProposalIds, ReadId};
 use crate::entry::{Entry, Payload};
 use crate::error::{CompletionError, ProposeError, ReadError, Rejected};
 use crate::follower_read::ForwardedReads;
+use crate::fork::History;
 use crate::invariants::{self, Checked};
 use crate::log::Log;
 use crate::membership::Membership;
@@ -24,10 +25,9 @@ use crate::slow_members::Delays;
 use crate::small_map::SmallMap;
 use crate::snapshot::Snapshots;
 use crate::succession::Succession;
+use crate::survey::Survey;
 use crate::transfer::Attempt;
-use crate::types::{
-    Boot, HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term,
-};
+use crate::types::{HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term};
 use crate::wait_for_disk::Outbox;
 
 /// A Raft node without I/O. The [crate documentation](crate) explains how to drive it.
@@ -46,13 +46,15 @@ pub struct Raft {
     pub(crate) log: Log,
     /// See [`HardState::claim`]. It is always after the last entry of the log.
     pub(crate) claim: Option<LogId>,
+    pub(crate) survey: Survey,
+    pub(crate) history: History,
     pub(crate) memberships: MembershipLog,
     pub(crate) pending_writes: PendingWrites,
     /// The commit index in the newest write.
     pub(crate) stored_commit: Index,
     pub(crate) role: Role,
     pub(crate) leader: Option<MemberId>,
-    /// The last entry that is known to match the log of the current term's leader.
+    /// The last entry that was compared with the log of the current term's leader, and matches.
     pub(crate) verified: Index,
     /// The current time in ticks. A pause of the process counts as one heartbeat interval at most.
     pub(crate) now: u64,
@@ -83,8 +85,6 @@ pub struct Raft {
     pub(crate) rng: Rng,
     /// The last number of a request, proposal, read or fetch. Numbers are unique within a boot.
     pub(crate) last_number: u64,
-    /// The latest known boot of each member.
-    pub(crate) boots: SmallMap<MemberId, Boot>,
     /// The last reported incarnation of each node id that does not belong to it.
     pub(crate) reported_incarnations: BTreeMap<NodeId, Incarnation>,
     /// The voters that have answered that this node was removed, with the entries that they named.
@@ -146,6 +146,7 @@ impl Raft {
             Role::Leader(leadership) => leadership.heartbeat_at,
             _ => self.next_election_at(),
         };
+        let at = self.survey.repeat_at().map_or(at, |repeat| repeat.min(at));
         u32::try_from(at.saturating_sub(self.now))
             .unwrap_or(u32::MAX)
             .clamp(1, self.config.heartbeat_ticks)
@@ -547,6 +548,14 @@ impl Raft {
 
     pub(crate) fn durable_index(&self) -> Index {
         self.pending_writes.durable_index(self.log.last().index)
+    }
+
+    pub(crate) fn last_committed(&self) -> LogId {
+        let term = self.log.term_at(self.commit);
+        LogId {
+            index: self.commit,
+            term: term.expect("only committed entries are compacted"),
+        }
     }
 
     pub(crate) fn hard_state(&self) -> HardState {

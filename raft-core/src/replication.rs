@@ -216,19 +216,13 @@ impl Raft {
                 peer.become_probing(next);
             }
             // This conflict is outdated. But the append that it refused may have to be sent again.
-            AppendResult::Conflict { has_claim, .. } => {
-                if !peer.note_overtaken(id.number) {
-                    return;
-                }
-
-                // The peer has lost entries. Unless it knows that, it may have lost a vote too.
-                let event = if has_claim {
+            AppendResult::Conflict { .. } => {
+                let has_lost_entries = peer.note_overtaken(id.number);
+                if has_lost_entries {
                     peer.forget_match();
-                    Event::PeerDamaged { member: from }
-                } else {
-                    Event::EntriesLost { member: from }
-                };
-                self.outbox.push(Effect::Event(event));
+                    self.outbox
+                        .push(Effect::Event(Event::EntriesLost { member: from }));
+                }
             }
         }
     }
@@ -366,7 +360,7 @@ impl Raft {
     ///
     /// They may ignore a removed node as soon as they know that its removal is committed. But a
     /// leader that leaves still has to transfer its leadership. So its successor tells them.
-    fn commit_to_send(&self) -> Index {
+    pub(crate) fn commit_to_send(&self) -> Index {
         if self.membership().contains(self.me()) {
             self.commit
         } else {

@@ -308,17 +308,16 @@ impl Raft {
     /// Rejects a snapshot that contradicts committed entries.
     pub(crate) fn check_snapshot(&self, snapshot: &Snapshot) -> Result<(), Rejected> {
         let last = snapshot.last;
+        if self.contradicts_committed(last) {
+            return Err(Rejected::CommittedConflict(last.index));
+        }
         if last.index <= self.commit {
-            // The terms of compacted entries are unknown, so they cannot be compared.
-            return match self.log.term_at(last.index) {
-                Some(term) if term != last.term => Err(Rejected::CommittedConflict(last.index)),
-                _ => Ok(()),
-            };
+            return Ok(());
         }
 
         // The snapshot covers everything that is committed here. So neither its term nor its
         // membership may be older.
-        let committed_term = self.log.term_at(self.commit).unwrap_or_default();
+        let committed_term = self.last_committed().term;
         let committed_membership = self
             .memberships
             .in_force_at(self.commit)
@@ -343,6 +342,9 @@ impl Raft {
         // If the log contains the snapshot's last entry, it keeps the entries after it (paper fig.
         // 13, step 6). A late or repeated snapshot therefore changes nothing.
         if last.index > self.commit && self.log.term_at(last.index) != Some(last.term) {
+            if !self.may_replace_log() {
+                return self.report_contradiction(from);
+            }
             self.replace_log(snapshot);
             self.end_claim_if_reached();
         }
@@ -351,7 +353,7 @@ impl Raft {
         self.verified = self.verified.max(last.index);
         self.commit_to(last.index);
 
-        let match_index = self.commit;
+        let match_index = self.commit.min(self.verified);
         let result = AppendResult::Matched(match_index);
         self.send(
             from,
@@ -384,7 +386,7 @@ impl Raft {
         });
 
         self.log = Log::empty(snapshot.last);
-        self.verified = snapshot.last.index;
+        self.verified = self.verified.min(before);
         let was_member = self.was_member_at(before);
         self.memberships
             .reset(snapshot.membership_at, snapshot.membership.clone());
@@ -449,13 +451,17 @@ impl Raft {
 
         let number = self.next_number();
         let last = snapshot.last.index;
-        let Some(member) = self.with_peer(node, |peer| {
+        let Some((member, is_compared)) = self.with_peer(node, |peer| {
             // Until the transfer ends, the peer gets only heartbeats.
             peer.become_snapshot(number, last);
-            peer.member
+            (peer.member, peer.match_index > Index::ZERO)
         }) else {
             return;
         };
+
+        if !is_compared {
+            self.send_compacted_terms(member);
+        }
 
         let id = self.request_id(number);
         let envelope = self.envelope(member, Message::SnapshotRequest { id, snapshot });

@@ -10,6 +10,7 @@ use crate::disk_stall::DiskStall;
 use crate::entry::{Entry, Payload};
 use crate::error::{RecoverError, StartError};
 use crate::follower_read::ForwardedReads;
+use crate::fork::History;
 use crate::invariants::Checked;
 use crate::log::Log;
 use crate::membership::{Membership, MembershipError};
@@ -21,6 +22,7 @@ use crate::role::{Role, RoleName};
 use crate::slow_members::Delays;
 use crate::small_map::SmallMap;
 use crate::snapshot::{Snapshot, Snapshots};
+use crate::survey::Survey;
 use crate::types::{ClusterId, HardState, Identity, Index, LogId, Term};
 use crate::wait_for_disk::Outbox;
 
@@ -164,7 +166,7 @@ impl Raft {
         ))
     }
 
-    /// Starts a node from the content of its disk.
+    /// Starts a node from the content of its disk. It begins with a [survey](crate#rollbacks).
     ///
     /// # Errors
     /// If the settings are invalid, or if no node could have written this content.
@@ -217,7 +219,7 @@ impl Raft {
 
         // The stored commit index is only a hint. Snapshots cover only committed entries.
         raft.commit_to(covered.unwrap_or_default());
-        raft.verified = raft.commit;
+        raft.begin_survey();
         raft.checked = Checked::of(&raft);
         Ok(raft)
     }
@@ -252,6 +254,8 @@ impl Raft {
                 log.last().index,
                 (hard_state.term, hard_state.voted_for),
             ),
+            survey: Survey::default(),
+            history: History::default(),
             stored_commit: hard_state.commit,
             memberships: MembershipLog::new(memberships),
             snapshots: Snapshots::new(None, applied),
@@ -265,8 +269,7 @@ impl Raft {
             forwarded: ForwardedReads::default(),
             role: Role::Follower,
             leader: None,
-            // Committed entries match every leader's log (Leader Completeness, paper §5.4.3).
-            verified: commit,
+            verified: Index::ZERO,
             now: 0,
             leader_heard_at: 0,
             leader_number: 0,
@@ -275,7 +278,6 @@ impl Raft {
             outbox: Outbox::default(),
             rng: Rng::new(&seed),
             last_number: 0,
-            boots: SmallMap::default(),
             reported_incarnations: BTreeMap::new(),
             removal_reports: BTreeMap::new(),
             reported_at: LogId::ZERO,

@@ -3,7 +3,7 @@
 use crate::effect::{Effect, Event};
 use crate::entry::{Entry, Payload};
 use crate::error::Rejected;
-use crate::message::{AppendResult, Envelope, Message, RequestId, Sender};
+use crate::message::{AppendResult, Envelope, LogReport, Message, RequestId};
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::snapshot::Snapshot;
@@ -18,7 +18,11 @@ impl Raft {
         self.remember_disk_stall();
         // Reads on a follower have deadlines of their own.
         self.on_forwarded_reads_tick();
+        if self.is_forked() {
+            return;
+        }
 
+        self.on_survey_tick();
         match &self.role {
             Role::Leader(_) => self.on_leader_tick(),
             // Heartbeats move this deadline, so it only passes when the leader is silent.
@@ -31,23 +35,58 @@ impl Raft {
     /// because copying them would be expensive.
     pub(crate) fn on_envelope(&mut self, envelope: &mut Envelope) -> Result<(), Rejected> {
         // From cheap to expensive checks, and from the address to the content.
-        self.check_delivery(envelope)?;
-        check_fields(envelope)?;
-        let sender = self.check_sender(envelope.from)?;
+        self.check_envelope(envelope)?;
+        self.stop_if_superseded(envelope);
+        if self.is_forked() {
+            return Ok(());
+        }
+        let sender = self.classify_sender(envelope.from.member);
         if let Err(why) = self.check_claims(envelope, sender) {
-            let member = envelope.from.member;
-            // Only the connection's owner cares about malformed envelopes. The other errors are
-            // contradictions between nodes, which an operator should see.
-            if why != Rejected::Malformed {
-                self.outbox
-                    .push(Effect::Event(Event::ProtocolViolation { member, why }));
-            }
-            return Err(why);
+            return self.on_false_claim(envelope, sender, why);
         }
 
-        // All checks have passed. Only from here on may the state change.
-        self.remember_sender(envelope.from, sender);
+        if let SenderKind::OtherIncarnation(member) = sender {
+            self.report_replaced(member, envelope.from.member);
+        }
+        self.start_survey_timeout();
+        self.dispatch(envelope, sender);
+        Ok(())
+    }
 
+    /// Rejects an envelope that contradicts what this node knows, unless it proves a fork.
+    fn on_false_claim(
+        &mut self,
+        envelope: &Envelope,
+        sender: SenderKind,
+        why: Rejected,
+    ) -> Result<(), Rejected> {
+        // Only the connection's owner cares about malformed envelopes. The other errors are
+        // contradictions between nodes, which an operator should see.
+        if why != Rejected::Malformed {
+            let member = envelope.from.member;
+            self.outbox
+                .push(Effect::Event(Event::ProtocolViolation { member, why }));
+        }
+
+        if let Rejected::CommittedConflict(index) = why
+            && sender.is_member()
+            && self.dispute_if_forked(envelope, index)
+        {
+            return Ok(());
+        }
+        Err(why)
+    }
+
+    /// Reports that a message was ignored, because its sender has another history, or may have.
+    pub(crate) fn report_contradiction(&mut self, member: MemberId) {
+        let why = Rejected::CommittedConflict(self.commit);
+        self.outbox
+            .push(Effect::Event(Event::ProtocolViolation { member, why }));
+    }
+
+    /// Handles a message that has passed all checks.
+    #[inline]
+    fn dispatch(&mut self, envelope: &mut Envelope, sender: SenderKind) {
         let from = envelope.from.member;
         let term = envelope.term;
         match &mut envelope.message {
@@ -62,6 +101,7 @@ impl Raft {
             }
             // The leader has chosen this node as its successor (thesis §3.10).
             &mut Message::TimeoutNow { id, slow } => self.on_timeout_now(from, term, id, slow),
+            &mut Message::SurveyRequest { id } => self.on_survey_request(from, id),
             &mut Message::ReadRequest { id } => self.on_read_request(from, term, id),
             &mut Message::AppendRequest {
                 id,
@@ -108,8 +148,6 @@ impl Raft {
             // Responses need further checks, because their requests may be outdated.
             response => self.on_response(from, sender, term, response),
         }
-
-        Ok(())
     }
 
     /// Answers the leader of an older term. It steps down when it sees this node's term (paper
@@ -133,6 +171,7 @@ impl Raft {
             Message::PreVoteRequest { .. }
             | Message::VoteRequest { .. }
             | Message::TimeoutNow { .. }
+            | Message::SurveyRequest { .. }
             | Message::ReadRequest { .. } => Ok(()),
             // A former leader may be wrong about the log. Its entries are not used.
             Message::AppendRequest { .. }
@@ -155,6 +194,7 @@ impl Raft {
             &Message::PreVoteResponse { id, .. }
             | &Message::VoteResponse { id, .. }
             | &Message::ReadResponse { id, .. }
+            | &Message::SurveyResponse { id, .. }
             | &Message::NotAMember { id, .. } => self.check_request_exists(id),
             &Message::AppendResponse { id, result } => {
                 self.check_request_exists(id)?;
@@ -221,6 +261,7 @@ impl Raft {
         | Message::VoteResponse { id, .. }
         | Message::AppendResponse { id, .. }
         | Message::ReadResponse { id, .. }
+        | Message::SurveyResponse { id, .. }
         | Message::HeartbeatResponse { id, .. }) = *response
         else {
             return;
@@ -233,13 +274,20 @@ impl Raft {
         if term > self.term {
             // A later term ends the leadership or the campaign that sent the request (paper §5.1).
             self.become_follower(self.limit_term_jump(term), None);
-            return;
         }
 
         match *response {
+            // The term was too far ahead to take at once.
+            _ if term > self.term => {}
+            Message::SurveyResponse { id, report } => {
+                self.on_survey_response(from, id, report);
+                self.compare_history(from, report.committed);
+            }
             // A pre-vote does not raise the voter's term, so its response may have an earlier one.
             Message::PreVoteResponse { id, granted } => {
                 self.on_pre_vote_response(from, id, granted);
+                // This is how a node of version 0.1 answers a survey.
+                self.on_survey_response(from, id, LogReport::default());
             }
             // All other responses count only in the term of their request.
             _ if term < self.term => {}
@@ -261,9 +309,17 @@ impl Raft {
         }
     }
 
-    /// Follows the leader of `term`, which is at least this node's term. Returns false if the term
-    /// is too far ahead to take at once. Then the node has no leader yet.
+    /// Follows the leader of `term`, which is at least this node's term. Returns false if the node
+    /// must not follow it, or not yet.
     fn accept_leader(&mut self, from: MemberId, term: Term, id: RequestId) -> bool {
+        // A vote that this node has forgotten may have deposed this leader.
+        if self.survey.is_asking() {
+            return false;
+        }
+        if self.refuse_if_disputed(from, term) {
+            return false;
+        }
+
         let next_term = self.limit_term_jump(term);
         if next_term < term {
             self.become_follower(next_term, None);
@@ -285,6 +341,16 @@ impl Raft {
         self.leader_number = self.leader_number.max(id.number);
         self.draw_election_timeout();
         true
+    }
+
+    /// Rejects an envelope that this node must not look at.
+    #[inline]
+    pub(crate) fn check_envelope(&self, envelope: &Envelope) -> Result<(), Rejected> {
+        if self.is_forked() {
+            return Err(Rejected::Forked);
+        }
+        self.check_delivery(envelope)?;
+        check_fields(envelope)
     }
 
     /// Rejects an envelope that is not for this member of this cluster.
@@ -312,56 +378,17 @@ impl Raft {
         Ok(())
     }
 
-    /// Finds out how the sender relates to the membership. Rejects a member's earlier boots: such a
-    /// message is late, or the member's disk was copied or rolled back.
-    fn check_sender(&self, from: Sender) -> Result<SenderKind, Rejected> {
-        // The sender may be the leader of a cluster that this node has just joined, or a removed
-        // node.
-        let Some(member) = self.membership().member(from.member.node) else {
-            return Ok(SenderKind::NonMember);
-        };
-
-        // The sender has another disk than the member, so it lacks the member's votes and entries.
-        if member.incarnation != from.member.incarnation {
-            return Ok(SenderKind::OtherIncarnation(MemberId {
-                node: from.member.node,
+    /// Finds out how the sender relates to the membership.
+    fn classify_sender(&self, from: MemberId) -> SenderKind {
+        match self.membership().member(from.node) {
+            Some(member) if member.incarnation == from.incarnation => SenderKind::Member,
+            // The sender has another disk than the member, so it lacks its votes and entries.
+            Some(member) => SenderKind::OtherIncarnation(MemberId {
+                node: from.node,
                 incarnation: member.incarnation,
-            }));
-        }
-
-        match self.boots.get(&from.member) {
-            // Two processes may run on copies of one disk. Only the newer one can speak for the
-            // member.
-            Some(latest) if from.boot < *latest => Err(Rejected::StaleBoot),
-            latest => Ok(SenderKind::Member {
-                known: latest == Some(&from.boot),
             }),
-        }
-    }
-
-    /// Stores the latest boot of a member, and reports a node that uses a member's id.
-    fn remember_sender(&mut self, from: Sender, sender: SenderKind) {
-        match sender {
-            // Non-members are not stored, so that they cannot fill the memory.
-            SenderKind::Member { known: true } | SenderKind::NonMember => return,
-            SenderKind::OtherIncarnation(member) => {
-                return self.report_replaced(member, from.member);
-            }
-            // The member has started for the first time, or again.
-            SenderKind::Member { known: false } => {}
-        }
-
-        // The member has restarted. From now on, messages of its earlier boot are rejected.
-        if let Some(latest) = self.boots.get_mut(&from.member) {
-            *latest = from.boot;
-            return;
-        }
-
-        self.boots.insert(from.member, from.boot);
-        // Nothing else removes former members, so the map would grow without limit.
-        if self.boots.len() > crate::membership::Membership::MEMBERS_MAX {
-            let membership = self.memberships.current();
-            self.boots.retain(|&member, _| membership.contains(member));
+            // It may be the leader of a cluster that this node has just joined, or a removed node.
+            None => SenderKind::NonMember,
         }
     }
 
@@ -379,10 +406,7 @@ impl Raft {
 /// How a sender relates to the membership in force.
 #[derive(Clone, Copy)]
 enum SenderKind {
-    Member {
-        /// Whether this is the boot that was seen last.
-        known: bool,
-    },
+    Member,
     /// The sender uses the id of this member with another data directory.
     OtherIncarnation(MemberId),
     NonMember,
@@ -391,7 +415,7 @@ enum SenderKind {
 impl SenderKind {
     /// A node that lost its disk is no member: it has forgotten its votes and entries.
     fn is_member(self) -> bool {
-        matches!(self, Self::Member { .. })
+        matches!(self, Self::Member)
     }
 }
 
@@ -430,7 +454,13 @@ fn check_fields(envelope: &Envelope) -> Result<(), Rejected> {
         Message::HeartbeatRequest { commit, .. } => valid_index(*commit),
         Message::HeartbeatResponse { match_index, .. } => valid_index(*match_index),
         Message::ReadResponse { index, .. } => index.is_none_or(valid_index),
-        Message::ReadRequest { .. } => true,
+        Message::ReadRequest { .. } | Message::SurveyRequest { .. } => true,
+        Message::SurveyResponse { report, .. } => {
+            valid_id(report.last)
+                && valid_id(report.committed)
+                && report.committed <= report.last
+                && report.acknowledged <= report.committed.index
+        }
         Message::AppendResponse {
             result: AppendResult::Matched(index) | AppendResult::Full(index),
             ..

@@ -358,7 +358,7 @@ impl Raft {
         if is_current
             && votes
             // The leader may not know yet that this node has lost entries.
-            && self.claim.is_none()
+            && self.is_up_to_date(self.log.last())
             // Without its state machine, a leader could not answer clients.
             && !self.snapshots.replaces_state()
             && !self.is_driver_stalled()

@@ -87,8 +87,7 @@ number!(
 impl Boot {
     /// The highest valid boot. A node that starts once a second reaches it after 136 years.
     ///
-    /// Messages with a later boot are rejected. If one was accepted by mistake, all real boots of
-    /// that member would count as outdated.
+    /// Messages with a later boot are rejected.
     pub const MAX: Self = Self(1 << 32);
 }
 

@@ -28,6 +28,7 @@
 //! | `hold N`, `save N [COUNT]` | delay the disk writes of N; complete the oldest ones, or all and end the delay |
 //! | `crash N [kept=COUNT]`, `restart N` | stop N, after the first COUNT delayed writes reached the disk; start it again |
 //! | `lose N after=INDEX [end=unknown]` | while N is down, damage destroys its entries after INDEX; with `end=unknown`, it has only its fallback |
+//! | `copy N`, `roll-back N` | copy the disk of N; crash N, and start it from that copy |
 //! | `repair N from=M index=INDEX` | offer N this entry from the disk of M, or the snapshot that covers it |
 //! | `disk-full N`, `has-space N` | the disk of N has no space for commands; it has space again |
 //! | `unusable N`, `usable N` | clients cannot connect to N; they can again |
@@ -55,6 +56,8 @@
 //! | `snapshots=ENTRIES/TAIL/BYTES/TAIL-BYTES` | take a snapshot after this many entries or bytes, and keep at most this much of the log before it; BYTES and TAIL-BYTES are optional |
 //! | `batch=`, `tail=`, `window=`, `uncommitted=` | limits in bytes: one append, entries in memory, entries in flight to a peer, uncommitted proposals |
 //! | `machine=memory` | the state machines are in memory, so they do not wait for the disk |
+//! | `survey=` | the survey timeout in ticks; without it, a restart needs no survey, so that a script shows one rule |
+//! | `forks=yes` | the script causes a second history, so nodes are not compared with each other |
 //! | `inflight=` | how many appends may be in flight to a peer |
 //!
 //! ## Steps of a membership change
@@ -90,10 +93,11 @@
 //!
 //! `Script::expect` has the complete list.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Write as _;
 
-use crate::harness::{Cluster, describe_envelope};
+use crate::harness::{Cluster, DiskCopy, describe_envelope};
 use crate::slow_leaders::stopped_for;
 use goldenscript::Command;
 use raft_core::{
@@ -107,6 +111,7 @@ type Res<T> = Result<T, Box<dyn Error>>;
 struct Script {
     cluster: Option<Cluster>,
     kept: Vec<Envelope>,
+    copies: BTreeMap<u64, DiskCopy>,
 }
 
 impl goldenscript::Runner for Script {
@@ -127,6 +132,7 @@ impl goldenscript::Runner for Script {
             | "unusable" | "usable" | "disk-wait" | "has-space" | "damaged" | "log-damaged"
             | "snapshot-interval" | "request-snapshot" => self.disk(command)?,
             "lose" => self.lose(command)?,
+            "copy" | "roll-back" => self.copies(command)?,
             "repair" => self.repair(command)?,
             "delays" => self.delays(command)?,
             "join" | "wipe" => self.arrive(command)?,
@@ -143,7 +149,9 @@ impl goldenscript::Runner for Script {
     }
 
     fn end_script(&mut self) -> Res<()> {
-        if let Some(cluster) = &self.cluster {
+        if let Some(cluster) = &self.cluster
+            && !cluster.checker.allows_forks
+        {
             crate::harness::Checker::check_log_matching(&cluster.nodes);
             crate::harness::Checker::check_memberships(&cluster.nodes);
         }
@@ -195,6 +203,8 @@ impl Script {
         config.inflight_bytes_max = args.take_key("window").map_or(Ok(1 << 20), parse)?;
         config.uncommitted_bytes_max = args.take_key("uncommitted").map_or(Ok(1 << 20), parse)?;
         config.disk_stall_ticks = args.take_key("stall").map_or(Ok(20), parse)?;
+        config.survey_timeout_ticks = Some(args.take_key("survey").map_or(Ok(0), parse)?);
+        let allows_forks = args.take_key("forks") == Some("yes");
         if args.take_key("machine") == Some("memory") {
             config.state_machine = raft_core::StateMachineKind::InMemory;
         }
@@ -224,6 +234,7 @@ impl Script {
             let logs = logs.unwrap_or_else(|| vec![Vec::new(); nodes.unwrap_or(3) as usize]);
             Cluster::scripted(config, &logs, &terms.unwrap_or_default())
         });
+        self.cluster().checker.allows_forks = allows_forks;
         Ok(String::new())
     }
 
@@ -546,6 +557,22 @@ impl Script {
         Ok(String::new())
     }
 
+    fn copies(&mut self, command: &Command) -> Res<String> {
+        let mut args = command.consume_args();
+        let id = node_arg(&mut args)?;
+        args.reject_next()?;
+
+        let cluster = self.cluster.as_mut().ok_or("no cluster")?;
+        if command.name == "copy" {
+            self.copies.insert(id, cluster.copy(id));
+        } else {
+            cluster.crash(id, 0);
+            cluster.roll_back(id, self.copies.get(&id).ok_or("no copy")?.clone());
+            cluster.start(id);
+        }
+        Ok(String::new())
+    }
+
     fn repair(&mut self, command: &Command) -> Res<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;
@@ -638,6 +665,10 @@ impl Script {
             let node = &cluster.nodes[&id];
             let found = match (key, &node.raft) {
                 ("log", _) => disk_terms(cluster, id),
+                ("forked", _) => node.is_forked.to_string(),
+                ("awaited", Some(raft)) => {
+                    crate::harness::list(raft.awaited_voters().iter().map(|voter| voter.node))
+                }
                 ("outcomes", _) => node.outcomes.len().to_string(),
                 ("outcome", _) => match node.outcomes.last_key_value() {
                     Some((_, raft_core::Outcome::Committed(at))) => at.to_string(),

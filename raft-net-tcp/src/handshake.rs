@@ -338,27 +338,15 @@ pub enum BadHello {
 /// Decides who may connect. It is called once for each connection, after the built-in checks
 /// (protocol, version, expected node). Any `Fn(&Hello) -> Result<(), Refusal>` is a policy.
 ///
-/// This one keeps the highest boot number of each node:
+/// This one refuses other clusters:
 ///
 /// ```
-/// use std::collections::HashMap;
-/// use std::sync::Mutex;
-/// use raft_net_tcp::{Hello, Policy, Refusal, Role};
+/// use raft_net_tcp::{Hello, Policy, Refusal};
 ///
 /// fn policy(ours: [u8; 16]) -> impl Policy {
-///     let boots: Mutex<HashMap<(u64, u64), u64>> = Mutex::default();
 ///     move |remote: &Hello| {
-///         let who = &remote.identity;
-///         if !who.may_belong_to(ours) {
+///         if !remote.identity.may_belong_to(ours) {
 ///             return Err(Refusal::WrongCluster { ours });
-///         }
-///         if remote.role != Role::Client {
-///             let mut boots = boots.lock().expect("no panic while it was held");
-///             let seen = boots.entry((who.node, who.incarnation)).or_default();
-///             if who.boot < *seen {
-///                 return Err(Refusal::StaleBoot { seen: *seen });
-///             }
-///             *seen = who.boot;
 ///         }
 ///         Ok(())
 ///     }

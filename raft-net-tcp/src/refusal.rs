@@ -35,10 +35,10 @@ pub enum Refusal {
         /// The node at this address.
         actual: u64,
     },
-    /// The node has a lower boot number than before, because an older copy of its data directory is
+    /// The same node is connected with a higher boot number, so two copies of its data directory are
     /// running.
     StaleBoot {
-        /// The highest boot number so far.
+        /// The boot number of the other process.
         seen: u64,
     },
     /// The quota for connections of this role is used up.

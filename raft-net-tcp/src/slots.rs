@@ -71,7 +71,7 @@ impl Slots {
         }
     }
 
-    /// Takes a slot for a connection that the policy has accepted. Known nodes always get one.
+    /// Takes a slot for a connection that the policy has accepted. No limit applies to known nodes.
     pub(crate) fn take(
         &self,
         remote: &Hello,
@@ -87,12 +87,21 @@ impl Slots {
         }
 
         let mut nodes = lock(&self.nodes);
+        nodes.retain(|slot| !slot.connection.is_closed());
+
+        let is_earlier = |slot: &NodeSlot| {
+            slot.is_of(remote) && slot.identity.incarnation == remote.identity.incarnation
+        };
+        // Two processes run on copies of one data directory. Only one may speak for the node. A
+        // lower boot by itself is no reason to refuse: the node may have been rolled back.
+        if let Some(earlier) = nodes.iter().find(|slot| is_earlier(slot))
+            && earlier.identity.boot > remote.identity.boot
+        {
+            let seen = earlier.identity.boot;
+            return Err(Refusal::StaleBoot { seen });
+        }
         // Dropping the slot of the earlier connection ends it.
-        nodes.retain(|slot| {
-            let incarnation = slot.identity.incarnation;
-            let is_earlier = slot.is_of(remote) && incarnation == remote.identity.incarnation;
-            !is_earlier && !slot.connection.is_closed()
-        });
+        nodes.retain(|slot| !is_earlier(slot));
 
         let same_node = nodes.iter().filter(|slot| slot.is_of(remote)).count();
         let unknown = nodes

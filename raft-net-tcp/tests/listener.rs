@@ -1,7 +1,6 @@
 //! Which connections the listener accepts, and that the rejected ones do not block the others.
 //! F-N5.
 
-use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -154,20 +153,9 @@ async fn the_wrong_node_is_refused() {
     until(|| listener.stats().refused > 0).await;
 }
 
-/// A policy may keep state between connections. This one remembers each node's highest boot number.
 #[tokio::test]
-async fn a_lower_boot_number_is_refused() {
-    let boots: Mutex<HashMap<u64, u64>> = Mutex::default();
-    let policy = move |hello: &Hello| {
-        let mut boots = boots.lock().unwrap();
-        let seen = boots.entry(hello.identity.node).or_default();
-        if hello.identity.boot < *seen {
-            return Err(Refusal::StaleBoot { seen: *seen });
-        }
-        *seen = hello.identity.boot;
-        Ok(())
-    };
-    let listener = listen_on("127.0.0.1:0", 1, patient_network(), policy).await;
+async fn a_lower_boot_is_refused_only_while_the_higher_one_is_connected() {
+    let mut listener = listen(1, patient_network()).await;
     let to = address(&listener);
     let with_boot = |boot| {
         connect_with(
@@ -179,10 +167,17 @@ async fn a_lower_boot_number_is_refused() {
             &to,
         )
     };
-    with_boot(5).await.unwrap();
+    let higher = (with_boot(5).await.unwrap(), listener.accept().await);
     let reason = refused(with_boot(4).await);
     assert_eq!(reason, CloseReason::Remote(Refusal::StaleBoot { seen: 5 }));
-    with_boot(5).await.unwrap();
+
+    drop(higher);
+    soon(async {
+        while with_boot(4).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test]

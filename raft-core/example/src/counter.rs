@@ -1,6 +1,8 @@
 //! A node of a replicated counter. README.md says how to run it.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use postcard::{from_bytes, to_stdvec};
@@ -29,6 +31,8 @@ const ENVELOPE: u8 = 2;
 struct Node {
     raft: Raft,
     log: Log,
+    /// This file exists if the node has stopped because of a second history.
+    fork_file: PathBuf,
     peers: HashMap<NodeId, Peer>,
     /// The state machine.
     total: u64,
@@ -48,6 +52,11 @@ async fn main() -> Result<()> {
         members.insert(member.parse::<MemberId>()?, address.to_owned());
     }
 
+    let fork_file = Path::new(&dir).join("forked");
+    if fork_file.exists() {
+        return Err(std::fs::read_to_string(fork_file)?.into());
+    }
+
     let mut options = Options::new(format!("counter {node}"));
     options.segment_bytes = 1 << 20;
     let (log, found, incarnation) = Log::open_with_incarnation(dir, options)?;
@@ -63,6 +72,7 @@ async fn main() -> Result<()> {
         raft: start(member, &members, &log, found)?,
         total: load_total(&log)?,
         log,
+        fork_file,
         peers,
         proposed: HashMap::new(),
         committed: HashMap::new(),
@@ -115,7 +125,7 @@ fn start(member: MemberId, members: &Members, log: &Log, found: Recovery) -> Res
         member,
         boot: Boot(found.boot),
     };
-    let mut config = Config::new(0);
+    let mut config = Config::new(RandomState::new().hash_one("seed"));
     // Far less than the defaults, so that you see snapshots soon.
     let mut policy = SnapshotPolicy::new();
     policy.entries_max = 100;
@@ -250,6 +260,10 @@ impl Node {
             Effect::Outcome(id, Outcome::Unknown) => reply(self.proposed.remove(&id), "unknown"),
             Effect::ReadReady(id) => reply(self.reads.remove(&id), self.total),
             Effect::ReadFailed(id) => reply(self.reads.remove(&id), "refused: no majority"),
+            Effect::Forked(fork) => {
+                std::fs::write(&self.fork_file, fork.to_string())?;
+                return Err(fork.into());
+            }
             Effect::Event(event) => eprintln!("{event:?}"),
         }
         Ok(())

@@ -93,6 +93,7 @@ impl Envelope {
             | Message::AppendRequest { id, .. }
             | Message::SnapshotRequest { id, .. }
             | Message::ReadRequest { id }
+            | Message::SurveyRequest { id }
             | Message::HeartbeatRequest { id, .. }
             | Message::TimeoutNow { id, .. } => (from, id),
             Message::PreVoteResponse { id, .. }
@@ -100,6 +101,7 @@ impl Envelope {
             | Message::AppendResponse { id, .. }
             | Message::ReadResponse { id, .. }
             | Message::NotAMember { id, .. }
+            | Message::SurveyResponse { id, .. }
             | Message::HeartbeatResponse { id, .. } => (to, id),
         }
     }
@@ -162,13 +164,6 @@ impl Raft {
         self.renumber_writes();
 
         let me = self.me();
-        for (member, _) in self.memberships.current().members() {
-            // Boot 0 is lower than any real one, so it means the same as an unknown boot.
-            if member != me && !self.boots.contains_key(&member) {
-                self.boots.insert(member, Boot::ZERO);
-            }
-        }
-
         let numbers = self.request_numbers();
         self.each_number(&mut |peer, number| {
             *number = numbers.rename(peer.unwrap_or(NodeId::ZERO), *number);
@@ -287,9 +282,6 @@ impl Raft {
     ) {
         if self.me() == member {
             boot(&mut self.identity.boot);
-        }
-        if let Some(latest) = self.boots.get_mut(&member) {
-            boot(latest);
         }
         for held in &mut self.outbox.held {
             held.envelope.rename(member, boot, request);

@@ -63,9 +63,6 @@ impl Raft {
         }
         optional(&mut self.leader);
 
-        for (member, boot) in core::mem::take(&mut self.boots) {
-            self.boots.insert(permutation.member(member), boot);
-        }
         permutation.keys(&mut self.reported_incarnations);
         permutation.keys(&mut self.removal_reports);
         let reported = &mut self.reported.leader;

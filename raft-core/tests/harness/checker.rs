@@ -37,6 +37,8 @@ pub struct Checker {
     configuration: Option<Membership>,
     /// I7: disks before they were damaged. A leader may still count what they acknowledged.
     pub damaged: Vec<(MemberId, Disk)>,
+    /// Set by scripts that cause a fork on purpose. Then nodes are not compared with each other.
+    pub allows_forks: bool,
     pub elections: u64,
     pub commits: u64,
     /// The number of snapshots that were taken and installed.

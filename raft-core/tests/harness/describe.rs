@@ -56,6 +56,7 @@ pub fn describe(id: u64, effect: &Effect) -> String {
             let leader = leader.map_or(String::new(), |leader| format!(", led by n{leader}"));
             format!("n{id} is {} in term {term}{leader}", role.as_str())
         }
+        Effect::Forked(fork) => format!("n{id} stops: {fork}"),
         Effect::Event(event) => format!("n{id} reports {event:?}"),
     }
 }
@@ -111,6 +112,11 @@ pub fn describe_envelope(envelope: &Envelope) -> String {
             format!("SnapshotRequest {}", members(snapshot))
         }
         Message::HeartbeatRequest { commit, .. } => format!("HeartbeatRequest commit={commit}"),
+        Message::SurveyRequest { .. } => "SurveyRequest".into(),
+        Message::SurveyResponse { report, .. } => format!(
+            "SurveyResponse last={} committed={} acknowledged={}",
+            report.last, report.committed, report.acknowledged
+        ),
         Message::ReadRequest { .. } => "ReadRequest".into(),
         Message::ReadResponse { index, .. } => {
             let index = index.map_or("none".into(), |index| index.to_string());

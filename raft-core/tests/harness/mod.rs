@@ -94,6 +94,13 @@ pub enum Chore {
     Install(Snapshot, Content),
 }
 
+/// All that a rollback brings back.
+#[derive(Clone)]
+pub struct DiskCopy {
+    disk: Disk,
+    boot: u64,
+}
+
 pub struct Node {
     pub id: u64,
     /// Identifies its disk. It is the node id until the disk is lost.
@@ -113,6 +120,8 @@ pub struct Node {
     pub reads: BTreeMap<u64, bool>,
     /// The events since the last start.
     pub events: Vec<Event>,
+    /// Whether it has stopped because of a fork.
+    pub is_forked: bool,
     /// The error of the last request.
     pub refused: Option<String>,
 }
@@ -136,7 +145,9 @@ pub struct Cluster {
 
 impl Cluster {
     /// Creates nodes with these logs and terms. A log is a list of terms, from index 1 on.
-    pub fn scripted(config: Config, logs: &[Vec<u64>], terms: &[u64]) -> Self {
+    /// Unless the settings ask for a survey, the nodes know nothing of each other's logs.
+    pub fn scripted(mut config: Config, logs: &[Vec<u64>], terms: &[u64]) -> Self {
+        config.survey_timeout_ticks.get_or_insert(0);
         let mut cluster = Self::empty(config, Some(membership(1..=logs.len() as u64)));
         for (position, log) in logs.iter().enumerate() {
             let ids = (1..).zip(log).map(|(index, &term)| LogId::new(index, term));
@@ -261,6 +272,7 @@ impl Cluster {
         node.reads.clear();
         node.events.clear();
         node.refused = None;
+        node.is_forked = false;
         let mut runs: Vec<(Index, Term)> = Vec::new();
         let mut memberships = Vec::new();
         for entry in &node.disk.log {
@@ -315,6 +327,28 @@ impl Cluster {
         let before = node.disk.clone();
         node.disk.damage(kept, knows_end);
         self.checker.damaged.push((member, before));
+    }
+
+    /// Copies the disk of a node, as a snapshot of its virtual machine does.
+    pub fn copy(&self, id: u64) -> DiskCopy {
+        let node = &self.nodes[&id];
+        DiskCopy {
+            disk: node.disk.clone(),
+            boot: node.boot,
+        }
+    }
+
+    /// Replaces the disk of a node that is down with an old copy.
+    pub fn roll_back(&mut self, id: u64, copy: DiskCopy) {
+        let node = self.node(id);
+        assert!(node.raft.is_none(), "n{id} is up");
+        node.boot = copy.boot;
+        let member = node.member();
+        let before = std::mem::replace(&mut node.disk, copy.disk);
+
+        self.checker.damaged.push((member, before));
+        // A real driver draws a seed at each start.
+        self.config.seed = self.config.seed.wrapping_add(1);
     }
 
     /// Offers a node the entry at `index` of a disk, or the snapshot that covers it. Returns
@@ -613,13 +647,19 @@ impl Cluster {
                     node.chores.push_back(Chore::Install(snapshot, content));
                 }
                 Effect::CompactLog { up_to } => node.disk.cut(up_to.index),
+                Effect::Forked(fork) => {
+                    assert!(self.checker.allows_forks, "n{id} stops: {fork}");
+                    node.is_forked = true;
+                }
                 Effect::Event(event) => node.events.push(event),
             }
             if !self.nodes[&id].slow {
                 self.one_chore(id, true);
             }
         }
-        self.checker.check_node(id, &self.nodes);
+        if !self.checker.allows_forks {
+            self.checker.check_node(id, &self.nodes);
+        }
     }
 
     fn send_snapshot(&mut self, id: u64, envelope: Envelope) {
@@ -664,6 +704,7 @@ impl Node {
             outcomes: BTreeMap::new(),
             reads: BTreeMap::new(),
             events: Vec::new(),
+            is_forked: false,
             refused: None,
         }
     }

@@ -241,7 +241,8 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
                 return Ok(None);
             };
 
-            // Only a repair sets a claim, so earlier metadata has every claim that may still hold.
+            // Earlier metadata has the claim of every repair. That of a survey may be lost here, but
+            // the next survey makes up for it.
             let earlier = salvage
                 .recovery
                 .metadata

@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use raft_core::{
-    ClusterId, Event, FetchJob, Index, LogId, MemberId, Membership, NodeId, Outcome, PersistJob,
-    ProposalId, Rejected, RoleName, StartError, Term,
+    ClusterId, Event, FetchJob, Fork, Index, LogId, MemberId, Membership, NodeId, Outcome,
+    PersistJob, ProposalId, Rejected, RoleName, StartError, Term,
 };
 use raft_node_machine::ApplyError;
 use raft_node_machine::wire::SnapshotFile;
@@ -443,6 +443,11 @@ pub enum Fatal {
     /// It cannot take part in the cluster that it found.
     #[error(transparent)]
     CannotBootstrap(#[from] BootstrapError),
+    /// The node has proof that the cluster has two histories.
+    #[error(
+        "split brain: {0}. This node stopped. Keep its data directory, which may hold the only copy of acknowledged writes"
+    )]
+    Forked(Fork),
     /// The core does not accept the first membership.
     #[error("the first membership is invalid: {0}")]
     Bootstrap(StartError),

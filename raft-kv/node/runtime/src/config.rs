@@ -60,6 +60,10 @@ pub struct NodeConfig {
     /// The interval of a leader's heartbeats. At most a third of the election timeout. Default 100
     /// ms.
     pub heartbeat: Duration,
+    /// How long a restarted node waits for silent voters, before it votes or follows a leader. They
+    /// may know writes that it has forgotten, after a rollback of its disk. A multiple of 10 ms, up
+    /// to an hour. Zero turns this protection off. The default is none: five election timeouts.
+    pub survey_timeout: Option<Duration>,
     /// How long a request of the node's handle may take, all attempts together. Its method
     /// `timeout` overrides this. Default 10 s; an election takes one to two.
     pub request_timeout: Duration,
@@ -248,6 +252,7 @@ impl NodeConfig {
             join: false,
             election_timeout: Duration::from_secs(1),
             heartbeat: Duration::from_millis(100),
+            survey_timeout: None,
             request_timeout: Duration::from_secs(10),
             replace_after: REPLACE_AFTER,
             compare_interval: Duration::from_mins(1),
@@ -278,6 +283,11 @@ impl NodeConfig {
         let mut config = Config::new(seed);
         config.election_timeout_ticks = election_timeout_ticks;
         config.heartbeat_ticks = heartbeat_ticks;
+        config.survey_timeout_ticks = match self.survey_timeout {
+            None => None,
+            Some(Duration::ZERO) => Some(0),
+            Some(timeout) => Some(ticks("survey_timeout", timeout)?),
+        };
         // If all disks are slow, a longer election timeout makes the cluster work.
         config.disk_stall_ticks = config.disk_stall_ticks.max(3 * election_timeout_ticks);
         config.command_bytes_max = COMMAND_BYTES_MAX;

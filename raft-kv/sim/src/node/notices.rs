@@ -45,15 +45,7 @@ impl<A: App> World<A> {
                     self.hit(Mark::LongPause);
                 }
             }
-            Notice::Core(CoreEvent::PeerDamaged { .. }) => self.hit(Mark::EntriesSentAgain),
-            // Simulated disks keep what they have synced. Wiped ones have a new incarnation, and
-            // damaged ones a claim.
-            Notice::Core(CoreEvent::EntriesLost { member }) => {
-                return Err(Violation {
-                    invariant: "no member loses acknowledged entries",
-                    what: format!("node {} says that {member} has", host + 1),
-                });
-            }
+            Notice::Core(CoreEvent::EntriesLost { .. }) => self.hit(Mark::EntriesSentAgain),
             Notice::Core(CoreEvent::Removed { .. }) => self.hit(Mark::Removed),
             Notice::Core(CoreEvent::MembershipCommitted { .. }) => self.settled(host),
             Notice::Formed { .. } if self.hosts[host].joins => {

@@ -250,6 +250,10 @@ fn content(message: &Message) -> (&'static str, RequestId, Vec<(&'static str, Fi
                 ("unusable", (*unusable).into()),
             ],
         ),
+        Message::SurveyRequest { id } => ("survey_request", *id, Vec::new()),
+        Message::SurveyResponse { id, report } => {
+            ("survey_response", *id, vec![("last", report.last.into())])
+        }
         Message::TimeoutNow { id, .. } => ("timeout_now", *id, Vec::new()),
         Message::NotAMember { id, at } => ("not_a_member", *id, vec![("at", (*at).into())]),
     }

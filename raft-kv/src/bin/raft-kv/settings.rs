@@ -149,6 +149,7 @@ fn server(flags: Flags) -> Result<ServerConfig, Failure> {
 
     node.election_timeout = flags.election_timeout.0;
     node.heartbeat = flags.heartbeat.0;
+    node.survey_timeout = flags.survey_timeout.map(|time| time.0);
     node.replace_after = flags.replace_after.0;
 
     node.snapshot_every = flags.snapshot_every;

@@ -20,6 +20,7 @@
 //! | it sends | effect |
 //! |---|---|
 //! | `PreVoteRequest`, `VoteRequest` | an answer that promises nothing, and says if it was removed |
+//! | the requests of a leader | a sole voter stops if they prove a fork, unless it has removed the sender |
 //! | all other messages of the core | none |
 //! | messages about snapshot files | none |
 //! | `BootstrapMessage::Hello` | an answer with the addresses of the members |

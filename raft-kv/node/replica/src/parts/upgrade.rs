@@ -119,6 +119,14 @@ impl Upgrade {
         }
     }
 
+    /// This boot of a node has connected, so no later one runs. The node may have been rolled back,
+    /// together with its binary.
+    pub(crate) fn on_connected(&mut self, from: MemberId, boot: Boot) {
+        if let Some((newest, _)) = self.heard.get_mut(&from) {
+            *newest = boot.min(*newest);
+        }
+    }
+
     /// Whether a member is known to run another release than this node.
     pub(crate) fn runs_other_release(&self, member: MemberId) -> bool {
         let heard = self.heard.get(&member);

@@ -304,6 +304,7 @@ impl PeerEvent {
                 address: _,
             } => {
                 replica.on_node_connected(from);
+                replica.upgrade.on_connected(from, boot);
                 replica.hear_release(from, boot, release);
                 replica.addresses.connect_for_a_while(
                     from.node,
@@ -400,6 +401,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// A message of another node's core. It is ignored until the cluster is formed.
     pub fn receive(&mut self, mut envelope: Envelope) {
         if !strangers::screen(&mut envelope, &self.addresses, &self.local) {
+            if let Some(core) = self.local.raft_mut() {
+                core.overhear(&envelope);
+            }
             return;
         }
         // The leader repeats this message after the snapshot's file has arrived.

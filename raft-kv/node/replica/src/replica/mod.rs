@@ -188,6 +188,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 self.upgrade.decided(outcome);
             }
             Effect::Outcome(id, outcome) => self.writes.decide(id, outcome, &mut self.actions),
+            Effect::Forked(fork) => self.fail(Fatal::Forked(fork)),
             Effect::Event(event) => self.on_core_event(event),
         }
     }

@@ -5,8 +5,9 @@
 
 use bytes::{BufMut, Bytes};
 use raft_core::{
-    AppendResult, Boot, ClusterId, Delays, Entry, Envelope, Incarnation, Index, MemberId, Message,
-    NodeId, Payload, ProcessorWait, RequestId, Sender, SlowLeader, Snapshot, Stalls, Term,
+    AppendResult, Boot, ClusterId, Delays, Entry, Envelope, Incarnation, Index, LogReport,
+    MemberId, Message, NodeId, Payload, ProcessorWait, RequestId, Sender, SlowLeader, Snapshot,
+    Stalls, Term,
 };
 use raft_node_machine::wire::{
     PAYLOAD_COMMAND, PAYLOAD_MEMBERSHIP, PAYLOAD_NOOP, decode_payload, encode_payload, put_log_id,
@@ -35,6 +36,8 @@ const TIMEOUT_NOW: u8 = 10;
 const READ_REQUEST: u8 = 11;
 const READ_RESPONSE: u8 = 12;
 const NOT_A_MEMBER: u8 = 13;
+const SURVEY_REQUEST: u8 = 14;
+const SURVEY_RESPONSE: u8 = 15;
 
 const MATCHED: u8 = 0;
 const CONFLICT: u8 = 1;
@@ -86,7 +89,8 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
             return put_entries(out, entries);
         }
         Message::AppendResponse { result, .. } => put_append_result(&mut out, result),
-        Message::ReadRequest { .. } => {}
+        Message::ReadRequest { .. } | Message::SurveyRequest { .. } => {}
+        Message::SurveyResponse { report, .. } => put_log_report(&mut out, report),
         Message::ReadResponse { index, .. } => {
             out.put_u8(u8::from(index.is_some()));
             // The field is always there. It is 0 if the read was refused.
@@ -158,6 +162,8 @@ fn kind_and_id(message: &Message) -> (u8, RequestId) {
         Message::HeartbeatResponse { id, .. } => (HEARTBEAT_RESPONSE, *id),
         Message::TimeoutNow { id, .. } => (TIMEOUT_NOW, *id),
         Message::NotAMember { id, .. } => (NOT_A_MEMBER, *id),
+        Message::SurveyRequest { id } => (SURVEY_REQUEST, *id),
+        Message::SurveyResponse { id, .. } => (SURVEY_RESPONSE, *id),
     }
 }
 
@@ -286,12 +292,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
         READ_REQUEST => Message::ReadRequest { id },
         READ_RESPONSE => Message::ReadResponse {
             id,
-            index: match (reader.bool()?, reader.u64()?) {
-                (true, index) => Some(Index(index)),
-                (false, 0) => None,
-                // Only one encoding is valid for each message.
-                (false, _) => return Err(reader.malformed("it names an index that it refuses")),
-            },
+            index: read_read_index(reader)?,
         },
         SNAPSHOT_REQUEST => Message::SnapshotRequest {
             id,
@@ -316,6 +317,11 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
             },
             delays: read_delays(reader)?,
         },
+        SURVEY_REQUEST => Message::SurveyRequest { id },
+        SURVEY_RESPONSE => Message::SurveyResponse {
+            id,
+            report: read_log_report(reader)?,
+        },
         // A newer release sends new messages only to nodes that know them.
         kind => return Err(DecodeError::UnknownKind { what: WHAT, kind }),
     })
@@ -334,6 +340,29 @@ fn read_append_result(reader: &mut Reader) -> Result<AppendResult, DecodeError> 
             let what = "result of an append";
             return Err(DecodeError::UnknownKind { what, kind });
         }
+    })
+}
+
+fn read_read_index(reader: &mut Reader) -> Result<Option<Index>, DecodeError> {
+    match (reader.bool()?, reader.u64()?) {
+        (true, index) => Ok(Some(Index(index))),
+        (false, 0) => Ok(None),
+        // Only one encoding is valid for each message.
+        (false, _) => Err(reader.malformed("it names an index that it refuses")),
+    }
+}
+
+fn put_log_report(out: &mut Vec<u8>, report: &LogReport) {
+    put_log_id(out, report.last);
+    put_log_id(out, report.committed);
+    out.put_u64_le(report.acknowledged.0);
+}
+
+fn read_log_report(reader: &mut Reader) -> Result<LogReport, DecodeError> {
+    Ok(LogReport {
+        last: read_log_id(reader)?,
+        committed: read_log_id(reader)?,
+        acknowledged: Index(reader.u64()?),
     })
 }
 

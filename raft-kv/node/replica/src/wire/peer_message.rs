@@ -1,7 +1,7 @@
 //! Everything that one node sends to another.
 
 use bytes::Bytes;
-use raft_core::Envelope;
+use raft_core::{Envelope, LogId, Message};
 use raft_node_protocol::wire::{DecodeError, ProtocolVersion, kind};
 
 use super::{
@@ -33,11 +33,8 @@ impl PeerMessage {
     /// Returns the kind of its frame and the chunks of the body, for a connection with this protocol.
     #[must_use]
     pub fn encode(&self, protocol: ProtocolVersion) -> (u8, Vec<Bytes>) {
-        // Messages between nodes are the same in these versions.
-        let (ProtocolVersion::V2 | ProtocolVersion::V3) = protocol;
-
         match self {
-            Self::Raft(envelope) => (kind::ENVELOPE, encode_envelope(envelope)),
+            Self::Raft(envelope) => (kind::ENVELOPE, encode_envelope_for(envelope, protocol)),
             Self::Bootstrap(message) => (kind::BOOTSTRAP, vec![encode_bootstrap(message)]),
             Self::Fetch(message) => (kind::FETCH, encode_fetch(message)),
             Self::Snapshot(message) => (kind::SNAPSHOT, vec![encode_snapshot_message(message)]),
@@ -65,6 +62,13 @@ impl PeerMessage {
         }
     }
 
+    /// Whether it may wait for a connection, encoded for the oldest protocol. A survey request would
+    /// then get an incomplete answer, and the core repeats it anyway.
+    #[must_use]
+    pub fn may_wait_for_connection(&self) -> bool {
+        !matches!(self, Self::Raft(envelope) if matches!(envelope.message, Message::SurveyRequest { .. }))
+    }
+
     /// Whether it belongs on the connection for bulk data, where it delays no heartbeat or vote.
     #[must_use]
     pub fn is_bulk(&self) -> bool {
@@ -73,5 +77,19 @@ impl PeerMessage {
             Self::Fetch(message) => matches!(message, FetchMessage::Response(_)),
             Self::Bootstrap(_) | Self::Snapshot(_) | Self::Ping(_) | Self::Hashes(_) => false,
         }
+    }
+}
+
+fn encode_envelope_for(envelope: &Envelope, protocol: ProtocolVersion) -> Vec<Bytes> {
+    match (protocol, &envelope.message) {
+        // A node of 0.1.0 knows no survey, and so it never needs a survey response either.
+        (ProtocolVersion::V2, &Message::SurveyRequest { id }) => {
+            let last = LogId::ZERO;
+            encode_envelope(&Envelope {
+                message: Message::PreVoteRequest { id, last },
+                ..*envelope
+            })
+        }
+        (ProtocolVersion::V2 | ProtocolVersion::V3, _) => encode_envelope(envelope),
     }
 }

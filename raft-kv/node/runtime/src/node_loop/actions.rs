@@ -87,6 +87,7 @@ impl<S: Service> NodeLoop<S> {
 
         log::notice(notice, self.parts.advisor);
         self.counts.notice(notice);
+        self.damage.notice(notice);
         self.note_contradiction(notice);
         self.failures
             .observe_notice(notice, self.parts.replica.ticks());
@@ -101,23 +102,13 @@ impl<S: Service> NodeLoop<S> {
 
     fn note_contradiction(&mut self, notice: &Notice) {
         // The log is not enough: operators must also see this in the status.
-        let (member, what) = match notice {
-            Notice::Core(Event::EntriesLost { member }) => (
-                member,
-                format!(
-                    "node {} has lost writes that it had acknowledged; its data directory is probably an old copy, so replace the node",
-                    member.node
-                ),
-            ),
-            Notice::Core(Event::ProtocolViolation { member, why }) => (
-                member,
-                format!(
-                    "the data of node {} contradicts that of this node: {why}; one of them may run on an old copy of its data directory, so keep both directories until you know which",
-                    member.node
-                ),
-            ),
-            _ => return,
+        let Notice::Core(Event::ProtocolViolation { member, why }) = notice else {
+            return;
         };
+        let what = format!(
+            "the data of node {} contradicts that of this node: {why}; one of them may run on an old copy of its data directory, so keep both directories until you know which",
+            member.node
+        );
 
         let now = self.parts.replica.ticks();
         self.problems.contradiction(*member, what, now);

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::Raft;
+use raft_core::{Event, Raft};
 use raft_node_protocol::{DamagedFile, FileCheck, FileKind, Problem, ProblemKind, counted};
-use raft_node_replica::{Backend, DiskEvent, FoundDamage, Remedy, WorkerResult, convert};
+use raft_node_replica::{Backend, DiskEvent, FoundDamage, Notice, Remedy, WorkerResult, convert};
 use tracing::{info, warn};
 
 use super::{NodeLoop, Parts};
@@ -29,6 +29,8 @@ pub(super) struct DamagedFiles {
     listed: BTreeMap<String, DamagedFile>,
     /// Whether that check is still reading.
     pub(super) is_listing: bool,
+    /// Whether the log is being repaired because it has forgotten entries. No file shows that.
+    has_forgotten: bool,
 }
 
 #[derive(Debug)]
@@ -82,6 +84,21 @@ impl DamagedFiles {
             if let Some(listed) = self.listed.get_mut(&name) {
                 listed.is_repaired = true;
             }
+        }
+    }
+
+    /// Counts forgotten entries like a damaged segment.
+    pub(super) fn notice(&mut self, notice: &Notice) {
+        match notice {
+            Notice::Core(Event::EntriesForgotten { .. }) => {
+                self.has_forgotten = true;
+                self.found += 1;
+            }
+            Notice::Core(Event::ClaimEnded { .. }) if self.has_forgotten => {
+                self.has_forgotten = false;
+                *self.repairs.entry(FileKind::Segment).or_default() += 1;
+            }
+            _ => {}
         }
     }
 

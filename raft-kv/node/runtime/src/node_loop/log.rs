@@ -88,15 +88,25 @@ fn core_event(event: &Event) {
         Event::MemberNoLongerSlow { node } => info!("node {node} no longer counts as slow"),
         Event::PeerReplaced { member, now } => lost(*member, *now),
         // `Problems` logs these, but not each time.
-        Event::EntriesLost { .. } | Event::ProtocolViolation { .. } => {}
-        Event::PeerDamaged { member } => {
-            warn!(
-                "node {} has lost entries to damage; sending them again",
-                member.node
-            );
-        }
+        Event::ProtocolViolation { .. } => {}
+        Event::EntriesLost { member } => warn!(
+            "node {} has lost entries to damage or a rollback; sending them again",
+            member.node
+        ),
+        Event::EntriesForgotten { claim } => warn!(
+            %claim,
+            "this node lacks entries that it had acknowledged, and fetches them again. Its data directory is an old copy, or its disk has lost a write"
+        ),
+        Event::VoterSilent { member } => warn!(
+            "node {} has not answered since this node started; continuing without it. If this node runs on an old copy of its data directory, acknowledged writes may be lost",
+            member.node
+        ),
+        Event::BestLogAbandoned { last } => warn!(
+            %last,
+            "the voter with the newest entries was not elected in time; voting for others too"
+        ),
         Event::ClaimEnded { last } => {
-            info!(%last, "this node has received what it had lost; removing the damaged files");
+            info!(%last, "this node has received what it had lost; removing any damaged files");
         }
         Event::Paused { elapsed_ticks } => {
             let paused_ms = millis(u64::from(*elapsed_ticks));

@@ -325,6 +325,13 @@ impl<S: Service> NodeLoop<S> {
                 "no other member answers; if they have moved, start node {me} with their new addresses"
             )));
         }
+        let awaited = replica.raft().into_iter().flat_map(Raft::awaited_voters);
+        problems.extend(awaited.map(|voter| {
+            Problem::other(format!(
+                "after its start, this node waits until node {} answers or the survey times out",
+                voter.node
+            ))
+        }));
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
 
         let slow = replica.raft().into_iter().flat_map(Raft::slow_members);

@@ -245,7 +245,8 @@ impl Peers {
         let protocol = match peer.version() {
             Some(version) => ProtocolVersion::negotiated(version),
             // The message waits for a connection, which may lead to an older release.
-            None => ProtocolVersion::OLDEST,
+            None if message.may_wait_for_connection() => ProtocolVersion::OLDEST,
+            None => return,
         };
 
         let (kind, body) = message.encode(protocol);

@@ -1,15 +1,11 @@
 //! The handshake policy: which nodes may connect, and what this node says about itself.
 //!
-//! A node exchanges no frames with a node of another cluster, or with an earlier boot of a node
-//! than the latest one it knows. So a copied or rolled-back data directory is refused as soon as
-//! its newer boot is known.
+//! A node exchanges no frames with a node of another cluster.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use raft_core::{Boot, Identity, MemberId, NodeId};
+use raft_core::{Boot, Identity, NodeId};
 use raft_net_tcp::{Hello, Local, Policy, Refusal, Role};
 use raft_node_protocol::access::{Caller, Token, decode_hello};
 use raft_node_protocol::release::Release;
@@ -39,14 +35,6 @@ pub(crate) fn is_cluster_without_node(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Application { code, .. } if *code == CLUSTER_WITHOUT_NODE)
 }
 
-/// Limit on the number of members whose boots are remembered. It is needed because a connecting
-/// node may claim any identity.
-const BOOTS_MAX: usize = 1024;
-
-/// The same for each node id. A certificate proves only the id, so one node could fill the memory
-/// with made-up incarnations.
-const INCARNATIONS_MAX: usize = 8;
-
 /// Whether a client may send requests now.
 pub type Admits = Box<dyn Fn(&Caller) -> bool + Send + Sync>;
 
@@ -65,7 +53,6 @@ struct PolicyState {
     /// The address at which other nodes reach this one. Empty until it listens.
     address: String,
     members: NodeAddresses,
-    boots: BTreeMap<MemberId, u64>,
 }
 
 impl HandshakePolicy {
@@ -74,7 +61,6 @@ impl HandshakePolicy {
             identity,
             address: String::new(),
             members: NodeAddresses::new(),
-            boots: BTreeMap::new(),
         };
         Self {
             release,
@@ -154,30 +140,6 @@ impl HandshakePolicy {
     }
 }
 
-impl PolicyState {
-    /// Refuses an earlier boot than the latest one: the data directory was copied or rolled back.
-    fn remember_boot(&mut self, member: MemberId, boot: u64) -> Result<(), Refusal> {
-        let same_node = self.boots.keys().filter(|seen| seen.node == member.node);
-        let mut others = same_node.filter(|seen| **seen != member);
-        // Over the years, many members have had this id. The one that connects matters most.
-        if let Some(&surplus) = others.nth(INCARNATIONS_MAX - 1) {
-            self.boots.remove(&surplus);
-        }
-
-        let has_capacity = self.boots.len() < BOOTS_MAX;
-        match self.boots.entry(member) {
-            Entry::Occupied(seen) if boot < *seen.get() => {
-                return Err(Refusal::StaleBoot { seen: *seen.get() });
-            }
-            Entry::Occupied(mut seen) => *seen.get_mut() = boot,
-            Entry::Vacant(place) if has_capacity => drop(place.insert(boot)),
-            // Accepted, but not remembered. Otherwise, made-up ids could fill the memory.
-            Entry::Vacant(_) => {}
-        }
-        Ok(())
-    }
-}
-
 impl fmt::Debug for HandshakePolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HandshakePolicy")
@@ -213,7 +175,7 @@ impl Policy for SharedHandshakePolicy {
     }
 
     fn admit(&self, remote: &Hello) -> Result<(), Refusal> {
-        let mut state = self.0.state();
+        let state = self.0.state();
         let ours = convert::identity_to_net(state.identity);
         // An unknown cluster id matches every other one.
         if !remote.identity.may_belong_to(ours.cluster) {
@@ -259,8 +221,6 @@ impl Policy for SharedHandshakePolicy {
         }
 
         let boot = remote.identity.boot;
-        // Refuse it before it is remembered. Otherwise, the real boots of this member would count
-        // as outdated.
         if boot > Boot::MAX.0 {
             return Err(Refusal::Application {
                 code: IMPOSSIBLE_BOOT,
@@ -268,7 +228,7 @@ impl Policy for SharedHandshakePolicy {
             });
         }
 
-        state.remember_boot(member, boot)
+        Ok(())
     }
 
     fn knows(&self, remote: &Hello) -> bool {
@@ -284,7 +244,7 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
-    use raft_core::{ClusterId, Incarnation};
+    use raft_core::{ClusterId, Incarnation, MemberId};
 
     use raft_node_protocol::access::encode_hello;
 
@@ -392,37 +352,18 @@ mod tests {
     }
 
     #[test]
-    fn other_clusters_duplicate_ids_and_outdated_boots_are_refused() {
+    fn other_clusters_and_duplicate_ids_are_refused() {
         let handshake = handshake(OURS);
         let other = admits(&handshake, identity(ClusterId([2; 16]), 2, 1));
         assert!(matches!(other, Err(Refusal::WrongCluster { .. })));
         assert!(admits(&handshake, identity(OURS, 1, 1)).is_err());
-        assert_eq!(admits(&handshake, identity(OURS, 2, 5)), Ok(()));
-        let former = admits(&handshake, identity(OURS, 2, 4));
-        assert_eq!(former, Err(Refusal::StaleBoot { seen: 5 }));
     }
 
     #[test]
-    fn an_impossible_boot_is_refused_and_not_remembered() {
+    fn an_impossible_boot_is_refused() {
         let handshake = handshake(OURS);
         let refused = admits(&handshake, identity(OURS, 2, u64::MAX));
         assert!(matches!(refused, Err(Refusal::Application { .. })));
         assert_eq!(admits(&handshake, identity(OURS, 2, 1)), Ok(()));
-    }
-
-    #[test]
-    fn an_outdated_boot_is_refused_after_many_replacements() {
-        let handshake = handshake(OURS);
-
-        for incarnation in 1..100 {
-            let mut who = identity(OURS, 2, 5);
-            who.member.incarnation = Incarnation(incarnation);
-            assert_eq!(admits(&handshake, who), Ok(()));
-
-            who.boot = Boot(4);
-            assert_eq!(admits(&handshake, who), Err(Refusal::StaleBoot { seen: 5 }));
-        }
-
-        assert_eq!(handshake.0.state().boots.len(), INCARNATIONS_MAX);
     }
 }

@@ -1,0 +1,243 @@
+//! Stops a node that has proof of a *fork*: a second history with other committed entries.
+//!
+//! Raft rules that out, unless disks forget more than the survey can make up for. The proof is an
+//! entry that a leader has committed, and that contradicts an entry that is committed here. What is
+//! committed stays committed, so neither a former leader nor a delayed message can fake it.
+//!
+//! The proof does not say which history has the quorum. The leader may be an old copy that counts
+//! by an outdated membership, and must not stop the healthy majority. So a follower first only
+//! refuses that leader. It stops when its own history can no longer have a quorum.
+
+use alloc::collections::BTreeSet;
+use core::fmt;
+
+use crate::effect::Effect;
+use crate::entries::Entries;
+use crate::message::{Envelope, Message};
+use crate::quorum::{self, Tally};
+use crate::raft::Raft;
+use crate::role::Role;
+use crate::survey::Survey;
+use crate::types::{Index, LogId, MemberId, NodeId, Term};
+
+/// Proof that the cluster has two histories. See [`Effect::Forked`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Fork {
+    /// The leader of the other history.
+    pub leader: MemberId,
+    /// The term of that leader.
+    pub term: Term,
+    /// The last entry that this node has committed.
+    pub committed: LogId,
+}
+
+impl fmt::Display for Fork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "node {} leads term {} with a history that contradicts what this node has committed up to entry {}",
+            self.leader.node, self.term, self.committed.index
+        )
+    }
+}
+
+impl core::error::Error for Fork {}
+
+/// What this node knows about other histories.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) enum History {
+    #[default]
+    Undisputed,
+    /// Another history exists, but this one may still have a quorum.
+    Disputed {
+        fork: Fork,
+        /// The nodes that are known to have the other history.
+        opponents: BTreeSet<NodeId>,
+    },
+    /// The node has stopped.
+    Forked,
+}
+
+impl Raft {
+    /// Looks for proof of a [fork](crate#rollbacks) in an envelope that the driver does not pass to
+    /// [`receive`](Self::receive), because its sender is no member.
+    ///
+    /// This affects only a sole voter. It may be an old copy from before the cluster grew, which
+    /// knows none of the present members. The driver must have authenticated the sender as a node.
+    pub fn overhear(&mut self, envelope: &Envelope) {
+        self.step(|raft| {
+            if raft.check_envelope(envelope).is_ok() {
+                raft.stop_if_superseded(envelope);
+            }
+        });
+    }
+
+    /// Stops a sole voter if the envelope shows an election or a commit that it had no part in.
+    #[inline]
+    pub(crate) fn stop_if_superseded(&mut self, envelope: &Envelope) {
+        if self.membership().voters().len() == 1 && self.is_superseded_by(envelope) {
+            self.stop_forked(self.fork_with(envelope));
+        }
+    }
+
+    fn is_superseded_by(&self, envelope: &Envelope) -> bool {
+        let (entry, commit) = match &envelope.message {
+            Message::AppendRequest { prev, commit, .. } => (*prev, *commit),
+            Message::SnapshotRequest { snapshot, .. } => (snapshot.last, snapshot.last.index),
+            Message::HeartbeatRequest { commit, .. } => (LogId::ZERO, *commit),
+            _ => return false,
+        };
+
+        // A node that receives its log again passes through memberships that are long gone.
+        let has_whole_log = self.claim.is_none() && self.survey.accepts(self.log.last());
+        let membership = self.membership();
+        let decides_alone = has_whole_log
+            && membership.is_only_voter(self.me())
+            && self.memberships.current_at().index <= self.commit;
+        // If a removed node leads, then its history is the outdated one.
+        if !decides_alone || membership.removed().contains(&envelope.from.member.node) {
+            return false;
+        }
+
+        let term = envelope.term;
+        let leads = matches!(self.role, Role::Leader(_));
+        let has_missed_election = term > self.term || (term == self.term && leads);
+        let has_missed_commit = commit > self.log.last().index
+            || self.log.term_at(commit).is_some_and(|own| own > term)
+            || (entry.index <= commit && self.contradicts_committed(entry));
+        has_missed_election || has_missed_commit
+    }
+
+    /// Whether no log can have both this entry and the entries that are committed here.
+    pub(crate) fn contradicts_committed(&self, entry: LogId) -> bool {
+        if entry.index > self.commit {
+            return false;
+        }
+
+        match self.log.term_at(entry.index) {
+            Some(term) => term != entry.term,
+            // The entry is compacted here. But terms never decrease along a log.
+            None => entry.term > self.log.base().term,
+        }
+    }
+
+    /// A member's envelope contradicts the committed entry at `index`. Returns whether that proves
+    /// a fork, and acts on the proof.
+    pub(crate) fn dispute_if_forked(&mut self, envelope: &Envelope, index: Index) -> bool {
+        // A snapshot can tell a node of commits in a later term than its own. Then it may still hear
+        // a former leader with other entries, but that leader has never committed them.
+        if matches!(envelope.message, Message::AppendRequest { commit, .. } if commit < index) {
+            return false;
+        }
+
+        let fork = self.fork_with(envelope);
+        // No other membership has ever existed, so the leader has taken this history's quorum.
+        if self.memberships.current_at().index <= Self::BOOTSTRAP_ENTRY.index {
+            self.stop_forked(fork);
+            return true;
+        }
+
+        // The leader repeats its appends, and must not undo what the voters have answered.
+        if self.refuse_if_disputed(fork.leader, fork.term) {
+            return true;
+        }
+
+        // This history can only go on in a later term, and must not wait for the other one's logs.
+        self.become_follower(self.limit_term_jump(fork.term), None);
+        self.survey = Survey::default();
+
+        let opponents = BTreeSet::new();
+        self.history = History::Disputed { fork, opponents };
+        self.add_opponent(fork.leader);
+        true
+    }
+
+    /// Whether the sender is known to lead another history. Then this node asks the voters which
+    /// history they have.
+    #[inline]
+    pub(crate) fn refuse_if_disputed(&mut self, leader: MemberId, term: Term) -> bool {
+        let History::Disputed { fork, .. } = &self.history else {
+            return false;
+        };
+        if (fork.leader, fork.term) != (leader, term) {
+            return false;
+        }
+
+        self.report_contradiction(leader);
+        let number = self.next_number();
+        let id = self.request_id(number);
+        self.ask_voters(&Message::SurveyRequest { id });
+        true
+    }
+
+    /// A voter reports the last entry that it has committed.
+    pub(crate) fn compare_history(&mut self, voter: MemberId, committed: LogId) {
+        let History::Disputed { fork, .. } = &self.history else {
+            return;
+        };
+
+        // If both histories have a leader in that term, its entries prove nothing.
+        let has_followed = committed.term == fork.term && self.log.last().term < fork.term;
+        if has_followed || self.contradicts_committed(committed) {
+            self.add_opponent(voter);
+        }
+    }
+
+    fn add_opponent(&mut self, opponent: MemberId) {
+        let History::Disputed { fork, opponents } = &mut self.history else {
+            return;
+        };
+        opponents.insert(opponent.node);
+
+        let refuses = |node| opponents.contains(&node).then_some(false);
+        if quorum::tally(self.memberships.current(), refuses) == Tally::Lost {
+            let fork = *fork;
+            self.stop_forked(fork);
+        }
+    }
+
+    /// Whether a snapshot may replace this log. During a dispute, it could belong to the other
+    /// history. A commit in a later term ends the dispute, because it takes a quorum.
+    pub(crate) fn may_replace_log(&self) -> bool {
+        match &self.history {
+            History::Undisputed => true,
+            History::Disputed { fork, .. } => self.last_committed().term > fork.term,
+            History::Forked => false,
+        }
+    }
+
+    /// Shows a peer where the last compacted terms began, before a snapshot replaces its log. The
+    /// snapshot alone does not show whether it contradicts the peer's committed entries.
+    pub(crate) fn send_compacted_terms(&mut self, peer: MemberId) {
+        for prev in self.log.compacted_terms().to_vec() {
+            let number = self.next_number();
+            let message = Message::AppendRequest {
+                id: self.request_id(number),
+                prev,
+                entries: Entries::NONE,
+                commit: self.commit_to_send(),
+            };
+            self.send(peer, message, None);
+        }
+    }
+
+    fn fork_with(&self, envelope: &Envelope) -> Fork {
+        Fork {
+            leader: envelope.from.member,
+            term: envelope.term,
+            committed: self.last_committed(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_forked(&self) -> bool {
+        matches!(self.history, History::Forked)
+    }
+
+    fn stop_forked(&mut self, fork: Fork) {
+        self.history = History::Forked;
+        self.become_follower(self.term, None);
+        self.outbox.drop_held();
+        self.outbox.push(Effect::Forked(fork));
+    }
+}

@@ -1,0 +1,241 @@
+//! The survey after a restart: a node asks the other voters what it may have forgotten.
+//!
+//! A disk can be rolled back to an old copy, and a corrupted last write looks like a torn one. The
+//! node cannot notice either. But each promise that it has made has a witness:
+//!
+//! - If it has voted, the candidate has stored that term.
+//! - If it has helped to commit an entry, another voter has that entry.
+//! - If its acknowledgement may still commit an entry, the leader has that entry.
+//!
+//! So the node promises nothing until all other voters have answered. Then it votes as if it had
+//! the best of their logs, and had voted in the latest of their terms. Both waits are limited by
+//! [`Config::survey_timeout_ticks`](crate::Config::survey_timeout_ticks). The idea is that of the
+//! recovery protocol in Liskov and Cowling, *Viewstamped Replication Revisited*, §4.3.
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+use crate::effect::{Effect, Event};
+use crate::message::{LogReport, Message, RequestId};
+use crate::raft::Raft;
+use crate::role::Role;
+use crate::types::{Index, LogId, MemberId, NodeId, Term};
+
+/// What the other voters have answered since the restart.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Survey {
+    pub(crate) phase: Phase,
+    /// This node may have voted in each term up to this one.
+    pub(crate) term: Term,
+    /// The end of the most up-to-date log. It may be lost with its node, so it counts only until
+    /// the survey is over.
+    pub(crate) best: LogId,
+    /// The newest committed entry. Every rightful leader has it, so it counts for good.
+    pub(crate) committed: LogId,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) enum Phase {
+    /// The node does not vote, lead or follow a leader.
+    Asking(Round),
+    /// The node has lacked the best log since this time.
+    CatchingUp { since: u64 },
+    #[default]
+    Over,
+}
+
+/// One request to each voter.
+///
+/// There are two rounds, because the answers are not simultaneous. A leader can commit an entry on
+/// voters that have answered already, and lose its own unsynced copy in a crash before it answers.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Round {
+    /// The number of its requests. Responses repeat it.
+    pub(crate) number: u64,
+    pub(crate) is_last: bool,
+    pub(crate) answered: BTreeSet<NodeId>,
+    /// When to ask the silent voters again.
+    pub(crate) repeat_at: u64,
+    /// When to give up on them. None until any node is heard, because the network may start late.
+    pub(crate) until: Option<u64>,
+}
+
+impl Survey {
+    #[inline]
+    pub(crate) fn is_asking(&self) -> bool {
+        matches!(self.phase, Phase::Asking(_))
+    }
+
+    /// Whether this node may help to elect a log that ends at `last`. That may be its own.
+    pub(crate) fn accepts(&self, last: LogId) -> bool {
+        match self.phase {
+            Phase::Asking(_) => false,
+            Phase::CatchingUp { .. } => last >= self.best,
+            Phase::Over => last >= self.committed,
+        }
+    }
+
+    /// When requests have to be repeated, if any are open.
+    pub(crate) fn repeat_at(&self) -> Option<u64> {
+        match &self.phase {
+            Phase::Asking(round) => Some(round.repeat_at),
+            Phase::CatchingUp { .. } | Phase::Over => None,
+        }
+    }
+}
+
+impl Raft {
+    /// The voters that have not answered the [survey](crate#rollbacks) after this node's restart.
+    /// While there are any, the node neither votes nor follows a leader.
+    #[must_use]
+    pub fn awaited_voters(&self) -> Vec<MemberId> {
+        let Phase::Asking(round) = &self.survey.phase else {
+            return Vec::new();
+        };
+
+        let is_silent = |voter: &MemberId| !round.answered.contains(&voter.node);
+        self.other_voters().filter(is_silent).collect()
+    }
+
+    pub(crate) fn begin_survey(&mut self) {
+        if self.config.survey_ticks() == 0 || self.other_voters().next().is_none() {
+            return;
+        }
+
+        // An old copy repeats a boot number. Responses to the forgotten boot must not count.
+        self.last_number = u64::from(self.rng.below(u32::MAX)) << 16;
+
+        self.survey.phase = Phase::Asking(Round {
+            number: self.next_number(),
+            is_last: false,
+            answered: BTreeSet::new(),
+            repeat_at: self.now,
+            until: None,
+        });
+        self.ask_awaited_voters();
+    }
+
+    fn ask_awaited_voters(&mut self) {
+        let Phase::Asking(round) = &mut self.survey.phase else {
+            return;
+        };
+
+        // Right after a start, requests are lost because the connections are not open yet.
+        let pause = (self.now / 2).clamp(1, self.config.heartbeat_ticks.into());
+        round.repeat_at = self.now + pause;
+
+        let number = round.number;
+        let id = self.request_id(number);
+        for voter in self.awaited_voters() {
+            self.send(voter, Message::SurveyRequest { id }, None);
+        }
+    }
+
+    /// A message has arrived, so the network works, and silence counts from now on.
+    #[inline]
+    pub(crate) fn start_survey_timeout(&mut self) {
+        if let Phase::Asking(round) = &mut self.survey.phase {
+            let until = self.now + self.config.survey_ticks();
+            round.until.get_or_insert(until);
+        }
+    }
+
+    pub(crate) fn on_survey_request(&mut self, from: MemberId, id: RequestId) {
+        let mut acknowledged = Index::ZERO;
+        if let Role::Leader(leadership) = &mut self.role
+            && let Some(peer) = leadership.peers.get(&from.node)
+            && peer.member == from
+        {
+            acknowledged = peer.match_index.min(self.commit);
+            // The peer has ignored the heartbeats so far, and should not wait for the next one.
+            leadership.heartbeat_at = self.now;
+        }
+
+        let report = LogReport {
+            last: self.log.last(),
+            committed: self.last_committed(),
+            acknowledged,
+        };
+        self.send(from, Message::SurveyResponse { id, report }, None);
+    }
+
+    /// Handles the answer of a voter. This node has entered the voter's term, if that was later.
+    pub(crate) fn on_survey_response(&mut self, from: MemberId, id: RequestId, report: LogReport) {
+        let Phase::Asking(round) = &mut self.survey.phase else {
+            return;
+        };
+        if id.number != round.number {
+            return;
+        }
+
+        round.answered.insert(from.node);
+        self.survey.term = self.term;
+        self.survey.best = self.survey.best.max(report.last);
+        self.survey.committed = self.survey.committed.max(report.committed);
+
+        // No leader truncates a committed entry, so this proves that the disk has forgotten it.
+        if report.acknowledged > self.log.last().index {
+            self.claim_forgotten(report.committed);
+        }
+        self.continue_survey();
+    }
+
+    /// Ends the round if all voters have answered.
+    fn continue_survey(&mut self) {
+        if !self.awaited_voters().is_empty() {
+            return;
+        }
+
+        let number = self.next_number();
+        match &mut self.survey.phase {
+            Phase::Asking(round) if !round.is_last => {
+                round.number = number;
+                round.is_last = true;
+                round.answered.clear();
+                self.ask_awaited_voters();
+            }
+            _ => self.enter_survey_phase(Phase::CatchingUp { since: self.now }),
+        }
+    }
+
+    pub(crate) fn on_survey_tick(&mut self) {
+        match self.survey.phase {
+            Phase::Over => {}
+            Phase::Asking(Round {
+                until: Some(until), ..
+            }) if self.now >= until => {
+                for member in self.awaited_voters() {
+                    self.outbox
+                        .push(Effect::Event(Event::VoterSilent { member }));
+                }
+                self.enter_survey_phase(Phase::CatchingUp { since: self.now });
+            }
+            Phase::Asking(Round { repeat_at, .. }) => {
+                if self.now >= repeat_at {
+                    self.ask_awaited_voters();
+                }
+            }
+            Phase::CatchingUp { since } => {
+                let last = self.survey.best;
+                // A leader may need any time to send what is missing.
+                let leaderless_ticks = self.now - since.max(self.leader_heard_at);
+
+                if self.log.last() >= last {
+                    self.survey.phase = Phase::Over;
+                } else if leaderless_ticks >= self.config.survey_ticks() {
+                    self.outbox
+                        .push(Effect::Event(Event::BestLogAbandoned { last }));
+                    self.enter_survey_phase(Phase::Over);
+                }
+            }
+        }
+    }
+
+    fn enter_survey_phase(&mut self, phase: Phase) {
+        self.survey.phase = phase;
+        // The last phase may have held up an election, which should not wait for another timeout.
+        if matches!(self.role, Role::PreCandidate(_)) {
+            self.on_leader_presumed_dead(0);
+        }
+    }
+}
