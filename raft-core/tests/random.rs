@@ -31,6 +31,7 @@ impl Rng {
 }
 
 /// How often each fault occurs. This is random too, so that some runs have only a few kinds.
+#[derive(Default)]
 struct Faults {
     lose: u64,
     repeat: u64,
@@ -427,6 +428,71 @@ fn safety_at_every_step_and_progress_in_calm() {
             "the runs reach too little: {taken} snapshots taken, {installed} installed"
         );
     }
+}
+
+/// Node 1 restarts from old copies of its disk, among all other faults except damage and membership
+/// changes. No survey times out before the faults end, so nothing may be lost.
+fn run_with_rollbacks(seed: u64) -> u64 {
+    const STEPS: u32 = 1500;
+    let mut rng = Rng::new(seed);
+    let mut config = short_timeouts(seed);
+    config.survey_timeout_ticks = Some(STEPS);
+    config.state_machine = raft_core::StateMachineKind::InMemory;
+    let mut policy = SnapshotPolicy::default();
+    policy.entries_max = 1 + rng.below(40);
+    policy.retained_entries = rng.below(6);
+    config.snapshots = Some(policy);
+
+    let faults = Faults {
+        lose: rng.below(15),
+        repeat: rng.below(20),
+        reorder: rng.below(50),
+        crash: rng.below(2),
+        hold: rng.below(20),
+        cut: rng.below(6),
+        transfer: rng.below(4),
+        ..Faults::default()
+    };
+    let nodes = [2, 3, 3, 5][rng.below(4) as usize];
+    let mut cluster = Cluster::founded(config, nodes).without_trace();
+
+    let mut copies = vec![cluster.copy(1)];
+    let mut old = Vec::new();
+    for step in 0..STEPS {
+        one_step(&mut cluster, &mut rng, &faults, &mut old, step.into());
+        if rng.chance(3) {
+            copies.push(cluster.copy(1));
+        }
+        if rng.chance(1) {
+            cluster.crash(1, 0);
+            cluster.roll_back(1, copies[rng.below(copies.len() as u64) as usize].clone());
+            cluster.start(1);
+        }
+    }
+
+    heal(&mut cluster);
+    // The best log of a survey may have been lost in a crash.
+    for _ in 0..STEPS / 50 {
+        cluster.run(50);
+        if cluster.leader().is_some() {
+            break;
+        }
+    }
+    make_room(&mut cluster);
+    assert!(cluster.leader().is_some(), "{}", picture(&cluster));
+    cluster.checker.commits
+}
+
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn a_rolled_back_node_loses_nothing() {
+    let seeds = xtask_testing::seeds(0..40);
+    let count = seeds.len() as u64;
+    let commits: u64 = seeds.into_iter().map(run_with_rollbacks).sum();
+    assert!(
+        count == 1 || commits > 20 * count,
+        "the runs reach too little: {commits} commits"
+    );
 }
 
 /// Offers a damaged node entries of any disk, also of one as it was before damage.

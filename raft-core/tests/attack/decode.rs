@@ -164,6 +164,7 @@ impl Source<'_> {
                 stalls: stalls(id.number),
                 delays: delays(id.number),
             },
+            10 if id.number % 4 == 3 => Message::SurveyRequest { id },
             10 => Message::ReadRequest { id },
             11 => Message::ReadResponse {
                 id,

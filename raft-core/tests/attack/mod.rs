@@ -449,6 +449,24 @@ impl Victim {
                 stalls: raft_core::Stalls::default(),
                 delays: raft_core::Delays::default(),
             },
+            Message::SurveyRequest { id } => {
+                // A refusal says that the victim has forgotten an entry.
+                let index = self.raft.last().index.next();
+                let last = if granted {
+                    LogId::ZERO
+                } else {
+                    LogId {
+                        index,
+                        term: asked.term,
+                    }
+                };
+                let report = raft_core::LogReport {
+                    last,
+                    committed: last,
+                    acknowledged: last.index,
+                };
+                Message::SurveyResponse { id, report }
+            }
             Message::ReadRequest { id } => Message::ReadResponse {
                 id,
                 index: granted.then(|| self.raft.status().commit),

@@ -48,7 +48,7 @@ fn an_empty_append_verifies_or_is_refused() {
         has_claim: false,
     };
     for (prev, expected) in [
-        (LogId::ZERO, AppendResult::Matched(Index(1))),
+        (LogId::ZERO, AppendResult::Matched(Index::ZERO)),
         (LogId::new(1, 1), AppendResult::Matched(Index(1))),
         (LogId::new(2, 2), AppendResult::Matched(Index(2))),
         (LogId::new(2, 1), conflict(2, (1, 1))),

@@ -34,16 +34,27 @@ fn what_was_applied_is_committed() {
     }
 }
 
-/// A recovered node has nothing to write or send. It only asks once for the entries that are
-/// committed and not applied.
+/// A recovered node has nothing to write. It surveys the voters, and asks once for the entries that
+/// are committed and not applied.
 #[test]
-fn a_recovered_node_only_applies() {
+fn a_recovered_node_only_surveys_and_applies() {
     let mut raft = recovered(|disk| {
         log(disk, &[(1, 1)], 2);
         disk.hard_state.commit = Index(1);
         disk.hard_state.voted_for = Some(member(2));
     })
     .unwrap();
+    for voter in [2, 3] {
+        let Some(Effect::Send(envelope)) = raft.next_effect() else {
+            panic!("it has to ask node {voter}");
+        };
+        assert_eq!(envelope.to, member(voter));
+        assert!(matches!(
+            envelope.message,
+            raft_core::Message::SurveyRequest { .. }
+        ));
+    }
+
     let effect = raft.next_effect();
     assert!(
         matches!(&effect, Some(Effect::FetchLog(job)) if (job.from, job.to) == (Index(1), Index(1))),
@@ -64,16 +75,21 @@ fn entries_that_are_not_found_are_asked_for_again() {
         disk.hard_state.commit = Index(1);
     })
     .unwrap();
+    let next_fetch = |raft: &mut raft_core::Raft| {
+        std::iter::from_fn(|| raft.next_effect()).find_map(|effect| match effect {
+            Effect::FetchLog(job) => Some(job),
+            _ => None,
+        })
+    };
+
     for _ in 0..5 {
-        let Some(Effect::FetchLog(job)) = raft.next_effect() else {
-            panic!("it has to read entry 1");
-        };
+        let job = next_fetch(&mut raft).expect("it has to read entry 1");
         raft.fetched(job.id, Vec::new());
         for _ in 1..config().heartbeat_ticks {
-            assert_eq!(raft.next_effect(), None);
+            assert_eq!(next_fetch(&mut raft), None);
             raft.tick(1);
         }
-        assert_eq!(raft.next_effect(), None);
+        assert_eq!(next_fetch(&mut raft), None);
         raft.tick(1);
     }
 }

@@ -75,6 +75,7 @@ fn message() -> impl Strategy<Value = Message> {
                     })
                 }),
                 Just(Message::NotAMember { id, at: last }),
+                Just(Message::SurveyRequest { id }),
                 Just(Message::VoteResponse { id, granted }),
                 Just(Message::AppendRequest {
                     id,
