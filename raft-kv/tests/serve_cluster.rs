@@ -7,10 +7,12 @@ use raft_kv::client::{Client, raw};
 use raft_kv::{Exit, Server, ServerConfig};
 use raft_kv_api::Admin;
 use raft_kv_api::wire::PROTOCOL;
-use raft_kv_api::{Advisor, KvStatus, NodeRole};
+use raft_kv_api::{Advisor, CLUSTER_VERSION_MAX, KvStatus, NodeRole};
 use raft_net_tcp::{AdmitAll, Listener, Local, ProcessIdentity};
+use raft_node_protocol::release::Release;
 use raft_node_replica::Fatal;
 use raft_node_replica::bootstrap::BootstrapError;
+use raft_node_replica::wire::encode_node_info;
 use xtask_fixtures::free_ports::{addresses, port};
 
 use crate::nodes::{
@@ -196,7 +198,11 @@ pub(crate) async fn new_node_2(address: &str) -> Listener {
         boot: 1,
         ..ProcessIdentity::default()
     };
-    let local = move || Local::new(PROTOCOL, identity);
+    let release = Release::new("new", CLUSTER_VERSION_MAX);
+    let local = move || Local {
+        application: encode_node_info(&release, ""),
+        ..Local::new(PROTOCOL, identity)
+    };
     let listener = Listener::bind(address, patient_network(), local, AdmitAll);
     listener.await.unwrap()
 }
