@@ -1,12 +1,12 @@
 //! Data directories that were copied, or restored to an earlier state. Such a node has
-//! forgotten its votes and acknowledgements. The others refuse it when they have seen a later boot.
+//! forgotten its votes and acknowledgements. The others refuse it while a later boot is connected.
 
 use std::fs;
 use std::path::Path;
 
 use xtask::local::{Echo, Journal, Node, free_port};
 
-use crate::harness::{T, TestCluster, binaries, started, wait_for_text};
+use crate::harness::{TestCluster, binaries, started, wait_for_text};
 
 const REFUSED: &str = "an older copy of its data directory";
 
@@ -43,7 +43,7 @@ fn start_beside(cluster: &TestCluster, id: u8, directory: &Path) -> Node {
 
 /// Copies the directory of a follower, which then starts two more times. F-M10.
 #[test]
-fn an_older_copy_of_a_directory_is_refused() {
+fn an_older_copy_is_refused_beside_its_original_and_repaired_in_its_place() {
     let mut cluster = started(3);
     cluster.put("before", "1");
     let original = cluster.follower();
@@ -71,20 +71,13 @@ fn an_older_copy_of_a_directory_is_refused() {
     cluster.start(other).unwrap();
     cluster.wait_for_row(other, "it to be back", |row| row["lag"] == 0);
 
-    // A copy replaces the original. It does not count: with another node down, there is no
-    // majority.
+    // A copy replaces the original. It is repaired, and then completes the majority.
     cluster.stop(original);
     fs::remove_dir_all(&dir).unwrap();
     copy(&old, &dir);
     cluster.start(original).unwrap();
-    cluster.wait_for_log(original, REFUSED);
-    let status = cluster.client().run(&["status", "--wide"]).unwrap().stdout;
-    println!("{status}");
-    assert!(status.contains(REFUSED), "{status}");
+    cluster.wait_for_row(original, "it to be back", |row| row["lag"] == 0);
     cluster.kill(other);
-    let hasty = cluster.client().with_timeout(T * 4);
-    let answer = hasty.run(&["put", "forgotten", "3"]).unwrap();
-    assert!(matches!(answer.status, Some(6 | 7)), "{answer:?}");
-    cluster.start(other).unwrap();
+    cluster.put("after", "3");
     assert_eq!(cluster.get("since"), "2");
 }

@@ -186,7 +186,15 @@ fn build_cluster(
 ) -> Result<LocalCluster> {
     let timing: &[&str] = if arguments.slow {
         // The longest heartbeat that a node allows, so that its election timer visibly runs.
-        &["--heartbeat", "2s", "--election-timeout", "6s"]
+        // By default, a restart beside a dead node would then take half a minute.
+        &[
+            "--heartbeat",
+            "2s",
+            "--election-timeout",
+            "6s",
+            "--survey-timeout",
+            "6s",
+        ]
     } else {
         &[]
     };

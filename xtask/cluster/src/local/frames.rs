@@ -233,7 +233,9 @@ mod tests {
             bytes.extend(frame(0xf2, &[]));
         }
 
-        let numbers = [1, 2, 3, 10, 13, 4, 6, 6, 5, 6, 9, 7, 8, 8, 6, 11, 12, 12];
+        let numbers = [
+            1, 2, 3, 10, 13, 4, 6, 6, 5, 6, 9, 7, 8, 8, 6, 11, 12, 12, 14, 15,
+        ];
         let expected = numbers.map(|number| Message {
             number,
             term: 7,

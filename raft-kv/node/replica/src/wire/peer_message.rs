@@ -93,3 +93,45 @@ fn encode_envelope_for(envelope: &Envelope, protocol: ProtocolVersion) -> Vec<By
         (ProtocolVersion::V2 | ProtocolVersion::V3, _) => encode_envelope(envelope),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Boot, ClusterId, Incarnation, MemberId, NodeId, RequestId, Sender, Term};
+
+    use super::*;
+
+    #[test]
+    fn protocol_2_gets_a_survey_request_as_a_pre_vote_request() {
+        let boot = Boot(1);
+        let member = MemberId {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+        };
+        let wrap = |message| {
+            PeerMessage::Raft(Envelope {
+                cluster: ClusterId([1; 16]),
+                from: Sender { member, boot },
+                to: member,
+                term: Term(1),
+                message,
+            })
+        };
+
+        let id = RequestId { boot, number: 7 };
+        let survey = wrap(Message::SurveyRequest { id });
+        let pre_vote = wrap(Message::PreVoteRequest {
+            id,
+            last: LogId::ZERO,
+        });
+
+        assert_eq!(
+            survey.encode(ProtocolVersion::V2),
+            pre_vote.encode(ProtocolVersion::V2)
+        );
+        assert_ne!(
+            survey.encode(ProtocolVersion::V3),
+            pre_vote.encode(ProtocolVersion::V3)
+        );
+        assert!(pre_vote.may_wait_for_connection() && !survey.may_wait_for_connection());
+    }
+}

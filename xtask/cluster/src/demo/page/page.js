@@ -597,6 +597,7 @@ const MESSAGES = {
   1: ["Would you vote for me?", "vote", 0], 2: ["answer", "answer", 1], 3: ["Vote for me?", "vote", 2], 4: ["answer", "answer", 3],
   5: ["new entries", "append", 0], 6: ["answer", "answer", 1], 7: ["heartbeat", "heartbeat", 0], 8: ["answer", "answer", 1],
   9: ["snapshot", "append", 0], 10: ["“Start an election”", "vote", 0], 13: ["“You were removed”", "answer", 1],
+  14: ["What have I missed?", "vote", 0], 15: ["answer", "answer", 1],
 };
 const TRAVEL_MS = 420;
 const FRAME_MS = 50;

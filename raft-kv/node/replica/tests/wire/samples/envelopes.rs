@@ -67,28 +67,6 @@ pub(super) fn votes() -> Vec<Sample> {
                 0900000000000000 0500000000000000 0600000000000000",
         ),
         (
-            "survey request",
-            envelope(Message::SurveyRequest { id: ID }),
-            "01 0e 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
-                0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
-                0900000000000000",
-        ),
-        (
-            "survey response",
-            envelope(Message::SurveyResponse {
-                id: ID,
-                report: raft_core::LogReport {
-                    last,
-                    committed: LogId::new(4, 2),
-                    acknowledged: Index(3),
-                },
-            }),
-            "01 0f 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
-                0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
-                0900000000000000 0500000000000000 0600000000000000 0400000000000000 0200000000000000 \
-                0300000000000000",
-        ),
-        (
             "vote response",
             envelope(Message::VoteResponse {
                 id: ID,
@@ -330,4 +308,32 @@ pub(super) fn hash_reports() -> Vec<Sample> {
     };
     let golden = "01 020103010405 0106ac02 0107ad02 0108090a010b010c 0d";
     vec![("hash report", Value::Hashes(report), golden)]
+}
+
+pub(super) fn surveys() -> Vec<Sample> {
+    let last = LogId::new(5, 6);
+    vec![
+        (
+            "survey request",
+            envelope(Message::SurveyRequest { id: ID }),
+            "01 0e 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
+                0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
+                0900000000000000",
+        ),
+        (
+            "survey response",
+            envelope(Message::SurveyResponse {
+                id: ID,
+                report: raft_core::LogReport {
+                    last,
+                    committed: LogId::new(4, 2),
+                    acknowledged: Index(3),
+                },
+            }),
+            "01 0f 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
+                0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
+                0900000000000000 0500000000000000 0600000000000000 0400000000000000 0200000000000000 \
+                0300000000000000",
+        ),
+    ]
 }

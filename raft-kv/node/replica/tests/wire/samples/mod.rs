@@ -105,6 +105,7 @@ pub(crate) fn samples() -> Vec<Sample> {
         stored::backups(),
         stored::transfers(),
         stored::fetches(),
+        envelopes::surveys(),
     ]
     .concat()
 }
