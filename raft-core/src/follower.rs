@@ -56,6 +56,8 @@ impl Raft {
         entries: Entries,
         commit: Index,
     ) {
+        self.end_dispute_if_continued(prev);
+
         // The consistency check. The hint lets the leader skip a whole term instead of one entry
         // (paper §5.3).
         if !self.matches_at(prev) {

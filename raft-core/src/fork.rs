@@ -9,15 +9,15 @@
 //! refuses that leader. It stops when its own history can no longer have a quorum.
 
 use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
 use core::fmt;
 
 use crate::effect::Effect;
 use crate::entries::Entries;
-use crate::message::{Envelope, Message};
+use crate::message::{Envelope, LogReport, Message};
 use crate::quorum::{self, Tally};
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::survey::Survey;
 use crate::types::{Index, LogId, MemberId, NodeId, Term};
 
 /// Proof that the cluster has two histories. See [`Effect::Forked`].
@@ -110,18 +110,18 @@ impl Raft {
 
     /// Whether no log can have both this entry and the entries that are committed here.
     pub(crate) fn contradicts_committed(&self, entry: LogId) -> bool {
+        // Terms never decrease along a log. That also decides for entries that are not here.
         if entry.index > self.commit {
-            return false;
+            return entry.term < self.last_committed().term;
         }
 
         match self.log.term_at(entry.index) {
             Some(term) => term != entry.term,
-            // The entry is compacted here. But terms never decrease along a log.
             None => entry.term > self.log.base().term,
         }
     }
 
-    /// A member's envelope contradicts the committed entry at `index`. Returns whether that proves
+    /// A leader's envelope contradicts the committed entry at `index`. Returns whether that proves
     /// a fork, and acts on the proof.
     pub(crate) fn dispute_if_forked(&mut self, envelope: &Envelope, index: Index) -> bool {
         // A snapshot can tell a node of commits in a later term than its own. Then it may still hear
@@ -131,8 +131,9 @@ impl Raft {
         }
 
         let fork = self.fork_with(envelope);
+        let is_member = self.membership().contains(fork.leader);
         // No other membership has ever existed, so the leader has taken this history's quorum.
-        if self.memberships.current_at().index <= Self::BOOTSTRAP_ENTRY.index {
+        if is_member && self.memberships.current_at().index <= Self::BOOTSTRAP_ENTRY.index {
             self.stop_forked(fork);
             return true;
         }
@@ -144,11 +145,14 @@ impl Raft {
 
         // This history can only go on in a later term, and must not wait for the other one's logs.
         self.become_follower(self.limit_term_jump(fork.term), None);
-        self.survey = Survey::default();
+        self.survey.best = LogId::ZERO;
+        self.survey.committed = LogId::ZERO;
 
         let opponents = BTreeSet::new();
         self.history = History::Disputed { fork, opponents };
-        self.add_opponent(fork.leader);
+        if is_member {
+            self.add_opponent(fork.leader);
+        }
         true
     }
 
@@ -166,19 +170,24 @@ impl Raft {
         self.report_contradiction(leader);
         let number = self.next_number();
         let id = self.request_id(number);
-        self.ask_voters(&Message::SurveyRequest { id });
+        // The leader would answer with another heartbeat, which leads here again.
+        let others: Vec<_> = self.other_voters().filter(|&it| it != leader).collect();
+        for voter in others {
+            self.send(voter, Message::SurveyRequest { id }, None);
+        }
         true
     }
 
-    /// A voter reports the last entry that it has committed.
-    pub(crate) fn compare_history(&mut self, voter: MemberId, committed: LogId) {
+    /// Counts a voter as an opponent, if its report shows that it has the other history.
+    pub(crate) fn compare_history(&mut self, voter: MemberId, report: LogReport) {
         let History::Disputed { fork, .. } = &self.history else {
             return;
         };
 
-        // If both histories have a leader in that term, its entries prove nothing.
-        let has_followed = committed.term == fork.term && self.log.last().term < fork.term;
-        if has_followed || self.contradicts_committed(committed) {
+        // The term alone proves nothing, because both histories may have a leader in it.
+        let has_followed =
+            report.leader == Some(fork.leader.node) && report.committed.term == fork.term;
+        if has_followed || self.contradicts_committed(report.committed) {
             self.add_opponent(voter);
         }
     }
@@ -196,6 +205,17 @@ impl Raft {
         }
     }
 
+    /// Ends a dispute if another leader has `entry`, and that implies all that is committed here.
+    #[inline]
+    pub(crate) fn end_dispute_if_continued(&mut self, entry: LogId) {
+        if matches!(self.history, History::Disputed { .. })
+            && entry.index >= self.commit
+            && entry.term == self.last_committed().term
+        {
+            self.history = History::Undisputed;
+        }
+    }
+
     /// Whether a snapshot may replace this log. During a dispute, it could belong to the other
     /// history. A commit in a later term ends the dispute, because it takes a quorum.
     pub(crate) fn may_replace_log(&self) -> bool {
@@ -206,10 +226,10 @@ impl Raft {
         }
     }
 
-    /// Shows a peer where the last compacted terms began, before a snapshot replaces its log. The
+    /// Shows a peer the bounds of the last compacted terms, before a snapshot replaces its log. The
     /// snapshot alone does not show whether it contradicts the peer's committed entries.
     pub(crate) fn send_compacted_terms(&mut self, peer: MemberId) {
-        for prev in self.log.compacted_terms().to_vec() {
+        for prev in self.log.compacted_term_bounds() {
             let number = self.next_number();
             let message = Message::AppendRequest {
                 id: self.request_id(number),

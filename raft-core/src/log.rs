@@ -11,7 +11,7 @@ use crate::log_cache::LogCache;
 use crate::types::{Index, LogId, Term};
 
 /// The most terms that a log remembers after their entries were compacted.
-const COMPACTED_TERMS_MAX: usize = 16;
+const COMPACTED_TERMS_MAX: usize = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Log {
@@ -240,8 +240,20 @@ impl Log {
         terms.drain(..terms.len().saturating_sub(COMPACTED_TERMS_MAX));
     }
 
-    pub(crate) fn compacted_terms(&self) -> &[LogId] {
-        &self.compacted_terms
+    /// The first and the last known entry of each compacted term that is remembered.
+    ///
+    /// The base is left out. Probes ask about it, and its refusal would count as their answer.
+    pub(crate) fn compacted_term_bounds(&self) -> Vec<LogId> {
+        let mut bounds = Vec::new();
+        for (position, &first) in self.compacted_terms.iter().enumerate() {
+            let next = self.compacted_terms.get(position + 1);
+            let index = next.unwrap_or(&self.base).index.previous();
+            if first.index <= index {
+                bounds.extend([first, LogId { index, ..first }]);
+            }
+        }
+        bounds.dedup();
+        bounds
     }
 
     /// Returns entries from `from` to `to`, and their size. They have at most `bytes_max` bytes,

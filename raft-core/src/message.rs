@@ -7,7 +7,7 @@ use crate::entries::Entries;
 use crate::slow_members::Delays;
 use crate::snapshot::Snapshot;
 use crate::succession::SlowLeader;
-use crate::types::{Boot, ClusterId, Index, LogId, MemberId, Term};
+use crate::types::{Boot, ClusterId, Index, LogId, MemberId, NodeId, Term};
 
 /// The sender of an envelope.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -210,6 +210,8 @@ pub struct LogReport {
     /// The last committed entry that the asking node has acknowledged to this voter. 0 unless the
     /// voter leads.
     pub acknowledged: Index,
+    /// The leader, if the voter knows one.
+    pub leader: Option<NodeId>,
 }
 
 impl Message {

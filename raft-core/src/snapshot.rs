@@ -315,9 +315,7 @@ impl Raft {
             return Ok(());
         }
 
-        // The snapshot covers everything that is committed here. So neither its term nor its
-        // membership may be older.
-        let committed_term = self.last_committed().term;
+        // The snapshot covers everything that is committed here. So its membership cannot be older.
         let committed_membership = self
             .memberships
             .in_force_at(self.commit)
@@ -325,7 +323,7 @@ impl Raft {
         let at = snapshot.membership_at;
         let fits = at == committed_membership || at.index > self.commit;
 
-        if last.term < committed_term || !fits {
+        if !fits {
             return Err(Rejected::CommittedConflict(self.commit));
         }
         Ok(())
@@ -451,17 +449,15 @@ impl Raft {
 
         let number = self.next_number();
         let last = snapshot.last.index;
-        let Some((member, is_compared)) = self.with_peer(node, |peer| {
+        let Some(member) = self.with_peer(node, |peer| {
             // Until the transfer ends, the peer gets only heartbeats.
             peer.become_snapshot(number, last);
-            (peer.member, peer.match_index > Index::ZERO)
+            peer.member
         }) else {
             return;
         };
 
-        if !is_compared {
-            self.send_compacted_terms(member);
-        }
+        self.send_compacted_terms(member);
 
         let id = self.request_id(number);
         let envelope = self.envelope(member, Message::SnapshotRequest { id, snapshot });

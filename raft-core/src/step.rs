@@ -42,7 +42,7 @@ impl Raft {
         }
         let sender = self.classify_sender(envelope.from.member);
         if let Err(why) = self.check_claims(envelope, sender) {
-            return self.on_false_claim(envelope, sender, why);
+            return self.on_false_claim(envelope, why);
         }
 
         if let SenderKind::OtherIncarnation(member) = sender {
@@ -54,12 +54,7 @@ impl Raft {
     }
 
     /// Rejects an envelope that contradicts what this node knows, unless it proves a fork.
-    fn on_false_claim(
-        &mut self,
-        envelope: &Envelope,
-        sender: SenderKind,
-        why: Rejected,
-    ) -> Result<(), Rejected> {
+    fn on_false_claim(&mut self, envelope: &Envelope, why: Rejected) -> Result<(), Rejected> {
         // Only the connection's owner cares about malformed envelopes. The other errors are
         // contradictions between nodes, which an operator should see.
         if why != Rejected::Malformed {
@@ -69,7 +64,6 @@ impl Raft {
         }
 
         if let Rejected::CommittedConflict(index) = why
-            && sender.is_member()
             && self.dispute_if_forked(envelope, index)
         {
             return Ok(());
@@ -281,7 +275,7 @@ impl Raft {
             _ if term > self.term => {}
             Message::SurveyResponse { id, report } => {
                 self.on_survey_response(from, id, report);
-                self.compare_history(from, report.committed);
+                self.compare_history(from, report);
             }
             // A pre-vote does not raise the voter's term, so its response may have an earlier one.
             Message::PreVoteResponse { id, granted } => {

@@ -19,7 +19,7 @@ use crate::effect::{Effect, Event};
 use crate::message::{LogReport, Message, RequestId};
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::types::{Index, LogId, MemberId, NodeId, Term};
+use crate::types::{LogId, MemberId, NodeId, Term};
 
 /// What the other voters have answered since the restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -30,7 +30,7 @@ pub(crate) struct Survey {
     /// The end of the most up-to-date log. It may be lost with its node, so it counts only until
     /// the survey is over.
     pub(crate) best: LogId,
-    /// The newest committed entry. Every rightful leader has it, so it counts for good.
+    /// The newest committed entry. Every rightful leader has it, so no timeout applies.
     pub(crate) committed: LogId,
 }
 
@@ -54,9 +54,9 @@ pub(crate) struct Round {
     pub(crate) number: u64,
     pub(crate) is_last: bool,
     pub(crate) answered: BTreeSet<NodeId>,
-    /// When to ask the silent voters again.
+    /// When to repeat the requests.
     pub(crate) repeat_at: u64,
-    /// When to give up on them. None until any node is heard, because the network may start late.
+    /// When to give up on silent voters. None until any node is heard, as the network may start late.
     pub(crate) until: Option<u64>,
 }
 
@@ -112,10 +112,10 @@ impl Raft {
             repeat_at: self.now,
             until: None,
         });
-        self.ask_awaited_voters();
+        self.send_survey_requests();
     }
 
-    fn ask_awaited_voters(&mut self) {
+    fn send_survey_requests(&mut self) {
         let Phase::Asking(round) = &mut self.survey.phase else {
             return;
         };
@@ -126,9 +126,8 @@ impl Raft {
 
         let number = round.number;
         let id = self.request_id(number);
-        for voter in self.awaited_voters() {
-            self.send(voter, Message::SurveyRequest { id }, None);
-        }
+        // Voters that have answered are asked too, so that their reports are recent at a timeout.
+        self.ask_voters(&Message::SurveyRequest { id });
     }
 
     /// A message has arrived, so the network works, and silence counts from now on.
@@ -141,21 +140,23 @@ impl Raft {
     }
 
     pub(crate) fn on_survey_request(&mut self, from: MemberId, id: RequestId) {
-        let mut acknowledged = Index::ZERO;
+        let mut report = LogReport::default();
+        // A node that does not know the sender may be an old copy, whose log must not bind it.
+        if self.may_know_as_member(from.node) {
+            report.last = self.log.last();
+            report.committed = self.last_committed();
+            report.leader = self.leader_node();
+        }
+
         if let Role::Leader(leadership) = &mut self.role
             && let Some(peer) = leadership.peers.get(&from.node)
             && peer.member == from
         {
-            acknowledged = peer.match_index.min(self.commit);
+            report.acknowledged = peer.match_index.min(report.committed.index);
             // The peer has ignored the heartbeats so far, and should not wait for the next one.
             leadership.heartbeat_at = self.now;
         }
 
-        let report = LogReport {
-            last: self.log.last(),
-            committed: self.last_committed(),
-            acknowledged,
-        };
         self.send(from, Message::SurveyResponse { id, report }, None);
     }
 
@@ -170,6 +171,14 @@ impl Raft {
 
         round.answered.insert(from.node);
         self.survey.term = self.term;
+        // This node can never catch up with another history.
+        if !self.contradicts_committed(report.committed) {
+            self.note_report(report);
+        }
+        self.continue_survey();
+    }
+
+    fn note_report(&mut self, report: LogReport) {
         self.survey.best = self.survey.best.max(report.last);
         self.survey.committed = self.survey.committed.max(report.committed);
 
@@ -177,7 +186,6 @@ impl Raft {
         if report.acknowledged > self.log.last().index {
             self.claim_forgotten(report.committed);
         }
-        self.continue_survey();
     }
 
     /// Ends the round if all voters have answered.
@@ -192,7 +200,7 @@ impl Raft {
                 round.number = number;
                 round.is_last = true;
                 round.answered.clear();
-                self.ask_awaited_voters();
+                self.send_survey_requests();
             }
             _ => self.enter_survey_phase(Phase::CatchingUp { since: self.now }),
         }
@@ -212,7 +220,7 @@ impl Raft {
             }
             Phase::Asking(Round { repeat_at, .. }) => {
                 if self.now >= repeat_at {
-                    self.ask_awaited_voters();
+                    self.send_survey_requests();
                 }
             }
             Phase::CatchingUp { since } => {

@@ -464,6 +464,7 @@ impl Victim {
                     last,
                     committed: last,
                     acknowledged: last.index,
+                    leader: Some(asked.to.node),
                 };
                 Message::SurveyResponse { id, report }
             }

@@ -34,7 +34,7 @@
 //! | 12 | read response | 0, then 8 zeros; or 1, index 8 |
 //! | 13 | not a member | the committed membership's entry: index 8, term 8 |
 //! | 14 | survey request | |
-//! | 15 | survey response | last: index 8, term 8; committed: index 8, term 8; acknowledged 8 |
+//! | 15 | survey response | last: index 8, term 8; committed: index 8, term 8; acknowledged 8; then 0 and 8 zeros, or 1 and the leader 8 |
 //!
 //! Messages 14 and 15 need protocol 3. In protocol 2, a survey request is sent as a pre-vote request
 //! for an empty log.

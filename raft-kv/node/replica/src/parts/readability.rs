@@ -52,7 +52,8 @@ impl Progress {
             return Readability::Readable;
         }
 
-        let has_replayed = !self.was_damaged && local.applied >= raft.commit();
+        let is_whole = !self.was_damaged && raft.claim().is_none();
+        let has_replayed = is_whole && local.applied >= raft.commit();
         if has_replayed && local.is_leaderless_for(LEADER_TIMEOUTS) {
             Readability::Readable
         } else {

@@ -91,11 +91,7 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
         Message::AppendResponse { result, .. } => put_append_result(&mut out, result),
         Message::ReadRequest { .. } | Message::SurveyRequest { .. } => {}
         Message::SurveyResponse { report, .. } => put_log_report(&mut out, report),
-        Message::ReadResponse { index, .. } => {
-            out.put_u8(u8::from(index.is_some()));
-            // The field is always there. It is 0 if the read was refused.
-            out.put_u64_le(index.unwrap_or_default().0);
-        }
+        Message::ReadResponse { index, .. } => put_optional(&mut out, index.map(|it| it.0)),
         Message::SnapshotRequest { snapshot, .. } => {
             put_log_id(&mut out, snapshot.last);
             put_log_id(&mut out, snapshot.membership_at);
@@ -292,7 +288,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
         READ_REQUEST => Message::ReadRequest { id },
         READ_RESPONSE => Message::ReadResponse {
             id,
-            index: read_read_index(reader)?,
+            index: read_optional(reader)?.map(Index),
         },
         SNAPSHOT_REQUEST => Message::SnapshotRequest {
             id,
@@ -343,12 +339,18 @@ fn read_append_result(reader: &mut Reader) -> Result<AppendResult, DecodeError> 
     })
 }
 
-fn read_read_index(reader: &mut Reader) -> Result<Option<Index>, DecodeError> {
+/// Writes a flag and a number, which is 0 if there is none.
+fn put_optional(out: &mut Vec<u8>, number: Option<u64>) {
+    out.put_u8(u8::from(number.is_some()));
+    out.put_u64_le(number.unwrap_or_default());
+}
+
+fn read_optional(reader: &mut Reader) -> Result<Option<u64>, DecodeError> {
     match (reader.bool()?, reader.u64()?) {
-        (true, index) => Ok(Some(Index(index))),
+        (true, number) => Ok(Some(number)),
         (false, 0) => Ok(None),
         // Only one encoding is valid for each message.
-        (false, _) => Err(reader.malformed("it names an index that it refuses")),
+        (false, _) => Err(reader.malformed("it has a number that it marks as absent")),
     }
 }
 
@@ -356,6 +358,7 @@ fn put_log_report(out: &mut Vec<u8>, report: &LogReport) {
     put_log_id(out, report.last);
     put_log_id(out, report.committed);
     out.put_u64_le(report.acknowledged.0);
+    put_optional(out, report.leader.map(|leader| leader.0));
 }
 
 fn read_log_report(reader: &mut Reader) -> Result<LogReport, DecodeError> {
@@ -363,6 +366,7 @@ fn read_log_report(reader: &mut Reader) -> Result<LogReport, DecodeError> {
         last: read_log_id(reader)?,
         committed: read_log_id(reader)?,
         acknowledged: Index(reader.u64()?),
+        leader: read_optional(reader)?.map(NodeId),
     })
 }
 

@@ -157,10 +157,12 @@ impl OwnHashes {
         }
     }
 
-    /// A number that no other run of any node has.
-    pub(super) fn run_id(&self, identity: Identity) -> u64 {
+    /// A number that no other run of any node has. After a rollback, a boot repeats, but the core's
+    /// `seed` does not.
+    pub(super) fn run_id(&self, identity: Identity, seed: u64) -> u64 {
         let member = ItemHash::new(Kind::WHOLE).word(identity.member.incarnation.0);
-        member.word(identity.boot.0).word(self.run.number).finish()
+        let start = member.word(identity.boot.0).word(seed);
+        start.word(self.run.number).finish()
     }
 
     pub(super) fn scanned(&self) -> Index {

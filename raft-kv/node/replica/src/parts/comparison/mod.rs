@@ -299,7 +299,7 @@ impl Comparisons {
 fn own_hashes(backend: &impl Backend, local: &LocalNode) -> HashReport {
     HashReport {
         format: backend.report().hash_format,
-        run: local.hashes.run_id(local.identity),
+        run: local.hashes.run_id(local.identity, local.config.core.seed),
         outputs: local.hashes.outputs(),
         states: local.hashes.states(backend.state_hash()),
         copied_at: local.hashes.copied_at.0,
@@ -310,7 +310,7 @@ fn own_hashes(backend: &impl Backend, local: &LocalNode) -> HashReport {
 /// See [`HashReport::stamp`].
 fn stamp(difference: Option<Difference>, local: &LocalNode) -> u64 {
     let mut stamp = ItemHash::new(Kind::WHOLE)
-        .word(local.hashes.run_id(local.identity))
+        .word(local.hashes.run_id(local.identity, local.config.core.seed))
         .word(local.applied.0)
         .word(local.hashes.scans_ended);
     if let Some(difference) = difference {
