@@ -4,7 +4,7 @@ use std::io::Write;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use raft_core::{Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot};
@@ -15,6 +15,7 @@ use raft_kv_api::{Command, Operation, Put, Reply, SessionReply};
 use raft_kv_store::backup::{Backup, BackupError, BackupState, BackupWriteError, BackupWriter};
 use raft_kv_store::{Settings, Store, StoreSessions, with_sessions};
 use raft_log::SnapshotEncoder;
+use raft_net_tcp::{Dial, Local, ProcessIdentity, Role, Versions};
 use raft_node::StateMachine;
 use raft_node_machine::Sessions;
 use raft_node_machine::wire::{self, SnapshotHead};
@@ -23,7 +24,7 @@ use xtask_fixtures::socket_path::socket_path;
 use xtask_process::hermetic_command;
 
 use crate::binary;
-use crate::nodes::{client_of, found, soon, stop};
+use crate::nodes::{Nodes, client_of, found, patient_network, restore_node, soon, stop};
 
 fn command(session: u64, sequence: u64, operation: Operation) -> Command {
     Command {
@@ -506,6 +507,7 @@ async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
         servers[0].backup(backup_of(cluster)).await.unwrap();
         let lease = client.grant(Duration::from_secs(600)).await.unwrap();
         let token = client.put("lock", "").await.unwrap().revision;
+        assert!(token < 10_u64.pow(14), "Lua would round {token}");
 
         for &(old_lease, old_token) in &earlier {
             assert!(token > old_token, "{token} after {old_token}");
@@ -562,4 +564,57 @@ async fn a_backup_that_is_ahead_of_the_clock_needs_a_jump() {
 
     options.revision_jump = Some(1000);
     assert_eq!(restore(&options).unwrap().revision, Some((1 << 60) + 1003));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tokens_keep_rising_after_a_restore_by_0_1_0() {
+    let home = tempfile::tempdir().unwrap();
+    let backup_of = |cluster: usize| home.path().join(format!("{cluster}.snap"));
+    std::fs::write(backup_of(0), bytes()).unwrap();
+    // That release has restored the first backup a minute ago.
+    let mut highest = (UNIX_EPOCH.elapsed().unwrap().as_secs() - 60) * 1_000_000;
+
+    // The first backup needs the documented jump. A backup with long revisions needs none.
+    let restores = [(0, Some(10_u64.pow(14))), (1, None), (1, None)];
+    for (cluster, (source, jump)) in (1..).zip(restores) {
+        let mut nodes = Nodes::new(1);
+        let node = nodes.config(1).node;
+        let mut options = RestoreOptions::new(backup_of(source), 1, node.data_dir, node.cluster);
+        options.revision_jump = jump;
+        assert!(restore(&options).unwrap().is_from_clock);
+        nodes.again(1).await;
+        soon(nodes.running[&1].ready()).await.unwrap();
+        nodes.running[&1].backup(backup_of(cluster)).await.unwrap();
+
+        let token = nodes.client().put("lock", "").await.unwrap().revision;
+        assert!(token > highest, "{token} after {highest}");
+        highest = token;
+        nodes.stop_all().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_store_refuses_0_1_0_until_its_cluster_is_formed() {
+    let mut nodes = Nodes::new(2);
+    let backup = nodes.home.path().join("backup");
+    std::fs::write(&backup, bytes()).unwrap();
+    restore_node(&nodes.config(1), &backup);
+    restore_node(&nodes.config(2), &backup);
+
+    let node_2 = ProcessIdentity {
+        node: 2,
+        ..ProcessIdentity::default()
+    };
+    let of_0_1_0 = move || Local::new(Versions::only(2), node_2);
+    let dial = Dial::new(patient_network(), Role::Peer, of_0_1_0);
+
+    nodes.again(1).await;
+    let refusal = dial.connect(&nodes.cluster[&1]).await.unwrap_err();
+    assert!(refusal.to_string().contains("same release"), "{refusal}");
+
+    nodes.again(2).await;
+    soon(nodes.running[&1].ready()).await.unwrap();
+    nodes.stop(2).await;
+    dial.connect(&nodes.cluster[&1]).await.unwrap();
+    nodes.stop_all().await;
 }

@@ -26,6 +26,9 @@ pub struct RestoreOptions {
     pub cluster: BTreeMap<u64, String>,
     /// The least increase of the revision, for machines whose clocks are wrong. It must be the same
     /// for every node. With none, only the clock decides.
+    ///
+    /// Use 10¹⁴ for a backup that is older than a restore by release 0.1.0. From that revision on,
+    /// the clock counts as it did in that release.
     pub revision_jump: Option<u64>,
     /// Whether to open access if it was closed, so that the data can be read without certificates.
     /// It must be the same for every node.
@@ -90,7 +93,7 @@ pub enum RestoreError {
     Jump(#[from] JumpTooFar),
     /// The clock cannot provide a new revision, and there is no `revision_jump`.
     #[error(
-        "new revisions come from the clock, in microseconds since 1970, but it is not set, or behind revision {revision} of the backup"
+        "new revisions come from the clock, but it is not set, or behind revision {revision} of the backup"
     )]
     Clock {
         /// The revision of the backup.
@@ -116,7 +119,9 @@ impl From<NotRestored> for RestoreError {
 /// crash, the node refuses to start with the incomplete directory.
 ///
 /// The revisions of a store continue from the time of this call. So they are above those of all
-/// clusters that have run before it, also of earlier restores of the same backup.
+/// clusters that have run before it, also of earlier restores of the same backup. They stay below
+/// 10¹⁴, unless the backup is already above. After a restore by release 0.1.0, see
+/// [`RestoreOptions::revision_jump`].
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -143,8 +148,9 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
 
     let incarnation = draw_incarnation();
     let time = creation_time::of_directory(incarnation);
+    let by_clock = |revision| creation_time::to_revision(time, revision);
     if let Some(store) = store
-        && store.revision() >= time
+        && store.revision() >= by_clock(store.revision())
         && options.revision_jump.is_none()
     {
         let revision = store.revision();
@@ -163,8 +169,10 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     Ok(Restored {
         backup: summary,
         first_index: restored.state.file.last.index.0 + 1,
-        revision: restored.revision.map(|jumped| jumped.max(time)),
-        is_from_clock: restored.revision.is_some_and(|jumped| jumped <= time),
+        revision: restored.revision.map(|jumped| jumped.max(by_clock(jumped))),
+        is_from_clock: restored
+            .revision
+            .is_some_and(|jumped| jumped <= by_clock(jumped)),
         is_closed,
         incarnation: restored.incarnation,
     })

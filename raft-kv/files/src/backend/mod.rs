@@ -410,7 +410,8 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         // history files to wait for.
         if context.recorded_snapshot().is_none() {
             let store = self.machine.store_mut();
-            store.skip_to(creation_time::of_cluster(&request.head.initial_membership));
+            let time = creation_time::of_cluster(&request.head.initial_membership);
+            store.skip_to(creation_time::to_revision(time, store.revision()));
             store.keep_history();
             return context.write_snapshot(request, self.machine.store_image());
         }

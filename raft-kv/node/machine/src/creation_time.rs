@@ -1,9 +1,9 @@
 //! When a cluster was created or restored, in microseconds since 1970.
 //!
 //! The revisions of a restored store and the fencing tokens of leaders count from this time. A
-//! backup does not know what has happened after it, such as an earlier restore. But no cluster keeps
-//! up a million revisions or terms per second, so the time is above all their numbers. It stays
-//! below 2⁵³, so a double holds it exactly.
+//! backup does not know what has happened after it, such as an earlier restore. But the time rises
+//! faster than revisions and terms, so it is above all their numbers. It stays below 2⁵³, so a
+//! double holds it exactly. Revisions use a coarser unit: see [`to_revision`].
 //!
 //! The data directories are created at different times, and all nodes must use the same one. So
 //! each has its time in its incarnation. All members know those of the first membership.
@@ -14,8 +14,16 @@ use raft_core::{Incarnation, Membership};
 
 /// The lower bits of an incarnation are random. The others are the time in milliseconds.
 const RANDOM_BITS: u32 = 21;
-/// Lower incarnations have no time. A clock before 2025 was never set.
-const EARLIEST: u64 = 1_735_689_600_000 << RANDOM_BITS;
+/// The start of 2025, in milliseconds since 1970. A clock before that was never set.
+const EPOCH_MILLIS: u64 = 1_735_689_600_000;
+/// Lower incarnations have no time.
+const EARLIEST: u64 = EPOCH_MILLIS << RANDOM_BITS;
+
+/// Some clients of etcd round revisions from here on, because Lua prints only 14 digits.
+const SHORT_REVISIONS_END: u64 = 10_u64.pow(14);
+/// With this unit, the clock stays below [`SHORT_REVISIONS_END`] until 2056. It stays ahead of a
+/// cluster that averages fewer than 100,000 revisions per second.
+const MICROS_PER_REVISION: u64 = 10;
 
 /// The incarnation of a data directory that is created at this time. It is never 0.
 #[must_use]
@@ -49,6 +57,18 @@ pub fn of_cluster(initial_membership: &Membership) -> u64 {
     times.swap_remove(times.len() / 2)
 }
 
+/// The revision that a creation time stands for, in a store that was restored at `revision`.
+///
+/// It counts units of 10 µs since 2025. But release 0.1.0 counted microseconds since 1970, and
+/// revisions must never decrease. So a store that has reached 10¹⁴ keeps that rule.
+#[must_use]
+pub fn to_revision(time: u64, revision: u64) -> u64 {
+    if revision >= SHORT_REVISIONS_END {
+        return time;
+    }
+    time.saturating_sub(EPOCH_MILLIS * 1000) / MICROS_PER_REVISION
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -77,6 +97,14 @@ mod tests {
     fn one_wrong_clock_of_three_does_not_count() {
         assert_eq!(created_at(&[NOW, 2 * NOW, NOW - 60]), NOW * 1_000_000);
         assert_eq!(created_at(&[NOW + 60, 0, NOW]), NOW * 1_000_000);
+    }
+
+    #[test]
+    fn a_revision_has_at_most_14_digits_unless_it_had_more() {
+        let start_of_2056 = created_at(&[2_713_910_400]);
+        assert_eq!(to_revision(start_of_2056, 7), 97_822_080_000_000);
+        assert_eq!(to_revision(start_of_2056, 10_u64.pow(14)), start_of_2056);
+        assert_eq!(to_revision(0, 7), 0);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use raft_core::{Identity, Index, Membership, NodeId, Raft};
 use raft_net_tcp::{BindError, Listener, Secured};
 use raft_node_disk::{BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles};
 use raft_node_machine::StateError;
-use raft_node_protocol::ProblemKind;
+use raft_node_protocol::{ProblemKind, StateKind};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
 use raft_node_replica::{
@@ -178,6 +178,7 @@ impl<S: Service> Endpoint<S> {
         config: &NodeConfig,
         replica: &ReplicaOf<S>,
         clients: &Arc<Clients<S>>,
+        policy: HandshakePolicy,
     ) -> Result<Listening<S>, StartError> {
         // The first client may be a removed node.
         if let Some(raft) = replica.raft() {
@@ -192,7 +193,7 @@ impl<S: Service> Endpoint<S> {
         let dialer = Dialer {
             config: self.network,
             transport: self.security.transport.clone(),
-            handshake: handshake_policy(replica, clients),
+            handshake: Arc::new(policy),
             runtime: runtime.unwrap_or_else(tokio::runtime::Handle::current),
         };
         let _ = clients.dialer.set(dialer.clone());
@@ -270,7 +271,8 @@ fn run<S: Service>(
     } = loaded;
 
     let processor = ProcessorMonitor::start().map_err(StartError::Thread)?;
-    let mut listening = endpoint.listen(config, &replica, &clients)?;
+    let policy = handshake_policy(&replica, &clients, is_restored);
+    let mut listening = endpoint.listen(config, &replica, &clients, policy)?;
     let local_addr = listening.listener.local_addr();
     if !is_local(config, local_addr) {
         replica.hold_bootstrap();
@@ -361,8 +363,13 @@ fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig
 fn handshake_policy<S: Service>(
     replica: &ReplicaOf<S>,
     clients: &Arc<Clients<S>>,
-) -> Arc<HandshakePolicy> {
-    let policy = HandshakePolicy::new(replica.identity(), replica.release().clone());
+    is_restored: bool,
+) -> HandshakePolicy {
+    let mut policy = HandshakePolicy::new(replica.identity(), replica.release().clone());
+    if is_restored && S::Files::KIND == StateKind::Store {
+        policy = policy.with_restored_store();
+    }
+
     // Handshakes may go on for longer than the clients.
     let starting = Arc::downgrade(clients);
     let policy = policy.with_catch_up(Box::new(move || {
@@ -371,10 +378,10 @@ fn handshake_policy<S: Service>(
     }));
 
     let clients = Arc::downgrade(clients);
-    Arc::new(policy.with_clients(Box::new(move |caller| {
+    policy.with_clients(Box::new(move |caller| {
         let clients = clients.upgrade();
         clients.is_some_and(|clients| clients.admits(caller))
-    })))
+    }))
 }
 
 /// Opens the data directory, or creates it if the settings name a cluster. Loads the snapshot or

@@ -112,8 +112,9 @@ pub(crate) struct RestoreFlags {
     #[arg(long, value_name = "ID=HOST:PORT,…")]
     pub(crate) cluster: Addresses,
     /// Raise the revision by at least N, if the clocks are wrong. It must then exceed all revisions
-    /// since the backup, also those of earlier restores. Use the same N for every node
-    /// [default: continue from the time, in microseconds since 1970]
+    /// since the backup, also those of earlier restores. For a backup that is older than a restore
+    /// by release 0.1.0, use 100000000000000. Use the same N for every node
+    /// [default: continue from the time]
     #[arg(long, value_name = "N")]
     pub(crate) revision_jump: Option<u64>,
     /// Let everyone read and change everything, if the users of the backup have limited rights. Use

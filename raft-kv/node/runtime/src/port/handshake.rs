@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use raft_core::{Boot, Identity, NodeId};
 use raft_net_tcp::{Hello, Local, Policy, Refusal, Role};
 use raft_node_protocol::access::{Caller, Token, decode_hello};
-use raft_node_protocol::release::Release;
+use raft_node_protocol::release::{ProtocolVersion, Release};
 use raft_node_protocol::wire;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::convert;
@@ -25,6 +25,9 @@ const CLUSTER_WITHOUT_NODE: u16 = 3;
 
 /// Refusal code: the token of a client is not known, but it may be valid.
 const NOT_CAUGHT_UP: u16 = 4;
+
+/// Refusal code: the two nodes would begin a restored store at different revisions.
+const OTHER_FIRST_REVISION: u16 = 5;
 
 /// What a node says instead of a denial, until it has caught up after its start.
 pub const MAY_LACK_USERS: &str =
@@ -44,6 +47,8 @@ pub struct HandshakePolicy {
     release: Release,
     admits: Admits,
     may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Whether this node has started with a restored store that had no cluster yet.
+    has_restored_store: bool,
     state: Mutex<PolicyState>,
 }
 
@@ -66,6 +71,7 @@ impl HandshakePolicy {
             release,
             admits: Box::new(|_| false),
             may_lack_users: Box::new(|| false),
+            has_restored_store: false,
             state: Mutex::new(state),
         }
     }
@@ -79,6 +85,15 @@ impl HandshakePolicy {
     pub fn with_catch_up(self, may_lack_users: Box<dyn Fn() -> bool + Send + Sync>) -> Self {
         Self {
             may_lack_users,
+            ..self
+        }
+    }
+
+    /// Refuses nodes of release 0.1.0 until the cluster is formed. Each node computes the first
+    /// revision of a restored store by itself, and that release has another rule.
+    pub(crate) fn with_restored_store(self) -> Self {
+        Self {
+            has_restored_store: true,
             ..self
         }
     }
@@ -185,6 +200,16 @@ impl Policy for SharedHandshakePolicy {
         match remote.role {
             Role::Client => return Ok(()),
             Role::Peer | Role::PeerBulk => {}
+        }
+
+        let runs_0_1_0 = remote.versions.max < ProtocolVersion::V3 as u16;
+        if runs_0_1_0 && self.0.has_restored_store && !ours.has_cluster() {
+            let message = "release 0.1.0 and a later one cannot form a cluster from a backup; \
+                start all nodes with the same release";
+            return Err(Refusal::Application {
+                code: OTHER_FIRST_REVISION,
+                message: message.into(),
+            });
         }
 
         let member = convert::member_from_net(&remote.identity);
