@@ -1,7 +1,7 @@
 //! The causes that the errors of this crate contain.
 
 pub use raft_core::{
-    CompletionError, ConfigError, MembershipError, RecoverError, StartError as CoreStartError,
+    CompletionError, ConfigError, Fork, MembershipError, RecoverError, StartError as CoreStartError,
 };
 pub use raft_log::{OpenError, OptionsError, ReadError};
 pub use raft_node_disk::{DiskError, NoRepair};

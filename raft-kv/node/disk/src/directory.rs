@@ -19,8 +19,8 @@ use tracing::{info, warn};
 
 use crate::repair::{self, Found};
 use crate::{
-    BackendFiles, DirectoryError, LoadError, LoadedState, WatchedFiles, check, members_file,
-    recovered, restored_state, snapshot, space, system, verify,
+    BackendFiles, DirectoryError, LoadError, LoadedState, WatchedFiles, check, halt_file,
+    members_file, recovered, restored_state, snapshot, space, system, verify,
 };
 
 /// An open data directory.
@@ -51,6 +51,8 @@ pub fn open<D: BackendFiles>(
     segment_bytes: u64,
     backend: &mut D::Backend,
 ) -> Result<(Directory<D, WatchedFiles>, Option<LoadedState>), DirectoryError> {
+    halt_file::check(dir)?;
+
     // The start writes these files again, whether they are damaged or not.
     let superblock = raft_log::check_superblock(files, dir).err();
     let superblock = superblock.filter(|error| matches!(error, OpenError::Corrupt { .. }));

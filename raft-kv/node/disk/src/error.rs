@@ -7,7 +7,7 @@ use raft_log::OpenError;
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
 
-use crate::{DiskError, MissingParts, NoRepair};
+use crate::{DiskError, MissingParts, NoRepair, halt_file};
 
 /// Why the node cannot use a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -133,5 +133,14 @@ pub enum DirectoryError {
         dir: PathBuf,
         /// The cause.
         source: DiskError,
+    },
+    /// The node has halted because of a split brain, and an operator has to decide about its data.
+    /// The directory is unchanged.
+    #[error("this node has halted, and does not start while {} exists: {reason}. Keep the data directory, which may hold the only copy of acknowledged writes", halt_file::path(dir).display())]
+    Halted {
+        /// The data directory.
+        dir: PathBuf,
+        /// Why the node has halted.
+        reason: String,
     },
 }

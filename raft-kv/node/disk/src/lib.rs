@@ -18,6 +18,7 @@ mod backend_files;
 mod check;
 mod directory;
 mod error;
+pub mod halt_file;
 mod io_errors;
 mod log_reader;
 mod marker_file;

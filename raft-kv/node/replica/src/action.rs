@@ -443,11 +443,6 @@ pub enum Fatal {
     /// It cannot take part in the cluster that it found.
     #[error(transparent)]
     CannotBootstrap(#[from] BootstrapError),
-    /// The node has proof that the cluster has two histories.
-    #[error(
-        "split brain: {0}. This node stopped. Keep its data directory, which may hold the only copy of acknowledged writes"
-    )]
-    Forked(Fork),
     /// The core does not accept the first membership.
     #[error("the first membership is invalid: {0}")]
     Bootstrap(StartError),
@@ -492,6 +487,25 @@ pub enum Fatal {
          The restored data is unchanged: free some space or repair the disk, then start the node again"
     )]
     NoInitialSnapshot(LogId),
+    /// The node has proof that the cluster has two histories. It does not start again until an
+    /// operator removes the file `halted` from its data directory.
+    #[error("split brain: {0}. {HALTED}")]
+    Forked(Fork),
+}
+
+const HALTED: &str = "This node has halted, and refuses to start again. \
+    Keep its data directory, which may hold the only copy of acknowledged writes";
+
+impl Fatal {
+    /// Why the node must not start again on its data directory. Returns `None` if it may.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reason_to_halt(&self) -> Option<String> {
+        match self {
+            Self::Forked(fork) => Some(format!("split brain: {fork}")),
+            _ => None,
+        }
+    }
 }
 
 /// Why a node has stopped.

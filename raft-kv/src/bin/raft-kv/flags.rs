@@ -28,7 +28,7 @@ pub(crate) enum Verb {
     /// SIGTERM or Ctrl-C stops the node. SIGHUP loads new certificates at once.
     ///
     /// Exit status: 0 stopped; 2 wrong options; 3 data directory beyond repair, in use, not
-    /// writable, or of another node; 1 other error.
+    /// writable, of another node, or halted after a split brain; 1 other error.
     Serve(Flags),
     /// Show the settings that `serve` would use, and where each comes from
     CheckConfig(Flags),

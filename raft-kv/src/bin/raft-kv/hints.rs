@@ -3,8 +3,10 @@
 
 use std::error::Error;
 use std::io;
+use std::path::Path;
 
 use raft_kv::{Exit, Fatal, NodeConfigError, NodeStartError, StartError};
+use raft_kv_command_line::quoting::quote_path;
 use raft_node_disk::verify::Findings;
 use raft_node_disk::{DirectoryError, NoRepair};
 use raft_node_replica::bootstrap::BootstrapError;
@@ -12,26 +14,35 @@ use raft_node_replica::bootstrap::BootstrapError;
 const OWNER_HINT: &str = "if root has created the files of a service: chown -R raft-kv: /etc/raft-kv/tls /var/lib/raft-kv/node";
 
 /// For a node that has not started.
-pub(crate) fn for_start(error: &StartError) -> Option<&'static str> {
+pub(crate) fn for_start(error: &StartError) -> Option<String> {
     let StartError::Node(error) = error else {
         return None;
     };
 
     match error {
         NodeStartError::Config(NodeConfigError::NoCluster) => {
-            Some("add --cluster 1=HOST:PORT,2=HOST:PORT,… with all members")
+            Some("add --cluster 1=HOST:PORT,2=HOST:PORT,… with all members".into())
         }
-        NodeStartError::Config(NodeConfigError::TlsPermission(_)) => Some(OWNER_HINT),
-        NodeStartError::Directory(error) if is_permission_denied(error) => Some(OWNER_HINT),
+        NodeStartError::Config(NodeConfigError::TlsPermission(_)) => Some(OWNER_HINT.into()),
+        NodeStartError::Directory(error) if is_permission_denied(error) => Some(OWNER_HINT.into()),
         NodeStartError::Directory(
             DirectoryError::Unfinished { .. } | DirectoryError::RestoredState { .. },
-        ) => Some("run `raft-kv restore` again"),
+        ) => Some("run `raft-kv restore` again".into()),
         NodeStartError::Directory(DirectoryError::Damaged {
             why: NoRepair::OnlyVoter { .. },
             ..
-        }) => Some("without a backup, save what is left with `raft-kv recover`"),
+        }) => Some("without a backup, save what is left with `raft-kv recover`".into()),
+        NodeStartError::Directory(DirectoryError::Halted { dir, .. }) => Some(for_halt(dir)),
         _ => None,
     }
+}
+
+/// For a node that has halted because of a split brain.
+fn for_halt(data_dir: &Path) -> String {
+    format!(
+        "save its data with `raft-kv recover {} --out halted.snap`; then see \"Halted nodes\" in docs/operations/recovery.md",
+        quote_path(data_dir)
+    )
 }
 
 /// Whether the cause of an error is that the operating system has denied access.
@@ -43,11 +54,15 @@ fn is_permission_denied(error: &(dyn Error + 'static)) -> bool {
 }
 
 /// For a node that has stopped by itself.
-pub(crate) fn for_exit(exit: &Exit) -> Option<String> {
-    let Exit::Fatal(Fatal::CannotBootstrap(error)) = exit else {
-        return None;
-    };
+pub(crate) fn for_exit(exit: &Exit, data_dir: &Path) -> Option<String> {
+    match exit {
+        Exit::Fatal(Fatal::CannotBootstrap(error)) => for_bootstrap(error),
+        Exit::Fatal(fatal) if fatal.reason_to_halt().is_some() => Some(for_halt(data_dir)),
+        _ => None,
+    }
+}
 
+fn for_bootstrap(error: &BootstrapError) -> Option<String> {
     let join = |node| {
         format!(
             "to join, use --join --listen HOST:PORT instead of --cluster, then run: raft-cli member add {node} HOST:PORT"

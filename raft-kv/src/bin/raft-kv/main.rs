@@ -39,7 +39,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Wrong options or configuration.
 const EXIT_USAGE: u8 = 2;
-/// The data directory is damaged, in use, not writable, or belongs to another node.
+/// The data directory is damaged, in use, not writable, halted, or belongs to another node.
 const EXIT_DATA: u8 = 3;
 /// Any other error.
 const EXIT_OTHER: u8 = 1;

@@ -61,6 +61,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     let stdin_ended = stdin_ended(settings.exit_with_stdin);
     tokio::pin!(stdin_ended);
 
+    let data_dir = settings.server.node.data_dir.clone();
     let server = Server::start(settings.server)
         .await
         .map_err(|error| not_started(&error, &settings.given))?;
@@ -120,7 +121,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
             Ok(())
         }
         exit => Err(Failure {
-            hint: hints::for_exit(&exit),
+            hint: hints::for_exit(&exit, &data_dir),
             ..Failure::new(exit_status(&exit), exit.to_string())
         }),
     }
@@ -137,7 +138,7 @@ async fn received(signal: &mut Option<ReloadSignal>) {
 fn not_started(error: &StartError, given: &ArgMatches) -> Failure {
     let message = with_options(&error.to_string(), Some(given));
     Failure {
-        hint: hints::for_start(error).map(str::to_owned),
+        hint: hints::for_start(error),
         ..Failure::new(start_status(error), message)
     }
 }
@@ -171,6 +172,7 @@ fn exit_status(exit: &Exit) -> u8 {
         | Exit::Fatal(
             Fatal::CannotBootstrap(BootstrapError::OtherIncarnation { .. }) | Fatal::Apply { .. },
         ) => EXIT_DATA,
+        Exit::Fatal(fatal) if fatal.reason_to_halt().is_some() => EXIT_DATA,
         _ => EXIT_OTHER,
     }
 }

@@ -93,8 +93,10 @@ impl<S: Service> NodeLoop<S> {
             .observe_notice(notice, self.parts.replica.ticks());
 
         if let Notice::Formed { .. } = notice
-            && let Some(dir) = self.parts.restored_state_in.take()
+            && self.parts.has_restored_state
         {
+            self.parts.has_restored_state = false;
+            let dir = self.parts.data_dir.clone();
             // Removing a large file may take long.
             std::thread::spawn(move || restored_state::remove(&OsFiles, &dir));
         }

@@ -1,12 +1,15 @@
 //! Releases the data directory and the port of a node that has shut down or failed.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use raft_log::writer::CloseError;
+use raft_node_disk::halt_file;
 use raft_node_replica::Exit;
 use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
-use tracing::warn;
+use tracing::{error, warn};
 
 use super::{NodeLoop, Parts};
 use crate::service::Service;
@@ -23,12 +26,19 @@ const RELEASE_MAX: Duration = Duration::from_secs(3);
 impl<S: Service> NodeLoop<S> {
     /// Waits until the data directory and the port are free. Many errors advise another start, and
     /// an application may follow that advice at once, in the same process.
-    pub(super) async fn release_after_failure(self) {
+    pub(super) async fn release_after_failure(self, exit: &Exit) {
         // Everything else ends now, so that no client or peer waits for this node.
-        let (threads, port) = {
+        let (threads, port, data_dir) = {
             let node = self;
-            (node.parts.threads, node.parts.port)
+            (node.parts.threads, node.parts.port, node.parts.data_dir)
         };
+
+        // The directory is still locked, so no other start can come between.
+        if let Exit::Fatal(fatal) = exit
+            && let Some(reason) = fatal.reason_to_halt()
+        {
+            record_halt(data_dir, reason).await;
+        }
 
         let (ended, end) = oneshot::channel();
         std::thread::spawn(move || {
@@ -81,6 +91,19 @@ impl<S: Service> NodeLoop<S> {
     }
 }
 
+/// Keeps the node from starting again. This has no time limit, because the node serves nothing any
+/// more, and its end may cause a restart.
+async fn record_halt(data_dir: PathBuf, reason: String) {
+    let written = spawn_blocking(move || {
+        if let Err(error) = halt_file::write(&data_dir, &reason) {
+            let file = halt_file::path(&data_dir);
+            error!(%error, "cannot create {}; do not start this node again", file.display());
+        }
+    });
+    // This fails only if the runtime ends.
+    let _ = written.await;
+}
+
 /// Runs `close` on a thread of its own: a disk that hangs must not keep the process from ending.
 async fn close_within(
     limit: Duration,
@@ -108,7 +131,6 @@ async fn close_within(
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
     use std::sync::mpsc;
 
     use super::*;

@@ -87,9 +87,10 @@ pub(crate) struct Parts<S: Service> {
     pub(crate) files: WatchedFiles,
     pub(crate) reader: Reader<WatchedFiles>,
     pub(crate) threads: DiskThreads<S::Files>,
-    /// Set while the data directory holds a restored state. The file with that state is removed
+    pub(crate) data_dir: PathBuf,
+    /// Whether the data directory holds a restored state. The file with that state is removed
     /// when the cluster is formed.
-    pub(crate) restored_state_in: Option<PathBuf>,
+    pub(crate) has_restored_state: bool,
     /// The damaged files that this start has found.
     pub(crate) damage_at_start: Vec<FoundDamage>,
     /// Exists while this node knows that it was removed.
@@ -192,7 +193,7 @@ impl<S: Service> NodeLoop<S> {
         match result {
             Ok(()) => self.close().await,
             Err(failed) => {
-                self.release_after_failure().await;
+                self.release_after_failure(&failed).await;
                 failed
             }
         }
