@@ -1,13 +1,16 @@
 //! Creates the data directories of a new cluster from a backup.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use raft_core::{Incarnation, NodeId};
+use raft_core::{ClusterId, Incarnation, NodeId};
 use raft_kv_store::backup::{Backup, BackupError, JumpTooFar, Summary};
 use raft_log::OsFiles;
-use raft_node_disk::{DirectoryError, NotRestored, draw_incarnation, log_options, restore_with};
+use raft_node_disk::{
+    DirectoryError, NotRestored, Predecessors, draw_incarnation, log_options, restore_with,
+};
 use raft_node_machine::creation_time;
+use raft_node_replica::addresses;
 use raft_node_replica::bootstrap::{InitialMembersError, check_initial_members};
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
 
@@ -33,6 +36,10 @@ pub struct RestoreOptions {
     /// Whether to open access if it was closed, so that the data can be read without certificates.
     /// It must be the same for every node.
     pub open_access: bool,
+    /// The clusters that the new one replaces for good: the cluster of the backup, and any that were
+    /// restored from it before. Their nodes halt when they meet this node over TLS, and keep their
+    /// data. Leave it empty for a trial restore.
+    pub retire: BTreeSet<ClusterId>,
 }
 
 impl RestoreOptions {
@@ -52,6 +59,7 @@ impl RestoreOptions {
             cluster: cluster.map(|(id, address)| (id, address.into())).collect(),
             revision_jump: None,
             open_access: false,
+            retire: BTreeSet::new(),
         }
     }
 }
@@ -102,6 +110,14 @@ pub enum RestoreError {
     /// The directory cannot be created.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
+    /// [`RestoreOptions::retire`] lacks the cluster of the backup, so the id or the file is wrong.
+    #[error(
+        "the backup is of cluster {cluster}, which is not among the clusters to retire; check the id and the file"
+    )]
+    OtherPredecessor {
+        /// The cluster of the backup.
+        cluster: ClusterId,
+    },
 }
 
 raft_node_protocol::debug_like_display!(RestoreError);
@@ -116,7 +132,7 @@ impl From<NotRestored> for RestoreError {
 }
 
 /// Creates the data directory of one node. It is complete and durable when this returns. After a
-/// crash, the node refuses to start with the incomplete directory.
+/// crash, remove the directory and restore again. No node starts with an incomplete state.
 ///
 /// The revisions of a store continue from the time of this call. So they are above those of all
 /// clusters that have run before it, also of earlier restores of the same backup. They stay below
@@ -138,6 +154,15 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     config.validate()?;
 
     let mut backup = Backup::read(&options.backup)?;
+    let cluster = backup.head.cluster;
+    if !options.retire.is_empty() && !options.retire.contains(&cluster) {
+        return Err(RestoreError::OtherPredecessor { cluster });
+    }
+    let predecessors = Predecessors {
+        clusters: options.retire.clone(),
+        nodes: addresses(&backup.head.snapshot.membership),
+    };
+
     // Opening access changes the hash, which the operator compares with that of the file.
     let summary = backup.summary();
     if options.open_access {
@@ -166,6 +191,12 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
         &initial_members,
         options.revision_jump.unwrap_or(1),
     )?;
+    if !options.retire.is_empty() {
+        let dir = options.data_dir.clone();
+        let written = predecessors.write(&dir);
+        written.map_err(|source| DirectoryError::RestoredState { dir, source })?;
+    }
+
     Ok(Restored {
         backup: summary,
         first_index: restored.state.file.last.index.0 + 1,

@@ -491,8 +491,16 @@ pub enum Fatal {
     /// operator removes the file `halted` from its data directory.
     #[error("split brain: {0}. {HALTED}")]
     Forked(Fork),
+    /// A cluster that was restored from a backup has retired the cluster of this node. The node does
+    /// not start again until an operator removes the file `halted` from its data directory.
+    #[error("{RETIRED} {by}. {HALTED}")]
+    Retired {
+        /// The node of the restored cluster that has said so.
+        by: NodeId,
+    },
 }
 
+const RETIRED: &str = "a restored cluster has retired this cluster, through its node";
 const HALTED: &str = "This node has halted, and refuses to start again. \
     Keep its data directory, which may hold the only copy of acknowledged writes";
 
@@ -503,6 +511,7 @@ impl Fatal {
     pub fn reason_to_halt(&self) -> Option<String> {
         match self {
             Self::Forked(fork) => Some(format!("split brain: {fork}")),
+            Self::Retired { by } => Some(format!("{RETIRED} {by}")),
             _ => None,
         }
     }

@@ -140,6 +140,9 @@
 //! is `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. Other nodes try
 //! this address when the node does not answer at its address in the membership.
 //!
+//! A restored cluster retires its predecessor in the handshake too. It connects as a client, with
+//! the id of the old cluster and the blob `retire`. It refuses old nodes with application code 6.
+//!
 //! # Log metadata and identity
 //!
 //! The metadata of the log has 52 bytes, or 68 with a claim:

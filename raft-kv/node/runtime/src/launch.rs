@@ -33,13 +33,13 @@ use crate::port::http::{HttpPort, ServeHttp};
 use crate::port::listen::Source;
 use crate::port::network::network_with;
 use crate::port::security::NodeSecurity;
-use crate::random;
 use crate::service::{ReplicaOf, Service};
 use crate::threads::DiskThreads;
 use crate::threads::handshakes;
 use crate::threads::marker_file::MarkerFile;
 use crate::threads::processor_wait::ProcessorMonitor;
 use crate::threads::runtime::RuntimeThread;
+use crate::{random, retirement};
 
 /// Limit on the HTTP connections that wait to be served.
 const HTTP_WAITING_MAX: usize = 16;
@@ -271,7 +271,9 @@ fn run<S: Service>(
     } = loaded;
 
     let processor = ProcessorMonitor::start().map_err(StartError::Thread)?;
+    let predecessors = retirement::predecessors(config, &endpoint.security);
     let policy = handshake_policy(&replica, &clients, is_restored);
+    let policy = policy.with_predecessors(predecessors.clusters.clone());
     let mut listening = endpoint.listen(config, &replica, &clients, policy)?;
     let local_addr = listening.listener.local_addr();
     if !is_local(config, local_addr) {
@@ -296,6 +298,7 @@ fn run<S: Service>(
 
     let parts = Parts {
         advisor: config.advisor,
+        _notices: retirement::send_notices(&predecessors, config, &dialer, &port.security),
         port,
         handshake: dialer.handshake.clone(),
         peers: peers(config, replica.identity(), dialer),

@@ -27,6 +27,7 @@ pub mod monitoring;
 mod node_loop;
 mod peers;
 mod port;
+mod retirement;
 mod scheduler;
 mod service;
 mod system;

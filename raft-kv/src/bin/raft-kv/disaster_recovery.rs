@@ -24,6 +24,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
         RestoreOptions::new(flags.snapshot, flags.id, flags.data_dir, flags.cluster.0);
     options.revision_jump = flags.revision_jump;
     options.open_access = flags.open_access;
+    options.retire = flags.retire.into_iter().collect();
 
     let dir = options.data_dir.display().to_string();
     exit_on_signal(move || {
@@ -37,6 +38,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
             | RestoreError::Config(_)
             | RestoreError::Jump(_)
             | RestoreError::Clock { .. }
+            | RestoreError::OtherPredecessor { .. }
             | RestoreError::Directory(DirectoryError::NotNew { .. }) => EXIT_USAGE,
             RestoreError::Backup(error) if error.is_misnamed() => EXIT_USAGE,
             RestoreError::Backup(BackupError::Io { .. }) => EXIT_OTHER,
@@ -98,10 +100,16 @@ fn restored_text(
         "log from index {} on; sessions of the old cluster have ended",
         restored.first_index,
     )?;
+    for cluster in &options.retire {
+        writeln!(
+            out,
+            "nodes of cluster {cluster} halt when they meet this node over TLS; keep them from starting anyway, because a partition hides it"
+        )?;
+    }
 
     let address = options.cluster.get(&id).map_or("", String::as_str);
-    // Without TLS, a node listens only on its own machine, and cannot authenticate users.
-    let tls = if is_local(address) && !restored.is_closed {
+    // Without TLS, a node listens only on its own machine, and cannot authenticate anybody.
+    let tls = if is_local(address) && !restored.is_closed && options.retire.is_empty() {
         ""
     } else {
         " --tls-dir DIR"
@@ -136,6 +144,7 @@ fn restored_json(options: &RestoreOptions, restored: &Restored) -> Value {
         "revision": restored.revision,
         "revision_jump": options.revision_jump,
         "revision_from_clock": restored.is_from_clock,
+        "retire": options.retire.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "first_index": restored.first_index,
         "backup": recovery_report::summary_json(&restored.backup),
     })

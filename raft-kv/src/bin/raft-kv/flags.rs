@@ -9,7 +9,9 @@ use clap::builder::BoolishValueParser;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Args, Parser, Subcommand, ValueEnum};
 use raft_kv::ServerConfig;
+use raft_kv::backup::ClusterId;
 use raft_kv_command_line::documentation::Shell;
+use raft_node_disk::parse_cluster_id;
 
 /// Fault-tolerant key-value store for locks, leader election and configuration
 #[derive(Debug, Parser)]
@@ -38,9 +40,11 @@ pub(crate) enum Verb {
     /// Create a data directory from a backup, for a new cluster
     ///
     /// Run this once for each node of the new cluster, with the same backup and the same --cluster
-    /// list. Then start all nodes. The new cluster has its own id, so old nodes and clients cannot
-    /// mix with it. Revisions continue after a gap, so that no revision or fencing token is used
-    /// twice.
+    /// list. Then start all nodes. Revisions continue after a gap, so that no revision or fencing
+    /// token is used twice.
+    ///
+    /// The new cluster has its own id, so old nodes cannot join it. But they can still serve clients
+    /// as a second cluster. Keep them from starting, and use --retire.
     ///
     /// Exit status: 0 done; 2 wrong usage, no such file, or the directory is not empty; 3 the
     /// backup is damaged or the directory cannot be written; 1 other error; 128+N stopped by signal
@@ -121,6 +125,11 @@ pub(crate) struct RestoreFlags {
     /// the same option for every node
     #[arg(long)]
     pub(crate) open_access: bool,
+    /// Halt the nodes of this old cluster when they meet the new one over TLS; they keep their data.
+    /// `raft-kv recover` and `raft-cli snapshot verify` print the id. Repeat the option for clusters
+    /// of earlier restores, and use it for every node [default: retire nothing, as for a trial]
+    #[arg(long, value_name = "CLUSTER_ID", value_parser = cluster_id)]
+    pub(crate) retire: Vec<ClusterId>,
     /// Print text or one JSON object
     #[arg(short, long, value_name = "FORMAT", default_value = "text")]
     pub(crate) output: LogFormat,
@@ -326,6 +335,10 @@ pub(crate) fn with_options(message: &str, given: Option<&ArgMatches>) -> String 
         };
         message.replace(&format!("`{field}`"), &option)
     })
+}
+
+fn cluster_id(text: &str) -> Result<ClusterId, &'static str> {
+    parse_cluster_id(text).ok_or("expected the 32 digits that `raft-cli snapshot verify` prints")
 }
 
 /// Nodes and their addresses: `1=host:port,2=host:port`.

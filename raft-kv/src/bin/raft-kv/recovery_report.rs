@@ -49,7 +49,8 @@ pub(crate) fn text(
     let file = quote_path(&flags.out);
     writeln!(
         out,
-        "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster"
+        "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster; if that replaces the old cluster, add --retire {}",
+        recovered.backup.cluster
     )
 }
 

@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use crate::clients::requests::{LoopRequest, RequestQueue};
 use crate::lifecycle::StopStep;
 use crate::monitoring::{MonitorRequest, SendRequest};
+use crate::retirement::RetirementNotice;
 use crate::service::Service;
 
 /// Limit on the number of request batches in the queue, and on that of messages.
@@ -45,6 +46,7 @@ pub(crate) enum LocalEvent<T: Backend> {
     /// disk lags, and then the answers matter most.
     Monitor(MonitorRequest),
     Check(CheckEvent),
+    Retirement(RetirementNotice),
     Stop(StopStep),
 }
 

@@ -20,6 +20,7 @@ mod membership;
 mod problems;
 pub(crate) mod publisher;
 mod report;
+mod retirement;
 #[cfg(test)]
 mod tests;
 mod watchdog;
@@ -38,7 +39,7 @@ use raft_node_replica::{
     Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage, WithSessions, WriteFailure,
 };
 use tokio::sync::oneshot;
-use tokio::task::yield_now;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, sleep_until};
 
 use crate::clients::Clients;
@@ -97,6 +98,8 @@ pub(crate) struct Parts<S: Service> {
     pub(crate) removed: Arc<MarkerFile>,
     pub(crate) processor: ProcessorMonitor,
     pub(crate) port: Port,
+    /// The tasks that retire the predecessors of this cluster. Dropping this ends them.
+    pub(crate) _notices: JoinSet<()>,
     pub(crate) advisor: Advisor,
     pub(crate) liveness: Arc<Liveness>,
 }
@@ -251,6 +254,7 @@ impl<S: Service> NodeLoop<S> {
                 LocalEvent::Disk(event) => self.on_disk_event(event)?,
                 LocalEvent::Monitor(ask) => self.on_ask(ask),
                 LocalEvent::Check(event) => self.on_check_event(&event),
+                LocalEvent::Retirement(notice) => self.on_retirement_notice(&notice)?,
                 LocalEvent::Stop(StopStep::Drain) => self.is_stopping = true,
                 LocalEvent::Stop(StopStep::ShutDown) => self.begin_shutdown(),
             }
@@ -268,6 +272,7 @@ impl<S: Service> NodeLoop<S> {
         self.parts.liveness.record_round(self.started + now);
         let elapsed = self.parts.replica.advance(now);
         if elapsed > 0 {
+            self.check_for_successor()?;
             self.on_tick(elapsed);
         }
         Ok(())

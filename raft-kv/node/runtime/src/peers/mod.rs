@@ -384,7 +384,12 @@ impl Peers {
 
     /// Whether a node has refused this one, because it belongs to a cluster without this node.
     pub(crate) fn is_refused_by_cluster(&self) -> bool {
-        self.peers.values().any(|peer| {
+        self.refusing(is_cluster_without_node).next().is_some()
+    }
+
+    /// The nodes that have refused the last connection for such a reason.
+    pub(crate) fn refusing(&self, is_reason: fn(&Refusal) -> bool) -> impl Iterator<Item = NodeId> {
+        let refusing = self.peers.iter().filter(move |(_, peer)| {
             let status = peer.status();
             let status = status.borrow();
             matches!(
@@ -392,9 +397,10 @@ impl Peers {
                 Some(PeerError::Connect(ConnectError::Handshake {
                     reason: CloseReason::Remote(refusal),
                     ..
-                })) if is_cluster_without_node(refusal)
+                })) if is_reason(refusal)
             )
-        })
+        });
+        refusing.map(|(node, _)| *node)
     }
 
     /// Explains why a bootstrap may never finish: another node belongs to a cluster already. If

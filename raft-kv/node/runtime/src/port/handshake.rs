@@ -2,10 +2,11 @@
 //!
 //! A node exchanges no frames with a node of another cluster.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use raft_core::{Boot, Identity, NodeId};
+use raft_core::{Boot, ClusterId, Identity, NodeId};
 use raft_net_tcp::{Hello, Local, Policy, Refusal, Role};
 use raft_node_protocol::access::{Caller, Token, decode_hello};
 use raft_node_protocol::release::{ProtocolVersion, Release};
@@ -13,6 +14,8 @@ use raft_node_protocol::wire;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::convert;
 use raft_node_replica::wire::encode_node_info;
+
+use crate::retirement;
 
 /// Refusal code: the node is not a member.
 const NOT_A_MEMBER: u16 = 1;
@@ -28,6 +31,9 @@ const NOT_CAUGHT_UP: u16 = 4;
 
 /// Refusal code: the two nodes would begin a restored store at different revisions.
 const OTHER_FIRST_REVISION: u16 = 5;
+
+/// Refusal code: the refusing node belongs to a cluster that has retired the other node's cluster.
+pub(crate) const RETIRED: u16 = 6;
 
 /// What a node says instead of a denial, until it has caught up after its start.
 pub const MAY_LACK_USERS: &str =
@@ -49,6 +55,8 @@ pub struct HandshakePolicy {
     may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether this node has started with a restored store that had no cluster yet.
     has_restored_store: bool,
+    /// The clusters that this node retires.
+    predecessors: BTreeSet<ClusterId>,
     state: Mutex<PolicyState>,
 }
 
@@ -72,6 +80,7 @@ impl HandshakePolicy {
             admits: Box::new(|_| false),
             may_lack_users: Box::new(|| false),
             has_restored_store: false,
+            predecessors: BTreeSet::new(),
             state: Mutex::new(state),
         }
     }
@@ -94,6 +103,14 @@ impl HandshakePolicy {
     pub(crate) fn with_restored_store(self) -> Self {
         Self {
             has_restored_store: true,
+            ..self
+        }
+    }
+
+    /// Sets the clusters that this node retires.
+    pub(crate) fn with_predecessors(self, predecessors: BTreeSet<ClusterId>) -> Self {
+        Self {
+            predecessors,
             ..self
         }
     }
@@ -190,6 +207,11 @@ impl Policy for SharedHandshakePolicy {
     }
 
     fn admit(&self, remote: &Hello) -> Result<(), Refusal> {
+        let theirs = ClusterId(remote.identity.cluster);
+        if remote.role != Role::Client && self.0.predecessors.contains(&theirs) {
+            return Err(retirement::refusal(theirs));
+        }
+
         let state = self.0.state();
         let ours = convert::identity_to_net(state.identity);
         // An unknown cluster id matches every other one.
@@ -269,7 +291,7 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
-    use raft_core::{ClusterId, Incarnation, MemberId};
+    use raft_core::{Incarnation, MemberId};
 
     use raft_node_protocol::access::encode_hello;
 

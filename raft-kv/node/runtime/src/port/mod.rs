@@ -20,8 +20,9 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::clients::{Clients, socket};
-use crate::node_loop::inbox::Inbox;
+use crate::node_loop::inbox::{Inbox, LocalEvent};
 use crate::peers::incoming::serve_peer;
+use crate::retirement::RetirementNotice;
 use crate::service::Service;
 use crate::threads::runtime::RuntimeThread;
 use security::NodeSecurity;
@@ -118,6 +119,12 @@ async fn accept<S: Service>(
             _ = &mut stop => return listener.close().await,
             link = listener.accept() => link,
         };
+
+        if let Some(notice) = RetirementNotice::of(&link) {
+            // This fails only if the node has stopped.
+            let _ = inbox.local.send(LocalEvent::Retirement(notice));
+            continue;
+        }
 
         let open = connections.open(&link);
         let security = security.clone();

@@ -1,0 +1,37 @@
+//! Halts a node whose cluster is [retired](crate::retirement).
+
+use raft_core::NodeId;
+use raft_node_replica::{Exit, Fatal};
+
+use super::NodeLoop;
+use crate::retirement::{RetirementNotice, is_retirement};
+use crate::service::Service;
+
+impl<S: Service> NodeLoop<S> {
+    /// Fails if the successor of this node's cluster has sent the notice.
+    pub(super) fn on_retirement_notice(&self, notice: &RetirementNotice) -> Result<(), Exit> {
+        if notice.cluster != self.parts.replica.identity().cluster {
+            return Ok(());
+        }
+        self.retire_if_trusted(notice.by)
+    }
+
+    /// Fails if the successor of this node's cluster has answered at the address of a member.
+    pub(super) fn check_for_successor(&self) -> Result<(), Exit> {
+        let mut successors = self.parts.peers.refusing(is_retirement);
+        successors.try_for_each(|node| self.retire_if_trusted(node))
+    }
+
+    fn retire_if_trusted(&self, by: NodeId) -> Result<(), Exit> {
+        // Without TLS, anybody could have answered under this id.
+        if self.parts.port.security.takes_plain() {
+            return Ok(());
+        }
+
+        let raft = self.parts.replica.raft();
+        if raft.is_some_and(|raft| raft.membership().member(by).is_some()) {
+            return Err(Fatal::Retired { by }.into());
+        }
+        Ok(())
+    }
+}
