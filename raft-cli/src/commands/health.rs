@@ -11,7 +11,7 @@ use raft_node_client::Health;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::status::{no_answer, overview};
+use super::status::{SPLIT_BRAIN_HINT, no_answer, overview};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
 use crate::values::duration;
@@ -24,7 +24,8 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 ///
 /// Check that there is a leader, that a majority of voters answers it, that a read succeeds, and
 /// that no full disk prevents writes. All members must have the same data, and no node's
-/// certificate may expire within 7 days. Exit with status 10 if not.
+/// certificate may expire within 7 days. All endpoints must belong to one cluster, and no term may
+/// have two leaders. Exit with status 10 if not.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -89,6 +90,7 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
     let hint = match health.voters {
         0 if overview.forming().next().is_some() => FORMING_HINT.into(),
         0 => no_answer(&overview).hint.unwrap_or_default(),
+        _ if overview.split_brain().is_some() => SPLIT_BRAIN_HINT.into(),
         _ => "`raft-cli status` shows every member".into(),
     };
 

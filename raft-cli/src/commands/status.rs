@@ -17,6 +17,9 @@ use crate::output::{column_widths, printable, table};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
+pub(super) const SPLIT_BRAIN_HINT: &str = "check --endpoints; if they are right, stop the outdated nodes \
+    and keep their data: see \"Split brain\" in docs/operations/recovery.md";
+
 /// Width of the output without `--wide`. Every terminal has room for it.
 const WIDTH: usize = 80;
 /// The columns without `--wide`.
@@ -34,6 +37,9 @@ const NARROW_COLUMNS: [Column; 6] = [
 /// LAG is the number of committed entries that a member has not yet applied or synced. Below the
 /// table are the number of keys, how much of the limit on data they use, and problems. The table
 /// fits 80 columns, and long addresses are shortened.
+///
+/// Ask all endpoints and members. Exit with status 10 if they belong to two clusters, or if two of
+/// them lead the same term.
 ///
 /// With --wide, VERSION is the member's release. CLUSTER VERSION is the version of commands and
 /// snapshots that is in force: `1 (supports 2)` on every member means that the leader is about to
@@ -74,6 +80,10 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
             let any_answer = overview.members.iter().any(|member| member.status.is_ok());
             if !any_answer {
                 return Err(no_answer(&overview).answered());
+            }
+            if let Some(message) = overview.split_brain() {
+                let failure = Failure::new(Exit::Unhealthy, message).answered();
+                return Err(failure.hint(SPLIT_BRAIN_HINT));
             }
             return Ok(());
         }
@@ -133,6 +143,7 @@ fn overview_json(overview: &Overview) -> Value {
         "leader": overview.leader().map(|status| status.id),
         "cluster_version": overview.leader().map(|status| status.cluster_version),
         "cluster_version_held_back": overview.held_back().map(|(_, why)| why),
+        "split_brain": overview.split_brain(),
         "replacements": replacements(overview).collect::<Vec<_>>(),
     })
 }

@@ -80,7 +80,7 @@ impl<E: AppError> Overview<E> {
         };
 
         let leader = self.leader().map(|leader| leader.id);
-        let mut failures = Vec::new();
+        let mut failures = Vec::from_iter(self.split_brain());
         if leader.is_none() {
             failures.push(self.no_leader());
         }
@@ -99,6 +99,53 @@ impl<E: AppError> Overview<E> {
             reached,
             failures,
         }
+    }
+
+    /// Says that the nodes belong to two clusters, or that two of them lead the same term. Then
+    /// clients with the same endpoints may see different data.
+    pub fn split_brain(&self) -> Option<String> {
+        let evidence = self.two_clusters().or_else(|| self.two_leaders())?;
+        Some(format!("split brain: {evidence}"))
+    }
+
+    /// The client stays with the cluster that has answered first, which may be the outdated one. So
+    /// the text takes no side.
+    fn two_clusters(&self) -> Option<String> {
+        let mut first = Vec::new();
+        let mut others = Vec::new();
+        for member in &self.members {
+            match &member.status {
+                Ok(status) if !status.is_forming() => first.push(member.address.as_str()),
+                Err(EndpointState::OtherCluster) => others.push(member.address.as_str()),
+                _ => {}
+            }
+        }
+
+        if first.is_empty() || others.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "one cluster answers at {}, and another at {}",
+            first.join(", "),
+            others.join(", ")
+        ))
+    }
+
+    /// Leaders of different terms prove nothing, because a deposed leader learns of that late.
+    fn two_leaders(&self) -> Option<String> {
+        let mut leaders = BTreeMap::new();
+        for leader in self.answered().filter(|status| status.is_leader()) {
+            // A node may have answered at two addresses.
+            if let Some(other) = leaders.insert(leader.term, leader)
+                && (other.id, other.incarnation) != (leader.id, leader.incarnation)
+            {
+                return Some(format!(
+                    "nodes {} and {} both lead term {}",
+                    other.id, leader.id, leader.term
+                ));
+            }
+        }
+        None
     }
 
     /// Says that writes are refused, if the leader's store is full or an admin has raised an alarm.
@@ -379,6 +426,7 @@ impl<E: AppError> Overview<E> {
 
         let of_cluster = self.replacements();
         lines
+            .chain(self.split_brain())
             .chain(of_cluster.map(|problem| advisor.advise(problem).to_string()))
             .chain(held_back)
             .chain(self.mixed_releases())
@@ -523,6 +571,17 @@ mod tests {
         assert_eq!(health.summary(), "node 1 leads, 3 of 3 voters answer");
         assert_eq!(problems(&overview), []);
         assert_eq!(overview.notes(Advisor::default()), Vec::<String>::new());
+    }
+
+    #[test]
+    fn two_leaders_are_a_failure_only_in_the_same_term() {
+        let mut overview = healthy();
+        status(&mut overview, 3).role = NodeRole::Leader;
+        let summary = overview.health().summary();
+        assert_eq!(summary, "split brain: nodes 1 and 3 both lead term 4");
+
+        status(&mut overview, 3).term = 3;
+        assert!(overview.health().works());
     }
 
     #[test]
