@@ -26,6 +26,7 @@ mod past;
 #[cfg(feature = "tls")]
 mod releases;
 mod replicated;
+mod split_brain;
 mod sqlite;
 mod status;
 mod system;

@@ -18,7 +18,7 @@ use crate::common::{Ran, assert_equal_states, command, run, wait_until};
 
 /// The numbers that were added, and how often.
 #[derive(Default, Serialize, Deserialize)]
-struct Numbers(BTreeMap<u64, u64>);
+pub(crate) struct Numbers(BTreeMap<u64, u64>);
 
 impl State for Numbers {
     type Command = u64;

@@ -43,6 +43,9 @@ mod node_snapshots;
 mod node_upgrade;
 mod other_releases;
 mod own_state;
+#[cfg(feature = "tls")]
+mod retirement;
+mod rollbacks;
 mod serve_binary;
 mod serve_clients;
 mod serve_cluster;

@@ -57,7 +57,8 @@ impl Processes {
         Self { local, home }
     }
 
-    async fn started(mut self) -> Self {
+    /// Starts all nodes, and waits until they have acknowledged a write.
+    pub(crate) async fn started(mut self) -> Self {
         self.local.start_all().unwrap();
         self.client().put("started", "").await.unwrap();
         self

@@ -1,0 +1,238 @@
+//! A restored cluster retires its predecessor, and nobody else can.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_kv::backup::{ClusterId, DirectoryError, RestoreOptions, restore};
+use raft_kv::{Exit, Fatal, NodeId, NodeStartError, Server, ServerConfig, StartError};
+use raft_net_tcp::tls::Tls;
+use raft_net_tcp::{Dial, Local, ProcessIdentity, Role};
+use raft_node_protocol::wire::PROTOCOL;
+use tempfile::TempDir;
+use xtask_fixtures::free_ports;
+
+use crate::binary;
+use crate::nodes::{patient_network, soon, stop, until};
+use crate::tls::{Nodes, hasty, migrating, plain};
+
+const RETIRED: Exit = Exit::Fatal(Fatal::Retired { by: NodeId(1) });
+
+/// A cluster of three nodes that has lost node 1, and a backup of it.
+struct Disaster {
+    old: Nodes,
+    id: ClusterId,
+    backup: PathBuf,
+    home: TempDir,
+}
+
+impl Disaster {
+    async fn new(change: fn(ServerConfig) -> ServerConfig) -> Self {
+        let mut old = Nodes::start(|config| change(hasty(config))).await;
+        for server in old.running.values() {
+            soon(server.ready()).await.unwrap();
+        }
+
+        let home = tempfile::tempdir().unwrap();
+        let backup = home.path().join("backup");
+        let id = old.running[&1].backup(&backup).await.unwrap().cluster;
+        old.stop(1).await;
+        Self {
+            old,
+            id,
+            backup,
+            home,
+        }
+    }
+
+    /// Restores node 1 as a cluster of one, and returns its settings.
+    fn restore(&self, address: &str, retire: &[ClusterId]) -> ServerConfig {
+        let dir = self.home.path().join("new");
+        let mut options = RestoreOptions::new(&self.backup, 1, &dir, [(1, address)]);
+        options.retire.extend(retire);
+        restore(&options).unwrap();
+
+        let mut config = ServerConfig::new(1, dir, [(1, address)]);
+        config.node.tls_dir = Some(self.old.certificates("node-1"));
+        config
+    }
+
+    async fn start_old(&mut self, id: u64) {
+        self.old.again(id, hasty(self.old.config(id))).await;
+    }
+
+    async fn end_of(&mut self, id: u64) -> Exit {
+        soon(self.old.running.remove(&id).unwrap().ended()).await
+    }
+
+    /// Waits until an old node reports this refusal. Then both must still serve.
+    async fn assert_survives(&mut self, refusal: &str) {
+        until(async || {
+            let mut statuses = String::new();
+            for server in self.old.running.values() {
+                statuses += &format!("{:?}", server.status().await.unwrap());
+            }
+            statuses.contains(refusal)
+        })
+        .await;
+
+        // Each tick looks at the refusals, and the node needs a tick to miss its quorum.
+        self.old.stop(3).await;
+        let survivor = &self.old.running[&2];
+        until(async || survivor.status().await.unwrap().leader.is_none()).await;
+        self.old.stop(2).await;
+    }
+}
+
+async fn start(config: ServerConfig) -> Server {
+    let server = Server::start(config).await.unwrap();
+    soon(server.ready()).await.unwrap();
+    server
+}
+
+/// Known fault F-O3.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn old_nodes_that_return_are_retired_until_an_operator_undoes_it() {
+    let mut disaster = Disaster::new(|config| config).await;
+    let client = disaster.old.client(Some(disaster.old.ca.user("web")));
+    client.put("after the backup", "kept").await.unwrap();
+    disaster.old.stop(2).await;
+    disaster.old.stop(3).await;
+
+    // The successor remembers the option after a restart. It cannot reach the old nodes itself.
+    let mut config = disaster.restore(&disaster.old.cluster[&1], &[disaster.id]);
+    config.node.dial_override = free_ports::addresses(3);
+    config.node.dial_override.remove(&1);
+    stop(&start(config.clone()).await).await;
+    let successor = start(config.clone()).await;
+
+    for id in [2, 3] {
+        disaster.start_old(id).await;
+        assert_eq!(disaster.end_of(id).await, RETIRED);
+        assert!(matches!(
+            Server::start(disaster.old.config(id)).await,
+            Err(StartError::Node(NodeStartError::Directory(
+                DirectoryError::Halted { .. }
+            )))
+        ));
+
+        // Removing the file is not enough while the successor insists.
+        let halted = disaster.old.config(id).node.data_dir.join("halted");
+        std::fs::remove_file(&halted).unwrap();
+        disaster.start_old(id).await;
+        assert_eq!(disaster.end_of(id).await, RETIRED);
+        std::fs::remove_file(&halted).unwrap();
+    }
+
+    stop(&successor).await;
+    std::fs::remove_file(config.node.data_dir.join("predecessors")).unwrap();
+    let successor = start(config).await;
+    disaster.start_old(2).await;
+    disaster.start_old(3).await;
+    until(async || {
+        client
+            .get("after the backup")
+            .await
+            .is_ok_and(|it| it.kv.is_some())
+    })
+    .await;
+    stop(&successor).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_successor_at_another_address_retires_running_nodes() {
+    let mut disaster = Disaster::new(|config| config).await;
+    let config = disaster.restore(&free_ports::addresses(1)[&1], &[disaster.id]);
+    let successor = start(config).await;
+
+    assert_eq!(disaster.end_of(2).await, RETIRED);
+    assert_eq!(disaster.end_of(3).await, RETIRED);
+    disaster.start_old(1).await;
+    assert_eq!(disaster.end_of(1).await, RETIRED);
+    stop(&successor).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_trial_restore_retires_nothing() {
+    let mut disaster = Disaster::new(|config| config).await;
+    let trial = start(disaster.restore(&disaster.old.cluster[&1], &[])).await;
+
+    disaster.assert_survives("belongs to cluster").await;
+    stop(&trial).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn nothing_is_retired_without_tls() {
+    let mut disaster = Disaster::new(plain).await;
+    let config = disaster.restore(&disaster.old.cluster[&1], &[disaster.id]);
+    let successor = start(migrating(config)).await;
+
+    disaster.assert_survives("has retired cluster").await;
+    stop(&successor).await;
+}
+
+/// Sends the hello with which node `node` of a successor retires `cluster`.
+async fn send_notice(address: &str, certificates: &Path, cluster: ClusterId, node: u64) {
+    let identity = ProcessIdentity {
+        cluster: cluster.0,
+        node,
+        ..ProcessIdentity::default()
+    };
+    let local = move || Local {
+        application: "retire".into(),
+        ..Local::new(PROTOCOL, identity)
+    };
+    let tls = Arc::new(Tls::for_client(certificates).unwrap());
+    let dial = Dial::new(patient_network(), Role::Client, local).transport(tls);
+    dial.connect(address).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn only_a_member_that_names_the_cluster_retires_a_node() {
+    let mut disaster = Disaster::new(|config| config).await;
+    let Disaster { old, id, .. } = &disaster;
+    let address = &old.cluster[&2];
+
+    send_notice(address, &old.ca.user("admin"), *id, 3).await;
+    send_notice(address, &old.ca.node(9), *id, 3).await;
+    send_notice(address, &old.ca.node(9), *id, 9).await;
+    send_notice(address, &old.certificates("node-3"), ClusterId::UNKNOWN, 3).await;
+
+    // The exit names the first sender that the node has believed.
+    send_notice(address, &old.certificates("node-1"), *id, 1).await;
+    assert_eq!(disaster.end_of(2).await, RETIRED);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn the_option_must_name_the_cluster_of_the_backup() {
+    let disaster = Disaster::new(plain).await;
+    let dir = disaster.home.path().join("new");
+    let mut line = vec!["restore", disaster.backup.to_str().unwrap()];
+    line.extend([
+        "--id=1",
+        "--cluster=1=a:1",
+        "--data-dir",
+        dir.to_str().unwrap(),
+    ]);
+    let right = disaster.id.to_string();
+    let other = ClusterId([7; 16]).to_string();
+
+    line.extend(["--retire", &other]);
+    binary::refused(&line, 2, &[&right]);
+    assert!(!dir.exists());
+
+    line.extend(["--retire", &right]);
+    assert!(binary::run(&line).status.success());
+    let file = std::fs::read_to_string(dir.join("predecessors")).unwrap();
+    assert!(file.contains(&format!("cluster {right}\n")), "{file}");
+    assert!(file.contains(&format!("cluster {other}\n")), "{file}");
+    assert!(
+        file.ends_with(&format!("node 3 {}\n", disaster.old.cluster[&3])),
+        "{file}"
+    );
+}
