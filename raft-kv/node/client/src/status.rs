@@ -470,7 +470,12 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
         // Added below, when it is known which nodes have answered.
         if member.status.is_err() {
             silent.push(member);
-        } else if !members.iter().any(|other| other.id == id) {
+        } else if let Some(first) = members.iter_mut().find(|other| other.id == id) {
+            // A copy of a node may run beside the original, and must not hide a second leader.
+            if led_term(&member) > led_term(first) {
+                *first = member;
+            }
+        } else {
             members.push(member);
         }
     }
@@ -486,6 +491,14 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
 
     members.sort_by_key(|member| (member.id.is_none(), member.id));
     members
+}
+
+/// The term that a member says it leads. Returns `None`, which sorts first, for any other member.
+fn led_term<E: AppError>(member: &Member<E>) -> Option<u64> {
+    match &member.status {
+        Ok(status) if status.is_leader() => Some(status.term),
+        _ => None,
+    }
 }
 
 fn not_asked<E: AppError>(member: &MemberStatus) -> Member<E> {
@@ -677,6 +690,17 @@ mod tests {
         );
         assert_eq!(overview.voters(), Some((3, 2)));
         assert_eq!(overview.leader().map(|status| status.id), Some(1));
+    }
+
+    #[test]
+    fn a_follower_does_not_hide_its_copy_that_leads() {
+        let answers = vec![
+            ("n1:1".to_owned(), Ok(node(1, NodeRole::Follower, 4))),
+            ("n2:1".to_owned(), Ok(node(2, NodeRole::Leader, 4))),
+            ("copy:1".to_owned(), Ok(node(1, NodeRole::Leader, 4))),
+        ];
+        let overview = Overview::from_iter(merge(answers));
+        assert!(overview.split_brain().is_some());
     }
 
     /// A node that is partitioned from the others may still answer clients.
