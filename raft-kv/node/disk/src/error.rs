@@ -136,7 +136,7 @@ pub enum DirectoryError {
     },
     /// The node has halted because of a split brain, and an operator has to decide about its data.
     /// The directory is unchanged.
-    #[error("this node has halted, and does not start while {} exists: {reason}. Keep the data directory, which may hold the only copy of acknowledged writes", halt_file::path(dir).display())]
+    #[error("this node has halted, and does not start while {} exists: {reason}. The directory may hold the only copy of acknowledged writes, so keep it and recover its data", halt_file::path(dir).display())]
     Halted {
         /// The data directory.
         dir: PathBuf,

@@ -502,7 +502,7 @@ pub enum Fatal {
 
 const RETIRED: &str = "a restored cluster has retired this cluster, through its node";
 const HALTED: &str = "This node has halted, and refuses to start again. \
-    Keep its data directory, which may hold the only copy of acknowledged writes";
+    Its data directory may hold the only copy of acknowledged writes, so keep it and recover its data";
 
 impl Fatal {
     /// Why the node must not start again on its data directory. Returns `None` if it may.

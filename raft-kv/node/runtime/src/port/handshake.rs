@@ -227,7 +227,7 @@ impl Policy for SharedHandshakePolicy {
         let runs_0_1_0 = remote.versions.max < ProtocolVersion::V3 as u16;
         if runs_0_1_0 && self.0.has_restored_store && !ours.has_cluster() {
             let message = "release 0.1.0 and a later one cannot form a cluster from a backup; \
-                start all nodes with the same release";
+                stop the old cluster, and start all new nodes with the same release";
             return Err(Refusal::Application {
                 code: OTHER_FIRST_REVISION,
                 message: message.into(),
