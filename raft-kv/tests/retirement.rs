@@ -157,7 +157,10 @@ async fn a_successor_at_another_address_retires_running_nodes() {
 #[ignore = "slow; use cargo xtask test"]
 async fn a_trial_restore_retires_nothing() {
     let mut disaster = Disaster::new(|config| config).await;
-    let trial = start(disaster.restore(&disaster.old.cluster[&1], &[])).await;
+    let config = disaster.restore(&disaster.old.cluster[&1], &[]);
+    // Until it has a cluster id, the node accepts the old nodes. A restart ends these connections.
+    stop(&start(config.clone()).await).await;
+    let trial = start(config).await;
 
     disaster.assert_survives("belongs to cluster").await;
     stop(&trial).await;
