@@ -36,9 +36,9 @@ pub struct RestoreOptions {
     /// Whether to open access if it was closed, so that the data can be read without certificates.
     /// It must be the same for every node.
     pub open_access: bool,
-    /// The clusters that the new one replaces for good: the cluster of the backup, and any that were
-    /// restored from it before. Their nodes halt when they meet this node over TLS, and keep their
-    /// data. Leave it empty for a trial restore.
+    /// The clusters that the new one replaces for good: the cluster of the backup, and any that
+    /// were restored from it before. Their nodes halt when they meet this node over TLS, and keep
+    /// their data. Leave it empty for a trial restore.
     pub retire: BTreeSet<ClusterId>,
 }
 

@@ -491,8 +491,8 @@ pub enum Fatal {
     /// operator removes the file `halted` from its data directory.
     #[error("split brain: {0}. {HALTED}")]
     Forked(Fork),
-    /// A cluster that was restored from a backup has retired the cluster of this node. The node does
-    /// not start again until an operator removes the file `halted` from its data directory.
+    /// A cluster that was restored from a backup has retired the cluster of this node. The node
+    /// does not start again until an operator removes the file `halted` from its data directory.
     #[error("{RETIRED} {by}. {HALTED}")]
     Retired {
         /// The node of the restored cluster that has said so.

@@ -43,8 +43,8 @@ pub(crate) enum Verb {
     /// list. Then start all nodes. Revisions continue after a gap, so that no revision or fencing
     /// token is used twice.
     ///
-    /// The new cluster has its own id, so old nodes cannot join it. But they can still serve clients
-    /// as a second cluster. Keep them from starting, and use --retire.
+    /// The new cluster has its own id, so old nodes cannot join it. But they can still serve
+    /// clients as a second cluster. Keep them from starting, and use --retire.
     ///
     /// Exit status: 0 done; 2 wrong usage, no such file, or the directory is not empty; 3 the
     /// backup is damaged or the directory cannot be written; 1 other error; 128+N stopped by signal
@@ -125,9 +125,10 @@ pub(crate) struct RestoreFlags {
     /// the same option for every node
     #[arg(long)]
     pub(crate) open_access: bool,
-    /// Halt the nodes of this old cluster when they meet the new one over TLS; they keep their data.
-    /// `raft-kv recover` and `raft-cli snapshot verify` print the id. Repeat the option for clusters
-    /// of earlier restores, and use it for every node [default: retire nothing, as for a trial]
+    /// Halt the nodes of this old cluster when they meet the new one over TLS; they keep their
+    /// data. `raft-kv recover` and `raft-cli snapshot verify` print the id. Repeat the option for
+    /// clusters of earlier restores, and use it for every node [default: retire nothing, as for a
+    /// trial]
     #[arg(long, value_name = "CLUSTER_ID", value_parser = cluster_id)]
     pub(crate) retire: Vec<ClusterId>,
     /// Print text or one JSON object
