@@ -447,17 +447,16 @@ impl Raft {
             return;
         };
 
-        let number = self.next_number();
-        let last = snapshot.last.index;
-        let Some(member) = self.with_peer(node, |peer| {
-            // Until the transfer ends, the peer gets only heartbeats.
-            peer.become_snapshot(number, last);
-            peer.member
-        }) else {
+        let Some(member) = self.with_peer(node, |peer| peer.member) else {
             return;
         };
-
+        // Before the transfer gets its number, so that their refusals count as outdated.
         self.send_compacted_terms(member);
+
+        // Until the transfer ends, the peer gets only heartbeats.
+        let number = self.next_number();
+        let last = snapshot.last.index;
+        self.with_peer(node, |peer| peer.become_snapshot(number, last));
 
         let id = self.request_id(number);
         let envelope = self.envelope(member, Message::SnapshotRequest { id, snapshot });

@@ -610,13 +610,7 @@ impl Cluster {
                     node.applied.extend(job.entries);
                     node.raft.as_mut().unwrap().applied(last).unwrap();
                 }
-                Effect::FetchLog(job) => {
-                    let base = node.disk.base.index;
-                    let wanted = (job.from.0..=job.to.0).filter(|_| job.from > base);
-                    let entries = wanted.map_while(|index| node.disk.entry(index).cloned());
-                    let entries = entries.collect();
-                    node.raft.as_mut().unwrap().fetched(job.id, entries);
-                }
+                Effect::FetchLog(job) => node.fetch(job),
                 Effect::Outcome(proposal, outcome) => {
                     self.checker.check_outcome(id, proposal.number, outcome);
                     let twice = node.outcomes.insert(proposal.number, outcome);
@@ -707,6 +701,14 @@ impl Node {
             is_forked: false,
             refused: None,
         }
+    }
+
+    fn fetch(&mut self, job: raft_core::FetchJob) {
+        let base = self.disk.base.index;
+        let wanted = (job.from.0..=job.to.0).filter(|_| job.from > base);
+        let entries = wanted.map_while(|index| self.disk.entry(index).cloned());
+        let entries = entries.collect();
+        self.raft.as_mut().unwrap().fetched(job.id, entries);
     }
 
     pub fn member(&self) -> MemberId {
