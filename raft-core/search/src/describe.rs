@@ -37,6 +37,11 @@ pub fn action(world: &World, state: &State, action: Action) -> String {
         Action::Read(at) => format!("n{} takes a read", at + 1),
         Action::Change(at) => format!("n{} is asked for a change of the membership", at + 1),
         Action::Wipe(at) => format!("n{} loses its disk, and returns empty", at + 1),
+        Action::RollBack(at, copy) => format!(
+            "n{} restarts with only the first {copy} writes on its disk",
+            at + 1
+        ),
+        Action::Survey(at, voter) => format!("n{} answers the survey of n{}", voter + 1, at + 1),
         Action::Damage(at, kept, knows_end) => format!(
             "n{} restarts with {kept} entries after damage, and {} how its log ended",
             at + 1,
@@ -85,6 +90,9 @@ pub fn bounds(bounds: &Bounds) -> String {
     }
     if bounds.damages > 0 {
         let _ = write!(text, "; {} damaged disks", bounds.damages);
+    }
+    if let Some(at) = bounds.rollback {
+        let _ = write!(text, "; a rollback of n{}", at + 1);
     }
     if bounds.changes_max > 0 {
         let _ = write!(text, "; {} change of the membership", bounds.changes_max);

@@ -12,7 +12,8 @@
 //! history: who led, and what was committed (`safety.rs`). From each state, the search tries every
 //! possible action (`world.rs`). A message arrives, once or repeatedly, or is lost. A write becomes
 //! durable. A node crashes after some of its writes have reached the disk, and restarts. Damage
-//! shortens its log. An election timeout passes. A leader accepts a command or a membership change.
+//! shortens its log, or its disk is rolled back. An election timeout passes. A leader accepts a
+//! command or a membership change.
 //!
 //! The real core computes each step (`node.rs`). The same input on the same node has the same
 //! result, so each combination is computed once (`tables.rs`). The search is breadth-first, so the
@@ -40,7 +41,10 @@
 //! - **Pre-votes.** They decide nothing, so a campaign and the pre-votes for it are one step. One
 //!   search has them as separate messages.
 //! - **Crashes.** A node that is down does nothing, so a crash and the restart are one step.
-//! - **Numbers.** Requests, writes and boots are renamed in their order, and ages are capped
+//! - **Surveys.** A survey only restricts its node, so nodes that were never rolled back skip it.
+//!   It never times out. A request and its response are one step, but anything can happen between
+//!   the responses of two voters. A response to a forgotten boot is always recognized.
+//! - **Numbers.** Requests and writes are renamed in their order, and ages are capped
 //!   (`raft-core/src/test_hooks/canonical.rs`). Responses to earlier boots, terms or campaigns have
 //!   no effect, and are lost at once.
 //! - **Duplicates.** Two copies of a message are the same as one that arrives twice.
@@ -65,7 +69,8 @@
 //!   durable yet.
 //! - **Later terms.** A response with a later term tells only this term. So a node can learn any
 //!   term on another disk at any time (`Action::Hear`), and messages without another effect are
-//!   lost at once. The core confirms that they have none (`dead.rs`).
+//!   lost at once. The core confirms that they have none (`dead.rs`). Searches with rollbacks,
+//!   lost disks or membership changes use neither this reduction nor the next one.
 //! - **Refused votes.** A candidate that was refused does the same as one that still waits.
 //!
 //! `quotient.rs` compares this with a search that visits every state. `cargo xtask search --bound
@@ -105,6 +110,7 @@ fn main() -> ExitCode {
             scenarios::ci().iter().all(passes)
                 && scenarios::small().iter().all(quotient::agree)
                 && staged::all().iter().all(passes)
+                && staged::all().into_iter().all(needs_its_survey)
         }
         ["--staged", name] => match staged::all().iter().find(|staged| staged.name == *name) {
             Some(scenario) => passes(scenario),
@@ -135,6 +141,23 @@ fn passes(scenario: &Scenario) -> bool {
     let explored = search(scenario);
     tell(&explored);
     explored.complete
+}
+
+/// Repeats a search that has a rollback without the survey. Returns whether it then finds a
+/// violation. Otherwise its limits are too small to test the survey.
+fn needs_its_survey(mut scenario: Scenario) -> bool {
+    if scenario.bounds.rollback.is_none() {
+        return true;
+    }
+
+    println!("{}, without the survey", scenario.name);
+    scenario.bounds.surveys = false;
+    let broken = search(&scenario).broken;
+    match &broken {
+        Some(broken) => println!("   fails as it should: {}", broken.why),
+        None => println!("   NO VIOLATION: raise the limits of this search"),
+    }
+    broken.is_some()
 }
 
 fn search(scenario: &Scenario) -> Explored {

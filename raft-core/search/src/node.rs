@@ -31,6 +31,8 @@ pub fn config() -> Config {
     config.election_timeout_ticks = TIMEOUT;
     config.heartbeat_ticks = HEARTBEAT;
     config.disk_stall_ticks = u32::MAX;
+    // Only a node that was rolled back needs the survey. See `Node::restart`.
+    config.survey_timeout_ticks = Some(0);
     config.batch_bytes_max = 1;
     config.inflight_appends_max = 1;
     // Entries that are durable and applied are read from disk, as after a restart.
@@ -86,6 +88,18 @@ pub struct Node {
     pub disk: Disk,
     /// Writes that are not durable yet.
     pub jobs: Vec<PersistJob>,
+    pub rollback: Rollback,
+}
+
+/// Whether the disk of a node returns to an earlier content. That happens at most once.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Rollback {
+    Never,
+    /// It may return to any of these copies. There is one from before each write.
+    Possible(Vec<Disk>),
+    Done {
+        surveys: bool,
+    },
 }
 
 /// Something that happens to a node.
@@ -117,6 +131,23 @@ pub enum Input {
         kept: usize,
         knows_end: bool,
     },
+    /// The node crashes, and restarts from the copy of its disk that has this position.
+    RollBack {
+        copy: usize,
+        surveys: bool,
+    },
+    /// The node asks the voters again that have not responded to its survey.
+    RepeatSurvey,
+}
+
+impl Input {
+    /// Whether the node continues as a new process.
+    pub fn restarts(&self) -> bool {
+        matches!(
+            self,
+            Self::Restart { .. } | Self::Wipe | Self::Damage { .. } | Self::RollBack { .. }
+        )
+    }
 }
 
 /// Parts of a node's state that the search removes.
@@ -143,10 +174,15 @@ pub struct Output {
 
 impl Node {
     /// Starts a node from a disk. `base` is the first membership of its cluster.
-    pub fn start(id: MemberId, boot: u64, base: Option<&Membership>, disk: Disk) -> Self {
-        let raft = recover(id, boot, base, &disk);
+    pub fn start(id: MemberId, base: &Membership, disk: Disk, rollback: Rollback) -> Self {
+        let raft = recover(config(), id, Some(base), &disk);
         let jobs = Vec::new();
-        let mut node = Self { raft, disk, jobs };
+        let mut node = Self {
+            raft,
+            disk,
+            jobs,
+            rollback,
+        };
         let mut effects = Effects::default();
         node.drain(&mut effects);
 
@@ -165,6 +201,18 @@ impl Node {
         disk.log
     }
 
+    /// The earlier contents to which the disk may be rolled back.
+    pub fn copies(&self) -> &[Disk] {
+        match &self.rollback {
+            Rollback::Possible(copies) => copies,
+            Rollback::Never | Rollback::Done { .. } => &[],
+        }
+    }
+
+    fn surveys(&self) -> bool {
+        self.rollback == Rollback::Done { surveys: true }
+    }
+
     pub fn forget(&mut self, what: Forgets) {
         if what.leaders_voice {
             self.raft.forget_leader_contact();
@@ -179,12 +227,12 @@ impl Node {
         let mut node = self.clone();
         node.raft.permute(permutation);
 
-        let on_disk = core::iter::once(&mut node.disk.hard_state);
-        let states = on_disk.chain(
-            node.jobs
-                .iter_mut()
-                .filter_map(|job| job.hard_state.as_mut()),
-        );
+        let mut states = vec![&mut node.disk.hard_state];
+        let jobs = node.jobs.iter_mut();
+        states.extend(jobs.filter_map(|job| job.hard_state.as_mut()));
+        if let Rollback::Possible(copies) = &mut node.rollback {
+            states.extend(copies.iter_mut().map(|copy| &mut copy.hard_state));
+        }
         for state in states {
             state.voted_for = state.voted_for.map(|vote| permutation.member(vote));
         }
@@ -234,26 +282,22 @@ impl Node {
 
     fn take(&mut self, input: &Input, base: Option<&Membership>, effects: &mut Effects) -> bool {
         match input {
-            Input::Deliver(envelope) => {
-                // The core may reject the message. Then nothing has changed.
-                let _ = self.raft.receive(Envelope::clone(envelope));
-            }
+            Input::Deliver(envelope) => self.deliver(envelope),
             Input::Persist => {
                 if self.jobs.is_empty() {
                     return false;
                 }
 
-                let job = self.jobs.remove(0);
-                self.disk.write(&job);
-                self.raft.persisted(job.id).unwrap();
+                let job = self.complete_write();
+                self.raft.persisted(job).unwrap();
             }
             Input::Restart { kept } => {
                 if *kept > self.jobs.len() {
                     return false;
                 }
 
-                for job in self.jobs.drain(..).take(*kept) {
-                    self.disk.write(&job);
+                for _ in 0..*kept {
+                    self.complete_write();
                 }
                 self.restart(base);
             }
@@ -261,19 +305,19 @@ impl Node {
                 self.disk.damage(*kept, *knows_end);
                 self.restart(base);
             }
+            Input::RollBack { copy, surveys } => {
+                self.disk = self.copies()[*copy].clone();
+                self.rollback = Rollback::Done { surveys: *surveys };
+                self.restart(base);
+            }
+            // In a canonical state, the requests are always due.
+            Input::RepeatSurvey => self.raft.tick(0),
             Input::Silence => {
                 self.tick(TIMEOUT, effects, |_| false);
                 self.raft.forget_leader_contact();
             }
             Input::Timeout => {
-                let before = self.raft.status().term;
-                let campaigns = |raft: &Raft| {
-                    let status = raft.status();
-                    status.role == RoleName::PreCandidate || status.term > before
-                };
-                self.tick(4 * TIMEOUT, effects, campaigns);
-
-                if !campaigns(&self.raft) {
+                if !self.tick_until_campaign(effects) {
                     return false;
                 }
             }
@@ -301,27 +345,67 @@ impl Node {
                     return false;
                 }
             }
-            Input::Wipe => {
-                let node = self.member().node;
-                // A new data directory has a new incarnation.
-                let incarnation = Incarnation(100 + node.0);
-                let id = identity(MemberId { node, incarnation }, 1);
-                self.raft = Raft::join(config(), id).unwrap();
-                self.disk = Disk::default();
-                self.jobs.clear();
-            }
+            Input::Wipe => self.wipe(),
         }
 
         self.drain(effects);
         true
     }
 
+    fn deliver(&mut self, envelope: &Envelope) {
+        // The core may reject the message. Then nothing has changed.
+        let _ = self.raft.receive(envelope.clone());
+
+        // A follower that has caught up ends its survey at the next tick, which may come at once.
+        if self.surveys() && self.raft.status().role == RoleName::Follower {
+            self.raft.tick(0);
+        }
+    }
+
+    /// Makes the oldest write durable.
+    fn complete_write(&mut self) -> JobId {
+        if let Rollback::Possible(copies) = &mut self.rollback {
+            copies.push(self.disk.clone());
+        }
+
+        let job = self.jobs.remove(0);
+        self.disk.write(&job);
+        job.id
+    }
+
     /// Starts the node again from its disk. Pending writes are lost.
     fn restart(&mut self, base: Option<&Membership>) {
-        let identity = self.raft.status().identity;
-        let base = base.filter(|base| base.contains(identity.member));
-        self.raft = recover(identity.member, identity.boot.0 + 1, base, &self.disk);
+        let mut config = config();
+        if self.surveys() {
+            config.survey_timeout_ticks = Some(u32::MAX);
+        }
+
+        let member = self.member();
+        let base = base.filter(|base| base.contains(member));
+        self.raft = recover(config, member, base, &self.disk);
         self.jobs.clear();
+    }
+
+    fn wipe(&mut self) {
+        let node = self.member().node;
+        // A new data directory has a new incarnation.
+        let incarnation = Incarnation(100 + node.0);
+        let id = identity(MemberId { node, incarnation });
+        self.raft = Raft::join(config(), id).unwrap();
+        self.disk = Disk::default();
+        self.jobs.clear();
+    }
+
+    /// Lets time pass until the node starts an election. Returns whether it did.
+    fn tick_until_campaign(&mut self, effects: &mut Effects) -> bool {
+        let before = self.raft.status().term;
+        let campaigns = |raft: &Raft| {
+            let status = raft.status();
+            status.role == RoleName::PreCandidate || status.term > before
+        };
+
+        self.tick(4 * TIMEOUT, effects, campaigns);
+        campaigns(&self.raft)
     }
 
     /// Lets time pass. Only the messages at the end are kept.
@@ -359,6 +443,10 @@ impl Node {
                     self.raft.fetched(job.id, entry.to_vec());
                 }
                 Effect::ReadReady(_) => effects.reads += 1,
+                Effect::Forked(fork) => {
+                    let id = self.member().node;
+                    effects.wrong = Some(format!("n{id} stops, because {fork}"));
+                }
                 _ => {}
             }
         }
@@ -373,15 +461,16 @@ impl Node {
     }
 }
 
-fn identity(member: MemberId, boot: u64) -> Identity {
+fn identity(member: MemberId) -> Identity {
     Identity {
         cluster: ClusterId([7; 16]),
         member,
-        boot: Boot(boot),
+        // `world/naming.rs` tells the boots apart.
+        boot: Boot(1),
     }
 }
 
-fn recover(id: MemberId, boot: u64, base: Option<&Membership>, disk: &Disk) -> Raft {
+fn recover(config: Config, id: MemberId, base: Option<&Membership>, disk: &Disk) -> Raft {
     let mut runs: Vec<(Index, Term)> = Vec::new();
     for entry in &disk.log {
         if runs.last().is_none_or(|&(_, term)| term != entry.id.term) {
@@ -400,7 +489,7 @@ fn recover(id: MemberId, boot: u64, base: Option<&Membership>, disk: &Disk) -> R
     });
 
     let recovered = Recovered {
-        identity: identity(id, boot),
+        identity: identity(id),
         hard_state: disk.hard_state,
         base: LogId::ZERO,
         snapshot,
@@ -409,7 +498,7 @@ fn recover(id: MemberId, boot: u64, base: Option<&Membership>, disk: &Disk) -> R
         last: Index(disk.log.len() as u64),
         applied: Index::ZERO,
     };
-    Raft::recover(config(), recovered).expect("a disk that a core wrote")
+    Raft::recover(config, recovered).expect("a disk that a core wrote")
 }
 
 /// The effects of one step.
@@ -480,23 +569,24 @@ impl Effects {
     /// Checks that the term on disk never decreases, and that the vote does not change within a
     /// term.
     fn check_disk(&mut self, before: &Node, after: &Node, input: &Input) {
+        if matches!(input, Input::Wipe | Input::RollBack { .. }) {
+            return;
+        }
+
         let old = before.disk.hard_state;
         let new = after.disk.hard_state;
         let kept = old.voted_for.is_none() || old.voted_for == new.voted_for;
         let id = before.member().node;
-        self.expect(
-            new.term > old.term || new.term == old.term && kept || *input == Input::Wipe,
-            || {
-                let vote = |vote: Option<MemberId>| vote.map_or(0, |member| member.node.0);
-                format!(
-                    "n{id}'s disk goes from a vote for n{} in term {} to one for n{} in term {}",
-                    vote(old.voted_for),
-                    old.term,
-                    vote(new.voted_for),
-                    new.term
-                )
-            },
-        );
+        self.expect(new.term > old.term || new.term == old.term && kept, || {
+            let vote = |vote: Option<MemberId>| vote.map_or(0, |member| member.node.0);
+            format!(
+                "n{id}'s disk goes from a vote for n{} in term {} to one for n{} in term {}",
+                vote(old.voted_for),
+                old.term,
+                vote(new.voted_for),
+                new.term
+            )
+        });
     }
 
     /// Checks that a pre-vote changes neither the term nor the vote (thesis §9.6).

@@ -8,7 +8,7 @@
 use raft_core::test_hooks::Permutation;
 use raft_core::{Entry, LogId, MemberId, Membership, Payload, RoleName, Status};
 
-use crate::node::Node;
+use crate::node::{Node, Rollback};
 use crate::tables::hash_of;
 
 /// The term of an entry and a hash of its content.
@@ -55,6 +55,11 @@ pub struct Facts {
     pub jobs: usize,
     /// Whether the node refuses to vote, because it has heard from a leader recently.
     pub sticks: bool,
+    /// The number of earlier contents to which the disk may be rolled back.
+    pub copies: usize,
+    pub is_rolled_back: bool,
+    /// The positions of the voters that the node's survey waits for.
+    pub awaited: Vec<usize>,
 }
 
 impl Facts {
@@ -64,6 +69,8 @@ impl Facts {
             Payload::Membership(membership) => Some(membership.clone()),
             _ => None,
         });
+        let awaited = node.raft.awaited_voters().into_iter();
+
         Self {
             status: node.raft.status(),
             disk: marks(&node.disk.log),
@@ -73,6 +80,9 @@ impl Facts {
             memberships: memberships.collect(),
             jobs: node.jobs.len(),
             sticks: node.raft.hears_leader(),
+            copies: node.copies().len(),
+            is_rolled_back: matches!(node.rollback, Rollback::Done { .. }),
+            awaited: awaited.map(|voter| voter.node.0 as usize - 1).collect(),
             log: marks(&log),
         }
     }
@@ -144,7 +154,7 @@ impl History {
             }
         }
 
-        // Terms on disk never decrease. So nobody can lead a term again that all disks have passed.
+        // Nobody can lead a term again that all disks have passed, even if one is rolled back.
         let oldest = nodes.iter().map(|node| node.disk_term).min().unwrap_or(0);
         self.leaders.retain(|&(term, _)| term >= oldest);
 
@@ -228,9 +238,12 @@ fn check_on_quorum(
 ) -> Checked {
     let has = |voter: MemberId| {
         let holder = nodes.iter().find(|n| n.status.identity.member == voter);
-        // A claim protects the entry in elections, as a copy does.
+        // A claim protects the entry in elections, as a copy does. A disk that was rolled back may
+        // have had the entry, but the rest of its quorum must still have it.
         let id = LogId::new(index as u64 + 1, mark.0);
-        holder.is_some_and(|it| it.disk.get(index) == Some(&mark) || it.disk_claim >= Some(id))
+        holder.is_some_and(|it| {
+            it.disk.get(index) == Some(&mark) || it.disk_claim >= Some(id) || it.is_rolled_back
+        })
     };
 
     let newest = node.memberships.iter().rev().chain([base]).take(2);

@@ -6,7 +6,7 @@ use raft_core::{
     MembershipChange, MembershipParts, Message, NodeId, Term,
 };
 
-use crate::node::{Disk, Node, member};
+use crate::node::{Disk, Node, Rollback, member};
 use crate::world::{Action, Bounds, MESSAGES_MAX, Reduced, State, World};
 
 /// The logs of the nodes, and the membership before their first entries.
@@ -49,7 +49,12 @@ impl Scenario {
                 },
                 log: log.clone(),
             };
-            Node::start(member(id), 1, Some(&base), disk)
+            let rollback = if self.bounds.rollback == Some(id - 1) {
+                Rollback::Possible(Vec::new())
+            } else {
+                Rollback::Never
+            };
+            Node::start(member(id), &base, disk, rollback)
         });
 
         let state = world.begin(nodes.collect(), start.committed);
@@ -172,6 +177,8 @@ pub fn calm(terms: u64) -> Bounds {
         changes_max: 0,
         wipes: None,
         damages: 0,
+        rollback: None,
+        surveys: true,
     }
 }
 
@@ -222,6 +229,7 @@ pub fn small() -> Vec<Scenario> {
         cluster(1, 1, 1, 1),
         cluster(1, 2, 0, 0),
         cluster(2, 1, 0, 0),
+        rollback(1, 1),
     ]
 }
 
@@ -253,6 +261,21 @@ fn damage(terms: u64, messages: usize, damages: u8) -> Scenario {
             ..cluster.bounds
         },
         ..cluster
+    }
+}
+
+/// Starts with empty logs. One node may be rolled back as a follower, a candidate or a leader.
+pub fn rollback(terms: u64, messages: usize) -> Scenario {
+    Scenario {
+        name: "rollback",
+        about: "three nodes, one of which forgets terms, votes and entries",
+        start: empty(3),
+        bounds: Bounds {
+            rollback: Some(1),
+            messages,
+            ..few(terms, 2)
+        },
+        elected: None,
     }
 }
 

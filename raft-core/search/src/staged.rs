@@ -4,7 +4,7 @@
 use raft_core::{ChangeStep, Entry, LogId, MembershipChange, Payload};
 
 use crate::node::member;
-use crate::scenarios::{Scenario, Start, empty, few, membership};
+use crate::scenarios::{Scenario, Start, empty, few, membership, rollback};
 use crate::world::Bounds;
 
 /// Creates entries with these terms. Entries of the same term are equal.
@@ -19,7 +19,7 @@ fn log(terms: &[u64]) -> Vec<Entry> {
 }
 
 /// All searches of this file.
-pub fn all() -> [Scenario; 14] {
+pub fn all() -> [Scenario; 19] {
     [
         figure_8(),
         elections(),
@@ -35,6 +35,11 @@ pub fn all() -> [Scenario; 14] {
         changes(),
         wiped(),
         damaged(),
+        forgotten_vote(),
+        forgotten_entry(),
+        rolled_back_leader(),
+        unsynced_witness(),
+        rolled_back_reader(),
     ]
 }
 
@@ -314,5 +319,76 @@ fn damaged() -> Scenario {
             ..few(2, 3)
         },
         elected: None,
+    }
+}
+
+/// Two candidates of one term ask a node that is rolled back in between.
+fn forgotten_vote() -> Scenario {
+    Scenario {
+        name: "forgotten vote",
+        about: "a node forgets that it has voted, campaigned or led",
+        ..rollback(1, 2)
+    }
+}
+
+/// A follower is rolled back before, during or after the next election.
+fn forgotten_entry() -> Scenario {
+    let rollback = rollback(2, 2);
+    Scenario {
+        name: "forgotten entry",
+        about: "a follower forgets an entry, or the vote that has deposed its leader",
+        bounds: Bounds {
+            campaigners: &[2],
+            ..rollback.bounds
+        },
+        elected: Some((0, &[1])),
+        ..rollback
+    }
+}
+
+/// The leader is rolled back, and its messages may still be in flight.
+fn rolled_back_leader() -> Scenario {
+    let rollback = rollback(2, 2);
+    Scenario {
+        name: "rolled-back leader",
+        about: "a leader forgets its term, or an entry that it has committed",
+        bounds: Bounds {
+            campaigners: &[1],
+            ..rollback.bounds
+        },
+        elected: Some((1, &[0])),
+        ..rollback
+    }
+}
+
+/// The reason for the second round of a survey.
+fn unsynced_witness() -> Scenario {
+    let forgotten = forgotten_entry();
+    Scenario {
+        name: "unsynced witness",
+        about: "a leader commits during a survey, and loses its own copy in a crash",
+        bounds: Bounds {
+            campaigners: &[0],
+            crashes: 1,
+            entries: 1,
+            ..forgotten.bounds
+        },
+        ..forgotten
+    }
+}
+
+/// A voter reads, helps to elect the next leader, and is rolled back, in any order.
+fn rolled_back_reader() -> Scenario {
+    let damaged = damaged_reader();
+    Scenario {
+        name: "rolled-back reader",
+        about: "a voter that has forgotten its vote hears the leader that it has deposed",
+        bounds: Bounds {
+            damages: 0,
+            rollback: Some(2),
+            messages: 1,
+            ..damaged.bounds
+        },
+        ..damaged
     }
 }

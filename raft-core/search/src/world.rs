@@ -2,7 +2,7 @@
 //! `world/naming.rs` how equivalent ones become equal.
 
 use raft_core::test_hooks::RequestNumbers;
-use raft_core::{Envelope, MemberId, Membership, Message};
+use raft_core::{Envelope, MemberId, Membership, Message, RequestId};
 
 mod alike;
 mod dead;
@@ -13,7 +13,7 @@ use crate::node::{Input, Node};
 use crate::safety::{Facts, History};
 use crate::tables::{QuickMap, Table};
 use alike::{Alike, Images};
-use naming::{Names, names};
+use naming::requests;
 
 /// The most nodes in a cluster.
 pub const NODES_MAX: usize = 4;
@@ -97,6 +97,10 @@ pub struct Bounds {
     pub wipes: Option<usize>,
     /// How often disks may be damaged.
     pub damages: u8,
+    /// The node that restarts once from any earlier content of its disk.
+    pub rollback: Option<usize>,
+    /// Whether that node surveys the voters, in this and in each later restart.
+    pub surveys: bool,
 }
 
 /// Something that can happen.
@@ -128,6 +132,10 @@ pub enum Action {
     Wipe(usize),
     /// A node restarts with this many entries, and may or may not know how its log ended.
     Damage(usize, usize, bool),
+    /// A node restarts from the copy of its disk that has this position.
+    RollBack(usize, usize),
+    /// The first node asks the second one in its survey, and receives the response at once.
+    Survey(usize, usize),
 }
 
 /// The result of a node's step, as numbers.
@@ -149,12 +157,14 @@ struct Draft {
 
 struct NodeFacts {
     facts: Facts,
-    names: Vec<Names>,
+    /// The requests of each member that the node stores.
+    requests: Vec<Vec<RequestId>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     PreVote,
+    Survey,
     Vote,
     Request,
     Response,
@@ -163,9 +173,8 @@ enum Kind {
 struct MessageFacts {
     from: MemberId,
     to: usize,
-    boot: u64,
     asker: MemberId,
-    request: (u64, u64),
+    request: RequestId,
     kind: Kind,
     term: u64,
     /// Whether it asks for a vote, or refuses one.
@@ -186,8 +195,8 @@ pub struct World {
     fewer: Vec<Option<[u32; 3]>>,
     inputs: Table<Input, ()>,
     steps: QuickMap<(u32, u32), Option<Box<Step>>>,
-    renamed_nodes: QuickMap<(u32, usize, Names), u32>,
-    renamed_messages: QuickMap<(u32, u64, (u64, u64)), u32>,
+    renamed_nodes: QuickMap<(u32, usize, Vec<RequestId>), u32>,
+    renamed_messages: QuickMap<(u32, RequestId), u32>,
     /// The ways to exchange nodes, with their computed results.
     alike: Vec<Alike>,
     images: Images,
@@ -334,11 +343,10 @@ impl World {
             .map(|kept| {
                 let messages = draft.messages.iter().enumerate();
                 let messages = messages.filter(|(at, _)| kept & (1 << at) != 0);
-                let mut draft = Draft {
+                let draft = Draft {
                     messages: messages.map(|(_, &message)| message).collect(),
                     ..draft.clone()
                 };
-                self.settle(&mut draft);
                 self.state(draft)
             })
             .collect();
@@ -348,21 +356,12 @@ impl World {
         states
     }
 
-    /// Drops messages without any effect, and renames everything.
+    /// Drops duplicates, and messages without any effect.
     fn settle(&mut self, draft: &mut Draft) {
-        self.rename(draft, None);
-
-        let count = draft.messages.len();
-        let mut messages = std::mem::take(&mut draft.messages);
+        let messages = &mut draft.messages;
         messages.retain(|&message| !self.is_dead(&draft.nodes, message));
-        draft.messages = messages;
-        if draft.messages.len() < count {
-            // The messages in flight decide which boots have to be distinguished.
-            self.rename(draft, None);
-        }
-
-        draft.messages.sort_unstable();
-        draft.messages.dedup();
+        messages.sort_unstable();
+        messages.dedup();
     }
 
     fn state(&mut self, draft: Draft) -> State {
@@ -397,7 +396,10 @@ impl World {
         let members = &self.members;
         self.nodes.number(node, |node| NodeFacts {
             facts: Facts::of(node),
-            names: members.iter().map(|&member| names(node, member)).collect(),
+            requests: members
+                .iter()
+                .map(|&member| requests(node, member))
+                .collect(),
         })
     }
 
@@ -415,13 +417,13 @@ impl World {
             MessageFacts {
                 from: from.member,
                 to,
-                boot: from.boot.0,
                 asker,
-                request: (id.boot.0, id.number),
+                request: id,
                 kind: match envelope.message {
                     Message::PreVoteRequest { .. } | Message::PreVoteResponse { .. } => {
                         Kind::PreVote
                     }
+                    Message::SurveyRequest { .. } | Message::SurveyResponse { .. } => Kind::Survey,
                     Message::VoteResponse { .. } => Kind::Vote,
                     _ if asker == from.member => Kind::Request,
                     _ => Kind::Response,

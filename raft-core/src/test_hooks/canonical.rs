@@ -1,9 +1,9 @@
 //! Maps states that behave alike to one representative, so that a search visits each of them once.
 //!
 //! Nodes can reach the same situation in different ways. Their states then differ in values that
-//! decide nothing: the time since the start, the numbers of requests, writes and boots, and the
-//! timeout that was drawn. [`Raft::canonicalize`] replaces these values. `Eq` and `Hash` then make
-//! sets of states possible.
+//! decide nothing: the time since the start, the numbers of requests and writes, and the timeout
+//! that was drawn. [`Raft::canonicalize`] replaces these values. `Eq` and `Hash` then make sets of
+//! states possible.
 //!
 //! Results of comparisons are preserved. Ages are capped where every comparison has the same
 //! result, and numbers are renamed in their order.
@@ -11,13 +11,15 @@
 use alloc::vec::Vec;
 
 use crate::follower_read::ForwardedReads;
+use crate::fork::History;
 use crate::message::{AppendResult, Envelope, Message, RequestId};
 use crate::progress::{Mode, Progress};
 use crate::raft::Raft;
 use crate::read_index::{Moved, ReadOrigin, Reads};
 use crate::rng::Rng;
 use crate::role::{Campaign, Leadership, Role};
-use crate::types::{Boot, Index, JobId, MemberId, NodeId, Term};
+use crate::survey::Phase;
+use crate::types::{Index, JobId, LogId, MemberId, NodeId, Term};
 
 /// The current time in every canonical state. It is large enough to subtract every age from it.
 const NOW: u64 = 1 << 32;
@@ -117,16 +119,8 @@ impl Envelope {
         }
     }
 
-    /// Renames the boots and requests of `member`, if it is the sender or the receiver.
-    pub fn rename(
-        &mut self,
-        member: MemberId,
-        boot: &mut dyn FnMut(&mut Boot),
-        request: &mut dyn FnMut(&mut RequestId),
-    ) {
-        if self.from.member == member {
-            boot(&mut self.from.boot);
-        }
+    /// Renames the request, if `member` has made it.
+    fn rename(&mut self, member: MemberId, request: &mut dyn FnMut(&mut RequestId)) {
         let (requester, id) = self.request();
         if requester == member {
             request(id);
@@ -139,28 +133,31 @@ impl Raft {
     /// Replaces this state with the representative of all states that behave like it.
     ///
     /// States behave alike if they react in the same way to every sequence of inputs. This assumes
-    /// that an election timeout can come at any time, and that a write can take any time. The ids
-    /// of proposals and reads are forgotten, and pending writes are numbered from 1.
+    /// that an election timeout can come at any time, that a write can take any time, and that a
+    /// survey never times out. The ids of proposals and reads are forgotten, and pending writes are
+    /// numbered from 1.
     ///
     /// Returns how the requests of this node were renamed. Rename messages in flight in the same
     /// way.
     ///
     /// # Panics
-    /// If effects are waiting, or a transfer, a snapshot or a fetch is in progress.
+    /// If effects are waiting, or a transfer, a snapshot, a fetch or a dispute is in progress.
     pub fn canonicalize(&mut self) -> RequestNumbers {
         let transfers =
             matches!(&self.role, Role::Leader(leadership) if leadership.transfer.is_some());
-        // These parts contain times and numbers that are not renamed.
+        // These parts contain times, numbers and node ids that are not renamed.
         let supported = self.outbox.is_drained()
             && self.apply.fetches.is_empty()
             && self.snapshots.taking().is_none()
             && self.snapshots.installing().is_none()
+            && !matches!(self.history, History::Disputed { .. })
             && !transfers;
         assert!(supported, "this state has no canonical form");
 
         // The role is reported again only if this node may have gained or lost its vote since.
         self.reported_at = self.memberships.current_at();
         self.forget_times();
+        self.canonicalize_survey();
         self.renumber_writes();
 
         let me = self.me();
@@ -170,7 +167,7 @@ impl Raft {
         });
         for held in &mut self.outbox.held {
             let peer = held.envelope.to.node;
-            held.envelope.rename(me, &mut |_| {}, &mut |id| {
+            held.envelope.rename(me, &mut |id| {
                 id.number = numbers.rename(peer, id.number);
             });
         }
@@ -273,18 +270,10 @@ impl Raft {
         }
     }
 
-    /// Renames the boots and requests of `member` in this state and in held messages.
-    pub fn rename(
-        &mut self,
-        member: MemberId,
-        boot: &mut dyn FnMut(&mut Boot),
-        request: &mut dyn FnMut(&mut RequestId),
-    ) {
-        if self.me() == member {
-            boot(&mut self.identity.boot);
-        }
+    /// Renames the requests of `member` that this node has not answered yet.
+    pub fn rename(&mut self, member: MemberId, request: &mut dyn FnMut(&mut RequestId)) {
         for held in &mut self.outbox.held {
-            held.envelope.rename(member, boot, request);
+            held.envelope.rename(member, request);
         }
 
         if let Role::Leader(leadership) = &mut self.role {
@@ -348,6 +337,24 @@ impl Raft {
         }
     }
 
+    /// Restarts the timeouts of the survey, and forgets the results that no longer decide anything.
+    fn canonicalize_survey(&mut self) {
+        let survey = &mut self.survey;
+        match &mut survey.phase {
+            Phase::Asking(round) => {
+                round.repeat_at = NOW;
+                round.until = None;
+            }
+            Phase::CatchingUp { since } => *since = NOW,
+            Phase::Over => survey.best = LogId::ZERO,
+        }
+
+        // A node votes only in its current term.
+        if survey.term < self.term {
+            survey.term = Term::ZERO;
+        }
+    }
+
     /// Numbers the pending writes from 1, as if they had been handed out just now.
     fn renumber_writes(&mut self) {
         let writes = &mut self.pending_writes;
@@ -377,6 +384,9 @@ impl Raft {
     /// Visits every number of a request that this node sent and may compare with a later message.
     /// The node is the peer that received the request, or none if all peers received it.
     fn each_number(&mut self, visit: &mut dyn FnMut(Option<NodeId>, &mut u64)) {
+        if let Phase::Asking(round) = &mut self.survey.phase {
+            visit(None, &mut round.number);
+        }
         if let Some(leader) = self.leader {
             for asked in &mut self.forwarded.asked {
                 visit(Some(leader.node), &mut asked.number);

@@ -9,10 +9,11 @@ use alloc::vec::Vec;
 
 use super::canonical::origins;
 use crate::invariants::Checked;
-use crate::message::Envelope;
+use crate::message::{Envelope, Message};
 use crate::raft::Raft;
 use crate::read_index::ReadOrigin;
 use crate::role::{Campaign, Role};
+use crate::survey::Phase;
 use crate::types::{MemberId, NodeId};
 
 /// Pairs of a member and the member that takes its place. All other members stay.
@@ -40,10 +41,13 @@ impl Permutation {
 
 #[doc(hidden)]
 impl Envelope {
-    /// Exchanges the sender and the receiver.
+    /// Exchanges the sender, the receiver, and the leader that a report names.
     pub fn permute(&mut self, permutation: &Permutation) {
         self.from.member = permutation.member(self.from.member);
         self.to = permutation.member(self.to);
+        if let Message::SurveyResponse { report, .. } = &mut self.message {
+            report.leader = report.leader.map(|node| permutation.node(node));
+        }
     }
 }
 
@@ -67,6 +71,11 @@ impl Raft {
         permutation.keys(&mut self.removal_reports);
         let reported = &mut self.reported.leader;
         *reported = reported.map(|node| permutation.node(node));
+
+        if let Phase::Asking(round) = &mut self.survey.phase {
+            let answered = round.answered.iter();
+            round.answered = answered.map(|&node| permutation.node(node)).collect();
+        }
 
         for held in &mut self.outbox.held {
             held.envelope.permute(permutation);

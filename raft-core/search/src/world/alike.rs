@@ -50,6 +50,10 @@ pub(super) fn all(
 
     let mut ways = permutations(members.len());
     ways.retain(|places| !places.iter().copied().eq(0..members.len()));
+    // A node that may read differs from one that may not.
+    let readers = bounds.readers;
+    ways.retain(|places| readers.iter().all(|&at| readers.contains(&places[at])));
+
     let way = |places: Vec<usize>| Alike {
         permutation: Permutation(
             members

@@ -3,6 +3,7 @@
 
 use raft_core::RoleName;
 
+use super::naming::OUTDATED;
 use super::{Kind, Reduced, World};
 use crate::node::{Forgets, Input};
 
@@ -12,9 +13,10 @@ pub(super) const DELIVER: u32 = 1 << 31;
 impl World {
     /// Whether responses with later terms can arrive at any time (`Action::Hear`). While the
     /// membership changes, this would be wrong, because the responses of some nodes do not count.
+    /// A rollback rules it out too, because a term or a vote on a disk is no longer final.
     pub(super) fn hearsay(&self) -> bool {
         let still = self.bounds.changes.is_empty() && self.bounds.wipes.is_none();
-        self.reduced == Reduced::Yes && still
+        self.reduced == Reduced::Yes && still && self.bounds.rollback.is_none()
     }
 
     /// What nodes forget, because its effects can happen without it too.
@@ -44,7 +46,7 @@ impl World {
                     message.asks_for_vote && message.term == to.status.term.0 && given;
                 (message.term < to.status.term.0 || asks_in_vain) && self.is_idle(nodes, number)
             }
-            Kind::Vote | Kind::Response => {
+            Kind::Survey | Kind::Vote | Kind::Response => {
                 self.is_dead_answer(nodes, number) && self.is_idle(nodes, number)
             }
         }
@@ -58,12 +60,14 @@ impl World {
         let hearsay = self.hearsay();
         match message.kind {
             Kind::PreVote | Kind::Request => false,
-            _ if message.request.0 == 0 || message.term < term => true,
+            // `Action::Survey` repeats the request when it is needed.
+            Kind::Survey => true,
+            _ if message.request == OUTDATED || message.term < term => true,
             // A response with this term can arrive at any time anyway.
             _ if hearsay && message.term > term => true,
             // A refused candidate does the same as one that is still waiting.
             Kind::Vote if hearsay && message.refusal => true,
-            Kind::Vote => message.term == term && to.campaign != Some(message.request.1),
+            Kind::Vote => message.term == term && to.campaign != Some(message.request.number),
             // Nobody leads a former term again.
             Kind::Response => {
                 let role = to.status.role;

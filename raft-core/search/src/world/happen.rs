@@ -3,6 +3,7 @@
 use raft_core::{RoleName, Term};
 
 use super::dead::DELIVER;
+use super::naming::Renaming;
 use super::{Action, Draft, Kind, NONE, Outcome, Reduced, State, Step, World};
 use crate::node::Input;
 use crate::safety::Facts;
@@ -31,6 +32,7 @@ impl World {
         let count = state.nodes.iter().take_while(|&&at| at != NONE).count();
         for at in 0..count {
             self.actions_of(state, at, count, &mut actions);
+            self.faults_of(state, at, &mut actions);
         }
         actions
     }
@@ -43,9 +45,7 @@ impl World {
         if node.jobs > 0 {
             actions.push(Action::Persist(at));
         }
-        if history.crashes < bounds.crashes {
-            actions.extend((0..=node.jobs).map(|kept| Action::Restart(at, kept)));
-        }
+        actions.extend(node.awaited.iter().map(|&voter| Action::Survey(at, voter)));
 
         // Otherwise, followers have never heard a leader. A leader counts as silent exactly when
         // this matters: before an action that only a follower can take, and before it counts its
@@ -91,7 +91,18 @@ impl World {
         if may_read && history.reads < bounds.reads && history.read.is_none() {
             actions.push(Action::Read(at));
         }
+    }
 
+    /// Adds the ways in which a node can restart.
+    fn faults_of(&self, state: &State, at: usize, actions: &mut Vec<Action>) {
+        let bounds = &self.bounds;
+        let node = self.facts(state, at);
+        let history = self.history(state);
+
+        actions.extend((0..node.copies).map(|copy| Action::RollBack(at, copy)));
+        if history.crashes < bounds.crashes {
+            actions.extend((0..=node.jobs).map(|kept| Action::Restart(at, kept)));
+        }
         if bounds.wipes == Some(at) && !history.wiped {
             actions.push(Action::Wipe(at));
         }
@@ -136,6 +147,7 @@ impl World {
                 return Ok(true);
             }
             Action::Campaign(at, mask) => return self.campaign(draft, at, mask),
+            Action::Survey(at, voter) => return self.survey(draft, at, voter),
             Action::Hear(at, term) => (at, Input::Hear(Term(term))),
             Action::Silence(at) => (at, Input::Silence),
             Action::Persist(at) => (at, Input::Persist),
@@ -172,6 +184,10 @@ impl World {
                 draft.history.damages += 1;
                 (at, Input::Damage { kept, knows_end })
             }
+            Action::RollBack(at, copy) => {
+                let surveys = self.bounds.surveys;
+                (at, Input::RollBack { copy, surveys })
+            }
         };
 
         self.step(draft, at, input)
@@ -198,6 +214,10 @@ impl World {
     }
 
     fn step(&mut self, draft: &mut Draft, at: usize, input: Input) -> Result<bool, String> {
+        if input.restarts() {
+            self.rename(draft, at, Renaming::Restarted);
+        }
+
         let number = self.inputs.number(input.clone(), |_| ());
         self.step_by(draft, at, number, || input)
     }
@@ -228,7 +248,7 @@ impl World {
 
         let numbers = step.numbers.clone();
         let reads = step.reads;
-        self.rename(draft, Some((at, &numbers)));
+        self.rename(draft, at, Renaming::Renumbered(&numbers));
 
         let facts: Vec<&Facts> = (draft.nodes.iter())
             .map(|&node| &self.nodes.facts(node).facts)
@@ -275,6 +295,35 @@ impl World {
         self.steps.insert(key, step);
     }
 
+    /// Delivers a request of this kind, and then its response. Returns whether both were sent.
+    fn exchange(
+        &mut self,
+        draft: &mut Draft,
+        kind: Kind,
+        asker: usize,
+        peer: usize,
+    ) -> Result<bool, String> {
+        for (from, to) in [(asker, peer), (peer, asker)] {
+            let is_wanted = |message: &&u32| {
+                let facts = self.messages.facts(**message);
+                facts.kind == kind && facts.to == to && facts.from.node == self.members[from].node
+            };
+            let Some(&message) = draft.messages.iter().find(is_wanted) else {
+                return Ok(false);
+            };
+
+            draft.messages.retain(|&other| other != message);
+            self.deliver(draft, message)?;
+        }
+        Ok(true)
+    }
+
+    /// A node repeats the requests of its survey, and one voter responds.
+    fn survey(&mut self, draft: &mut Draft, at: usize, voter: usize) -> Result<bool, String> {
+        self.step(draft, at, Input::RepeatSurvey)?;
+        self.exchange(draft, Kind::Survey, at, voter)
+    }
+
     /// An election, including its pre-votes. The nodes that grant them have heard no leader for an
     /// election timeout.
     fn campaign(&mut self, draft: &mut Draft, at: usize, mask: u32) -> Result<bool, String> {
@@ -291,19 +340,7 @@ impl World {
         }
 
         for &node in &asked {
-            // The request, then the response.
-            for (from, to) in [(at, node), (node, at)] {
-                let prevote = |message: &&u32| {
-                    let facts = self.messages.facts(**message);
-                    facts.kind == Kind::PreVote
-                        && facts.to == to
-                        && facts.from.node == self.members[from].node
-                };
-                if let Some(&message) = draft.messages.iter().find(prevote) {
-                    draft.messages.retain(|&other| other != message);
-                    self.deliver(draft, message)?;
-                }
-            }
+            self.exchange(draft, Kind::PreVote, at, node)?;
         }
 
         let others = |&message: &u32| self.messages.facts(message).kind != Kind::PreVote;
