@@ -24,6 +24,22 @@ ReplacesEntry(commit) ==
     Receives(9, 1, AppendOf(2, 3, Id(1, 1), <<Command(3, None)>>, 0),
              State("follower", 3, None, Id(2, 3), commit, RunMembership), <<>>)
 
+(* The node restarts with a snapshot, receives message m in term 3, and acknowledges `index`. *)
+Acknowledges(m, index) ==
+    <<Commits, RestartsCommitted(2),
+      Receives(9, 1, m, State("follower", 3, None, Id(2, 2), 2, RunMembership), <<>>),
+      Writes(10, 1, 0),
+      Syncs(11, 1, 1),
+      Sends(12, 1, AckOf(1, 3, index))>>
+
+Probe(prev) == AppendOf(2, 3, prev, <<>>, 0)
+
+(* The node ignores a probe during its survey. So it commits only what the next append compares. *)
+IgnoresProbe ==
+    <<Restarts(7, 1, StateOf("follower", Id(2, 2), 0), 0),
+      Receives(8, 1, AppendOf(2, 2, Id(2, 2), <<>>, 0), StateOf("follower", Id(2, 2), 0), <<>>),
+      Receives(9, 1, AppendOf(2, 2, Id(1, 1), <<>>, 2), StateOf("follower", Id(2, 2), 1), <<>>)>>
+
 Example(name, correct, end) == [name |-> name, correct |-> correct, lines |-> Elected \o end]
 
 ExampleRuns ==
@@ -33,7 +49,12 @@ ExampleRuns ==
       Example("invents its commit index", FALSE, <<Commits, RestartsCommitted(0)>>),
       Example("replaces an uncommitted entry", TRUE, <<ReplacesEntry(0)>>),
       Example("replaces an adopted entry", FALSE,
-              <<Commits, RestartsCommitted(2), ReplacesEntry(2)>>)>>
+              <<Commits, RestartsCommitted(2), ReplacesEntry(2)>>),
+      Example("acknowledges what it has compared", TRUE, Acknowledges(Probe(Id(2, 2)), 2)),
+      Example("acknowledges without comparing", FALSE, Acknowledges(HeartbeatOf(2, 3, 2), 2)),
+      Example("assumes a compacted entry", TRUE, Acknowledges(Probe(Id(1, 2)), 1)),
+      Example("assumes an entry of a later term", FALSE, Acknowledges(Probe(Id(1, 3)), 1)),
+      Example("ignores a probe", TRUE, IgnoresProbe)>>
 
 (* A correct run is accepted. Any other is rejected at its last line. *)
 VerdictIsRight ==

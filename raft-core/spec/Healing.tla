@@ -106,7 +106,7 @@ RepairSnapshot(n) ==
         IN  /\ end > node[n].commit /\ log[end].term <= node[n].term
             /\ ~Holds(node[n].log, LastId(log))
             /\ node' = [node EXCEPT ![n].log = log, ![n].snapshot = end, ![n].commit = end,
-                                    ![n].verified = end]
+                                    ![n].verified = Min(@, node[n].commit)]
 
 ---------------------------------------------------------------------------------------------------
 (* Elections. Each rule adds a condition to a step of `Raft`. *)

@@ -15,6 +15,8 @@ IsJoint(members) == members.outgoing # {}
 
 Halves(members) == IF IsJoint(members) THEN {members.voters, members.outgoing} ELSE {members.voters}
 
+Voters(members) == members.voters \cup members.outgoing
+
 IsMajority(nodes, half) == Cardinality(nodes \cap half) >= Cardinality(half) \div 2 + 1
 
 IsQuorum(nodes, members) == \A half \in Halves(members) : IsMajority(nodes, half)

@@ -1,10 +1,10 @@
 ------------------------------------------- MODULE Model -------------------------------------------
-(* A small cluster for TLC: the steps of `Raft`, `Healing` and `Reads`, within `models.toml`.
+(* A small cluster for TLC: the steps of all modules, within the limits of `models.toml`.
 
    To save states, it merges steps that only enable others. A node sends all that it may, at once.
    The network drops a message when it can have no more effect. A write is a single step, because a
    crash during a write leaves the same disk as one before or after it. *)
-EXTENDS Reads, TLC
+EXTENDS Reads, Forks, TLC
 
 CONSTANTS
     FirstVoters,
@@ -12,7 +12,7 @@ CONSTANTS
     LaterVoters,  \* The sets of voters that a leader may change to.
     MaxTerm,      \* The first entry has term 1, and the first leader term 2.
     MaxIndex,     \* A leader proposes and changes memberships up to this index.
-    MaxFaults,    \* The number of restarts, with or without damage.
+    MaxFaults,    \* The number of restarts, with or without damage. A rollback is not counted.
     Features      \* Which of the optional steps below occur.
 
 VARIABLE faults
@@ -37,14 +37,15 @@ Symmetry ==
 (* The network *)
 
 (* An append has one entry, or with "batches" any number. Followers learn the commit index only with
-   "heartbeats". *)
+   "heartbeats", or from appends with "proofs". *)
 Drafts(n) ==
     LET s == node[n]
         From(fields) == fields @@ [from |-> n, term |-> s.term]
         commit == IF With("heartbeats") THEN s.commit ELSE 0
+        shown == IF With("proofs") THEN s.commit ELSE 0
         Ends(first) == IF With("batches") THEN first..Len(s.log) ELSE {first}
     IN  CASE s.role = "leader" ->
-                UNION {{From([type |-> "Append", prev |-> IdAt(s.log, first - 1), commit |-> 0,
+                UNION {{From([type |-> "Append", prev |-> IdAt(s.log, first - 1), commit |-> shown,
                               entries |-> SubSeq(s.log, first, end)]) : end \in Ends(first)}
                           : first \in DOMAIN s.log}
                 \cup {From([type |-> "Heartbeat", commit |-> c]) : c \in {commit} \ {0}}
@@ -57,11 +58,13 @@ Drafts(n) ==
 
 Is(n, role, term) == node[n].role = role /\ node[n].term = term
 
+(* The message of a former leader may look like proof of a fork, or reach a rolled-back node. *)
 Matters(m) ==
     CASE m.type = "VoteRequest" -> Is(m.from, "candidate", m.term)
       [] m.type = "Vote" -> Is(m.candidate, "candidate", m.term)
       [] m.type = "Ack" -> \E n \in Nodes : Is(n, "leader", m.term) /\ m.index > node[n].commit
-      [] OTHER -> \E n \in Nodes \ {m.from} : node[n].term <= m.term
+      [] OTHER -> \/ With("proofs") \/ With("rollbacks")
+                  \/ \E n \in Nodes \ {m.from} : node[n].term <= m.term
 
 Outbox(n) == {m \in Drafts(n) : MaySend(n, m)}
 
@@ -74,12 +77,15 @@ ModelInit ==
     LET formed == Started([EmptyDisk EXCEPT !.term = 1, !.log = <<FirstEntry>>])
         Voted(leader) == [InTerm(formed, 2) EXCEPT !.vote = leader]
         Leading(n) == [Extended(Voted(n), None, FirstMembership) EXCEPT !.role = "leader"]
+        IsUnsynced(n) == With("unsynced no-op") /\ n \in Leaders
     IN  /\ node = [n \in Nodes |-> CASE Leaders = {} -> formed
                                      [] n \in Leaders -> Leading(n)
                                      [] OTHER -> Voted(CHOOSE leader \in Leaders : TRUE)]
-        /\ disk = [n \in Nodes |-> Persistent(node[n])]
+        /\ disk = [n \in Nodes |-> Persistent(IF IsUnsynced(n) THEN Voted(n) ELSE node[n])]
         /\ writes = [n \in Nodes |-> <<>>]
         /\ claim = [n \in Nodes |-> NoClaim]
+        /\ survey = [n \in Nodes |-> NoSurvey]
+        /\ backup = NoBackup
         /\ messages = UNION {Outbox(n) : n \in Leaders}
         /\ elected = IF Leaders = {} THEN <<>> ELSE <<2>>
         /\ committed = <<>>
@@ -88,7 +94,7 @@ ModelInit ==
 
 ModelStep(n) ==
     LET s == node[n] IN
-    \/ s.term < MaxTerm /\ HealingCampaign(n)
+    \/ s.term < MaxTerm /\ SurveyCampaign(n)
     \/ \E t \in s.term + 1..MaxTerm : (\E o \in Nodes : node[o].term >= t) /\ EnterTerm(n, t)
     \/ BecomeLeader(n)
     \/ /\ s.role = "leader"
@@ -100,10 +106,12 @@ ModelStep(n) ==
     \/ With("repairs") /\ (RepairEntry(n) \/ RepairSnapshot(n)) /\ node'[n].term <= MaxTerm
     \/ \E m \in messages :
         /\ m.term = s.term /\ m.from # n
-        /\ CASE m.type = "VoteRequest" -> HealingVote(n, m)
-             [] m.type = "Append" -> AppendEntries(n, m, Len(m.entries))
-             [] m.type = "Heartbeat" -> Heartbeat(n, m)
-             [] m.type = "Snapshot" -> InstallSnapshot(n, m)
+        /\ CASE m.type = "VoteRequest" -> SurveyVote(n, m)
+             [] m.type = "Append" ->
+                    /\ MayFollowLeader(n)
+                    /\ AppendEntries(n, m, Len(m.entries)) \/ AssumeCompacted(n, m)
+             [] m.type = "Heartbeat" -> MayFollowLeader(n) /\ Heartbeat(n, m)
+             [] m.type = "Snapshot" -> MayFollowLeader(n) /\ InstallSnapshot(n, m)
              [] OTHER -> FALSE
 
 (* What damage can leave. With "lost truncations", the node may once have had the log of any other
@@ -125,15 +133,31 @@ Fault(n) ==
 
 Save(n) == disk' = [disk EXCEPT ![n] = Persistent(node'[n])]
 
+SaveUnlessSlow(n) == IF With("slow disks") THEN UNCHANGED disk ELSE Save(n)
+
+RollbackStep(n) ==
+    \/ CopyDisk(n) /\ UNCHANGED <<node, disk, claim, survey>>
+    \/ RollBack(n) /\ UNCHANGED claim
+    \/ With("timeouts") /\ GiveUp(n) /\ UNCHANGED <<node, disk, claim, backup>>
+    \/ \E other \in survey[n].voters :
+        \/ HearVoter(n, other) /\ SaveUnlessSlow(n) /\ UNCHANGED <<claim, backup>>
+        \/ With("claims") /\ ClaimForgotten(n, other) /\ UNCHANGED <<node, disk, survey, backup>>
+
+(* A survey only restricts its node. So the nodes that were never rolled back skip it. *)
+FaultStep(n) ==
+    /\ faults < MaxFaults /\ Fault(n) /\ faults' = faults + 1
+    /\ IF IsRolledBack(n) THEN BeginSurvey(n) ELSE UNCHANGED survey
+
 ClusterNext ==
     \E n \in Nodes :
         /\ IF ~With("slow disks") /\ \E o \in Nodes : claim[o] # NoClaim /\ MayEndClaim(o)
-           THEN EndClaim(n) /\ UNCHANGED <<node, disk, faults>>
-           ELSE \/ /\ ModelStep(n) /\ node'[n] # node[n] /\ UNCHANGED <<claim, faults>>
-                   /\ IF With("slow disks") THEN UNCHANGED disk ELSE Save(n)
-                \/ UNCHANGED <<node, claim, faults>> /\ Save(n) /\ disk' # disk
-                \/ EndClaim(n) /\ UNCHANGED <<node, disk, faults>>
-                \/ faults < MaxFaults /\ Fault(n) /\ faults' = faults + 1
+           THEN EndClaim(n) /\ UNCHANGED <<node, disk, survey, backup, faults>>
+           ELSE \/ /\ ModelStep(n) /\ node'[n] # node[n] /\ UNCHANGED <<claim, backup, faults>>
+                   /\ CatchUp(n) /\ SaveUnlessSlow(n)
+                \/ UNCHANGED <<node, claim, survey, backup, faults>> /\ Save(n) /\ disk' # disk
+                \/ EndClaim(n) /\ UNCHANGED <<node, disk, survey, backup, faults>>
+                \/ FaultStep(n) /\ UNCHANGED backup
+                \/ With("rollbacks") /\ RollbackStep(n) /\ UNCHANGED faults
         /\ UNCHANGED writes
         /\ RecordHistory(n)
         /\ SendAll(n)
@@ -142,7 +166,7 @@ ClusterNext ==
 ModelRead ==
     /\ With("reads") /\ committed # <<>>
     /\ \E n \in Nodes : Ask(n)
-    /\ UNCHANGED <<node, disk, writes, messages, history, claim, faults>>
+    /\ UNCHANGED <<node, disk, writes, messages, history, claim, survey, backup, faults>>
 
 ModelNext == (ClusterNext /\ UNCHANGED request) \/ ModelRead
 

@@ -28,7 +28,7 @@ Started(d) ==
      log      |-> d.log,        \* It includes the entries that the snapshot has replaced.
      snapshot |-> d.snapshot,   \* The last index that the snapshot covers.
      commit   |-> d.commit,     \* commitIndex
-     verified |-> d.commit]     \* The log is known to match the leader's up to here.
+     verified |-> 0]            \* The log was compared with the leader's up to here.
 
 EmptyDisk == [term |-> 0, vote |-> None, log |-> <<>>, snapshot |-> 0, commit |-> 0]
 
@@ -58,9 +58,9 @@ Bootstrap(n) ==
     /\ n \in FirstMembership.voters \cup FirstMembership.learners
     /\ node' = [node EXCEPT ![n].term = 1, ![n].log = <<FirstEntry>>]
 
-(* Of the next leader's log, a node knows only that it has the committed entries. *)
-InTerm(s, term) ==
-    [s EXCEPT !.term = term, !.vote = None, !.role = "follower", !.verified = s.commit]
+(* A node assumes nothing about the next leader's log. After a fork, that log may even lack the
+   entries that are committed here. *)
+InTerm(s, term) == [s EXCEPT !.term = term, !.vote = None, !.role = "follower", !.verified = 0]
 
 EnterTerm(n, term) ==
     /\ term > node[n].term
@@ -77,7 +77,7 @@ StepDown(n) ==
 (* A voter may have to lead until its removal is committed (thesis §4.2.2). *)
 MayBeVoter(n) ==
     \E i \in Max(node[n].commit, 1)..Len(node[n].log) :
-        n \in UNION Halves(node[n].log[i].members)
+        n \in Voters(node[n].log[i].members)
 
 Campaign(n) ==
     /\ node[n].role # "leader"
@@ -165,6 +165,18 @@ AppendEntries(n, m, count) ==
        IN  /\ Holds(log, IdAt(s.log, s.commit))
            /\ node' = [node EXCEPT ![n] = Following([s EXCEPT !.log = log], Len(sent), m.commit)]
 
+(* Of compacted entries, a follower knows only the last term. So it acknowledges a request that ends
+   among them even if its own entries differ, unless the last entry has a later term. *)
+MayBeCompacted(s, id) == id.term <= s.log[s.snapshot].term
+
+AssumeCompacted(n, m) ==
+    /\ IsFromLeader(m, "Append", n)
+    /\ LET s   == node[n]
+           end == [index |-> m.prev.index + Len(m.entries),
+                   term  |-> Max(m.prev.term, LastId(m.entries).term)]
+       IN  /\ end.index < s.snapshot /\ ~Holds(s.log, end) /\ MayBeCompacted(s, end)
+           /\ node' = [node EXCEPT ![n] = Following(s, end.index, m.commit)]
+
 (* Unlike in the paper, a heartbeat does not compare the logs. *)
 Heartbeat(n, m) ==
     /\ IsFromLeader(m, "Heartbeat", n)
@@ -178,7 +190,8 @@ InstallSnapshot(n, m) ==
            s   == IF Holds(node[n].log, LastId(m.log))
                   THEN node[n]
                   ELSE [node[n] EXCEPT !.log = m.log, !.snapshot = end]
-       IN  node' = [node EXCEPT ![n] = Following(s, end, end)]
+       IN  /\ end <= s.commit => Holds(node[n].log, LastId(m.log))
+           /\ node' = [node EXCEPT ![n] = Following(s, end, end)]
 
 (* Each node takes its own snapshots, of committed entries only. *)
 TakeSnapshot(n, index) ==
@@ -210,7 +223,7 @@ MaySend(n, m) ==
                 s.role = "leader" /\ Len(m.log) <= s.snapshot /\ m.log = Prefix(s.log, Len(m.log))
          [] m.type = "Ack" ->
                 m.index <= s.verified /\ HasDurableEntry(n, m.index)
-         \* Refusals, pre-votes, reads and the like. Only their term matters here.
+         \* Refusals, pre-votes, surveys, reads and the like. Only their term matters here.
          [] m.type = "Other" -> TRUE
 
 ---------------------------------------------------------------------------------------------------
@@ -227,6 +240,7 @@ Step(n) ==
     \/ \E m \in messages :
         \/ EnterTerm(n, m.term) \/ Vote(n, m) \/ Heartbeat(n, m) \/ InstallSnapshot(n, m)
         \/ m.type = "Append" /\ \E count \in 0..Len(m.entries) : AppendEntries(n, m, count)
+        \/ AssumeCompacted(n, m)
 
 (* Writes down what node n has won or committed in a step. No node reads this. *)
 RecordHistory(n) ==

@@ -5,10 +5,11 @@
    §6.4). The request shows that for its sender, and the leader knows it of itself. If these two are
    a majority, no later leader was elected before the read arrived. No clock is needed.
 
-   A damaged node counts like any other, because its term never goes back (`MayStartIn`).
+   A damaged node counts like any other, because its term never goes back (`MayStartIn`). The term
+   of a rolled-back node does, so it asks only when its survey lets it follow a leader.
 
    The answer also tells the leader's commit index. For that, it is a `Heartbeat` of `Raft`. *)
-EXTENDS Healing
+EXTENDS Rollbacks
 
 (* Reads do not affect each other, so one is enough. Its request stays in the network. It may reach
    any node at any later time, also after restarts, elections and changes of the membership. *)
@@ -19,6 +20,7 @@ NoRequest == [from |-> None, term |-> 0, needs |-> 0]
 (* Node n asks after a read has arrived. `needs` is history: the read must see that many entries. *)
 Ask(n) ==
     /\ request = NoRequest
+    /\ MayFollowLeader(n)
     /\ MaySend(n, [type |-> "Other", from |-> n, term |-> node[n].term])
     /\ request' = [from |-> n, term |-> node[n].term, needs |-> Len(committed)]
 

@@ -1,7 +1,7 @@
 ----------------------------------------- MODULE Shortcuts -----------------------------------------
-(* Wrong rules that look right. `models.toml` replaces a rule of `Raft`, `Healing` or `Reads` with
-   each, and TLC must find a counterexample. This shows that the rule is needed, and that the models
-   are large enough to notice. *)
+(* Wrong rules that look right. `models.toml` replaces a rule of another module with each, and TLC
+   must find a counterexample. This shows that the rule is needed, and that the models are
+   large enough to notice. *)
 EXTENDS Model
 
 Always(n) == TRUE
@@ -21,7 +21,7 @@ ReachedInMemory(n) == Reaches(node[n].log, claim[n])
 
 ReachedOrHeardLaterLeader(n) ==
     \/ Reaches(disk[n].log, claim[n])
-    \/ node[n].term > claim[n].last.term /\ node[n].verified > node[n].commit
+    \/ node[n].term > claim[n].last.term /\ node[n].verified > 0
 
 Had(n, id) ==
     IF id.index <= Len(node[n].log)
@@ -55,6 +55,33 @@ CountsAnyLeader(n, asker) ==
 
 OfNewVoters(n, asker) == IsMajority({n, asker}, Members(node[n].log).voters)
 
+(* Rollbacks *)
+
+Nobody(members) == {}
+
+IncomingHalf(members) == members.voters
+
+OutgoingHalf(members) == IF IsJoint(members) THEN members.outgoing ELSE members.voters
+
+Once == 1
+
+Uninformed(s, term) == s
+
+EndOnDisk(voter) == LastId(disk[voter].log)
+
+EndOfCommitted(voter) == IdAt(node[voter].log, node[voter].commit)
+
+HasAsked(n) == ~IsAsking(n)
+
+IsNotAlone(n, members) == Voters(members) # {n}
+
+(* Forks *)
+
+TrustingCommitted(s, term) ==
+    [s EXCEPT !.term = term, !.vote = None, !.role = "follower", !.verified = s.commit]
+
+LeadsSameOrLaterTerm(n, m) == m.term >= node[n].term
+
 ----------------------------------------------------------------------------------------------------
 (* Some counterexamples are long. These conditions leave out states that do not lead to them. *)
 
@@ -63,6 +90,12 @@ FaultBeforeElection == \A n \in Nodes : node[n].term > 2 => committed # <<>> /\ 
 
 (* The first leader commits an entry before the next election begins. *)
 CommitBeforeElection == \A n \in Nodes : node[n].term > 2 => committed # <<>>
+
+(* Before the next election, an entry is committed, and a rolled-back follower stops asking. *)
+RollbackBeforeElection ==
+    /\ backup.node \notin Leaders
+    /\ \A n \in Nodes :
+        node[n].term > 2 => committed # <<>> /\ \E o \in Nodes : IsRolledBack(o) /\ ~IsAsking(o)
 
 (* The first leader reaches nobody and proposes nothing. Faults come after the next election. *)
 FirstLeaderIsAlone ==

@@ -83,7 +83,8 @@ Completed(m, n) ==
 ----------------------------------------------------------------------------------------------------
 (* Explaining a line. Each choice is fixed, so that TLC follows a single behavior. *)
 
-(* "Restart" includes `RestartAndAdopt`, which is rare. `Examples` tests that one. *)
+(* "Restart" includes `RestartAndAdopt`, and "AppendEntries" includes `AssumeCompacted`. Both are
+   rare, so `Examples` tests them. *)
 Actions ==
     {"Bootstrap", "EnterTerm", "StepDown", "Campaign", "Vote", "BecomeLeader", "Propose",
      "ChangeMembership", "Commit", "AppendEntries", "Heartbeat", "InstallSnapshot", "TakeSnapshot",
@@ -126,14 +127,24 @@ Taken(l, m) ==
         had == {i \in DOMAIN m.entries : Holds(log, Id(m.prev.index + i, m.entries[i].term))}
     IN  IF l.state.last = LastId(log) THEN Cardinality(had) ELSE l.state.last.index - m.prev.index
 
+(* A trace does not show whether a node has ignored an append that has nothing new, as it does in a
+   survey. So the real node may have verified less, and commit less. The leader could have sent that
+   lower commit index too. *)
+Understated(l) ==
+    IF l.message.type \in {"Append", "Heartbeat"}
+    THEN [l.message EXCEPT !.commit = Min(@, l.state.commit)]
+    ELSE l.message
+
 Handle(l) ==
     LET n == l.node IN
-    /\ \E m \in Completed(l.message, n) :
-        \/ Vote(n, m) /\ InMemory(n, "Vote")
-        \/ Heartbeat(n, m) /\ InMemory(n, "Heartbeat")
-        \/ InstallSnapshot(n, m) /\ InMemory(n, "InstallSnapshot")
-        \/ /\ m.type = "Append" /\ Taken(l, m) \in 0..Len(m.entries)
-           /\ AppendEntries(n, m, Taken(l, m)) /\ InMemory(n, "AppendEntries")
+    /\ IF ENABLED AssumeCompacted(n, l.message)
+       THEN AssumeCompacted(n, Understated(l)) /\ InMemory(n, "AppendEntries")
+       ELSE \E m \in Completed(Understated(l), n) :
+            \/ Vote(n, m) /\ InMemory(n, "Vote")
+            \/ Heartbeat(n, m) /\ InMemory(n, "Heartbeat")
+            \/ InstallSnapshot(n, m) /\ InMemory(n, "InstallSnapshot")
+            \/ /\ m.type = "Append" /\ Taken(l, m) \in 0..Len(m.entries)
+               /\ AppendEntries(n, m, Taken(l, m)) /\ InMemory(n, "AppendEntries")
     /\ Shown(node'[n]) = l.state
 
 (* Here, `messages` has only the votes and acknowledgements that have arrived, and still count. *)

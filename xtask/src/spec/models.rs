@@ -13,19 +13,21 @@ use crate::cargo;
 pub(super) const LIST: &str = "raft-core/spec/models.toml";
 
 const PROPERTIES: &str = "ElectionSafety LogMatching LeaderCompleteness StateMachineSafety \
-    LostLogMatching LeaderCanHeal ReadsAreCurrent";
+    LostLogMatching LeaderCanHeal ReadsAreCurrent ProofNeedsFork AcksAreTrue";
 
 /// The length of a random walk.
 const WALK_STEPS: u32 = 100;
 
 /// An entry of the list. The list explains the fields.
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(super) struct Model {
     #[serde(default)]
     pub(super) ci: bool,
     #[serde(default)]
     replace: BTreeMap<String, String>,
     violates: Option<String>,
+    holds: Option<Vec<String>>,
+    script: Option<String>,
     only: Option<String>,
     walks: Option<u64>,
     #[serde(flatten)]
@@ -56,7 +58,12 @@ impl Model {
             .walks
             .map(|walks| format!("-depth {WALK_STEPS} -simulate num={walks}"));
         let options = walks.unwrap_or_default();
-        let printed = tlc.run(&Tlc::folder(name)?, "Shortcuts", &self.config(), &options)?;
+        let module = if self.script.is_some() {
+            "Scripts"
+        } else {
+            "Shortcuts"
+        };
+        let printed = tlc.run(&Tlc::folder(name)?, module, &self.config(), &options)?;
 
         let result = match &self.violates {
             // Random walks do not visit all states, so TLC reports their success differently.
@@ -85,20 +92,43 @@ impl Model {
             }
         };
 
-        println!("   {name:<28} {result} ({} s)", begun.elapsed().as_secs());
+        println!("   {name:<32} {result} ({} s)", begun.elapsed().as_secs());
+
+        // The wrong rule must be the cause of the violation, and not the script.
+        if self.script.is_some()
+            && let Some(property) = &self.violates
+        {
+            let control = Model {
+                replace: BTreeMap::new(),
+                violates: None,
+                holds: Some(vec![property.clone()]),
+                ..self.clone()
+            };
+            control.check(tlc, &format!("{name}-control"), false)?;
+        }
         Ok(())
     }
 
     fn config(&self) -> String {
-        let mut config = format!(
-            "INIT ModelInit\nNEXT ModelNext\nINVARIANTS {}\n\
-             CONSTANTS\nNone = None\nFirstMembership <- ModelMembership\n",
-            self.violates.as_deref().unwrap_or(PROPERTIES)
+        let properties = match (&self.violates, &self.holds) {
+            (Some(property), _) => property.clone(),
+            (None, Some(properties)) => properties.join(" "),
+            (None, None) => PROPERTIES.to_owned(),
+        };
+        let mut config = match &self.script {
+            Some(script) => {
+                format!("INIT ScriptInit\nNEXT ScriptNext\nCONSTANT Script <- {script}\n")
+            }
+            None => "INIT ModelInit\nNEXT ModelNext\n".to_owned(),
+        };
+        config += &format!(
+            "INVARIANTS {properties}\nCONSTANTS\nNone = None\nFirstMembership <- ModelMembership\n"
         );
 
         for (name, value) in &self.constants {
-            // Only nodes without quotes are interchangeable for TLC.
-            let quote = if name == "Features" { "\"" } else { "" };
+            // Only nodes without quotes are interchangeable for TLC. A script has to name them.
+            let is_text = name == "Features" || self.script.is_some();
+            let quote = if is_text { "\"" } else { "" };
             config += &format!("{name} = {}\n", in_tla(value, quote));
         }
         for (rule, wrong) in &self.replace {
@@ -110,7 +140,8 @@ impl Model {
 
         // Two nodes have different parts in a model, and TLC fails if no nodes are interchangeable.
         let nodes = self.constants.get("Nodes").and_then(Value::as_array);
-        if self.walks.is_none() && nodes.is_some_and(|nodes| nodes.len() > 2) {
+        let is_complete = self.walks.is_none() && self.script.is_none();
+        if is_complete && nodes.is_some_and(|nodes| nodes.len() > 2) {
             config += "SYMMETRY Symmetry\n";
         }
 
