@@ -141,8 +141,8 @@ impl Raft {
 
     pub(crate) fn on_survey_request(&mut self, from: MemberId, id: RequestId) {
         let mut report = LogReport::default();
-        // A node that does not know the sender may be an old copy, whose log must not bind it.
-        if self.may_know_as_member(from.node) {
+        // A node that has never known the sender may be an old copy, whose log must not bind it.
+        if self.may_know_as_member(from.node) || self.membership().removed().contains(&from.node) {
             report.last = self.log.last();
             report.committed = self.last_committed();
             report.leader = self.leader_node();
