@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_kv::backup::{ClusterId, DirectoryError, RestoreOptions, restore};
+use raft_kv::backup::{ClusterId, DirectoryError, RestoreError, RestoreOptions, restore};
 use raft_kv::{Exit, Fatal, NodeId, NodeStartError, Server, ServerConfig, StartError};
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Dial, Local, ProcessIdentity, Role};
@@ -11,9 +11,9 @@ use raft_node_protocol::wire::PROTOCOL;
 use tempfile::TempDir;
 use xtask_fixtures::free_ports;
 
-use crate::binary;
 use crate::nodes::{patient_network, soon, stop, until};
 use crate::tls::{Nodes, hasty, migrating, plain};
+use crate::{access, binary};
 
 const RETIRED: Exit = Exit::Fatal(Fatal::Retired { by: NodeId(1) });
 
@@ -46,13 +46,18 @@ impl Disaster {
 
     /// Restores node 1 as a cluster of one, and returns its settings.
     fn restore(&self, address: &str, retire: &[ClusterId]) -> ServerConfig {
-        let dir = self.home.path().join("new");
-        let mut options = RestoreOptions::new(&self.backup, 1, &dir, [(1, address)]);
+        self.restore_node(1, &[(1, address)], retire)
+    }
+
+    /// Restores one node of a cluster, and returns its settings.
+    fn restore_node(&self, id: u64, cluster: &[(u64, &str)], retire: &[ClusterId]) -> ServerConfig {
+        let dir = self.home.path().join(format!("new-{id}"));
+        let mut options = RestoreOptions::new(&self.backup, id, &dir, cluster.to_vec());
         options.retire.extend(retire);
         restore(&options).unwrap();
 
-        let mut config = ServerConfig::new(1, dir, [(1, address)]);
-        config.node.tls_dir = Some(self.old.certificates("node-1"));
+        let mut config = ServerConfig::new(id, dir, cluster.to_vec());
+        config.node.tls_dir = Some(self.old.certificates(&format!("node-{id}")));
         config
     }
 
@@ -155,6 +160,54 @@ async fn a_successor_at_another_address_retires_running_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
+async fn an_old_node_at_the_address_of_a_new_member_is_retired() {
+    let mut disaster = Disaster::new(|config| config).await;
+    disaster.old.stop(2).await;
+    disaster.old.stop(3).await;
+
+    // The old node 2 knows no address of the new node 1.
+    let elsewhere = free_ports::addresses(1);
+    let cluster = [(1, &*elsewhere[&1]), (2, &*disaster.old.cluster[&2])];
+    let config = |id| disaster.restore_node(id, &cluster, &[disaster.id]);
+    let (first, second) = tokio::join!(start(config(1)), start(config(2)));
+    stop(&second).await;
+
+    disaster.start_old(2).await;
+    assert_eq!(disaster.end_of(2).await, RETIRED);
+    stop(&first).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_successor_needs_the_id_of_an_old_member() {
+    let disaster = Disaster::new(plain).await;
+    let dir = disaster.home.path().join("new");
+    let mut options = RestoreOptions::new(&disaster.backup, 4, &dir, [(4, "a:1")]);
+    options.retire.insert(disaster.id);
+
+    let error = restore(&options).unwrap_err();
+    assert!(matches!(error, RestoreError::NoCommonMember { ids } if ids == [1, 2, 3]));
+    assert!(!dir.exists());
+
+    options.cluster.insert(3, "b:1".into());
+    restore(&options).unwrap();
+}
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_cannot_tell_whether_it_has_halted_does_not_start() {
+    let home = tempfile::tempdir().unwrap();
+    let config = ServerConfig::new(1, home.path().join("node"), free_ports::addresses(1));
+    stop(&start(config.clone()).await).await;
+
+    // A link to itself makes the lookup fail, even for root.
+    std::os::unix::fs::symlink("halted", config.node.data_dir.join("halted")).unwrap();
+    let error = Server::start(config).await.unwrap_err().to_string();
+    assert!(error.contains("halted: cannot look for"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_trial_restore_retires_nothing() {
     let mut disaster = Disaster::new(|config| config).await;
     let config = disaster.restore(&disaster.old.cluster[&1], &[]);
@@ -172,6 +225,24 @@ async fn nothing_is_retired_without_tls() {
     let mut disaster = Disaster::new(plain).await;
     let config = disaster.restore(&disaster.old.cluster[&1], &[disaster.id]);
     let successor = start(migrating(config)).await;
+
+    disaster.assert_survives("has retired cluster").await;
+    stop(&successor).await;
+}
+
+/// The node cannot tell this refusal from one that it got without TLS, before access was closed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_node_that_migrates_to_tls_believes_no_refusal_even_with_closed_access() {
+    let mut disaster = Disaster::new(migrating).await;
+    let admin = disaster.old.client(Some(disaster.old.ca.user("admin")));
+    access::change(&admin, |access| access.closed = true).await;
+
+    // The successor's notices reach nobody.
+    let mut config = disaster.restore(&disaster.old.cluster[&1], &[disaster.id]);
+    config.node.dial_override = free_ports::addresses(3);
+    config.node.dial_override.remove(&1);
+    let successor = start(config).await;
 
     disaster.assert_survives("has retired cluster").await;
     stop(&successor).await;

@@ -70,7 +70,7 @@ impl<'a> Import<'a> {
         };
         let log = log_options(self.config.segment_bytes);
         let start = (&head, INDEX_JUMP);
-        restored_state::create(&OsFiles, dir, &identity, log, start, packed.state)?;
+        restored_state::create(&OsFiles, dir, &identity, log, start, packed.state, None)?;
 
         Ok(summary_of(head.source_cluster, source, packed.hash))
     }

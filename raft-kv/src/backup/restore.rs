@@ -7,11 +7,11 @@ use raft_core::{ClusterId, Incarnation, NodeId};
 use raft_kv_store::backup::{Backup, BackupError, JumpTooFar, Summary};
 use raft_log::OsFiles;
 use raft_node_disk::{
-    DirectoryError, NotRestored, Predecessors, draw_incarnation, log_options, restore_with,
+    DirectoryError, NotRestored, Predecessors, draw_incarnation, log_options, restore_successor,
 };
 use raft_node_machine::creation_time;
 use raft_node_replica::addresses;
-use raft_node_replica::bootstrap::{InitialMembersError, check_initial_members};
+use raft_node_replica::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
 use raft_node_runtime::{NodeConfig, NodeConfigError, initial_members_of};
 
 /// The options of [`restore`].
@@ -118,6 +118,15 @@ pub enum RestoreError {
         /// The cluster of the backup.
         cluster: ClusterId,
     },
+    /// [`RestoreOptions::retire`] would have no effect, because no new node has the id of a member
+    /// in the backup.
+    #[error(
+        "the old nodes let only their own members retire them; give a new node one of the ids {ids:?}, or retire nothing"
+    )]
+    NoCommonMember {
+        /// The ids of the members in the backup.
+        ids: Vec<u64>,
+    },
 }
 
 raft_node_protocol::debug_like_display!(RestoreError);
@@ -154,14 +163,8 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     config.validate()?;
 
     let mut backup = Backup::read(&options.backup)?;
-    let cluster = backup.head.cluster;
-    if !options.retire.is_empty() && !options.retire.contains(&cluster) {
-        return Err(RestoreError::OtherPredecessor { cluster });
-    }
-    let predecessors = Predecessors {
-        clusters: options.retire.clone(),
-        nodes: addresses(&backup.head.snapshot.membership),
-    };
+    let members = addresses(&backup.head.snapshot.membership);
+    let predecessors = predecessors(options, backup.head.cluster, members)?;
 
     // Opening access changes the hash, which the operator compares with that of the file.
     let summary = backup.summary();
@@ -182,20 +185,15 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
         return Err(RestoreError::Clock { revision });
     }
 
-    let restored = restore_with(
+    let restored = restore_successor(
         &OsFiles,
         &options.data_dir,
         (options.id, incarnation),
         log_options(config.segment_bytes),
         backup,
-        &initial_members,
+        (&initial_members, predecessors.as_ref()),
         options.revision_jump.unwrap_or(1),
     )?;
-    if !options.retire.is_empty() {
-        let dir = options.data_dir.clone();
-        let written = predecessors.write(&dir);
-        written.map_err(|source| DirectoryError::RestoredState { dir, source })?;
-    }
 
     Ok(Restored {
         backup: summary,
@@ -207,4 +205,26 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
         is_closed,
         incarnation: restored.incarnation,
     })
+}
+
+/// What the new cluster retires, if anything. `cluster` and `nodes` come from the backup.
+fn predecessors(
+    options: &RestoreOptions,
+    cluster: ClusterId,
+    nodes: NodeAddresses,
+) -> Result<Option<Predecessors>, RestoreError> {
+    if options.retire.is_empty() {
+        return Ok(None);
+    }
+    if !options.retire.contains(&cluster) {
+        return Err(RestoreError::OtherPredecessor { cluster });
+    }
+
+    let ids: Vec<u64> = nodes.keys().map(|node| node.0).collect();
+    if !ids.iter().any(|id| options.cluster.contains_key(id)) {
+        return Err(RestoreError::NoCommonMember { ids });
+    }
+
+    let clusters = options.retire.clone();
+    Ok(Some(Predecessors { clusters, nodes }))
 }

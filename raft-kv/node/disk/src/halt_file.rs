@@ -4,10 +4,10 @@
 //! acknowledged writes, so the node must neither serve nor overwrite it. Only an operator removes
 //! the file. Its name alone decides, and its content is the reason, as text for people.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use raft_log::{FileHandle, Files, OsFiles};
+use raft_log::{Failure, FileHandle, Files, OsFiles};
 use tracing::warn;
 
 use crate::DirectoryError;
@@ -29,10 +29,19 @@ pub fn write(dir: &Path, reason: &str) -> io::Result<()> {
     OsFiles.sync_dir(dir)
 }
 
-/// Refuses a directory that has the file.
+/// Refuses a directory that has the file, or that may have it.
 pub(crate) fn check(dir: &Path) -> Result<(), DirectoryError> {
-    if !path(dir).exists() {
-        return Ok(());
+    match path(dir).try_exists() {
+        Ok(true) => {}
+        Ok(false) => return Ok(()),
+        // Opening the log explains this mistake better.
+        Err(error) if error.kind() == ErrorKind::NotADirectory => return Ok(()),
+        Err(error) => {
+            return Err(DirectoryError::Open {
+                dir: dir.to_path_buf(),
+                source: Failure::new("look for the file", &path(dir), error).into(),
+            });
+        }
     }
 
     let content = std::fs::read_to_string(path(dir)).unwrap_or_default();

@@ -56,7 +56,7 @@ pub use names::{DirectoryLost, NodeFiles, OpenedDirectory};
 pub use predecessors::{Predecessors, parse_cluster_id};
 pub use recovered::{DiskError, recovered};
 pub use repair::{NoRepair, safe_metadata};
-pub use restore::{INDEX_JUMP, NotRestored, Restored, restore_with};
+pub use restore::{INDEX_JUMP, NotRestored, Restored, restore_successor, restore_with};
 pub use restored_state::LoadedState;
 pub use space::{DiskSpace, file_system_bytes, free_bytes, space};
 pub use watched_files::{Call, ThreadRole, Waits, WatchedFile, WatchedFiles};

@@ -10,7 +10,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use raft_core::{ClusterId, NodeId};
-use raft_log::{FileHandle, Files, OsFiles};
+use raft_log::{FileHandle, Files};
 use raft_node_replica::bootstrap::NodeAddresses;
 
 /// The clusters that a restored cluster retires.
@@ -56,7 +56,7 @@ impl Predecessors {
     }
 
     /// Creates the file, durably.
-    pub fn write(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn write(&self, files: &impl Files, dir: &Path) -> io::Result<()> {
         let mut text = String::new();
         for cluster in &self.clusters {
             text += &format!("cluster {cluster}\n");
@@ -65,10 +65,10 @@ impl Predecessors {
             text += &format!("node {node} {address}\n");
         }
 
-        let file = OsFiles.create(&Self::path(dir))?;
+        let file = files.create(&Self::path(dir))?;
         file.write_all_at(text.as_bytes(), 0)?;
         file.sync_all()?;
-        OsFiles.sync_dir(dir)
+        files.sync_dir(dir)
     }
 }
 

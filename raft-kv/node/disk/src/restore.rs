@@ -9,7 +9,7 @@ use raft_node_machine::wire::{RestoredState, RestoredStateHead};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::wire::DirectoryIdentity;
 
-use crate::{DirectoryError, restored_state};
+use crate::{DirectoryError, Predecessors, restored_state};
 
 /// The least increase of the log index: 2⁴⁰. This is more than a cluster applies in thirty years at
 /// a thousand commands per second.
@@ -47,10 +47,26 @@ pub enum NotRestored {
 pub fn restore_with<F: Files, C: BackupContent>(
     files: &F,
     dir: &Path,
-    (id, incarnation): (u64, Incarnation),
+    node: (u64, Incarnation),
     log: raft_log::Options,
     backup: Backup<C>,
     initial_members: &NodeAddresses,
+    jump: u64,
+) -> Result<Restored<C::Summary>, NotRestored> {
+    restore_successor(files, dir, node, log, backup, (initial_members, None), jump)
+}
+
+/// Like [`restore_with`], but also records the clusters that the new one retires.
+///
+/// # Errors
+/// See [`NotRestored`].
+pub fn restore_successor<F: Files, C: BackupContent>(
+    files: &F,
+    dir: &Path,
+    (id, incarnation): (u64, Incarnation),
+    log: raft_log::Options,
+    backup: Backup<C>,
+    (initial_members, predecessors): (&NodeAddresses, Option<&Predecessors>),
     jump: u64,
 ) -> Result<Restored<C::Summary>, NotRestored> {
     if jump == 0 {
@@ -82,7 +98,8 @@ pub fn restore_with<F: Files, C: BackupContent>(
         kind: state.kind(),
     };
     let place = (&head, at.0);
-    let restored = restored_state::create(files, dir, &identity, log, place, state.to_snapshot())?;
+    let image = state.to_snapshot();
+    let restored = restored_state::create(files, dir, &identity, log, place, image, predecessors)?;
 
     Ok(Restored {
         backup: summary,

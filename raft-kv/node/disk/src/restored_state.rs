@@ -17,7 +17,7 @@ use raft_node_replica::wire::DirectoryIdentity;
 use raft_node_replica::{Backend, convert};
 
 use crate::directory::open_log;
-use crate::{BackendFiles, DirectoryError, LoadError, StateReader, StateSource};
+use crate::{BackendFiles, DirectoryError, LoadError, Predecessors, StateReader, StateSource};
 
 /// The name of the file. The log ignores it.
 const NAME: &str = "restored.state";
@@ -45,6 +45,7 @@ pub fn create<F: Files>(
     options: Options,
     (head, index): (&RestoredStateHead, u64),
     image: StateSnapshot,
+    predecessors: Option<&Predecessors>,
 ) -> Result<RestoredState, DirectoryError> {
     let known = peek_identity_with(files, dir).map_err(|source| DirectoryError::Open {
         dir: dir.to_path_buf(),
@@ -68,6 +69,11 @@ pub fn create<F: Files>(
         dir: dir.to_path_buf(),
         source,
     };
+
+    // The state comes last, because a node can start as soon as it is there.
+    if let Some(predecessors) = predecessors {
+        predecessors.write(files, dir).map_err(failed)?;
+    }
     let file = write(files, dir, (head, last), image).map_err(failed)?;
     log.close()
         .map_err(|error| failed(io::Error::other(error)))?;

@@ -57,7 +57,7 @@ pub fn of_cluster(initial_membership: &Membership) -> u64 {
     times.swap_remove(times.len() / 2)
 }
 
-/// The revision that a creation time stands for, in a store that was restored at `revision`.
+/// Converts a creation time to a revision, for a store that was restored at `revision`.
 ///
 /// It counts units of 10 µs since 2025. But release 0.1.0 counted microseconds since 1970, and
 /// revisions must never decrease. So a store that has reached 10¹⁴ keeps that rule.

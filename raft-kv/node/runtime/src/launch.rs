@@ -298,7 +298,7 @@ fn run<S: Service>(
 
     let parts = Parts {
         advisor: config.advisor,
-        _notices: retirement::send_notices(&predecessors, config, &dialer, &port.security),
+        notices: retirement::send_notices(&predecessors, config, &dialer, &port.security),
         port,
         handshake: dialer.handshake.clone(),
         peers: peers(config, replica.identity(), dialer),

@@ -6,9 +6,11 @@
 //! - An old node dials a member, and reaches the successor. It gets a [`refusal`].
 //! - The successor dials the addresses in the backup, with a [`NOTICE`] in its hello.
 //!
-//! In both cases, the old node believes only the certificate of one of its own members. So neither
-//! a client nor a removed node can retire it.
+//! In both cases, the old node believes only the certificate of one of its own members. So a client
+//! cannot retire it. A removed node can only if the old node has missed the removal, or has lost it
+//! in a repair and has no leader.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +18,13 @@ use bytes::Bytes;
 use raft_core::{ClusterId, NodeId};
 use raft_net_tcp::{Dial, Link, Refusal, Role};
 use raft_node_disk::Predecessors;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use crate::config::NodeConfig;
-use crate::peers::Dialer;
+use crate::peers::{Dialer, Peers};
 use crate::port::handshake::RETIRED;
 use crate::port::security::NodeSecurity;
 
@@ -66,13 +69,30 @@ pub(crate) fn is_retirement(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Application { code: RETIRED, .. })
 }
 
+/// The tasks that send notices. Dropping this ends them.
+pub(crate) struct Notices {
+    tasks: JoinSet<()>,
+    /// The addresses at which members of this node's own cluster are connected.
+    connected: watch::Sender<BTreeSet<String>>,
+}
+
+impl Notices {
+    /// Spares the members that are connected now, because they would refuse and log each notice.
+    pub(crate) fn skip_connected(&self, peers: &Peers) {
+        if !self.tasks.is_empty() {
+            self.connected.send_replace(peers.connected_addresses());
+        }
+    }
+}
+
 /// Sends notices to the nodes of the predecessors, until the result is dropped.
 pub(crate) fn send_notices(
     predecessors: &Predecessors,
     config: &NodeConfig,
     dialer: &Dialer,
     security: &Arc<NodeSecurity>,
-) -> JoinSet<()> {
+) -> Notices {
+    let connected = watch::Sender::new(BTreeSet::new());
     let mut tasks = JoinSet::new();
     for cluster in &predecessors.clusters {
         let mut local = dialer.handshake.local();
@@ -84,26 +104,48 @@ pub(crate) fn send_notices(
 
         for (node, address) in &predecessors.nodes {
             let route = config.dial_override.get(&node.0).unwrap_or(address);
-            let task = notify(
-                dial.clone(),
-                address.clone(),
-                route.clone(),
-                security.clone(),
-            );
-            tasks.spawn_on(task, &dialer.runtime);
+            let notifier = Notifier {
+                me: NodeId(config.id),
+                dial: dial.clone(),
+                address: address.clone(),
+                route: route.clone(),
+                security: security.clone(),
+                connected: connected.subscribe(),
+            };
+            tasks.spawn_on(notifier.run(), &dialer.runtime);
         }
     }
-    tasks
+    Notices { tasks, connected }
 }
 
-/// Sends notices to `address`, which this node reaches at `route`, unless a member uses it now.
-async fn notify(dial: Dial, address: String, route: String, security: Arc<NodeSecurity>) {
-    loop {
-        if security.member_at(&address).is_none() {
-            // Usually, nothing runs there.
-            let _ = dial.connect(&route).await;
+/// Sends notices to one address. That may be the address of a member, because the member's machine
+/// may boot from its old disk.
+struct Notifier {
+    me: NodeId,
+    dial: Dial,
+    address: String,
+    /// Where this node reaches the address.
+    route: String,
+    security: Arc<NodeSecurity>,
+    connected: watch::Receiver<BTreeSet<String>>,
+}
+
+impl Notifier {
+    async fn run(self) {
+        // This node has just started, and needs a moment to connect to a member.
+        if self.security.member_at(&self.address).is_some() {
+            sleep(NOTICE_INTERVAL).await;
         }
-        sleep(NOTICE_INTERVAL).await;
+
+        loop {
+            let is_own = self.security.member_at(&self.address) == Some(self.me);
+            let is_connected = self.connected.borrow().contains(&self.route);
+            if !is_own && !is_connected {
+                // Usually, nothing runs there.
+                let _ = self.dial.connect(&self.route).await;
+            }
+            sleep(NOTICE_INTERVAL).await;
+        }
     }
 }
 

@@ -39,6 +39,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
             | RestoreError::Jump(_)
             | RestoreError::Clock { .. }
             | RestoreError::OtherPredecessor { .. }
+            | RestoreError::NoCommonMember { .. }
             | RestoreError::Directory(DirectoryError::NotNew { .. }) => EXIT_USAGE,
             RestoreError::Backup(error) if error.is_misnamed() => EXIT_USAGE,
             RestoreError::Backup(BackupError::Io { .. }) => EXIT_OTHER,
@@ -83,7 +84,8 @@ fn restored_text(
         Some(revision) if restored.is_from_clock => writeln!(
             out,
             "revisions continue from about {revision}, by the clock; they are new if the clock is right, \
-             and you start no directories of an earlier restore"
+             you start no directories of an earlier restore, and the old cluster has stayed below that \
+             number; if release 0.1.0 has restored it since this backup, you need --revision-jump 100000000000000"
         )?,
         Some(revision) => writeln!(
             out,
@@ -103,7 +105,7 @@ fn restored_text(
     for cluster in &options.retire {
         writeln!(
             out,
-            "nodes of cluster {cluster} halt when they meet this node over TLS; keep them from starting anyway, because a partition hides it"
+            "nodes of cluster {cluster} halt when they meet a new node with the id of an old member over TLS; keep them from starting anyway, because a partition prevents that"
         )?;
     }
 

@@ -39,7 +39,7 @@ use raft_node_replica::{
     Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage, WithSessions, WriteFailure,
 };
 use tokio::sync::oneshot;
-use tokio::task::{JoinSet, yield_now};
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
 use crate::clients::Clients;
@@ -50,6 +50,7 @@ use crate::monitoring::{Liveness, StateSize};
 use crate::peers::Peers;
 use crate::port::Port;
 use crate::port::handshake::HandshakePolicy;
+use crate::retirement::Notices;
 use crate::service::{Context, ProtocolOf, ReplicaOf, Right, Service};
 use crate::threads::DiskThreads;
 use crate::threads::marker_file::MarkerFile;
@@ -99,7 +100,7 @@ pub(crate) struct Parts<S: Service> {
     pub(crate) processor: ProcessorMonitor,
     pub(crate) port: Port,
     /// The tasks that retire the predecessors of this cluster. Dropping this ends them.
-    pub(crate) _notices: JoinSet<()>,
+    pub(crate) notices: Notices,
     pub(crate) advisor: Advisor,
     pub(crate) liveness: Arc<Liveness>,
 }
@@ -273,6 +274,7 @@ impl<S: Service> NodeLoop<S> {
         let elapsed = self.parts.replica.advance(now);
         if elapsed > 0 {
             self.check_for_successor()?;
+            self.parts.notices.skip_connected(&self.parts.peers);
             self.on_tick(elapsed);
         }
         Ok(())

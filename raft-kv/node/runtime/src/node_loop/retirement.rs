@@ -18,18 +18,27 @@ impl<S: Service> NodeLoop<S> {
 
     /// Fails if the successor of this node's cluster has answered at the address of a member.
     pub(super) fn check_for_successor(&self) -> Result<(), Exit> {
+        // Without TLS, anybody could have answered under a member's id. A refusal is remembered, so
+        // it may be from the time before access was closed.
+        if self.parts.port.security.allows_plain() {
+            return Ok(());
+        }
+
         let mut successors = self.parts.peers.refusing(is_retirement);
         successors.try_for_each(|node| self.retire_if_trusted(node))
     }
 
     fn retire_if_trusted(&self, by: NodeId) -> Result<(), Exit> {
-        // Without TLS, anybody could have answered under this id.
-        if self.parts.port.security.takes_plain() {
+        let replica = &self.parts.replica;
+        let Some(raft) = replica.raft() else {
             return Ok(());
-        }
+        };
 
-        let raft = self.parts.replica.raft();
-        if raft.is_some_and(|raft| raft.membership().member(by).is_some()) {
+        // A node that joins replays old memberships, and a repair may have cut off a removal. In
+        // both cases, the membership may list a removed node.
+        let membership = raft.membership();
+        let has_joined = membership.contains(replica.identity().member);
+        if has_joined && membership.member(by).is_some() && replica.listens_to(by) {
             return Err(Fatal::Retired { by }.into());
         }
         Ok(())

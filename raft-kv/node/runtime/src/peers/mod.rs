@@ -270,6 +270,16 @@ impl Peers {
         })
     }
 
+    /// The addresses at which nodes are connected.
+    pub(crate) fn connected_addresses(&self) -> BTreeSet<String> {
+        let addresses = self.peers.values().filter_map(|peer| {
+            let status = peer.status();
+            let status = status.borrow();
+            Some(status.connected.as_ref()?.address.clone())
+        });
+        addresses.collect()
+    }
+
     /// Nodes that answer at another address than that in the membership, with this address.
     pub(crate) fn moved_nodes(&self) -> NodeAddresses {
         let moved = self.peers.iter().filter_map(|(&node, peer)| {
@@ -392,13 +402,15 @@ impl Peers {
         let refusing = self.peers.iter().filter(move |(_, peer)| {
             let status = peer.status();
             let status = status.borrow();
-            matches!(
-                &status.last_error,
-                Some(PeerError::Connect(ConnectError::Handshake {
-                    reason: CloseReason::Remote(refusal),
-                    ..
-                })) if is_reason(refusal)
-            )
+            // The error is kept after a later attempt has succeeded.
+            status.connected.is_none()
+                && matches!(
+                    &status.last_error,
+                    Some(PeerError::Connect(ConnectError::Handshake {
+                        reason: CloseReason::Remote(refusal),
+                        ..
+                    })) if is_reason(refusal)
+                )
         });
         refusing.map(|(node, _)| *node)
     }

@@ -131,6 +131,11 @@ impl NodeSecurity {
         *self.closed.borrow()
     }
 
+    /// Whether the settings allow connections without TLS. This never changes while the node runs.
+    pub(crate) fn allows_plain(&self) -> bool {
+        self.allows_plain
+    }
+
     /// Whether connections without TLS are possible.
     pub fn takes_plain(&self) -> bool {
         self.allows_plain && !self.is_closed()
