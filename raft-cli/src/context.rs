@@ -215,6 +215,12 @@ impl Context {
         }
     }
 
+    /// Replaces the client by one that accepts whichever cluster answers first.
+    pub(crate) fn reconnect(&mut self) -> Outcome {
+        self.client = connect(&self.global)?;
+        Ok(())
+    }
+
     /// A client whose requests end by the command's deadline.
     pub(crate) fn client(&self) -> Client {
         self.client.until(self.deadline)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv::Server;
@@ -9,7 +10,8 @@ use raft_kv::backup::{RestoreOptions, recover, restore};
 use raft_node::{DirectoryError, Exit, Fatal, NodeConfig, NodeControl, Replicated, StartError};
 use raft_sqlite::{Source, Sqlite};
 use tempfile::TempDir;
-use tokio::time::timeout;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 use xtask_fixtures::directory_copy::DirectoryCopy;
 use xtask_fixtures::free_ports::addresses;
 
@@ -104,27 +106,44 @@ async fn two_clusters_fail_health_and_status() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
+async fn health_waits_for_the_cluster_that_replaces_the_first_one() {
+    // The old cluster never passes `--all`, because a member is down.
+    let site = Arc::new(Site::new());
+    let old = start_store(site.sole_voter(1)).await;
+    let learner = Server::start(site.joining(3)).await.unwrap();
+    let add = format!("member add 3 {}", site.addresses[&3]);
+    site.cli(&[1], &add).exits(0);
+    stop_store(learner).await;
+
+    let shared = site.clone();
+    let health = spawn_blocking(move || shared.cli(&[1, 2], "health --all --wait 1m"));
+    // Let the command meet the old cluster.
+    sleep(Duration::from_secs(2)).await;
+    stop_store(old).await;
+
+    let _new = start_store(site.sole_voter(2)).await;
+    health.await.unwrap().exits(0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
 async fn a_sole_voter_that_was_rolled_back_is_reported_until_it_halts() {
     let site = Site::new();
     stop_store(start_store(site.sole_voter(1)).await).await;
     let copy = DirectoryCopy::take(&site.dir(1));
     let first = start_store(site.sole_voter(1)).await;
-    let second = Server::start(site.joining(2)).await.unwrap();
+    let _second = Server::start(site.joining(2)).await.unwrap();
     let _third = Server::start(site.joining(3)).await.unwrap();
     site.grow();
     stop_store(first).await;
     copy.roll_back();
 
-    // At another address, the leader does not reach it. Each start raises its term by one.
+    // At another address, the leader does not reach it.
     let mut hidden = site.sole_voter(1);
     hidden.listen.clone_from(&site.addresses[&4]);
-    let mut first = start_store(hidden.clone()).await;
+    let first = start_store(hidden.clone()).await;
     site.cli(&[4], "put only here").exits(0);
-    while first.status().await.unwrap().term < second.status().await.unwrap().term {
-        stop_store(first).await;
-        first = start_store(hidden.clone()).await;
-    }
-    site.assert_split_brain(&[4, 2, 3], "both lead term");
+    site.assert_split_brain(&[4, 2, 3], "both lead");
     stop_store(first).await;
 
     let first = Server::start(site.sole_voter(1)).await.unwrap();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raft_kv_api::{NodeStatus, counted};
+use raft_kv_client::EndpointState;
 use raft_kv_client::raw::{self, Overview};
 use raft_kv_command_line::advice;
 use raft_node_client::Health;
@@ -24,8 +25,8 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 ///
 /// Check that there is a leader, that a majority of voters answers it, that a read succeeds, and
 /// that no full disk prevents writes. All members must have the same data, and no node's
-/// certificate may expire within 7 days. All endpoints must belong to one cluster, and no term may
-/// have two leaders. Exit with status 10 if not.
+/// certificate may expire within 7 days. All endpoints must belong to one cluster, and no two nodes
+/// may lead independently. Exit with status 10 if not.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -49,6 +50,8 @@ struct Report {
     /// Without `--all`: problems of single members of a cluster that works.
     warnings: Vec<String>,
     hint: Cow<'static, str>,
+    /// Whether a node belongs to another cluster than the one that the client has met first.
+    has_other_cluster: bool,
 }
 
 pub(super) async fn health(context: &mut Context, args: &HealthArgs) -> Outcome {
@@ -78,6 +81,13 @@ pub(super) async fn health(context: &mut Context, args: &HealthArgs) -> Outcome 
             return print(context, report);
         }
         sleep(RETRY_INTERVAL).await;
+
+        // A client stays with its first cluster, which may be about to halt. The shell keeps its
+        // client, so that later commands do not write to another cluster unnoticed.
+        if report.has_other_cluster && !context.is_shell {
+            context.reconnect()?;
+            committed = None;
+        }
     }
 }
 
@@ -121,11 +131,13 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
         problems.extend(found.into_iter().map(|problem| problem.text));
     }
 
+    let mut statuses = overview.members.iter().map(|member| &member.status);
     Report {
         health,
         problems,
         warnings,
         hint,
+        has_other_cluster: statuses.any(|it| matches!(it, Err(EndpointState::OtherCluster))),
     }
 }
 
@@ -182,6 +194,7 @@ fn print(context: &mut Context, report: Report) -> Outcome {
         problems,
         warnings,
         hint,
+        ..
     } = report;
     let reasons: Vec<String> = health.failures.iter().cloned().chain(problems).collect();
     let is_healthy = reasons.is_empty();

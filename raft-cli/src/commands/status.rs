@@ -39,7 +39,7 @@ const NARROW_COLUMNS: [Column; 6] = [
 /// fits 80 columns, and long addresses are shortened.
 ///
 /// Ask all endpoints and members. Exit with status 10 if they belong to two clusters, or if two of
-/// them lead the same term.
+/// them lead independently.
 ///
 /// With --wide, VERSION is the member's release. CLUSTER VERSION is the version of commands and
 /// snapshots that is in force: `1 (supports 2)` on every member means that the leader is about to

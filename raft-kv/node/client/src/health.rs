@@ -10,7 +10,7 @@ use raft_node_protocol::{
 
 use super::failure::EndpointState;
 use super::info::{MemberInfo, MemberKind, member_info};
-use super::status::{Member, Overview, is_same};
+use super::status::{Member, Overview, are_rival_leaders, is_same};
 
 /// Whether a cluster works, as its members have answered.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -101,7 +101,7 @@ impl<E: AppError> Overview<E> {
         }
     }
 
-    /// Says that the nodes belong to two clusters, or that two of them lead the same term. Then
+    /// Says that the nodes belong to two clusters, or that two of them lead independently. Then
     /// clients with the same endpoints may see different data.
     pub fn split_brain(&self) -> Option<String> {
         let evidence = self.two_clusters().or_else(|| self.two_leaders())?;
@@ -131,18 +131,18 @@ impl<E: AppError> Overview<E> {
         ))
     }
 
-    /// Leaders of different terms prove nothing, because a deposed leader learns of that late.
+    /// Names two rival leaders with their addresses, because a copy has the id of its original.
     fn two_leaders(&self) -> Option<String> {
-        let mut leaders = BTreeMap::new();
-        for leader in self.answered().filter(|status| status.is_leader()) {
-            // A node may have answered at two addresses.
-            if let Some(other) = leaders.insert(leader.term, leader)
-                && (other.id, other.incarnation) != (leader.id, leader.incarnation)
-            {
-                return Some(format!(
-                    "nodes {} and {} both lead term {}",
-                    other.id, leader.id, leader.term
-                ));
+        for (position, first) in self.members.iter().enumerate() {
+            for second in &self.members[position + 1..] {
+                if let (Ok(a), Ok(b)) = (&first.status, &second.status)
+                    && are_rival_leaders(a, b)
+                {
+                    return Some(format!(
+                        "node {} at {} and node {} at {} both lead",
+                        a.id, first.address, b.id, second.address
+                    ));
+                }
             }
         }
         None
@@ -574,11 +574,14 @@ mod tests {
     }
 
     #[test]
-    fn two_leaders_are_a_failure_only_in_the_same_term() {
+    fn two_leaders_are_a_failure_unless_one_is_deposed() {
         let mut overview = healthy();
         status(&mut overview, 3).role = NodeRole::Leader;
         let summary = overview.health().summary();
-        assert_eq!(summary, "split brain: nodes 1 and 3 both lead term 4");
+        assert_eq!(
+            summary,
+            "split brain: node 1 at n1:1 and node 3 at n3:1 both lead"
+        );
 
         status(&mut overview, 3).term = 3;
         assert!(overview.health().works());

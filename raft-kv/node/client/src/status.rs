@@ -472,7 +472,9 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
             silent.push(member);
         } else if let Some(first) = members.iter_mut().find(|other| other.id == id) {
             // A copy of a node may run beside the original, and must not hide a second leader.
-            if led_term(&member) > led_term(first) {
+            if matches!((&first.status, status), (Ok(a), Ok(b)) if are_rival_leaders(a, b)) {
+                members.push(member);
+            } else if led_term(&member) > led_term(first) {
                 *first = member;
             }
         } else {
@@ -482,15 +484,46 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
 
     let newest = statuses.first().into_iter().flat_map(|it| &it.members);
     silent.extend(newest.filter(|it| it.is_unstarted()).map(not_asked));
-    // A node that has answered at one address is not missing because it is silent at another.
-    for member in silent {
-        if member.id.is_none() || !members.iter().any(|other| other.id == member.id) {
-            members.push(member);
-        }
-    }
+    add_silent(&mut members, silent);
 
     members.sort_by_key(|member| (member.id.is_none(), member.id));
     members
+}
+
+/// Adds the addresses that gave no status. A node that has answered at one address is not missing
+/// because it is silent at another. But an address of another cluster always gets a row.
+fn add_silent<E: AppError>(members: &mut Vec<Member<E>>, silent: Vec<Member<E>>) {
+    for member in silent {
+        if member.id.is_none() || !members.iter().any(|other| other.id == member.id) {
+            members.push(member);
+        } else if matches!(member.status, Err(EndpointState::OtherCluster)) {
+            members.push(Member::new(member.address, None, None, member.status));
+        }
+    }
+}
+
+/// Whether both nodes lead, and neither can be a deposed leader that has not learned of that yet.
+pub(super) fn are_rival_leaders(a: &NodeStatus, b: &NodeStatus) -> bool {
+    if !a.is_leader() || !b.is_leader() {
+        return false;
+    }
+
+    if a.term == b.term {
+        // One node may have answered at two addresses. A copy has its id and incarnation too.
+        let traits = |it: &NodeStatus| (it.id, it.incarnation, it.boot, is_sole_voter(it));
+        return traits(a) != traits(b);
+    }
+
+    // Nobody can depose a sole voter. But a cluster may have shrunk to one voter after deposing the
+    // earlier leader. That voter then has all committed entries.
+    let (earlier, later) = if a.term < b.term { (a, b) } else { (b, a) };
+    is_sole_voter(earlier) || (is_sole_voter(later) && later.last < earlier.commit)
+}
+
+/// Whether a node is the only voter in its own membership.
+fn is_sole_voter(status: &NodeStatus) -> bool {
+    let voters = status.members.iter().filter(|member| member.voter);
+    voters.map(|member| member.id).eq([status.id])
 }
 
 /// The term that a member says it leads. Returns `None`, which sorts first, for any other member.
@@ -701,6 +734,40 @@ mod tests {
         ];
         let overview = Overview::from_iter(merge(answers));
         assert!(overview.split_brain().is_some());
+    }
+
+    #[test]
+    fn a_member_that_has_moved_does_not_hide_another_cluster() {
+        let answers = vec![
+            ("moved:1".to_owned(), Ok(node(1, NodeRole::Leader, 4))),
+            ("n1:1".to_owned(), Err(EndpointState::OtherCluster)),
+        ];
+        assert_eq!(
+            Overview::from_iter(merge(answers)).split_brain().unwrap(),
+            "split brain: one cluster answers at moved:1, and another at n1:1"
+        );
+    }
+
+    #[test]
+    fn a_sole_voter_beside_a_leader_is_a_split_brain_unless_the_cluster_has_shrunk() {
+        let is_split = |id, term, last| {
+            let mut leader = node(1, NodeRole::Leader, 4);
+            leader.commit = 50;
+            let mut sole = node(id, NodeRole::Leader, term);
+            sole.members.retain(|member| member.id == id);
+            sole.last = last;
+
+            let answers = vec![("a:1".into(), Ok(leader)), ("b:1".into(), Ok(sole))];
+            Overview::from_iter(merge(answers)).split_brain().is_some()
+        };
+
+        // With id 1, the sole voter is a copy of the leader.
+        for id in [1, 2] {
+            assert!(is_split(id, 3, 60));
+            assert!(is_split(id, 4, 60));
+            assert!(is_split(id, 5, 40));
+        }
+        assert!(!is_split(2, 5, 60));
     }
 
     /// A node that is partitioned from the others may still answer clients.
