@@ -134,7 +134,7 @@ impl<E: AppError> Overview<E> {
     /// Names two rival leaders with their addresses, because a copy has the id of its original.
     fn two_leaders(&self) -> Option<String> {
         for (position, first) in self.members.iter().enumerate() {
-            for second in &self.members[position + 1..] {
+            for second in self.members.iter().skip(position + 1) {
                 if let (Ok(a), Ok(b)) = (&first.status, &second.status)
                     && are_rival_leaders(a, b)
                 {
