@@ -81,6 +81,7 @@
 //! - `incarnation` is decimal and defaults to the number of the sender.
 //! - `granted=no` refuses a vote. `transfer=yes` marks a vote request as part of a leadership
 //!   transfer.
+//! - `overheard=yes` passes the message to `Raft::overhear` instead of `Raft::receive`.
 //!
 //! ## Expected values
 //!
@@ -101,8 +102,7 @@ use crate::harness::{Cluster, DiskCopy, describe_envelope};
 use crate::slow_leaders::stopped_for;
 use goldenscript::Command;
 use raft_core::{
-    Boot, Config, Entry, Envelope, Incarnation, Index, LogId, RequestId, RoleName, Sender,
-    SnapshotPolicy, Term,
+    Boot, Config, Entry, Envelope, Incarnation, Index, LogId, RequestId, RoleName, SnapshotPolicy,
 };
 
 type Res<T> = Result<T, Box<dyn Error>>;
@@ -434,6 +434,7 @@ impl Script {
         let id = number("id", 1)?;
         let granted = args.take_key("granted").is_none_or(|text| text != "no");
         let transfer = args.take_key("transfer").is_some_and(|text| text == "yes");
+        let is_overheard = args.take_key("overheard") == Some("yes");
         let mut entry_id = |key: &str| args.take_key(key).map_or(Ok(LogId::ZERO), log_id);
         let last = entry_id("last")?;
         let prev = entry_id("prev")?;
@@ -470,18 +471,10 @@ impl Script {
         };
         let message =
             crate::harness::handwritten::handwritten(kind, id, fields).ok_or("unknown message")?;
-        let mut sender = crate::harness::member(from);
-        sender.incarnation = Incarnation(incarnation);
-        let envelope = Envelope {
-            cluster: crate::harness::CLUSTER,
-            from: Sender {
-                member: sender,
-                boot: Boot(boot),
-            },
-            to: crate::harness::member(to),
-            term: Term(term),
-            message,
-        };
+        let mut envelope = crate::harness::envelope(from, term, message);
+        envelope.from.member.incarnation = Incarnation(incarnation);
+        envelope.from.boot = Boot(boot);
+        envelope.to = crate::harness::member(to);
         let cluster = self.cluster();
         if kind == "snapshot" {
             let ids = (1..=last.index.0).map(|index| LogId::new(index, last.term.0));
@@ -490,7 +483,12 @@ impl Script {
                 .cargo
                 .insert((from, id), crate::harness::Content::new(content));
         }
-        cluster.deliver(envelope);
+        if is_overheard {
+            cluster.raft(to).overhear(&envelope);
+            cluster.drain(to);
+        } else {
+            cluster.deliver(envelope);
+        }
         Ok(String::new())
     }
 
