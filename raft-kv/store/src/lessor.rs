@@ -271,10 +271,14 @@ impl Lessor {
     /// Renews a lease.
     ///
     /// # Errors
-    /// [`KvError::NoSuchLease`] if it does not exist or its end was proposed.
-    /// [`RequestError::Busy`] if a new leader could start it with less than its full time. Then the
-    /// next checkpoint changes that.
+    /// [`KvError::NoSuchLease`] if it does not exist. [`RequestError::Busy`] if its end was
+    /// proposed, or a new leader could start it with less than its full time. Then the end or the
+    /// next checkpoint has to be applied first.
     pub(super) fn keep_alive(&mut self, id: LeaseId, lease: &Lease) -> Result<(), RequestError> {
+        // The proposal may be lost, and the next leader would then renew the lease.
+        if self.ending.contains_key(&id) {
+            return Err(RequestError::Busy);
+        }
         if !self.renewed.contains_key(&id) && self.end(id).is_none() {
             return Err(RequestError::App(KvError::NoSuchLease));
         }

@@ -363,8 +363,8 @@ impl Store {
     /// # Errors
     /// [`KvError::NoSuchLease`], or [`RequestError::ReadFailed`] if this node does not track
     /// the leases in that term yet. [`RequestError::Busy`] if the state contains a shorter
-    /// remaining time. Then try again after the next command, because [`tick`](Self::tick) returns
-    /// one that changes this.
+    /// remaining time, or the end of the lease is proposed. Then try again after the next command,
+    /// because [`tick`](Self::tick) returns one that changes this.
     pub fn keep_alive(&mut self, lease: LeaseId, leading: Term) -> Result<u64, RequestError> {
         let found = self
             .leases

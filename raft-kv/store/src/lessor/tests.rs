@@ -328,6 +328,22 @@ fn a_renewal_succeeds_only_when_no_checkpoint_contradicts_it() {
     assert_eq!(cluster.remaining_ms(), Some(3_600_000));
 }
 
+#[test]
+fn a_lease_is_reported_as_gone_only_when_its_end_is_committed() {
+    let mut cluster = Cluster::new(4000);
+    cluster.pass(5000);
+    assert_eq!(cluster.renew(), Err(RequestError::Busy));
+
+    cluster.change_leader();
+    assert_eq!(cluster.renew(), Ok(()));
+
+    cluster.pass_and_commit(6000);
+    assert_eq!(
+        cluster.renew(),
+        Err(RequestError::App(KvError::NoSuchLease))
+    );
+}
+
 /// Nobody renews it any more, but others may wait for its keys.
 #[test]
 fn the_leases_of_a_removed_user_end_soon() {
