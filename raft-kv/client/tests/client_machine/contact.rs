@@ -229,3 +229,21 @@ fn an_idle_client_connects_rarely() {
     let rounds = nodes.attempts / 3;
     assert!((360..=740).contains(&rounds), "{rounds} rounds in an hour");
 }
+
+#[test]
+fn the_address_of_a_redirection_stays_until_a_node_sends_the_members() {
+    let mut script = Script::new(&["a:1"]);
+    script.get(5000);
+    let a = script.up("a:1");
+    script.say(a, NodeRole::Follower, 3, Some("c:3"));
+    let c = script.up("c:3");
+
+    script.down(a);
+    script.down(c);
+    script.advance(2000);
+
+    let c = script.up("c:3");
+    script.announce(c, CLUSTER, 5, &["d:4".to_owned()]);
+    script.down(c);
+    assert_eq!(script.known(), ["a:1", "d:4"]);
+}

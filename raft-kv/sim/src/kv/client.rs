@@ -34,6 +34,8 @@ pub(super) struct Client {
     names: BTreeMap<LinkId, ConnectionId>,
     addresses: BTreeMap<ConnectionId, String>,
     given: Vec<String>,
+    /// The addresses that it has connected to.
+    reached: BTreeSet<String>,
     /// Whether a node has sent it the addresses of the members.
     knows_members: bool,
     /// Whether all nodes that it knew were lost for good before one of them named the members.
@@ -79,6 +81,7 @@ impl Client {
             names: BTreeMap::new(),
             addresses: BTreeMap::new(),
             given,
+            reached: BTreeSet::new(),
             knows_members: false,
             is_stranded: false,
             found: 0,
@@ -97,6 +100,7 @@ impl Client {
         if let Some(&connection) = self.names.get(&link) {
             let address = self.addresses.get(&connection);
             self.found += u64::from(address.is_some_and(|address| !self.given.contains(address)));
+            self.reached.extend(address.cloned());
             self.machine.connected(now, connection, cluster);
         }
     }
@@ -126,10 +130,9 @@ impl Client {
     /// Notes whether the client can find one of the remaining nodes. Does not ask the request
     /// machine, because an address that it forgets is a bug.
     pub(super) fn recovered(&mut self, hosts: &[usize]) {
-        let remaining: Vec<String> = hosts.iter().map(|&host| address(host)).collect();
-        // A client keeps the address from a redirection only as long as the connection.
-        let mut known = self.given.iter().chain(self.addresses.values());
-        self.is_stranded = !self.knows_members && !known.any(|it| remaining.contains(it));
+        let mut remaining = hosts.iter().map(|&host| address(host));
+        let knows_one = remaining.any(|it| self.given.contains(&it) || self.reached.contains(&it));
+        self.is_stranded = !self.knows_members && !knows_one;
     }
 
     pub(super) fn is_stranded(&self) -> bool {

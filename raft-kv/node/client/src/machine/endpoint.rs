@@ -2,7 +2,8 @@
 //!
 //! The list contains the addresses that the caller gave, and those of the current members. Other
 //! addresses are temporary: a request is for them, or a node named them as the leader's. They are
-//! removed when their connection ends.
+//! removed when their connection ends. But until a node has sent the members, every address that
+//! was reached counts as a member's, because it may be the only way to the cluster.
 
 use raft_node_protocol::{AppError, MemberAddresses};
 
@@ -162,6 +163,16 @@ impl<E: AppError> Endpoints<E> {
         // Former members are only needed as long as they are connected.
         for index in 0..self.list.len() {
             self.remove_unused(index);
+        }
+    }
+
+    /// Keeps an address that was reached, until a node sends the addresses of the members.
+    pub(super) fn presume_member(&mut self, index: EndpointIndex) {
+        if self.members_at == 0
+            && let Some(endpoint) = self.get_mut(index)
+            && !endpoint.given
+        {
+            endpoint.member = true;
         }
     }
 

@@ -282,6 +282,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         self.note_unreachable(now, &state);
+        if was_up {
+            self.endpoints.presume_member(index);
+        }
         self.endpoints.remove_unused(index);
         // If the connection was never open, `stay_in_contact` has planned the next attempt.
         if was_up {
