@@ -4,10 +4,14 @@ use bytes::Bytes;
 use raft_core::{
     ChangeStep, Incarnation, LogId, MemberId, MemberRole, Membership, MembershipChange, NodeId,
 };
+use raft_log::SUPERBLOCK;
+use raft_log_sim::records;
+use raft_node_disk::{MemoryFiles, load, members_file};
 use raft_node_machine::wire::cluster_id;
+use raft_node_replica::MemoryBackend;
 use raft_node_replica::bootstrap::{BootstrapMessage, Formed};
 
-use crate::replica_harness::{ELECTION_TICKS, World};
+use crate::replica_harness::{ELECTION_TICKS, Tally, World, dir, log_options};
 
 /// Enough for a change and its effects, and for finding a node that has moved.
 const LONG: u32 = 20 * ELECTION_TICKS;
@@ -354,4 +358,42 @@ fn a_removed_node_that_was_down_stops_sending() {
     world.start(leaves);
     world.run(LONG);
     is_quiet(&mut world, leaves);
+}
+
+/// The advice for a sole voter, to restore a backup, would discard a healthy cluster.
+#[test]
+fn a_repair_knows_the_voters_that_the_readable_log_lacks() {
+    let (mut world, first) = formed(1);
+    for node in [2, 3] {
+        let member = world.join(node);
+        take_in(&mut world, member);
+        world.run(LONG);
+    }
+    let status = world.replica(first).status().unwrap();
+    assert_eq!(status.membership.voters().len(), 3);
+    world.crash(first);
+
+    let disk = &world.hosts[&first].disk;
+    members_file::write(disk, dir(), status.membership_at.index, &status.membership).unwrap();
+    disk.rot(&dir().join(SUPERBLOCK), |bytes| bytes.fill(0));
+    disk.rot(&dir().join(format!("{:020}.seg", 1)), |bytes| {
+        let mut entries = records(bytes).into_iter().filter(|it| it.entry.is_some());
+        bytes[entries.nth(2).unwrap().bytes].fill(0);
+    });
+
+    let mut backend = MemoryBackend {
+        machine: Tally::default(),
+    };
+    let loaded = load::<MemoryFiles<Tally>, _>(
+        disk,
+        dir(),
+        first,
+        log_options(),
+        Incarnation(1),
+        &mut backend,
+    );
+
+    let repaired = loaded.unwrap().0.disk.unwrap();
+    assert!(repaired.has_one_voter(), "the log has a later membership");
+    assert_eq!(repaired.hard_state.claim, Some(status.last));
 }

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use raft_core::{LogId, MemberId, NodeId};
+use raft_core::{Index, LogId, MemberId, Membership, NodeId};
 use raft_log::{Damage, End, Files, OpenError, Options, Salvage};
 use raft_node_machine::wire::read_snapshot_head;
 use raft_node_protocol::StateKind;
@@ -12,7 +12,7 @@ use raft_node_replica::{FormedDisk, encode_fallback};
 use tracing::warn;
 
 use crate::directory::decode_identity;
-use crate::{DirectoryError, DiskError, recovered};
+use crate::{DirectoryError, DiskError, members_file, recovered};
 
 /// Why a damaged data directory was not repaired.
 #[derive(Debug, thiserror::Error)]
@@ -132,6 +132,7 @@ pub(crate) fn repair<F: Files>(
         },
     };
 
+    let recorded_members = members_file::read(&files, dir);
     let salvage = if found.is_in_backend {
         Salvage::open_without_snapshot(files, dir)
     } else {
@@ -140,7 +141,7 @@ pub(crate) fn repair<F: Files>(
     let mut salvage = salvage.map_err(|source| failed(source, 0))?;
 
     let member = member(&salvage, dir, id, kind)?;
-    let fallback = plan(&mut salvage, member).map_err(refused)?;
+    let fallback = plan(&mut salvage, member, recorded_members).map_err(refused)?;
     let Metadata {
         cluster,
         hard_state,
@@ -182,17 +183,25 @@ fn member<F: Files>(
 }
 
 /// Decides with which metadata the node starts, and checks that it can.
-fn plan<F: Files>(salvage: &mut Salvage<F>, me: MemberId) -> Result<Fallback, NoRepair> {
+fn plan<F: Files>(
+    salvage: &mut Salvage<F>,
+    me: MemberId,
+    recorded_members: Option<(Index, Membership)>,
+) -> Result<Fallback, NoRepair> {
     let metadata = safe_metadata(salvage).map_err(NoRepair::failed)?;
     let metadata = metadata.ok_or(NoRepair::VotesLost)?;
     let disk = salvaged(salvage, metadata).map_err(NoRepair::failed)?;
 
     let is_only_voter = match fallback(salvage).map_err(NoRepair::failed)? {
         Some(fallback) => fallback.is_only_voter,
-        // The readable memberships may be outdated, so they are the second choice.
-        None => disk
-            .and_then(|disk| disk.newest_membership())
-            .is_some_and(|(_, newest)| newest.is_only_voter(me)),
+        // The readable part of the log may end before the cluster grew. The file `members` tells.
+        None => {
+            let readable = disk.and_then(|disk| disk.newest_membership());
+            let readable = readable.map(|(at, membership)| (at.index, membership));
+            let known = readable.into_iter().chain(recorded_members);
+            let newest = known.max_by_key(|(at, _)| *at);
+            newest.is_some_and(|(_, newest)| newest.is_only_voter(me))
+        }
     };
 
     // The node would wait forever. Unchanged files leave all options to the operator.

@@ -181,7 +181,15 @@ pub fn initial_members(nodes: impl IntoIterator<Item = u64>) -> NodeAddresses {
         .collect()
 }
 
-fn dir() -> &'static Path {
+pub fn log_options() -> Options {
+    let mut options = Options::default();
+    options.segment_bytes = 4096;
+    options.record_bytes_max = 1024;
+    options.background = false;
+    options
+}
+
+pub fn dir() -> &'static Path {
     Path::new("/data")
 }
 
@@ -308,10 +316,6 @@ impl World {
         let machine = Tally(Vec::new(), version_max, 0);
         let backend = MemoryBackend { machine };
 
-        let mut options = Options::default();
-        options.segment_bytes = 4096;
-        options.record_bytes_max = 1024;
-        options.background = false;
         let incarnation = || {
             host.lives += 1;
             Incarnation(node * 1000 + host.lives)
@@ -320,7 +324,7 @@ impl World {
             host.disk.clone(),
             dir(),
             node,
-            options,
+            log_options(),
             &backend,
             incarnation,
         );
