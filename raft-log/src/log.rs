@@ -49,7 +49,7 @@ pub struct Log<F: Files = OsFiles> {
     /// Whether the watermark in the superblock equals `end`.
     pub(crate) is_watermark_current: bool,
     pub(crate) metadata: Option<Vec<u8>>,
-    /// What [`clean_up`](Self::clean_up) has to remove.
+    /// The unused files that the opening has not removed.
     pub(crate) leftovers: Leftovers,
     /// Whether the directory may contain files that a repair has kept.
     pub(crate) has_damaged_files: bool,
@@ -679,7 +679,10 @@ impl<F: Files> Log<F> {
             (number, size)
         });
         let recycled = self.preparer.recycle_or_remove(released);
-        self.poison_on_error(recycled)
+        self.poison_on_error(recycled)?;
+
+        let removed = self.remove_leftover_segments();
+        self.poison_on_error(removed)
     }
 }
 

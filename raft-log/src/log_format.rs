@@ -288,8 +288,8 @@
 //!
 //!    There are two exceptions, in which no crash explains the sign, so it is *damage*:
 //!    - One copy of the superblock does not verify.
-//!    - The chain ends at a record with a valid header and a wrong payload. The payload lies where
-//!      zeros were, and has no zero as its last byte or next to a multiple of 512.
+//!    - The file of the marked snapshot is gone, and a newer one exists. Only a durable mark lets
+//!      the log remove a snapshot, so that mark was in the lost batch.
 //! 7. A boot record with a higher number than the superblock is *damage*, unless one copy of the
 //!    superblock does not verify. That copy may have been the newer one.
 //!

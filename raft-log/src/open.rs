@@ -147,8 +147,7 @@ impl<F: Files> Log<F> {
         drop(read_ahead);
 
         let facts = &superblock.facts;
-        let index = recovered.as_ref().map(|recovered| &recovered.index);
-        let plan = snapshot::examine(&files, dir, &snapshots, index)?;
+        let plan = snapshot::examine(&files, dir, &snapshots, recovered.as_ref())?;
 
         // Everything is verified. The disk is changed only from here on.
         snapshot::remove(&files, dir, &plan.temporaries)?;
@@ -207,32 +206,44 @@ impl<F: Files> Log<F> {
         Ok((log, recovery))
     }
 
-    /// Removes the files that the opening has found unused, and prepares the next segment. With
+    /// Removes the snapshots that the opening has found unused, and prepares the next segment. With
     /// [`Options::defers_cleanup`], call it before the first commit.
     ///
     /// # Errors
     /// [`OpenError::Io`].
     pub fn clean_up(&mut self) -> Result<(), OpenError> {
-        self.options.defers_cleanup = false;
-        let leftovers = std::mem::take(&mut self.leftovers);
-        self.preparer.segment_dir().remove(leftovers.segments)?;
-        self.preparer.order(self.active.header.number + 1);
+        let next = self.active.header.number + 1;
+        if self.options.defers_cleanup {
+            // The caller may not have read all of its files yet.
+            self.preparer.prefer_new_file(next);
+            self.options.defers_cleanup = false;
+        }
+        self.preparer.order(next);
 
-        if !leftovers.snapshots.is_empty() {
-            snapshot::remove(&self.files, &self.dir, &leftovers.snapshots)?;
+        let snapshots = std::mem::take(&mut self.leftovers.snapshots);
+        if !snapshots.is_empty() {
+            snapshot::remove(&self.files, &self.dir, &snapshots)?;
             // If a removed snapshot came back, a later opening could mark it.
             sync_dir(&self.files, &self.dir)?;
         }
         Ok(())
     }
 
-    /// Removes all but two of the compacted segments that are kept for reuse, if that frees more
-    /// than `free_bytes`, the free space of the disk.
+    /// Removes all compacted segments but two for reuse, if that frees more than `free_bytes`, the
+    /// free space of the disk.
     ///
     /// # Errors
     /// [`OpenError::Io`].
     pub fn return_space(&mut self, free_bytes: u64) -> Result<(), OpenError> {
+        if free_bytes < self.leftovers.segments.len() as u64 * self.options.segment_bytes {
+            self.remove_leftover_segments()?;
+        }
         Ok(self.preparer.return_space(free_bytes)?)
+    }
+
+    pub(crate) fn remove_leftover_segments(&mut self) -> Result<(), Failure> {
+        let segments = std::mem::take(&mut self.leftovers.segments);
+        self.preparer.segment_dir().remove(segments)
     }
 
     /// Writes the boot number as a record. Also marks a snapshot that was finished before a crash
@@ -261,7 +272,9 @@ impl<F: Files> Log<F> {
 /// The files that an opening has found unused.
 #[derive(Default)]
 pub(crate) struct Leftovers {
+    /// Compacted segments that cannot be reused. They stay until the next compaction.
     segments: Vec<u64>,
+    /// Old snapshots. They stay until [`Log::clean_up`].
     snapshots: Vec<String>,
 }
 
@@ -342,13 +355,7 @@ pub(crate) fn examine<F: Files>(
     if let Some(tail) = &recovered.trimmed
         && superblock.one_copy
     {
-        let next = Some(recovered.index.last.saturating_add(1));
-        return Err(OpenError::corrupt(
-            &tail.file,
-            tail.offset,
-            next,
-            Damage::LastBatch,
-        ));
+        return Err(tail.as_damage(&recovered.index));
     }
 
     Ok(Some(recovered))

@@ -45,9 +45,9 @@ pub struct Options {
     /// Without them, the calls that open the log or start a segment take longer. But the order of
     /// all file operations then depends only on the calls, as simulations need it.
     pub background: bool,
-    /// Whether opening leaves old snapshots and compacted segments as they are, until
-    /// [`Log::clean_up`](crate::Log::clean_up). They may have the only copy of what the caller then
-    /// finds damaged. Default false.
+    /// Whether opening leaves old snapshots as they are until [`Log::clean_up`](crate::Log::clean_up),
+    /// and compacted segments until later writes begin a segment or compact the log. They may have
+    /// the only copy of what the caller then finds damaged. Default false.
     ///
     /// Opening still finishes the last compaction, and reuses a segment if the disk is full.
     pub defers_cleanup: bool,

@@ -131,10 +131,11 @@ impl<F: Files> Preparer<F> {
         };
     }
 
-    /// Creates segment `number` now, unless its file exists. Then [`Preparer::take`] overwrites a
-    /// compacted segment only if that has failed for lack of space or descriptors.
+    /// Creates segment `number` now, if it would otherwise overwrite a compacted segment. Then that
+    /// happens only if the creation has failed for lack of space or descriptors.
     pub(crate) fn prefer_new_file(&mut self, number: u64) {
-        if matches!(self.next, Next::None) && !self.spares.contains(number) {
+        let would_overwrite = !self.spares.is_empty() && !self.spares.contains(number);
+        if matches!(self.next, Next::None) && would_overwrite {
             let size = self.sizes.of(number);
             self.next = Next::Done(self.segment_dir.create(number, size, &self.stop));
         }

@@ -45,6 +45,14 @@ pub struct TrimmedTail {
     pub records: u64,
 }
 
+impl TrimmedTail {
+    /// The error for a tail that no crash explains. `index` has the records before it.
+    pub(crate) fn as_damage(&self, index: &Index) -> OpenError {
+        let next = Some(index.last.saturating_add(1));
+        OpenError::corrupt(&self.file, self.offset, next, Damage::LastBatch)
+    }
+}
+
 /// The content of a log.
 pub(crate) struct Recovered<F: Files> {
     pub(crate) index: Index,
@@ -403,19 +411,7 @@ impl<F: Files> Scan<F> {
         let end = self.state.end.offset;
 
         let tail = read_tail(window, end, stopped, &segment.header).map_err(failed)?;
-        self.judge_tail(segment, stopped, &tail)?;
-
-        if is_written_but_invalid(window, end, stopped, &segment.header).map_err(failed)? {
-            let next = Some(self.state.index.last + 1);
-            let damage = Damage::LastBatch;
-            return Err(OpenError::corrupt(
-                &segment.path,
-                stopped.into(),
-                next,
-                damage,
-            ));
-        }
-        Ok(())
+        self.judge_tail(segment, stopped, &tail)
     }
 
     /// Decides whether the log ends in damage or in an incomplete write.
@@ -533,38 +529,4 @@ fn cleared_to(end: u32, header: &SegmentHeader) -> u32 {
     } else {
         header.size
     }
-}
-
-/// Whether the record at `offset` has a valid header and a wrong payload that no crash explains.
-/// `end` is the end of the last complete batch.
-///
-/// Where there were zeros before, a sector that was not written completely still starts or ends
-/// with one. If no sector of the payload does, it was written, and has changed since.
-fn is_written_but_invalid<F: Files>(
-    window: &mut Window<'_, F>,
-    end: u32,
-    offset: u32,
-    segment: &SegmentHeader,
-) -> std::io::Result<bool> {
-    const SECTOR_BYTES: u32 = 512;
-    let Some(header) = window.header(offset)? else {
-        return Ok(false);
-    };
-
-    let from = offset + RECORD_HEADER_BYTES as u32;
-    let to = from + header.length;
-    // Beyond the cleared area, a recycled file has old bytes. There, a sector that was never
-    // written need not contain zeros.
-    if to > cleared_to(end, segment) || window.record(offset)?.is_some() {
-        return Ok(false);
-    }
-
-    let starts = (from.next_multiple_of(SECTOR_BYTES)..to).step_by(SECTOR_BYTES as usize);
-    let edges = starts.flat_map(|start| [start - 1, start]).chain([to - 1]);
-    for edge in edges.filter(|&edge| edge >= from) {
-        if window.bytes_at(edge, 1)? == [0] {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }

@@ -395,9 +395,10 @@ fn damage_to_the_last_batch_is_reported_if_no_crash_explains_it() {
             }
         ),
     };
+    // A disk that loses power during a write may leave any bytes in a sector.
     let changed = disk.fork();
     flip(&changed, &segment(1), end - 700, 1);
-    assert!(is_reported(&changed));
+    assert!(!is_reported(&changed));
     // A sector of zeros may never have been written.
     disk.rot(&segment(1), |bytes| bytes[1024..1536].fill(0));
     assert!(!is_reported(&disk.fork()));

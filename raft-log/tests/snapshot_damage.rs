@@ -5,7 +5,8 @@ use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
 use crate::common::{
-    append, assert_matches, content, open, seal, snapshot_file, try_open, write_snapshot,
+    append, assert_matches, content, last_or_damage, open, seal, segment, snapshot_file, try_open,
+    used, write_snapshot,
 };
 use crate::harness::{bits, lengths_to_truncate};
 use proptest::prelude::*;
@@ -383,4 +384,26 @@ proptest! {
         third.snapshots().open(&id).unwrap().read_to_end(&mut read).unwrap();
         prop_assert_eq!(&read, &payload);
     }
+}
+
+/// The log has removed the older snapshot, so no operator could put it back.
+#[test]
+fn a_corrupted_mark_in_the_last_batch_is_not_reported_as_a_missing_file() {
+    let Subject {
+        disk,
+        mut log,
+        file,
+        ..
+    } = subject();
+    let newer = write_snapshot(&log, 8, 1, &payload(1));
+    log.commit(Batch::new().snapshot(&newer)).unwrap();
+    disk.kill();
+    assert_eq!(disk.content(&file), None);
+
+    disk.rot(&segment(1), |bytes| {
+        let last = used(bytes) - 1;
+        bytes[last] = 0;
+    });
+
+    assert_eq!(last_or_damage(&disk), Err((segment(1), Damage::LastBatch)));
 }

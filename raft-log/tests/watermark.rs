@@ -35,7 +35,7 @@ fn updating_the_watermark_writes_only_the_superblock() {
 }
 
 /// Every flipped bit of the last batch is reported as damage if the watermark covers it. Without
-/// the watermark, one in a header looks like an incomplete write, and the batch is trimmed.
+/// the watermark, it looks like an incomplete write, and the batch is trimmed.
 #[test]
 fn damage_before_the_watermark_is_always_found() {
     let disk = SimDisk::new();
@@ -60,12 +60,9 @@ fn damage_before_the_watermark_is_always_found() {
                     index: Some(2),
                     file,
                     ..
-                }) if file == segment(1) => {}
+                }) if current && file == segment(1) => {}
                 Ok((log, recovery)) if !current && log.last_index() == 1 => {
                     assert!(recovery.trimmed.is_some() && !recovery.clean);
-                    // A zero in the payload can look like an unwritten part of a sector.
-                    let made_zero = whole[bit / 8] == 1 << (bit % 8);
-                    assert!(bit / 8 < ends - 60 || made_zero, "bit {bit}");
                 }
                 other => panic!("bit {bit}, current {current}: {other:?}"),
             }

@@ -66,8 +66,7 @@ impl<F: Files> Inspection<F> {
         let facts = &superblock.facts;
         let segment_dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &facts.identity);
         let recovered = examine(&segment_dir, &superblock, &numbers, None)?;
-        let index = recovered.as_ref().map(|recovered| &recovered.index);
-        let plan = snapshot::examine(&self.files, &self.dir, &snapshots, index)?;
+        let plan = snapshot::examine(&self.files, &self.dir, &snapshots, recovered.as_ref())?;
 
         let boot = next_boot(facts, recovered.as_ref());
         let clean = is_clean(facts, recovered.as_ref());

@@ -8,7 +8,7 @@ use super::verify::{identify, open_checked};
 use super::{SnapshotId, is_temporary, parse_name, snapshot_name};
 use crate::error::{Failure, OpenError};
 use crate::files::Files;
-use crate::index::Index;
+use crate::recovery::Recovered;
 
 /// What to do with the snapshot files.
 #[derive(Debug, Default)]
@@ -25,23 +25,32 @@ pub(crate) struct Plan {
 }
 
 /// Examines all snapshot files without changing them. The marked one must exist, with valid length,
-/// header and footer. `index` is `None` if there is no log yet.
+/// header and footer. `log` is `None` if there is no log yet.
 pub(crate) fn examine<F: Files>(
     files: &F,
     dir: &Path,
     names: &[String],
-    index: Option<&Index>,
+    log: Option<&Recovered<F>>,
 ) -> Result<Plan, OpenError> {
+    let mut found: Vec<_> = names.iter().filter_map(|name| parse_name(name)).collect();
+    // Newest first, because it makes all others obsolete.
+    found.sort_unstable_by_key(|&id| std::cmp::Reverse(id));
+
+    let index = log.map(|log| &log.index);
     let marked = index.and_then(|index| index.snapshot);
-    if let Some(id) = marked {
+    if let Some((log, id)) = log.zip(marked) {
+        // The lost batch has marked a newer snapshot, and the log itself has removed this file.
+        // So the error must not ask the operator to put it back.
+        let is_replaced = !found.contains(&(id.index, id.term))
+            && found.first().is_some_and(|&(newest, _)| newest > id.index);
+        if is_replaced && let Some(tail) = &log.trimmed {
+            return Err(tail.as_damage(&log.index));
+        }
+
         // The blocks are verified when they are read. Reading all of them here would delay each
         // start.
         open_checked(files, &dir.join(snapshot_name(id.index, id.term)), &id)?;
     }
-
-    let mut found: Vec<_> = names.iter().filter_map(|name| parse_name(name)).collect();
-    // Newest first, because it makes all others obsolete.
-    found.sort_unstable_by_key(|&id| std::cmp::Reverse(id));
 
     let mut plan = Plan {
         temporaries: names

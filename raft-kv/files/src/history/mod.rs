@@ -4,7 +4,7 @@
 //! The replicated state has only the newest changes. Each node writes its changes to immutable
 //! files, and then releases them from memory. The files are not replicated state: no
 //! command depends on them, and each node has its own limit. They hold only committed changes, so a
-//! file stays valid even if it is ahead of the log after a crash.
+//! file stays valid even if it is ahead of the log after a crash, unless the cluster has lost them.
 //!
 //! The [`Keeper`] decides what to write, remove and `fetch`. It does no I/O: the `worker` runs
 //! its tasks. Readers use the [`Archive`], the list of the files, for a `query` or a `watch`.

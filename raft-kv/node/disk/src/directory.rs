@@ -280,7 +280,7 @@ fn open_as<D: BackendFiles<F>, F: Files>(
     );
     if let Some(tail) = &recovery.trimmed {
         warn!(file = %tail.file.display(), offset = tail.offset, bytes = tail.bytes, records = tail.records,
-            "removed an incomplete write at the end of the log. That is normal after a crash, but a disk that loses synced data leaves the same bytes");
+            "removed an incomplete write at the end of the log. That is normal after a crash, but a corrupted acknowledged write looks the same. If there are other voters, this node asks them before it votes");
     }
 
     let member = MemberId {

@@ -635,7 +635,7 @@ fn a_start_reuses_a_compacted_segment_if_the_disk_has_no_space_for_another() {
 
 /// A damaged large value does not stop a start.
 #[test]
-fn a_value_that_is_lost_with_a_reused_segment_is_reported() {
+fn an_ordinary_start_keeps_the_last_copy_of_a_value() {
     let mut cluster = Cluster::new(1, CHECKPOINTS);
     for number in 0..24 {
         cluster.execute(Operation::Put(put(number, "large"), vec![]));
@@ -644,23 +644,23 @@ fn a_value_that_is_lost_with_a_reused_segment_is_reported() {
     cluster.snapshot(0, 0);
     cluster.stop_all();
 
-    // Without the file that was prepared for the next segment, a start takes a compacted one.
-    let mut losses = 0;
+    let mut saved = 0;
     for number in 0..24 {
         let disk = &cluster.disk.fork();
-        disk.lose(files(disk, ".seg").last().unwrap());
+        // The start needs a file for the next segment. It could reuse one, and has no use for another.
+        let segments = files(disk, ".seg");
+        disk.lose(segments.last().unwrap());
+        disk.rot(&segments[0], |bytes| bytes[20] ^= 3);
         destroy_value(disk, number);
         let (before, _) = cluster.recover(disk).unwrap();
 
         assert_eq!(Cluster::start(disk, 0), Start::Ordinary);
 
         let (after, _) = cluster.recover(disk).unwrap();
-        if before.is_complete() && !after.is_complete() {
-            assert!(after.lost.named.contains(&key(number).into()));
-            losses += 1;
-        }
+        assert_eq!(after.lost.named, before.lost.named, "value {number}");
+        saved += u32::from(after.lost.is_empty());
     }
-    assert!(losses > 0, "the reused segment had no value");
+    assert!(saved > 0, "no compacted segment had a value");
 }
 
 #[test]

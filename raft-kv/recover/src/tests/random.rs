@@ -9,11 +9,10 @@ use raft_kv_api::{
     Compact, Condition, Delete, Grant, KeyRange, Operation, Put, Revoke, Step, Transaction,
 };
 use raft_kv_store::{Item, Store};
-use raft_log::inspect::Inspection;
 use raft_log_sim::{SimDisk, records};
 
 use super::super::{Obstacle, RecoverError, Recovered};
-use super::cluster::{CHECKPOINTS, Cluster, Start, WHOLE, dir};
+use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir};
 use fastrand::Rng;
 
 /// This many cases damage the directories of the same cluster.
@@ -403,36 +402,6 @@ fn check_reported_end(cluster: &Cluster, copies: &Copies, damage: &Damage, outco
     assert!(Some(reported) >= newest, "{newest:?}: {recovered:?}");
 }
 
-/// Starts each node, and checks that a recovery then saves as much as before.
-///
-/// A node that needs no repair goes on to write, so it may reuse or remove compacted segments. See
-/// "Before you start a damaged node" in `docs/operations/recovery.md`.
-fn check_starts(cluster: &Cluster, disk: &SimDisk) {
-    let before = disk.fork();
-
-    for node in 0..cluster.nodes.len() {
-        let has_files = disk.files().iter().any(|it| it.starts_with(dir(node)));
-        if has_files && Cluster::start(disk, node) == Start::Ordinary {
-            let mut reused = compacted_segments(&before, node);
-            reused.retain(|file| before.content(file).is_some() && disk.content(file).is_none());
-            reused.iter().for_each(|file| before.lose(file));
-        }
-    }
-
-    check_no_less(&cluster.recover(&before), &cluster.recover(disk));
-}
-
-/// The names of all segments before those in use. Empty if the log is damaged.
-fn compacted_segments(disk: &SimDisk, node: usize) -> Vec<PathBuf> {
-    let log = Inspection::open_with(disk.clone(), &dir(node));
-    let Ok(Ok(verified)) = log.map(|log| log.verify()) else {
-        return Vec::new();
-    };
-
-    let path = |number| dir(node).join(format!("{number:020}.seg"));
-    (1..*verified.segments.start()).map(path).collect()
-}
-
 fn check_no_less(before: &Outcome, after: &Outcome) {
     let Ok((before, saved_before)) = before else {
         return;
@@ -465,7 +434,7 @@ fn kind_of(outcome: &Outcome) -> &'static str {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn any_damage_costs_only_what_has_no_copy_also_after_a_start() {
+fn any_damage_costs_only_what_has_no_copy_and_a_start_costs_nothing() {
     let mut prepared = None;
     let mut kinds = BTreeMap::<_, u32>::new();
 
@@ -479,15 +448,24 @@ fn any_damage_costs_only_what_has_no_copy_also_after_a_start() {
         let disk = cluster.disk.fork();
 
         let damage = Damage::random(&disk, rng);
-        let outcome = cluster.recover(&disk);
+        let mut outcome = cluster.recover(&disk);
         check_progress(cluster, copies, &damage, &outcome);
         check_reported_end(cluster, copies, &damage, &outcome);
         *kinds.entry(kind_of(&outcome)).or_default() += 1;
 
-        // The second start meets what the first repair has left, with more damage.
-        check_starts(cluster, &disk);
-        Damage::random(&disk, rng);
-        check_starts(cluster, &disk);
+        // A second start meets what the first repair has left, with more damage.
+        for is_damaged_again in [false, true] {
+            if is_damaged_again {
+                Damage::random(&disk, rng);
+                outcome = cluster.recover(&disk);
+            }
+            for node in 0..cluster.nodes.len() {
+                if disk.files().iter().any(|it| it.starts_with(dir(node))) {
+                    Cluster::start(&disk, node);
+                }
+            }
+            check_no_less(&outcome, &cluster.recover(&disk));
+        }
 
         // Few witnesses are left, and the end of a term is hidden.
         let disk = cluster.disk.fork();

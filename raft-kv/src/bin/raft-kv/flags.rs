@@ -164,7 +164,8 @@ pub(crate) enum LogVerb {
     /// Check all files of a stopped node, and list the damaged ones
     ///
     /// An incomplete write at the end of the log is normal after a crash, and the next start
-    /// removes it. Damage to the last writes before a crash can look the same.
+    /// removes it. Damage to the last writes before a crash looks the same, and counts as intact.
+    /// So does an old copy of the directory. The node gets such writes back from the other voters.
     ///
     /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged, in use, not of a node, of a newer
     /// release, or with a database, which only its own program can check.

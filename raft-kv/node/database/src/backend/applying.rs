@@ -83,7 +83,8 @@ impl Applying {
             return Poll::Ready(Err(Fatal::Database(format!(
                 "it has applied entry {applied}, which contradicts entry {at} of the log. The \
                  other members may run on old copies of their data directories. If they are right, \
-                 move the directory `{DATABASE_DIR}` away, and start the node again"
+                 move the directory `{DATABASE_DIR}` away, and start the node again. If this node \
+                 is the only voter, its log has lost entries: import the database into a new cluster"
             ))));
         }
 
