@@ -67,8 +67,20 @@ marks! {
     OldTerm,
     /// A node repaired its damaged data directory.
     Repaired,
-    /// A leader sent entries again that a node had acknowledged, and lost to damage.
+    /// A leader sent entries again that a node had acknowledged, and then lost.
     EntriesSentAgain,
+    /// A node restarted from an old copy of its disk.
+    RolledBack,
+    /// The last write of a node was corrupted, and nothing proved that it had been complete.
+    LastWriteCorrupted,
+    /// One of these two faults hit a leader.
+    LeaderForgot,
+    /// A leader proved to a node that it had forgotten entries.
+    ForgettingProved,
+    /// A node went on without a voter or its log, after the timeout of its survey.
+    SurveyTimedOut,
+    /// A node refused a lower boot of a node whose earlier process still seemed to be connected.
+    LowerBootRefused,
     /// A node received everything that it had lost to damage.
     ClaimEnded,
     /// All voters had lost entries, and repaired each other without a leader.
@@ -193,6 +205,8 @@ marks! {
     RevokedWhileReading,
     /// The renewal of a lease waited for the next entry.
     RenewalWaited,
+    /// The renewal of a lease was refused, because the lease was gone.
+    RenewalRefused,
     /// A long write of a user got its turn.
     LongWrite,
     /// The log has a command `Put`.

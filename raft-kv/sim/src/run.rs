@@ -347,7 +347,8 @@ impl<A: App> World<A> {
         let majority = belong / 2 + 1;
         let rng = &mut self.rngs.nodes;
         // While the membership may change, it is unknown which nodes are a majority.
-        let with_all = rng.bool() || changes;
+        // A node that has forgotten something needs the answers of all voters.
+        let with_all = rng.bool() || changes || self.rollbacks.forgetful_host().is_some();
         let mut core = good.clone();
         // A node that has lost the end of its log votes only after the next election.
         core.retain(|&host| with_all || self.hosts[host].data == Data::Whole);

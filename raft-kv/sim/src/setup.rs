@@ -127,8 +127,10 @@ pub struct Tuning {
 impl Setup {
     /// Returns whether a limit or a fault may destroy all copies of a part of the history.
     pub(crate) fn may_lose_history(&self) -> bool {
-        use Fault::{DiskError, FullDisk, Membership, Rot, Standby, Wipe};
-        let faults = [DiskError, FullDisk, Membership, Rot, Standby, Wipe];
+        use Fault::{DiskError, FullDisk, Membership, Rollback, Rot, Standby, Wipe};
+        let faults = [
+            DiskError, FullDisk, Membership, Rollback, Rot, Standby, Wipe,
+        ];
         self.tuning.history.bytes_max < u64::MAX
             || faults.into_iter().any(|fault| self.faults.has(fault))
     }

@@ -10,6 +10,7 @@ use crate::app::{App, Effect, LocalRequest, Sim};
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::{EventQueue, Time};
 use crate::faults::divergence::Comparisons;
+use crate::faults::rollback::{PlannedRollback, Rollbacks};
 use crate::faults::standby::Replacements;
 use crate::faults::upgrade::first_releases;
 use crate::faults::{Fault, Occurrence};
@@ -87,6 +88,8 @@ pub(crate) enum Event {
     Client { client: usize },
     /// Inject a fault of this class.
     Fault(Fault),
+    /// Let a node forget.
+    Rollback(PlannedRollback),
     /// End a fault.
     Heal(Heal),
 }
@@ -121,6 +124,7 @@ pub(crate) struct World<A: App> {
     pub(crate) app: A,
     pub(crate) checks: Checks,
     pub(crate) replacements: Replacements,
+    pub(crate) rollbacks: Rollbacks,
     pub(crate) comparisons: Comparisons,
     pub(crate) trace: Trace,
     pub(crate) marks: Marks,
@@ -177,6 +181,7 @@ impl<A: App> World<A> {
             app,
             checks: Checks::new(setup.hosts()),
             replacements: Replacements::default(),
+            rollbacks: Rollbacks::default(),
             comparisons: Comparisons::default(),
             trace: Trace::new(whole_trace),
             marks: Marks::default(),
@@ -287,6 +292,7 @@ impl<A: App> World<A> {
             Event::Timer { link, side } => self.timer(link, side),
             Event::Client { client } => self.with_app(|app, sim| app.wake(client, sim)),
             Event::Fault(fault) => self.inject(fault),
+            Event::Rollback(plan) => self.roll_back(plan),
             Event::Heal(heal) => self.heal(heal),
         }
     }

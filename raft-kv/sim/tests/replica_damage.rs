@@ -175,6 +175,8 @@ impl Node {
         let mut core = Config::new(7);
         core.election_timeout_ticks = ELECTION_TICKS;
         core.heartbeat_ticks = 3;
+        // The tests play only a leader, and no voters that could answer.
+        core.survey_timeout_ticks = Some(0);
         let history = HistoryConfig::new(HISTORY_BYTES_MAX);
         let backend = StoreBackend::new(machine, history, DataConfig::new(0));
         let membership = disk.initial_membership.clone().unwrap();

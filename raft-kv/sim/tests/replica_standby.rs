@@ -280,7 +280,9 @@ fn a_pause_survives_new_leaders_and_restarts_and_then_ends() {
         2 * T - 2 * SOON,
         "replacements are paused for another",
     );
-    becomes(&mut world, 4 * SOON, &[1, 2, 4]);
+    // The restarted nodes had no leader until their surveys gave up on node 3.
+    let survey_timeout = 5 * ELECTION_TICKS;
+    becomes(&mut world, 4 * SOON + survey_timeout, &[1, 2, 4]);
 }
 
 #[test]

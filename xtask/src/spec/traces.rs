@@ -41,7 +41,8 @@ pub(super) const BUGS: [&str; 16] = [
 
 /// The options of the simulator. Few clients keep the logs short. Damage is left out, because the
 /// traces do not say what it has destroyed.
-const SETUP: &str = "--clients 2 --coordination 0,0,0,300 --horizon 30 --exactly all,-rot,-standby";
+const SETUP: &str =
+    "--clients 2 --coordination 0,0,0,300 --horizon 30 --exactly all,-rot,-rollback,-standby";
 
 /// One TLC process replays this number of seeds, and at most this number of runs with bugs.
 const BATCH: usize = 2;

@@ -13,6 +13,7 @@ use raft_node_replica::{DiskEvent, FoundDamage};
 
 use super::Fault;
 use super::damage_aimed::critical_records;
+use super::last_write::LastWrite;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::node::backend::{OpenFiles, SimBackend};
@@ -36,25 +37,25 @@ pub(crate) enum Data {
 
 impl<A: App> World<A> {
     /// Damages one file of a node or all of them. Usually its process ends first.
-    pub(super) fn rot(&mut self, host: usize, time: Duration, rng: &mut Rng) -> Checked {
+    pub(super) fn rot(&mut self, host: usize, time: Duration, rng: &mut Rng) {
         // A second damage could destroy the watermark that reveals the first.
         if !self.may_lose_data(host) || matches!(self.hosts[host].data, Data::Damaged { .. }) {
-            return Ok(());
+            return;
         }
 
-        // Update the watermark, as an idle log does. Otherwise, damage to the last batch may look
-        // like an incomplete write.
-        if let Some(process) = &mut self.hosts[host].process
-            && let Err(error) = process.log.update_watermark()
-        {
-            return self.write_failed(host, &error.to_string());
-        }
-
+        let last_write = LastWrite::find(&self.hosts[host].disk);
         if rng.u8(0..3) == 0 {
             self.rot_while_running(host, time, rng);
-            return Ok(());
+        } else {
+            self.rot_while_down(host, time, rng);
         }
 
+        if let Some(last_write) = last_write {
+            self.follow_last_write(host, &last_write);
+        }
+    }
+
+    fn rot_while_down(&mut self, host: usize, time: Duration, rng: &mut Rng) {
         self.kill_process(host, "killed");
         let disk = self.hosts[host].disk.clone();
         let mut files = disk.files();
@@ -73,7 +74,6 @@ impl<A: App> World<A> {
         self.note_damage(host, &files);
         self.hosts[host].damaged = true;
         self.start_in(host, time / 2);
-        Ok(())
     }
 
     fn note_damage(&mut self, host: usize, files: &[PathBuf]) {

@@ -10,7 +10,6 @@ use raft_core::LogId;
 use raft_log_sim::{FoundRecord, SimDisk, records};
 
 use crate::app::App;
-use crate::network::Endpoint;
 use crate::world::{Checked, Heal, World};
 
 /// The records of a segment that are next to a truncation, a change of term, or its border.
@@ -162,12 +161,7 @@ impl<A: App> World<A> {
         let timeout = self.setup.tuning.election_timeout;
 
         let snapshots = self.snapshots_of(hosts);
-        self.record_fault(format!("node {} is cut off from all nodes", leader + 1));
-        for host in (0..self.hosts.len()).filter(|host| *host != leader) {
-            let a = Endpoint::Host(leader);
-            let b = Endpoint::Host(host);
-            self.net.cut.extend([(a, b), (b, a)]);
-        }
+        self.cut_off(leader);
 
         for _ in 0..2 {
             self.run_until(self.now() + timeout / 4)?;

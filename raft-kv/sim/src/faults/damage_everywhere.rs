@@ -10,6 +10,7 @@ use raft_log_sim::{SimDisk, records};
 use super::Fault;
 use super::damage::{Data, is_history};
 use super::damage_aimed::OneCopy;
+use super::last_write::LastWrite;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::invariants::hold;
@@ -145,10 +146,6 @@ impl<A: App> World<A> {
     fn damage_all(&mut self, hosts: &[usize], pattern: Pattern, rng: &mut Rng) -> Checked {
         self.record_fault(format!("all nodes are damaged: {pattern:?}"));
         for &host in hosts {
-            // Otherwise, damage to the last batch may look like an incomplete write.
-            if let Some(process) = &mut self.hosts[host].process {
-                let _ = process.log.update_watermark();
-            }
             self.kill_process(host, "killed");
         }
 
@@ -159,6 +156,7 @@ impl<A: App> World<A> {
         let one_copy = (pattern == Pattern::OneCopy).then(|| OneCopy::draw(&disks, rng));
 
         for (turn, (&host, disk)) in hosts.iter().zip(disks).enumerate() {
+            let last_write = LastWrite::find(&disk);
             // Databases differ between nodes, so they cannot repair each other block by block.
             for file in disk.files().iter().filter(|it| it.parent() == Some(dir())) {
                 let is_of_log = has_extension(file, "seg") || file.ends_with(SUPERBLOCK);
@@ -185,6 +183,11 @@ impl<A: App> World<A> {
                 if pattern != Pattern::Anywhere && is_of_log && !knows_its_end(&disk) {
                     disk.rot(file, |bytes| *bytes = before);
                 }
+            }
+
+            // No intact witness is left, so nothing is promised for a write that a node forgets.
+            if let Some(last_write) = last_write {
+                last_write.restore(&disk);
             }
 
             self.hosts[host].data = Data::Damaged { may_refuse: false };

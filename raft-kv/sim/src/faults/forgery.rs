@@ -48,6 +48,12 @@ impl<A: App> World<A> {
 
         let term = raft.term().next();
         let message = message(raft.last(), term, to.boot, amount);
+        // A sole voter takes an unknown leader as proof of a fork. `SECURITY.md` names this exception.
+        let is_unknown_leader = from == UNKNOWN && matches!(message, Message::AppendRequest { .. });
+        if is_unknown_leader && raft.membership().is_only_voter(to.member) {
+            return Ok(());
+        }
+
         replica.receive(Envelope {
             cluster: to.cluster,
             from: Sender {

@@ -5,8 +5,10 @@ mod damage_aimed;
 mod damage_everywhere;
 pub(crate) mod divergence;
 mod forgery;
+mod last_write;
 mod nemesis;
 mod operator;
+pub(crate) mod rollback;
 mod slow_nodes;
 pub(crate) mod standby;
 pub(crate) mod upgrade;
@@ -74,11 +76,14 @@ pub enum Fault {
     /// The cluster has a standby. Nodes die, or lose their link to the leader, for about as long as
     /// the leader waits before it replaces a voter.
     Standby,
+    /// A node forgets without knowing it: it restarts from an old copy of its disk, or its last
+    /// write is corrupted. This happens to one node at a time, and it keeps the current membership.
+    Rollback,
 }
 
 impl Fault {
     /// All classes.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 25] = [
         Self::Loss,
         Self::Duplicate,
         Self::Reorder,
@@ -103,6 +108,7 @@ impl Fault {
         Self::Stop,
         Self::SlowProcess,
         Self::Standby,
+        Self::Rollback,
     ];
 
     /// Returns the name for the command line.
@@ -133,6 +139,7 @@ impl Fault {
             Self::Stop => "stop",
             Self::SlowProcess => "slow-process",
             Self::Standby => "standby",
+            Self::Rollback => "rollback",
         }
     }
 }
@@ -217,13 +224,12 @@ impl Faults {
             return Self::NONE;
         }
 
-        let drawn = Fault::ALL.into_iter().filter(|_| rng.bool());
-        let set = drawn.fold(Self::NONE, Self::with);
-        if rng.bool() {
-            set
-        } else {
-            set.without(Fault::Standby)
-        }
+        let is_drawn = |fault: &Fault| match fault {
+            Fault::Standby => [rng.bool(), rng.bool()] == [true, true],
+            _ => rng.bool(),
+        };
+        let drawn = Fault::ALL.into_iter().filter(is_drawn);
+        drawn.fold(Self::NONE, Self::with)
     }
 }
 

@@ -45,6 +45,7 @@ fn mean(fault: Fault) -> Option<Duration> {
         Fault::Upgrade => ms(7000),
         Fault::Stop => ms(6000),
         Fault::Standby => ms(7000),
+        Fault::Rollback => ms(4000),
     })
 }
 
@@ -133,12 +134,13 @@ impl<A: App> World<A> {
                 disk.fail(disk.operations() + 1 + amount % 12, DiskFault::Io);
             }
             Fault::FullDisk => self.fill_disk(host, amount, time),
-            Fault::Rot if running => self.rot(host, time, &mut rng)?,
+            Fault::Rot if running => self.rot(host, time, &mut rng),
             Fault::Wipe if running => self.wipe(host, time),
             Fault::Membership => self.operate(amount, &mut rng),
             Fault::Upgrade if running => self.upgrade(host, amount, time),
             Fault::Stop if running => self.tell_to_stop(host),
             Fault::Standby => self.provoke_replacement(host, amount),
+            Fault::Rollback => self.plan_rollback(host, time, rng),
             _ => {}
         }
 
@@ -273,6 +275,16 @@ impl<A: App> World<A> {
         self.events.schedule_in(time, Event::Heal(Heal::Links));
     }
 
+    /// Partitions a node from all other nodes, until the network heals.
+    pub(super) fn cut_off(&mut self, host: usize) {
+        self.record_fault(format!("node {} is cut off from all nodes", host + 1));
+        for other in (0..self.hosts.len()).filter(|other| *other != host) {
+            let a = Endpoint::Host(host);
+            let b = Endpoint::Host(other);
+            self.net.cut.extend([(a, b), (b, a)]);
+        }
+    }
+
     fn some_link(&self, amount: u64) -> Option<LinkId> {
         let count = self.net.links.len();
         self.net
@@ -382,10 +394,11 @@ impl<A: App> World<A> {
     }
 
     /// Returns whether a node may lose its data. In every membership that may be in force, a
-    /// majority must still have its data.
+    /// majority must still have its data. A node that has forgotten something needs all others.
     pub(super) fn may_lose_data(&self, host: usize) -> bool {
         let node = NodeId(host as u64 + 1);
         self.hosts[host].member.is_some()
+            && self.rollbacks.forgetful_host().is_none()
             && self.checks.committed() > 0
             && self.checks.possible_memberships().all(|membership| {
                 // A learner may soon become a voter.

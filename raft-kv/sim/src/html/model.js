@@ -36,6 +36,7 @@ const Model = (() => {
     append_request: 'append', append_response: 'reply', snapshot_request: 'append', vote_request: 'vote', vote_response: 'vote',
     pre_vote_request: 'vote', pre_vote_response: 'vote', timeout_now: 'vote', heartbeat_request: 'heartbeat',
     heartbeat_response: 'heartbeat', read_request: 'read', read_response: 'read',
+    survey_request: 'vote', survey_response: 'vote',
   };
 
   function label(m) {
@@ -48,6 +49,8 @@ const Model = (() => {
       case 'pre_vote_request': return 'pre?';
       case 'vote_request': return `T${m.term}?`;
       case 'pre_vote_response': case 'vote_response': return m.granted ? 'yes' : 'no';
+      case 'survey_request': return 'log?';
+      case 'survey_response': return `up to ${m.last.index}`;
       case 'timeout_now': return 'lead!';
       case 'snapshot_request': return `snapshot ${m.snapshot.last.index}`;
       case 'heartbeat_request': return '♥';

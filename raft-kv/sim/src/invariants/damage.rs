@@ -5,6 +5,8 @@ use raft_core::{LogId, MemberId};
 use super::disk_image::{DiskImage, EntryDigest};
 use super::{Checked, Checks, StoredLog, hold};
 
+const NAME: &str = "I20 a repaired node has or claims all that it acknowledged";
+
 impl Checks {
     /// Returns whether the disk of a node has a hard state.
     pub(crate) fn has_term(&self, host: usize) -> bool {
@@ -24,20 +26,11 @@ impl Checks {
         member: MemberId,
         stored: &StoredLog,
     ) -> Checked {
-        const NAME: &str = "I20 a repaired node has or claims all that it acknowledged";
         let node = host + 1;
-
-        // The snapshot has replaced these entries on the disk, so take them from the committed log.
-        let covered = self.committed.iter().take(stored.base.index.0 as usize);
-        let covered: Vec<EntryDigest> = covered.map(|known| known.digest).collect();
-        let before = &self.images[host];
-        let after = DiskImage::of(covered, stored);
-
-        let last = stored.entries.last().map_or(stored.base, |entry| entry.id);
-        let prefix = after.on_disk(last.index).map(|digest| digest.prefix);
-        hold(prefix == self.prefixes.get(&last).copied(), NAME, || {
-            format!("node {node} has a log up to {last} that no node ever had")
-        })?;
+        let before = self.images[host].clone();
+        self.on_loss(host, member, stored)?;
+        let after = &self.images[host];
+        let last = stored.last();
 
         let state = |image: &DiskImage| image.hard_state().unwrap_or_default();
         let claimed = |image: &DiskImage| {
@@ -49,22 +42,38 @@ impl Checks {
             last.max(state(image).claim)
         };
 
-        let new = state(&after);
+        let new = state(after);
         let continues = |before: &DiskImage| {
             let old = state(before);
             let is_same = (new.term, new.voted_for) == (old.term, old.voted_for);
-            (is_same || new.term > old.term) && claimed(&after) >= claimed(before)
+            (is_same || new.term > old.term) && claimed(after) >= claimed(before)
         };
 
         // Any number of the pending writes may have reached the disk, so one matching image is
         // enough.
         hold(before.after_crashes().iter().any(continues), NAME, || {
-            let claimed = claimed(before);
-            let old = state(before);
+            let claimed = claimed(&before);
+            let old = state(&before);
             format!("node {node} had {claimed:?} with {old:?}, and has {last} with {new:?}")
-        })?;
+        })
+    }
 
-        self.on_vote(member, new)?;
+    /// Like [`Self::on_repair`], for a node that may not know what it has lost.
+    pub(crate) fn on_loss(&mut self, host: usize, member: MemberId, stored: &StoredLog) -> Checked {
+        // The snapshot has replaced these entries on the disk, so take them from the committed log.
+        let covered = self.committed.iter().take(stored.base.index.0 as usize);
+        let covered: Vec<EntryDigest> = covered.map(|known| known.digest).collect();
+        let after = DiskImage::of(covered, stored);
+
+        let last = stored.last();
+        let prefix = after.on_disk(last.index).map(|digest| digest.prefix);
+        hold(prefix == self.prefixes.get(&last).copied(), NAME, || {
+            format!(
+                "node {} has a log up to {last} that no node ever had",
+                host + 1
+            )
+        })?;
+        self.on_vote(member, stored.hard_state.unwrap_or_default())?;
         let before = std::mem::replace(&mut self.images[host], after);
         // The entries that the node has lost still count as acknowledged when a quorum is checked.
         self.wiped.push((member, before));

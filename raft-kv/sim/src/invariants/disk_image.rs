@@ -88,6 +88,12 @@ pub(crate) struct StoredLog {
     pub(crate) entries: Vec<Entry>,
 }
 
+impl StoredLog {
+    pub(super) fn last(&self) -> LogId {
+        self.entries.last().map_or(self.base, |entry| entry.id)
+    }
+}
+
 /// A requested write.
 #[derive(Clone, Debug)]
 struct PendingWrite {

@@ -34,6 +34,9 @@
 //! | I28 | A database is intact, and has at least the entries of the snapshot, unless a fault has damaged the disk |
 //! | I29 | A fetched database is durable once it is installed. It has all entries that the node has applied, unless a fault has damaged the disk |
 //! | I30 | No member reports that it differs from another one, unless the simulator falsifies its hashes |
+//! | I31 | Only a member that was damaged or rolled back is reported to have lost acknowledged entries |
+//! | I32 | No node reports a fork, because the faults stay within the limits of `docs/rollbacks.md` |
+//! | I33 | A survey gives up only after its timeout |
 //! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version rises |
 //! | L7 | Leadership moves once if the leader is slow, and at most twice if each leader is. It stays if a follower is slow, or if all nodes are |
 //! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |
@@ -52,6 +55,7 @@
 mod damage;
 mod disk_image;
 mod memberships;
+mod rollback;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -64,6 +68,7 @@ use crate::node::observed::AppliedEntry;
 use crate::world::Checked;
 pub(crate) use disk_image::StoredLog;
 use disk_image::{DiskImage, EntryDigest};
+pub(crate) use rollback::ExpectedDisk;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,8 +131,8 @@ pub(crate) struct Checks {
     /// The hash of the state after each entry.
     states: Vec<Option<u64>>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
-    /// The contents of disks before they were wiped or damaged. Entries on them still count as
-    /// acknowledged.
+    /// The contents of disks before they were wiped, damaged or rolled back. Entries on them still
+    /// count as acknowledged.
     wiped: Vec<(MemberId, DiskImage)>,
     /// The member on each machine.
     members: Vec<Option<MemberId>>,

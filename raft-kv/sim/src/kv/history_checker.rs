@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 
 use raft_kv_api::{
-    self as api, CommandReply, KvError, KvReply, Refusal, RequestError, TransactionReply,
+    self as api, CommandReply, KvError, KvReply, LeaseRequest, Refusal, RequestError,
+    TransactionReply,
 };
 use raft_kv_client::raw::machine::{Ask, End, Read};
 use raft_kv_client::{Cause, Failure};
@@ -34,6 +35,9 @@ pub(super) struct HistoryChecker<'a> {
 /// The position of an operation in the order: the log index, then whether it only read the state
 /// there, then the time of its request.
 type Position = (u64, bool, Time);
+
+/// An operation at its position.
+type Placed = (Position, linearizability::Operation<Input, Output>);
 
 impl HistoryChecker<'_> {
     pub(super) fn judge(&self, oracle: &Oracle, marks: &mut Marks) -> Result<(), Violation> {
@@ -121,7 +125,7 @@ impl HistoryChecker<'_> {
         executed: &BTreeMap<usize, &Executed>,
         marks: &mut Marks,
     ) -> Result<(), Violation> {
-        let mut all: Vec<(Position, linearizability::Operation<Input, Output>)> = Vec::new();
+        let mut all: Vec<Placed> = Vec::new();
         for (number, operation) in self.operations.iter().enumerate() {
             let Some(mut input) = input(&operation.ask) else {
                 continue;
@@ -182,12 +186,48 @@ impl HistoryChecker<'_> {
                 .map(|it| of_leader(it, oracle)),
         );
 
+        self.add_refused_renewals(&mut all, oracle, marks);
         all.sort_by_key(|(place, _)| *place);
         let order: Vec<_> = all.iter().map(|(_, operation)| operation).collect();
         check_order(&StoreModel, &order).map_err(|violation| Violation {
             invariant: LINEARIZABILITY,
             what: violation.to_string(),
         })
+    }
+
+    /// Adds the renewals that were told that their lease is gone. A refusal names no entry, so each
+    /// gets the earliest position that could explain it.
+    fn add_refused_renewals(&self, all: &mut Vec<Placed>, oracle: &Oracle, marks: &mut Marks) {
+        for (number, operation) in self.operations.iter().enumerate() {
+            let Some((at, End::NotApplied(failure))) = &operation.ended else {
+                continue;
+            };
+            let Some(Input::Ask(LeaseRequest::KeepAlive { lease })) = input(&operation.ask) else {
+                continue;
+            };
+            if failure.cause != Cause::Refused(RequestError::App(KvError::NoSuchLease)) {
+                continue;
+            }
+            marks.hit(Mark::RenewalRefused);
+
+            let invoked = nanos(operation.invoked);
+            let has_ended = |(_, other): &&Placed| other.returned().is_some_and(|at| at < invoked);
+            let earlier = all.iter().filter(has_ended).map(|((index, ..), _)| *index);
+            let first = earlier.max().unwrap_or(0);
+            let gone_at = (first..=oracle.last()).find(|&index| !oracle.state(index).has(lease));
+
+            let refused = linearizability::Operation {
+                id: OperationId(number as u64),
+                client: operation.client as u64,
+                input: Input::Ask(LeaseRequest::KeepAlive { lease }),
+                invoked,
+                outcome: Outcome::Returned {
+                    output: Output::NoSuchLease,
+                    at: nanos(*at),
+                },
+            };
+            all.push(((gone_at.unwrap_or(first), true, operation.invoked), refused));
+        }
     }
 
     /// Checks the rights for an operation. Returns a mark if they or an alarm have refused it,
@@ -285,10 +325,7 @@ impl HistoryChecker<'_> {
     }
 }
 
-fn of_leader(
-    command: &LeaderCommand,
-    oracle: &Oracle,
-) -> (Position, linearizability::Operation<Input, Output>) {
+fn of_leader(command: &LeaderCommand, oracle: &Oracle) -> Placed {
     let when = oracle.when(command.index);
     let operation = linearizability::Operation {
         id: OperationId(NOBODY),

@@ -164,8 +164,10 @@ impl Kv {
         holders.judge(&oracle, marks)?;
 
         for client in &self.clients {
+            let refusals = &self.seen.unauthenticated;
+            let was_revoked = watch_checker::was_revoked(&client.caller(), refusals, &oracle)?;
             for stream in client.user().streams() {
-                watch_checker::judge(stream, client.is_stranded(), &oracle, marks)?;
+                watch_checker::judge(stream, client.is_stranded(), was_revoked, &oracle, marks)?;
             }
         }
 

@@ -176,6 +176,14 @@ fn grant(rng: &mut Rng) -> KeyGrant {
     KeyGrant { rights, keys }
 }
 
+/// Returns whether a caller needs no token, or has a valid one.
+pub(super) fn is_proven(access: &Access, caller: &Caller) -> bool {
+    let user = access.users.get(&*String::from_utf8_lossy(&caller.user));
+    caller.token.is_none_or(|hash| {
+        user.is_some_and(|user| user.tokens.iter().any(|token| token.hash == hash))
+    })
+}
+
 /// Returns whether a user may read or write a key.
 fn may(access: &Access, user: &[u8], key: &[u8], right: fn(Rights) -> bool) -> bool {
     if !access.closed || user == ADMIN.as_bytes() {
@@ -278,12 +286,9 @@ impl Shown {
     /// Checks that the token was valid, and that the user could read every key (I21). `access` is
     /// the document in the state that has answered.
     pub(super) fn check(&self, access: &Access) -> Result<(), Violation> {
-        let Caller { user, token, .. } = &self.caller;
+        let user = &self.caller.user;
         let name = String::from_utf8_lossy(user);
-        let is_proven = token.is_none_or(|hash| {
-            let known = access.users.get(&*name);
-            known.is_some_and(|known| known.tokens.iter().any(|token| token.hash == hash))
-        });
+        let is_proven = is_proven(access, &self.caller);
 
         let is_secret = |key: &&Bytes| !is_proven || !may(access, user, key, Rights::read);
         let Some(key) = self.keys.iter().find(is_secret) else {

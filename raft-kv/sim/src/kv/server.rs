@@ -40,6 +40,8 @@ pub(super) type SimService = KvService<observed::Observed<Sessions<Store>>>;
 pub(super) struct Seen {
     pub(super) marks: Marks,
     pub(super) shown: Vec<Shown>,
+    /// The callers whose token a node has refused, each with the last entry in that node's state.
+    pub(super) unauthenticated: Vec<(Caller, u64)>,
 }
 
 /// The service of one node, with its connections.
@@ -335,6 +337,11 @@ impl Connection {
 
 impl Seen {
     fn note(&mut self, caller: &Caller, response: &Response, path: Mark) {
+        if let Err(raft_kv_api::RequestError::Unauthenticated) = response.body {
+            self.unauthenticated
+                .push((caller.clone(), response.header.applied));
+        }
+
         let Ok(Reply::App(reply)) = &response.body else {
             return;
         };

@@ -5,27 +5,49 @@ use bytes::Bytes;
 use raft_kv_api::{Change, Event, KvError, RequestError, Revision};
 use raft_kv_client::Cause;
 use raft_kv_client::raw::machine::WatchMessage;
+use raft_node_protocol::access::Caller;
 
 use super::history_checker::compacted;
 use super::oracle::Oracle;
+use super::rights::is_proven;
 use super::watcher::Stream;
 use crate::coverage::{Mark, Marks};
 use crate::event_queue::Time;
-use crate::invariants::Violation;
+use crate::invariants::{Violation, hold};
 
 const NAME: &str = "I17 a watcher receives every change once and in order";
 
+/// Returns whether a node has refused the token of a caller, which ends its watches. Checks each
+/// refusal against the access document in the state of that node.
+pub(super) fn was_revoked(
+    caller: &Caller,
+    refusals: &[(Caller, u64)],
+    oracle: &Oracle,
+) -> Result<bool, Violation> {
+    let mut was_revoked = false;
+    for (_, applied) in refusals.iter().filter(|(it, _)| it.user == caller.user) {
+        let is_valid = is_proven(oracle.access(*applied), caller);
+        hold(!is_valid, "I17 only a revoked token is refused", || {
+            format!("{caller:?} was refused after entry {applied}")
+        })?;
+        was_revoked = true;
+    }
+    Ok(was_revoked)
+}
+
 /// Checks everything that a watch received. It has to be up to date, unless its client is
-/// stranded: it knows no address of a node that still runs.
+/// stranded: it never got the address of a node that still runs.
 pub(super) fn judge(
     stream: &Stream,
     is_stranded: bool,
+    was_revoked: bool,
     oracle: &Oracle,
     marks: &mut Marks,
 ) -> Result<(), Violation> {
     let mut follower = WatchChecker {
         stream,
         oracle,
+        was_revoked,
         next: stream.watch.from,
         part: Vec::new(),
         ended: false,
@@ -74,6 +96,8 @@ pub(super) fn judge(
 struct WatchChecker<'a> {
     stream: &'a Stream,
     oracle: &'a Oracle,
+    /// Whether a node has rightly refused the token of the client.
+    was_revoked: bool,
     /// The first revision that was not completely received.
     next: Revision,
     /// The received changes of that revision.
@@ -115,10 +139,12 @@ impl WatchChecker<'_> {
                 self.ended = true;
 
                 // The user has lost the right to read these keys, or its token.
-                if let Cause::Refused(
-                    RequestError::App(KvError::Forbidden(_)) | RequestError::Unauthenticated,
-                ) = failure.cause
-                {
+                let is_denied = match failure.cause {
+                    Cause::Refused(RequestError::App(KvError::Forbidden(_))) => true,
+                    Cause::Refused(RequestError::Unauthenticated) => self.was_revoked,
+                    _ => false,
+                };
+                if is_denied {
                     marks.hit(Mark::WatchForbidden);
                     return Ok(());
                 }

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use fastrand::Rng;
 use raft_core::Boot;
 use raft_kv_api::wire::DecodeError;
-use raft_net_tcp::{CloseReason, Connection, Event as NetEvent, Frame, Policy, Role};
+use raft_net_tcp::{
+    CloseReason, Connection, Event as NetEvent, Frame, Hello, Policy, Refusal, Role,
+};
 use raft_node_protocol::wire::kind;
 use raft_node_replica::wire::decode_envelope;
 use raft_node_replica::{PeerEvent, convert};
@@ -243,7 +245,53 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    fn on_hello(&mut self, id: LinkId, side: Side, hello: &raft_net_tcp::Hello) -> Checked {
+    /// Refuses a node while it is connected with a higher boot number, as the real listener does.
+    /// That one also closes earlier connections. Here they stay, and deliver late messages.
+    fn check_boot(&mut self, listener: Endpoint, hello: &Hello) -> Result<(), Refusal> {
+        let new = hello.identity;
+        let links = self
+            .net
+            .links
+            .values()
+            .filter(|link| link.role == hello.role);
+        let seen = links
+            .map(|link| &link.acceptor)
+            .filter(|end| end.endpoint == listener && end.machine.is_some())
+            .filter_map(|end| end.remote)
+            .filter(|known| (known.node, known.incarnation) == (new.node, new.incarnation))
+            .map(|known| known.boot)
+            .find(|&boot| boot > new.boot);
+        let Some(seen) = seen else { return Ok(()) };
+
+        self.hit(Mark::LowerBootRefused);
+        Err(Refusal::StaleBoot { seen })
+    }
+
+    /// Lets a node accept or refuse a connection. Clients accept every node.
+    fn admit(&mut self, id: LinkId, side: Side, host: usize, hello: &Hello) {
+        let Some(process) = &self.hosts[host].process else {
+            return;
+        };
+        let local = process.handshake.0.local();
+        let mut admitted = process.handshake.admit(hello);
+        if side == Side::Acceptor && admitted.is_ok() {
+            admitted = self.check_boot(Endpoint::Host(host), hello);
+        }
+
+        let now = self.local(Endpoint::Host(host));
+        let Some(connection) = self.connection(id, side) else {
+            return;
+        };
+        match (side, admitted) {
+            (Side::Acceptor, admitted) => {
+                connection.admit(&local, |_| admitted, now);
+            }
+            (Side::Dialer, Err(refusal)) => connection.refuse(refusal),
+            (Side::Dialer, Ok(())) => {}
+        }
+    }
+
+    fn on_hello(&mut self, id: LinkId, side: Side, hello: &Hello) -> Checked {
         let Some(endpoint) = self
             .net
             .links
@@ -253,30 +301,12 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        let now = self.local(endpoint);
-        let handshake = match endpoint {
-            Endpoint::Host(host) => match &self.hosts[host].process {
-                Some(process) => Some(process.handshake.clone()),
-                None => return Ok(()),
-            },
-            Endpoint::Client(_) | Endpoint::Stranger => None,
-        };
-
+        if let Endpoint::Host(host) = endpoint {
+            self.admit(id, side, host, hello);
+        }
         let Some(connection) = self.connection(id, side) else {
             return Ok(());
         };
-        match (side, &handshake) {
-            (Side::Acceptor, Some(handshake)) => {
-                connection.admit(&handshake.0.local(), |hello| handshake.admit(hello), now);
-            }
-            (Side::Dialer, Some(handshake)) => {
-                if let Err(refusal) = handshake.admit(hello) {
-                    connection.refuse(refusal);
-                }
-            }
-            _ => {}
-        }
-
         if connection.close_reason().is_some() {
             self.hit(Mark::HandshakeRefused);
             return Ok(());

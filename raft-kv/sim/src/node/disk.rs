@@ -132,9 +132,10 @@ impl<A: App> World<A> {
         }
 
         self.checks.on_durable(host, member, job)?;
-        if self.hosts[host].data == Data::Claimed {
+        if matches!(self.hosts[host].data, Data::Whole | Data::Claimed) {
             self.note_claim(host);
         }
+        self.follow_forgetful_node(host);
         self.record(Some(host), TraceEvent::Durable { job });
 
         // If nothing is written until then, the disk counts as idle.

@@ -238,12 +238,17 @@ impl<A: App> World<A> {
         };
 
         if let Data::Damaged { .. } = self.hosts[host].data {
-            self.checks.on_repair(host, member, &held)?;
+            if self.rollbacks.forgetful_host() == Some(host) {
+                self.checks.on_loss(host, member, &held)?;
+            } else {
+                self.checks.on_repair(host, member, &held)?;
+            }
         }
         self.checks.on_start(host, member, boot, &held)?;
 
         let before = self.hosts[host].data;
         self.note_claim(host);
+        self.follow_forgetful_node(host);
         self.hosts[host].member = Some(member);
         if disk.is_some() {
             self.rejoined(host);

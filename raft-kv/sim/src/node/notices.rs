@@ -45,7 +45,18 @@ impl<A: App> World<A> {
                     self.hit(Mark::LongPause);
                 }
             }
-            Notice::Core(CoreEvent::EntriesLost { .. }) => self.hit(Mark::EntriesSentAgain),
+            Notice::Core(CoreEvent::EntriesLost { member }) => {
+                self.hit(Mark::EntriesSentAgain);
+                return self.checks.on_loss_reported(host, *member);
+            }
+            Notice::Core(CoreEvent::EntriesForgotten { .. }) => {
+                let member = process.replica.identity().member;
+                self.hit(Mark::ForgettingProved);
+                return self.checks.on_loss_reported(host, member);
+            }
+            Notice::Core(CoreEvent::VoterSilent { .. } | CoreEvent::BestLogAbandoned { .. }) => {
+                return self.on_survey_timeout(host);
+            }
             Notice::Core(CoreEvent::Removed { .. }) => self.hit(Mark::Removed),
             Notice::Core(CoreEvent::MembershipCommitted { .. }) => self.settled(host),
             Notice::Formed { .. } if self.hosts[host].joins => {
@@ -81,8 +92,12 @@ impl<A: App> World<A> {
             return self.too_old(host, &why_text);
         }
 
+        let invariant = match why {
+            Fatal::Forked(_) => "I32 no node reports a fork",
+            _ => "a node does not stop by itself",
+        };
         Err(Violation {
-            invariant: "a node does not stop by itself",
+            invariant,
             what: format!("node {} stops: {why_text}", host + 1),
         })
     }

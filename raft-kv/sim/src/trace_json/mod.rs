@@ -81,6 +81,8 @@
 //! | `read_response` | `index`, or null |
 //! | `not_a_member` | `at`: the entry of the committed membership that does not contain the receiver |
 //! | `snapshot_request` | `snapshot`: `last`, `membership`, `membership_at` |
+//! | `survey_request` | none |
+//! | `survey_response` | `last` |
 //! | `timeout_now` | none |
 //!
 //! # Follow one write

@@ -60,7 +60,7 @@ fn own_fields(event: &str) -> Vec<&'static str> {
 /// Returns the fields that only this kind of message has, sorted.
 fn message_fields(kind: &str) -> Vec<&'static str> {
     match kind {
-        "pre_vote_request" => vec!["last"],
+        "pre_vote_request" | "survey_response" => vec!["last"],
         "vote_request" => vec!["last", "transfer"],
         "pre_vote_response" | "vote_response" => vec!["granted"],
         "append_request" => vec!["commit", "entries", "prev"],
@@ -69,7 +69,7 @@ fn message_fields(kind: &str) -> Vec<&'static str> {
         "read_response" => vec!["index"],
         "snapshot_request" => vec!["snapshot"],
         "not_a_member" => vec!["at"],
-        "read_request" | "timeout_now" => vec![],
+        "read_request" | "survey_request" | "timeout_now" => vec![],
         other => panic!("no such message: {other}"),
     }
 }

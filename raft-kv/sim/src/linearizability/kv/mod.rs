@@ -46,6 +46,8 @@ pub enum Output {
         /// The revision in the [header](api::Header) of the response, if it is known.
         revision: Option<Revision>,
     },
+    /// The refusal to renew a lease, because it does not exist.
+    NoSuchLease,
     /// The answer to a question.
     Answer {
         /// The answer.
@@ -98,6 +100,9 @@ impl Model for StoreModel {
             }
             (Input::Ask(question), Some(Output::Answer { answer, revision })) => {
                 is_current(*revision) && state.tells(question, answer)
+            }
+            (Input::Ask(LeaseRequest::KeepAlive { lease }), Some(Output::NoSuchLease)) => {
+                !state.has(*lease)
             }
             (Input::Read(_) | Input::Ask(_), None) => true,
             // The answer is of another kind than the request.

@@ -123,6 +123,7 @@ fn answer(output: &Output) -> String {
             format!("failed @{revision}, {current}")
         }
         Output::Write(other) => format!("{other:?}"),
+        Output::NoSuchLease => "no such lease".to_owned(),
         Output::Session(reply) => format!("Session({reply:?})"),
     }
 }

@@ -270,3 +270,20 @@ fn a_state_of_a_gibibyte_is_scanned_after_hours() {
         assert_eq!(members.parts[0].is_scan_due(local), is_due);
     }
 }
+
+#[test]
+fn a_rollback_that_repeats_a_boot_number_is_no_difference() {
+    let mut members = Members::new();
+    members.restart(0);
+    members.apply(4, [1, 1, 1]);
+    members.scan([7, 7, 7]);
+
+    let local = &mut members.cluster.nodes[0];
+    local.identity.boot.0 -= 1;
+    local.config.core.seed += 1;
+    members.restart(0);
+    members.apply(4, [1, 1, 1]);
+    members.scan([8, 8, 8]);
+
+    assert_eq!(members.verdicts(), ["equal"; 3]);
+}

@@ -1,0 +1,277 @@
+//! Lets a node forget without knowing it: an old copy replaces its disk, or its last write is
+//! corrupted.
+//!
+//! No acknowledged write may be lost. The faults keep to the conditions of that promise in
+//! `docs/rollbacks.md`, and all other faults go on meanwhile:
+//!
+//! - One node forgets at a time, and the other voters have their data.
+//! - It keeps the current membership, and neither is nor becomes the sole voter.
+//! - The other voters answer in time. If the node says that they have not, it is restarted before
+//!   it can act.
+
+use std::time::Duration;
+
+use fastrand::Rng;
+use raft_core::{LogId, MemberId, Membership};
+use raft_log_sim::SimDisk;
+
+use super::damage::Data;
+use super::last_write::{LastWrite, verified_log};
+use crate::app::App;
+use crate::coverage::Mark;
+use crate::event_queue::Time;
+use crate::invariants::{ExpectedDisk, hold};
+use crate::node::process::Process;
+use crate::random::between;
+use crate::world::{Checked, Event, Heal, World};
+
+/// The default timeout of a survey, in election timeouts.
+const SURVEY_TIMEOUTS: u32 = 5;
+
+/// The old copies of a run, and the node that has forgotten something.
+#[derive(Default)]
+pub(crate) struct Rollbacks {
+    copies: Vec<OldCopy>,
+    forgetful: Option<Forgetful>,
+}
+
+impl Rollbacks {
+    /// Returns the machine that depends on its survey to keep its promises.
+    pub(crate) fn forgetful_host(&self) -> Option<usize> {
+        self.forgetful.map(|node| node.host)
+    }
+}
+
+/// The disk of a running node, as a snapshot of its virtual machine would have it.
+#[derive(Clone)]
+struct OldCopy {
+    member: MemberId,
+    taken_at: Time,
+    disk: SimDisk,
+    expected: ExpectedDisk,
+}
+
+#[derive(Clone, Copy)]
+struct Forgetful {
+    host: usize,
+    member: MemberId,
+    /// The node is like any other again when its log is this up to date.
+    until: LogId,
+}
+
+/// A node that will forget soon.
+#[derive(Clone, Debug)]
+pub(crate) struct PlannedRollback {
+    host: usize,
+    /// Whether a minority is cut off until then, and all nodes crash together.
+    is_aimed: bool,
+    rng: Rng,
+}
+
+impl<A: App> World<A> {
+    /// Copies all disks, and lets a node forget within `time`.
+    pub(super) fn plan_rollback(&mut self, host: usize, time: Duration, mut rng: Rng) {
+        for (host, machine) in self.hosts.iter().enumerate() {
+            if let Some(member) = machine.member
+                && machine.process.is_some()
+                && machine.data == Data::Whole
+            {
+                self.rollbacks.copies.push(OldCopy {
+                    member,
+                    taken_at: self.events.now(),
+                    disk: machine.disk.fork(),
+                    expected: self.checks.expected_disk(host),
+                });
+            }
+        }
+
+        // A loss needs entries that only a bare majority has, and then an election.
+        let is_aimed = rng.u8(0..3) == 0 && self.has_witnesses(host);
+        if is_aimed {
+            let mut others: Vec<usize> = (0..self.setup.nodes).filter(|it| *it != host).collect();
+            rng.shuffle(&mut others);
+            for &lagging in &others[..others.len() / 2] {
+                self.cut_off(lagging);
+            }
+        }
+
+        let plan = PlannedRollback {
+            host,
+            is_aimed,
+            rng,
+        };
+        self.events.schedule_in(time / 2, Event::Rollback(plan));
+    }
+
+    pub(crate) fn roll_back(&mut self, plan: PlannedRollback) -> Checked {
+        let PlannedRollback {
+            host,
+            is_aimed,
+            mut rng,
+        } = plan;
+        if !self.faults_active {
+            return Ok(());
+        }
+
+        let machine = &self.hosts[host];
+        if machine.process.is_some() && machine.data == Data::Whole && self.has_witnesses(host) {
+            let leads = machine.process.as_ref().is_some_and(Process::leads);
+            // After a power cut, the others still have its connections.
+            self.hosts[host].on = rng.bool();
+            for other in 0..self.hosts.len() {
+                if other == host || (is_aimed && self.hosts[other].process.is_some()) {
+                    self.kill_process(other, "killed");
+                    let most = self.setup.tuning.election_timeout * 2;
+                    self.start_in(other, between(&mut rng, Duration::ZERO, most));
+                }
+            }
+
+            match LastWrite::find(&self.hosts[host].disk) {
+                Some(last_write) if rng.bool() => self.corrupt(host, &last_write, &mut rng),
+                _ => self.restore_old_copy(host, &mut rng),
+            }
+            if leads && self.rollbacks.forgetful.is_some() {
+                self.hit(Mark::LeaderForgot);
+            }
+        }
+
+        if is_aimed {
+            self.heal(Heal::Links)?;
+        }
+        Ok(())
+    }
+
+    fn corrupt(&mut self, host: usize, last_write: &LastWrite, rng: &mut Rng) {
+        last_write.corrupt(&self.hosts[host].disk, rng);
+        // Other files may show that the write was complete. Then the start repairs the log.
+        self.hosts[host].data = Data::Damaged { may_refuse: false };
+        self.follow_last_write(host, last_write);
+    }
+
+    /// Notes that a node may forget its last write, if damage has hit it. Undoes that damage where
+    /// nothing is promised.
+    pub(super) fn follow_last_write(&mut self, host: usize, last_write: &LastWrite) {
+        let disk = &self.hosts[host].disk;
+        if !last_write.is_corrupted(disk) {
+            return;
+        }
+        if !self.has_witnesses(host) || self.has_outdated_membership(disk) {
+            return last_write.restore(disk);
+        }
+
+        self.record_fault(format!("node {}: its last write is corrupted", host + 1));
+        self.hit(Mark::LastWriteCorrupted);
+        self.begin_forgetting(host);
+    }
+
+    fn restore_old_copy(&mut self, host: usize, rng: &mut Rng) {
+        let copies = self.rollbacks.copies.iter().rev();
+        let own = copies.filter(|copy| Some(copy.member) == self.hosts[host].member);
+        let mut usable = own.take_while(|copy| !self.has_outdated_membership(&copy.disk));
+        let chosen = if rng.bool() {
+            usable.next()
+        } else {
+            rng.choice(usable.collect::<Vec<_>>())
+        };
+        let Some(copy) = chosen.cloned() else { return };
+
+        self.record_fault(format!(
+            "node {} is rolled back to {:?}",
+            host + 1,
+            copy.taken_at
+        ));
+        self.hit(Mark::RolledBack);
+        self.begin_forgetting(host);
+
+        self.checks.on_rollback(host, copy.member, copy.expected);
+        self.hosts[host].disk = copy.disk.fork();
+        self.hosts[host].disk.set_capacity(None);
+        self.power_cycle(host);
+    }
+
+    /// Returns whether this node is a member, and would ask all nodes that know its promises.
+    fn has_witnesses(&self, host: usize) -> bool {
+        let Some(me) = self.hosts[host].member else {
+            return false;
+        };
+        let memberships = self.checks.current_memberships();
+        let Some((_, newest)) = memberships.last_key_value() else {
+            return false;
+        };
+
+        let is_witness = |node: MemberId| {
+            let is_intact = node == me || self.hosts.iter().any(|it| it.is_intact(node));
+            is_intact && newest.is_voter(node)
+        };
+        let has_only_witnesses = |membership: &Membership| {
+            let members = membership.members().map(|(member, _)| member);
+            members
+                .filter(|it| membership.is_voter(*it))
+                .all(is_witness)
+        };
+        let processes = self.hosts.iter().flat_map(|it| &it.process);
+        let mut leaders = processes.filter(|process| process.leads());
+
+        self.rollbacks.forgetful.is_none()
+            && newest.contains(me)
+            && newest.voters() != [me.node]
+            && memberships.values().copied().all(has_only_witnesses)
+            && leaders.all(|leader| is_witness(leader.replica.identity().member))
+    }
+
+    /// Returns whether a start would notice no damage, and lack a membership that may be in force.
+    fn has_outdated_membership(&self, disk: &SimDisk) -> bool {
+        let Some(log) = verified_log(disk) else {
+            return false;
+        };
+        let has = |at: LogId| {
+            at.index.0 < log.reader.first_index() || log.reader.term(at.index.0) == Some(at.term.0)
+        };
+        !self.checks.current_memberships().into_keys().all(has)
+    }
+
+    fn begin_forgetting(&mut self, host: usize) {
+        let member = self.hosts[host].member.expect("only members forget");
+        let until = self.checks.on_forgetting(host, member);
+        self.rollbacks.forgetful = Some(Forgetful {
+            host,
+            member,
+            until,
+        });
+    }
+
+    /// Notes if a running node has made up for what it had forgotten, or is no member any more.
+    pub(crate) fn follow_forgetful_node(&mut self, host: usize) {
+        let Some(node) = self.rollbacks.forgetful else {
+            return;
+        };
+        if node.host != host {
+            return;
+        }
+
+        let memberships = self.checks.current_memberships();
+        let is_member = memberships.values().any(|it| it.contains(node.member));
+        if !is_member || self.checks.last_on_disk(host) >= node.until {
+            self.rollbacks.forgetful = None;
+        }
+    }
+
+    /// A node gives up on a voter or on the best log (I33).
+    pub(crate) fn on_survey_timeout(&mut self, host: usize) -> Checked {
+        let waited = self.since_start(host);
+        let timeout = self.setup.tuning.election_timeout * SURVEY_TIMEOUTS;
+        hold(
+            waited >= timeout,
+            "I33 a survey waits for its timeout",
+            || format!("node {} gives up after {waited:?}", host + 1),
+        )?;
+
+        if self.rollbacks.forgetful_host() == Some(host) {
+            self.kill_process(host, "killed, to repeat its survey");
+            self.start_in(host, Duration::ZERO);
+        } else {
+            self.hit(Mark::SurveyTimedOut);
+        }
+        Ok(())
+    }
+}

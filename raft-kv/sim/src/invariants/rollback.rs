@@ -1,0 +1,76 @@
+//! Follows a disk that forgets. I4, I6 and I13 then check that this costs no entry and no vote.
+
+use std::collections::BTreeMap;
+
+use raft_core::{Boot, Index, LogId, MemberId, Membership};
+
+use super::disk_image::DiskImage;
+use super::{Checked, Checks, hold};
+
+/// What a start from a copy of a disk must find.
+#[derive(Clone)]
+pub(crate) struct ExpectedDisk {
+    image: DiskImage,
+    boot: Boot,
+}
+
+impl Checks {
+    /// Returns what a copy of a node's disk would contain now.
+    pub(crate) fn expected_disk(&self, host: usize) -> ExpectedDisk {
+        ExpectedDisk {
+            image: self.images[host].clone(),
+            boot: self.boots[host],
+        }
+    }
+
+    /// An old copy replaces the disk of a member.
+    pub(crate) fn on_rollback(&mut self, host: usize, member: MemberId, copy: ExpectedDisk) {
+        let before = std::mem::replace(&mut self.images[host], copy.image);
+        self.wiped.push((member, before));
+        self.boots[host] = copy.boot;
+    }
+
+    /// A member is about to forget. Returns how up to date its log has to become, so that the log
+    /// alone keeps all of its promises again.
+    pub(crate) fn on_forgetting(&mut self, host: usize, member: MemberId) -> LogId {
+        // A vote for itself has promised nothing, unless the node has won. Its campaign is over.
+        self.votes.retain(|&(voter, term), candidate| {
+            voter != member || *candidate != member || self.leaders.get(&term) == Some(&member)
+        });
+
+        let votes = self.votes.keys().filter(|(voter, _)| *voter == member);
+        let terms = votes.map(|&(_, term)| LogId {
+            index: Index::ZERO,
+            term,
+        });
+        terms.fold(self.last_on_disk(host), LogId::max)
+    }
+
+    /// Returns the last durable entry of a node.
+    pub(crate) fn last_on_disk(&self, host: usize) -> LogId {
+        let index = self.images[host].last();
+        let last = self.images[host].on_disk(index);
+        last.map_or(LogId::ZERO, |it| LogId {
+            index,
+            term: it.term,
+        })
+    }
+
+    /// Returns the newest committed membership, and all later ones.
+    pub(crate) fn current_memberships(&self) -> BTreeMap<LogId, &Membership> {
+        // A node that catches up appends earlier memberships again.
+        let mut all: BTreeMap<_, _> = self.memberships.iter().map(|(at, it)| (*at, it)).collect();
+        let committed = all.keys().copied().rfind(|at| self.is_committed(*at));
+        all.split_off(&committed.unwrap_or_default())
+    }
+
+    /// A node reports that a member lacks entries that it has acknowledged (I31).
+    pub(crate) fn on_loss_reported(&self, host: usize, member: MemberId) -> Checked {
+        let has_cause = self.wiped.iter().any(|(hit, _)| *hit == member);
+        hold(
+            has_cause,
+            "I31 no member loses acknowledged entries",
+            || format!("node {} says that {member} has", host + 1),
+        )
+    }
+}
