@@ -103,6 +103,8 @@ async fn follow_hint(hint: &str) -> Nodes {
     shell.arg(env!("CARGO_BIN_EXE_raft-kv"));
     let output = shell.current_dir(nodes.home.path()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("another history exists"), "{report}");
 
     restore_node(&nodes.config(1), &nodes.home.path().join("halted.snap"));
     nodes.again(1).await;

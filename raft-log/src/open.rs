@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::batch::Batch;
 use crate::error::{Damage, Failure, OpenError, WriteError};
-use crate::files::{Files, LOCK_FILE, OsFiles};
+use crate::files::{FileHandle, Files, LOCK_FILE, OsFiles};
 use crate::format::{Checkpoint, Content, HEADER_BYTES, NUMBER_MAX, RecordType};
 use crate::index::Index;
 use crate::log::{Log, write_checkpoint};
@@ -20,7 +20,7 @@ use crate::read_ahead::ReadAhead;
 use crate::recovery::{Recovered, TrimmedTail, read_checkpoint, recover};
 use crate::recycle;
 use crate::salvage::interrupted_repair;
-use crate::segment::{SegmentDir, segment_number};
+use crate::segment::{SegmentDir, segment_name, segment_number};
 use crate::shared::Shared;
 use crate::snapshot::{self, Registry, SnapshotId, Snapshots};
 use crate::superblock::{SUPERBLOCK, SUPERBLOCK_NEW, Superblock, SuperblockFacts};
@@ -235,7 +235,15 @@ impl<F: Files> Log<F> {
     /// # Errors
     /// [`OpenError::Io`].
     pub fn return_space(&mut self, free_bytes: u64) -> Result<(), OpenError> {
-        if free_bytes < self.leftovers.segments.len() as u64 * self.options.segment_bytes {
+        // These files may have another size than new segments.
+        let mut leftover_bytes = 0;
+        for &number in &self.leftovers.segments {
+            let file = self.files.open_read(&self.dir.join(segment_name(number)));
+            let bytes = file.and_then(|file| file.len());
+            leftover_bytes += bytes.unwrap_or(self.options.segment_bytes);
+        }
+
+        if free_bytes < leftover_bytes {
             self.remove_leftover_segments()?;
         }
         Ok(self.preparer.return_space(free_bytes)?)

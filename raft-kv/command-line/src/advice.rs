@@ -26,6 +26,7 @@ const RECOVER: &str = "stop all nodes and give their data directories to `raft-k
 
 fn for_store(kind: &ProblemKind) -> Option<String> {
     Some(match kind {
+        ProblemKind::AwaitsVoters => "--survey-timeout limits this wait".into(),
         ProblemKind::EntriesLost => format!("if this lasts for a minute, {RECOVER}"),
         ProblemKind::EntryNeedsLostValue => format!("if that does not help, {RECOVER}"),
         ProblemKind::ValueLost => "afterwards, run `raft-cli status` again".into(),

@@ -324,8 +324,15 @@ impl<E: AppError> Overview<E> {
                 "node {} at {} does not answer, but is the leader according to node {id}",
                 leader.node, leader.address
             ),
+            None if self.is_held_up_by_survey() => "there is no leader yet, because a restarted node waits for the other voters until its survey times out".to_owned(),
             None => "there is no leader".to_owned(),
         }
+    }
+
+    /// Whether a node waits for voters, and another one runs, so that its wait will end.
+    fn is_held_up_by_survey(&self) -> bool {
+        let mut problems = self.answered().flat_map(|status| &status.problems);
+        self.answered().count() > 1 && problems.any(|it| it.kind == ProblemKind::AwaitsVoters)
     }
 
     /// What is wrong with a member: what the leader and this client see of it, then what it says
@@ -585,6 +592,18 @@ mod tests {
 
         status(&mut overview, 3).term = 3;
         assert!(overview.health().works());
+    }
+
+    #[test]
+    fn a_survey_explains_why_there_is_no_leader() {
+        let mut overview = healthy();
+        for id in 1..=3 {
+            status(&mut overview, id).leader = None;
+        }
+        assert_eq!(overview.no_leader(), "there is no leader");
+
+        status(&mut overview, 2).problems = vec![ProblemKind::AwaitsVoters.with_text("")];
+        assert!(overview.no_leader().contains("a restarted node waits"));
     }
 
     #[test]

@@ -146,6 +146,8 @@ pub enum ProblemKind {
     NotComparable,
     /// A command needs a version that is not in force yet.
     NeedsUpgrade,
+    /// The node has restarted, and waits for the other voters before it takes part.
+    AwaitsVoters,
 }
 
 impl ProblemKind {

@@ -17,7 +17,7 @@ use raft_node_replica::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::clients::in_process::LocalClients;
 use crate::clients::{Clients, Closer};
@@ -133,6 +133,10 @@ async fn load<S: Service>(
     backend: S::Backend,
 ) -> Result<Loaded<S>, StartError> {
     let replica_config = replica_config(config, config.core(random())?);
+    if replica_config.core.survey_timeout_ticks == Some(0) {
+        warn!("the survey timeout is 0, so a rollback of this node can lose acknowledged writes");
+    }
+
     let files = WatchedFiles::default();
     let (mut directory, restored, backend) =
         open_directory::<S::Files>(config, files.clone(), backend).await?;

@@ -6,8 +6,8 @@
 //!
 //! - One node forgets at a time, and the other voters have their data.
 //! - It keeps the current membership, and neither is nor becomes the sole voter.
-//! - The other voters answer in time. If the node says that they have not, it is restarted before
-//!   it can act.
+//! - The other voters answer in time, and the one with the best log is elected in time. If either
+//!   wait of the node times out, it is restarted before it can act.
 
 use std::time::Duration;
 

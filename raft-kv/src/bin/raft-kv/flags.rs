@@ -241,7 +241,7 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = Time(defaults().node.heartbeat))]
     pub(crate) heartbeat: Time,
     /// Time that a restarted node waits for silent voters, which may know writes that its disk has
-    /// forgotten [default: 5 times --election-timeout]
+    /// forgotten; 0s turns this protection off [default: 5 times --election-timeout]
     #[arg(long, value_name = "TIME", env = "RAFT_KV_SURVEY_TIMEOUT")]
     pub(crate) survey_timeout: Option<Time>,
     /// How long a voter has to be silent before a standby replaces it. The next replacement waits

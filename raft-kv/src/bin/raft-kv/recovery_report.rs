@@ -7,6 +7,7 @@ use raft_core::MemberId;
 use raft_kv::backup::{Candidate, LostKeys, Obstacle, OlderState, Recovered, Summary, Unapplied};
 use raft_kv_api::{KeyRange, counted};
 use raft_kv_command_line::quoting::quote_path;
+use raft_node_disk::halt_file;
 use serde_json::{Value, json};
 
 use crate::flags::RecoverFlags;
@@ -47,11 +48,23 @@ pub(crate) fn text(
 
     summary(out, &recovered.backup)?;
     let file = quote_path(&flags.out);
+    if has_halted(recovered) {
+        return writeln!(
+            out,
+            "written to {file}; a node of these directories has halted, so another history exists. Compare this backup with the running cluster before you restore it: see \"Halted nodes\" in docs/operations/recovery.md"
+        );
+    }
     writeln!(
         out,
         "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster; if that replaces the old cluster, add --retire {}",
         recovered.backup.cluster
     )
+}
+
+/// Whether the node of any directory has halted after a split brain.
+fn has_halted(recovered: &Recovered) -> bool {
+    let mut candidates = recovered.report.candidates.iter();
+    candidates.any(|candidate| halt_file::path(&candidate.dir).exists())
 }
 
 /// Prints a line for each directory, for each file that was not used, and for each correction.
@@ -213,6 +226,9 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
             out,
             "a majority is included, so no acknowledged write is lost, with two exceptions that no file shows: a directory is an older copy, or the last writes before a crash were erased, by damage or by a start that logged \"removed an incomplete write\""
         )?;
+        if has_halted(recovered) {
+            return Ok(());
+        }
         return writeln!(
             out,
             "if these are the latest directories of the nodes and their files are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster"

@@ -108,7 +108,7 @@ impl<S: Service> NodeLoop<S> {
             return;
         };
         let what = format!(
-            "the data of node {} contradicts that of this node: {why}; one of them may run on an old copy of its data directory, so keep both directories until you know which",
+            "the data of node {} contradicts that of this node: {why}; one of them may run on an old copy of its data directory, so copy both directories before you restart or replace either node",
             member.node
         );
 

@@ -21,6 +21,9 @@ const NO_SENDER_TICKS: u64 = 500;
 /// A sync that takes this long makes writes slow. Usual disks need up to 20 ms.
 const SLOW_SYNC: Duration = Duration::from_millis(200);
 
+/// A survey that takes this long is logged. Usually it takes a few milliseconds.
+const SLOW_SURVEY_TICKS: u64 = 100;
+
 /// How long a contradiction is shown after its last sign.
 const CONTRADICTION_TICKS: u64 = 1_000;
 
@@ -32,6 +35,7 @@ pub(super) struct Problems {
     /// How long a sync takes, if that is too long.
     slow_sync: Option<Duration>,
     waiting: Option<Waiting>,
+    has_logged_survey: bool,
     unheard: bool,
     unusable: bool,
     tls_mismatch: bool,
@@ -158,6 +162,17 @@ impl Problems {
             && let Some(warning) = status.state_warning()
         {
             warn!(state_bytes, state_max, "{}", self.advisor.advise(warning));
+        }
+    }
+
+    /// Logs once for whom the node waits after its start.
+    pub(super) fn survey_wait(&mut self, wait: Option<Problem>, now_ticks: u64) {
+        if let Some(wait) = wait
+            && now_ticks >= SLOW_SURVEY_TICKS
+            && !self.has_logged_survey
+        {
+            self.has_logged_survey = true;
+            info!("{}", self.advisor.advise(wait));
         }
     }
 

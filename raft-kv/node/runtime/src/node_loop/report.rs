@@ -41,6 +41,7 @@ impl<S: Service> NodeLoop<S> {
         let what_for = self.parts.replica.waits_for().map(|it| self.in_words(it));
         let in_vain = self.waits_in_vain().map(|it| self.in_words(it));
         self.problems.waits_for(what_for, in_vain, ticks);
+        self.problems.survey_wait(self.survey_wait(), ticks);
         let unheard = self.unheard();
         self.problems.unheard(unheard);
         let replica = &self.parts.replica;
@@ -325,13 +326,7 @@ impl<S: Service> NodeLoop<S> {
                 "no other member answers; if they have moved, start node {me} with their new addresses"
             )));
         }
-        let awaited = replica.raft().into_iter().flat_map(Raft::awaited_voters);
-        problems.extend(awaited.map(|voter| {
-            Problem::other(format!(
-                "after its start, this node waits until node {} answers or the survey times out",
-                voter.node
-            ))
-        }));
+        problems.extend(self.survey_wait());
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
 
         let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
@@ -366,6 +361,23 @@ impl<S: Service> NodeLoop<S> {
             }
         }
         problems
+    }
+
+    /// Names the voters that this node waits for after its start, if there are any.
+    fn survey_wait(&self) -> Option<Problem> {
+        let awaited = self.parts.replica.raft()?.awaited_voters();
+        if awaited.is_empty() {
+            return None;
+        }
+
+        let nodes: Vec<_> = awaited
+            .iter()
+            .map(|it| format!("node {}", it.node))
+            .collect();
+        Some(ProblemKind::AwaitsVoters.with_text(format!(
+            "this node has restarted, and waits for {}, in case its own disk has forgotten writes",
+            nodes.join(" and ")
+        )))
     }
 
     /// Whether the membership has another incarnation of this node.
