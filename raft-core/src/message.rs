@@ -1,5 +1,6 @@
 //! The messages between nodes.
 
+use alloc::boxed::Box;
 use core::fmt;
 
 use crate::disk_stall::Stalls;
@@ -194,8 +195,8 @@ pub enum Message {
     SurveyResponse {
         /// The request.
         id: RequestId,
-        /// What the sender knows.
-        report: LogReport,
+        /// What the sender knows. It is boxed to keep all envelopes small.
+        report: Box<LogReport>,
     },
 }
 

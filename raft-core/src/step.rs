@@ -273,9 +273,9 @@ impl Raft {
         match *response {
             // The term was too far ahead to take at once.
             _ if term > self.term => {}
-            Message::SurveyResponse { id, report } => {
-                self.on_survey_response(from, id, report);
-                self.compare_history(from, report);
+            Message::SurveyResponse { id, ref report } => {
+                self.on_survey_response(from, id, **report);
+                self.compare_history(from, **report);
             }
             // A pre-vote does not raise the voter's term, so its response may have an earlier one.
             Message::PreVoteResponse { id, granted } => {

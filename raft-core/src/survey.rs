@@ -12,6 +12,7 @@
 //! [`Config::survey_timeout_ticks`](crate::Config::survey_timeout_ticks). The idea is that of the
 //! recovery protocol in Liskov and Cowling, *Viewstamped Replication Revisited*, §4.3.
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
@@ -140,7 +141,7 @@ impl Raft {
     }
 
     pub(crate) fn on_survey_request(&mut self, from: MemberId, id: RequestId) {
-        let mut report = LogReport::default();
+        let mut report = Box::<LogReport>::default();
         // A node that has never known the sender may be an old copy, whose log must not bind it.
         if self.may_know_as_member(from.node) || self.membership().removed().contains(&from.node) {
             report.last = self.log.last();

@@ -466,7 +466,10 @@ impl Victim {
                     acknowledged: last.index,
                     leader: Some(asked.to.node),
                 };
-                Message::SurveyResponse { id, report }
+                Message::SurveyResponse {
+                    id,
+                    report: Box::new(report),
+                }
             }
             Message::ReadRequest { id } => Message::ReadResponse {
                 id,

@@ -316,7 +316,7 @@ fn read_message(reader: &mut Reader, kind: u8, id: RequestId) -> Result<Message,
         SURVEY_REQUEST => Message::SurveyRequest { id },
         SURVEY_RESPONSE => Message::SurveyResponse {
             id,
-            report: read_log_report(reader)?,
+            report: Box::new(read_log_report(reader)?),
         },
         // A newer release sends new messages only to nodes that know them.
         kind => return Err(DecodeError::UnknownKind { what: WHAT, kind }),

@@ -324,12 +324,12 @@ pub(super) fn surveys() -> Vec<Sample> {
             "survey response",
             envelope(Message::SurveyResponse {
                 id: ID,
-                report: raft_core::LogReport {
+                report: Box::new(raft_core::LogReport {
                     last,
                     committed: LogId::new(4, 2),
                     acknowledged: Index(3),
                     leader: Some(NodeId(1)),
-                },
+                }),
             }),
             "01 0f 0000 636c75737465722d6964656e74697479 0100000000000000 1100000000000000 \
                 0300000000000000 0200000000000000 2200000000000000 0700000000000000 0300000000000000 \
