@@ -95,6 +95,24 @@ fn removed() -> Vec<Input> {
     inputs
 }
 
+/// Inputs in which a later leader sends a snapshot that replaces the node's log.
+fn deposed() -> Vec<Input> {
+    let id = request(1);
+    let snapshot = Snapshot {
+        last: LogId::new(3, 3),
+        membership: crate::harness::membership(1..=3),
+        membership_at: Raft::BOOTSTRAP_ENTRY,
+    };
+    vec![
+        Input::Propose(3, 1),
+        Input::Drain(usize::MAX),
+        Input::Hear(2, 1, Message::SnapshotRequest { id, snapshot }),
+        Input::Drain(usize::MAX),
+        Input::Persist(usize::MAX),
+        Input::Drain(usize::MAX),
+    ]
+}
+
 /// Inputs after which the leader's log is compacted, and a peer has an empty log.
 fn with_a_short_log() -> Vec<Input> {
     let mut inputs = Vec::new();
@@ -138,6 +156,7 @@ fn leaders_are_attacked_too() {
         let mut attack = inputs().new_tree(&mut runner).expect("a tree").current();
         let mut inputs = match number % 20 {
             0 => removed(),
+            10 => [elected(), deposed()].concat(),
             odd if odd % 2 == 1 => [elected(), with_a_short_log()].concat(),
             _ => elected(),
         };

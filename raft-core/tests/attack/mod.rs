@@ -197,7 +197,13 @@ impl Victim {
     /// Checks that a rejected envelope changes nothing, except for an event about the peer.
     fn receive(&mut self, envelope: Envelope) {
         let mut before = self.raft.clone();
-        if self.raft.receive(envelope).is_ok() {
+        if self.raft.receive(envelope.clone()).is_ok() {
+            // Many invented envelopes prove a fork. The attack would be over, so they are undone.
+            if self.raft.clone().receive(envelope) == Err(raft_core::Rejected::Forked) {
+                self.raft.tick(u32::MAX);
+                while self.raft.next_effect().is_some() {}
+                self.raft = before;
+            }
             return;
         }
         self.marks.insert(Mark::Rejected);

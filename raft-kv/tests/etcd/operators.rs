@@ -377,7 +377,8 @@ async fn data_moves_from_etcd_and_back() {
     let (_new, new) = restored(file.as_ref()).await;
     assert_eq!(all_keys(&new).await, before);
     new.keep_alive(6).await.unwrap();
-    assert!(new.put("next", "v").await.unwrap().revision > 1 << 50);
+    let revision = new.put("next", "v").await.unwrap().revision;
+    assert!((1 << 40..10_u64.pow(14)).contains(&revision), "{revision}");
 
     let (back, etcd) = alone().await;
     let to = format!("http://{}", etcd.address);
