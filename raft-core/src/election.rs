@@ -119,8 +119,14 @@ impl Raft {
 
     /// The voters except this node. In a joint membership, those of both halves.
     pub(crate) fn other_voters(&self) -> impl Iterator<Item = MemberId> {
+        self.other_members()
+            .filter(|&id| self.membership().is_voter(id))
+    }
+
+    /// The voters and learners except this node.
+    pub(crate) fn other_members(&self) -> impl Iterator<Item = MemberId> {
         let members = self.membership().members().map(|(id, _)| id);
-        members.filter(|&id| id != self.me() && self.membership().is_voter(id))
+        members.filter(|&id| id != self.me())
     }
 
     /// Counts the candidate's vote for itself, now that writes up to `job` are on disk.

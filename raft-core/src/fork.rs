@@ -53,6 +53,8 @@ pub(crate) enum History {
         fork: Fork,
         /// The nodes that are known to have the other history.
         opponents: BTreeSet<NodeId>,
+        /// The nodes whose logs are no newer than this one, so that they have no newer membership.
+        not_ahead: BTreeSet<NodeId>,
     },
     /// The node has stopped.
     Forked,
@@ -133,7 +135,8 @@ impl Raft {
         let fork = self.fork_with(envelope);
         let is_member = self.membership().contains(fork.leader);
         // No other membership has ever existed, so the leader has taken this history's quorum.
-        if is_member && self.memberships.current_at().index <= Self::BOOTSTRAP_ENTRY.index {
+        let is_first = self.memberships.current_at().index <= Self::BOOTSTRAP_ENTRY.index;
+        if is_member && is_first && !self.membership().is_only_voter(fork.leader) {
             self.stop_forked(fork);
             return true;
         }
@@ -148,15 +151,16 @@ impl Raft {
         self.survey.best = LogId::ZERO;
         self.survey.committed = LogId::ZERO;
 
-        let opponents = BTreeSet::new();
-        self.history = History::Disputed { fork, opponents };
-        if is_member {
-            self.add_opponent(fork.leader);
-        }
+        self.history = History::Disputed {
+            fork,
+            opponents: BTreeSet::from_iter(is_member.then_some(fork.leader.node)),
+            not_ahead: BTreeSet::new(),
+        };
+        self.stop_if_outvoted();
         true
     }
 
-    /// Whether the sender is known to lead another history. Then this node asks the voters which
+    /// Whether the sender is known to lead another history. Then this node asks the members which
     /// history they have.
     #[inline]
     pub(crate) fn refuse_if_disputed(&mut self, leader: MemberId, term: Term) -> bool {
@@ -171,37 +175,63 @@ impl Raft {
         let number = self.next_number();
         let id = self.request_id(number);
         // The leader would answer with another heartbeat, which leads here again.
-        let others: Vec<_> = self.other_voters().filter(|&it| it != leader).collect();
-        for voter in others {
-            self.send(voter, Message::SurveyRequest { id }, None);
+        let others: Vec<_> = self.other_members().filter(|&it| it != leader).collect();
+        for member in others {
+            self.send(member, Message::SurveyRequest { id }, None);
         }
         true
     }
 
-    /// Counts a voter as an opponent, if its report shows that it has the other history.
-    pub(crate) fn compare_history(&mut self, voter: MemberId, report: LogReport) {
-        let History::Disputed { fork, .. } = &self.history else {
+    /// During a dispute, notes which history a member has according to its report.
+    pub(crate) fn compare_history(&mut self, member: MemberId, report: LogReport) {
+        let contradicts = self.contradicts_committed(report.committed);
+        let History::Disputed {
+            fork,
+            opponents,
+            not_ahead,
+        } = &mut self.history
+        else {
             return;
         };
 
         // The term alone proves nothing, because both histories may have a leader in it.
         let has_followed =
             report.leader == Some(fork.leader.node) && report.committed.term == fork.term;
-        if has_followed || self.contradicts_committed(report.committed) {
-            self.add_opponent(voter);
+        if has_followed || contradicts {
+            opponents.insert(member.node);
+        } else if report.last <= self.log.last() {
+            not_ahead.insert(member.node);
         }
+        self.stop_if_outvoted();
     }
 
-    fn add_opponent(&mut self, opponent: MemberId) {
-        let History::Disputed { fork, opponents } = &mut self.history else {
+    /// Whether a node is known to have another history.
+    pub(crate) fn is_opponent(&self, node: NodeId) -> bool {
+        matches!(&self.history, History::Disputed { opponents, .. } if opponents.contains(&node))
+    }
+
+    /// Stops this node if its history can no longer have a quorum.
+    fn stop_if_outvoted(&mut self) {
+        let History::Disputed {
+            fork, not_ahead, ..
+        } = &self.history
+        else {
             return;
         };
-        opponents.insert(opponent.node);
+        let has_no_quorum_without = |is_missing: &dyn Fn(NodeId) -> bool| {
+            let refuses = |node| is_missing(node).then_some(false);
+            quorum::tally(self.membership(), refuses) == Tally::Lost
+        };
 
-        let refuses = |node| opponents.contains(&node).then_some(false);
-        if quorum::tally(self.memberships.current(), refuses) == Tally::Lost {
-            let fork = *fork;
-            self.stop_forked(fork);
+        // One rolled-back node must not stop a healthy majority. If this membership has no quorum
+        // without that node, a member with a newer log may know a membership that has one.
+        let may_be_ahead =
+            |it: MemberId| !self.is_opponent(it.node) && !not_ahead.contains(&it.node);
+        let may_have_grown = has_no_quorum_without(&|node| node == fork.leader.node)
+            && self.other_members().any(may_be_ahead);
+
+        if has_no_quorum_without(&|node| self.is_opponent(node)) && !may_have_grown {
+            self.stop_forked(*fork);
         }
     }
 

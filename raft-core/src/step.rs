@@ -274,8 +274,10 @@ impl Raft {
             // The term was too far ahead to take at once.
             _ if term > self.term => {}
             Message::SurveyResponse { id, ref report } => {
-                self.on_survey_response(from, id, **report);
                 self.compare_history(from, **report);
+                if !self.is_forked() {
+                    self.on_survey_response(from, id, **report);
+                }
             }
             // A pre-vote does not raise the voter's term, so its response may have an earlier one.
             Message::PreVoteResponse { id, granted } => {

@@ -173,7 +173,7 @@ impl Raft {
         round.answered.insert(from.node);
         self.survey.term = self.term;
         // This node can never catch up with another history.
-        if !self.contradicts_committed(report.committed) {
+        if !self.contradicts_committed(report.committed) && !self.is_opponent(from.node) {
             self.note_report(report);
         }
         self.continue_survey();
