@@ -360,10 +360,11 @@ pub(crate) fn examine<F: Files>(
     // A crash interrupts only one write, so it cannot explain both an incomplete batch and a bad
     // copy of the superblock. The end of the log is damaged, and the lost copy may have had the
     // watermark that proves it.
-    if let Some(tail) = &recovered.trimmed
+    if recovered.trimmed.is_some()
         && superblock.one_copy
+        && let Some(error) = recovered.last_batch_as_damage()
     {
-        return Err(tail.as_damage(&recovered.index));
+        return Err(error);
     }
 
     Ok(Some(recovered))

@@ -45,14 +45,6 @@ pub struct TrimmedTail {
     pub records: u64,
 }
 
-impl TrimmedTail {
-    /// The error for a tail that no crash explains. `index` has the records before it.
-    pub(crate) fn as_damage(&self, index: &Index) -> OpenError {
-        let next = Some(index.last.saturating_add(1));
-        OpenError::corrupt(&self.file, self.offset, next, Damage::LastBatch)
-    }
-}
-
 /// The content of a log.
 pub(crate) struct Recovered<F: Files> {
     pub(crate) index: Index,
@@ -75,6 +67,19 @@ impl<F: Files> Recovered<F> {
     /// Whether the log ends exactly at the watermark of the superblock.
     pub(crate) fn is_clean(&self, watermark: Position) -> bool {
         self.end == watermark && self.trimmed.is_none()
+    }
+
+    /// The error for a lost batch after the end of the log, if no crash explains that loss. Returns
+    /// `None` if the log has no segment.
+    pub(crate) fn last_batch_as_damage(&self) -> Option<OpenError> {
+        let file = &self.active.as_ref()?.path;
+        let next = Some(self.index.last.saturating_add(1));
+        Some(OpenError::corrupt(
+            file,
+            self.end.offset.into(),
+            next,
+            Damage::LastBatch,
+        ))
     }
 
     /// The total size of the segments in bytes.

@@ -396,6 +396,7 @@ fn a_corrupted_mark_in_the_last_batch_is_not_reported_as_a_missing_file() {
         ..
     } = subject();
     let newer = write_snapshot(&log, 8, 1, &payload(1));
+    let without_mark = disk.content(&segment(1)).unwrap();
     log.commit(Batch::new().snapshot(&newer)).unwrap();
     disk.kill();
     assert_eq!(disk.content(&file), None);
@@ -404,6 +405,8 @@ fn a_corrupted_mark_in_the_last_batch_is_not_reported_as_a_missing_file() {
         let last = used(bytes) - 1;
         bytes[last] = 0;
     });
+    assert_eq!(last_or_damage(&disk), Err((segment(1), Damage::LastBatch)));
 
+    disk.rot(&segment(1), |bytes| *bytes = without_mark);
     assert_eq!(last_or_damage(&disk), Err((segment(1), Damage::LastBatch)));
 }

@@ -43,8 +43,8 @@ pub(crate) fn examine<F: Files>(
         // So the error must not ask the operator to put it back.
         let is_replaced = !found.contains(&(id.index, id.term))
             && found.first().is_some_and(|&(newest, _)| newest > id.index);
-        if is_replaced && let Some(tail) = &log.trimmed {
-            return Err(tail.as_damage(&log.index));
+        if is_replaced && let Some(error) = log.last_batch_as_damage() {
+            return Err(error);
         }
 
         // The blocks are verified when they are read. Reading all of them here would delay each
