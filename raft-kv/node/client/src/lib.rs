@@ -28,6 +28,7 @@ mod io;
 pub mod machine;
 mod members;
 mod status;
+mod status_table;
 
 pub use admin::AdminError;
 pub use backup::{BackupFailure, BackupStream};
@@ -38,7 +39,8 @@ pub use health::Health;
 pub use in_process::{LocalNode, Respond};
 pub use info::{ClusterInfo, MemberInfo, MemberKind, NodeInfo, member_infos, node_info};
 pub use members::{JoinAs, MemberChange, Members};
-pub use status::{Column, Member, MemberRow, Overview, member_cell, member_row};
+pub use status::{Member, Overview};
+pub use status_table::{Column, MemberRow, member_cell, member_row};
 
 raft_node_protocol::debug_like_display!(ConnectError);
 

@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 
 use raft_node_protocol::{
-    AppError, Header, LeaderHint, MemberStatus, Never, NodeStatus, Protocol, Reply, bytes_text,
-    counted,
+    AppError, Header, LeaderHint, MemberStatus, Never, NodeStatus, Protocol, Reply,
 };
-use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::Client;
@@ -74,41 +72,6 @@ impl<E: AppError> Default for Overview<E> {
             members: Vec::new(),
         }
     }
-}
-
-/// A member as `raft-cli -o json status` and a node's `/status.json` show it.
-#[derive(Debug, Serialize)]
-pub struct MemberRow<'a> {
-    id: Option<u64>,
-    address: &'a str,
-    role: &'a str,
-    reachable: bool,
-    term: Option<u64>,
-    commit: Option<u64>,
-    applied: Option<u64>,
-    first: Option<u64>,
-    last: Option<u64>,
-    lag: Option<u64>,
-    disk_bytes: Option<u64>,
-    state_bytes: Option<u64>,
-    state_max: Option<u64>,
-    keys: Option<u64>,
-    syncs: Option<u64>,
-    boot: Option<u64>,
-    incarnation: Option<String>,
-    member: Option<bool>,
-    voter: Option<bool>,
-    standby: Option<bool>,
-    match_index: Option<u64>,
-    silent_ms: Option<u64>,
-    answers_leader: Option<bool>,
-    version: Option<&'a str>,
-    cluster_version: Option<u16>,
-    cluster_version_max: Option<u16>,
-    toolkit_version: Option<u8>,
-    certificate_days: Option<u64>,
-    leader: Option<u64>,
-    error: Option<String>,
 }
 
 impl<E: AppError> Member<E> {
@@ -223,60 +186,6 @@ impl<E: AppError> Overview<E> {
     }
 }
 
-/// The member's row. `error` says what is wrong with the member.
-pub fn member_row<'a, E: AppError>(
-    overview: &'a Overview<E>,
-    member: &'a Member<E>,
-    error: Option<String>,
-) -> MemberRow<'a> {
-    let status = member.status.as_ref().ok();
-    let seen = member.seen.as_ref();
-    let number = |of: fn(&NodeStatus) -> u64| status.map(of);
-    let keys = status.and_then(|status| Some(status.store?.keys));
-    // If the node does not answer, another one may still know it.
-    let incarnation = status
-        .map(|s| s.incarnation)
-        .or(seen.map(|s| s.incarnation));
-
-    MemberRow {
-        id: member.id,
-        address: &member.address,
-        role: member.role(),
-        reachable: status.is_some(),
-        term: number(|s| s.term),
-        commit: number(|s| s.commit),
-        applied: number(|s| s.applied),
-        first: number(|s| s.first),
-        last: number(|s| s.last),
-        lag: overview.lag(member),
-        disk_bytes: number(|s| s.disk_bytes).filter(|bytes| *bytes > 0),
-        // These numbers are only valid for the store, and only the store has keys.
-        state_bytes: keys.and(number(|s| s.state_bytes)),
-        state_max: keys.and(number(|s| s.state_max)),
-        keys,
-        syncs: number(|s| s.syncs),
-        boot: number(|s| s.boot),
-        incarnation: incarnation.map(|i| format!("{i:016x}")),
-        member: overview.is_member(member),
-        voter: seen.map(|seen| seen.voter),
-        standby: seen.map(|seen| seen.standby),
-        match_index: seen.map(|seen| seen.match_index),
-        silent_ms: seen.and_then(|seen| seen.silent_ms),
-        answers_leader: overview
-            .leader()
-            .and_then(|leader| Some(leader.hears(seen?))),
-        version: status.map(|s| s.version.as_str()),
-        cluster_version: status.map(|s| s.cluster_version),
-        cluster_version_max: status.map(|s| s.cluster_version_max),
-        toolkit_version: status.map(|s| s.toolkit_version.unwrap_or(1)),
-        certificate_days: status.and_then(|s| s.certificate_days),
-        leader: status
-            .and_then(|s| s.leader.as_ref())
-            .map(|leader| leader.node),
-        error,
-    }
-}
-
 impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// Asks the node at `address` for its status, once.
     ///
@@ -361,7 +270,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 // A member that has answered at one address is not asked at another. Another node
                 // may have answered with its id.
                 let has_answered = |m: &&MemberStatus| {
-                    is_same(m, status) || known().any(|other| is_same(m, other))
+                    is_same(m, status) || known().any(|other| answers_for(other, m, status))
                 };
                 let others = started_members(status).filter(|m| !has_answered(m));
                 to_ask.extend(others.map(|member| member.address.clone()));
@@ -406,6 +315,12 @@ pub(super) fn started_members(status: &NodeStatus) -> impl Iterator<Item = &Memb
 /// Whether this node is the member, and not another one with its id.
 pub(super) fn is_same(member: &MemberStatus, node: &NodeStatus) -> bool {
     (member.id, member.incarnation) == (node.id, node.incarnation)
+}
+
+/// Whether `node` is the member that `naming` lists, and not its copy from before the cluster grew.
+fn answers_for(node: &NodeStatus, member: &MemberStatus, naming: &NodeStatus) -> bool {
+    let may_be_copy = is_sole_voter(node) && !voter_ids(naming).eq([node.id]);
+    is_same(member, node) && !may_be_copy
 }
 
 /// Creates one member for each node, also if it answered at two addresses or did not answer.
@@ -515,15 +430,23 @@ pub(super) fn are_rival_leaders(a: &NodeStatus, b: &NodeStatus) -> bool {
     }
 
     // Nobody can depose a sole voter. But a cluster may have shrunk to one voter after deposing the
-    // earlier leader. That voter then has all committed entries.
+    // earlier leader. That voter then has all committed entries, and the others follow nobody.
     let (earlier, later) = if a.term < b.term { (a, b) } else { (b, a) };
-    is_sole_voter(earlier) || (is_sole_voter(later) && later.last < earlier.commit)
+    let followers = earlier.voters_heard().filter(|voter| voter.id != later.id);
+    let has_own_quorum = followers.count() > voter_ids(earlier).count() / 2;
+    let may_have_shrunk = later.last >= earlier.commit && !has_own_quorum;
+    is_sole_voter(earlier) || (is_sole_voter(later) && !may_have_shrunk)
 }
 
 /// Whether a node is the only voter in its own membership.
 fn is_sole_voter(status: &NodeStatus) -> bool {
+    voter_ids(status).eq([status.id])
+}
+
+/// The voters in a node's own membership.
+fn voter_ids(status: &NodeStatus) -> impl Iterator<Item = u64> {
     let voters = status.members.iter().filter(|member| member.voter);
-    voters.map(|member| member.id).eq([status.id])
+    voters.map(|member| member.id)
 }
 
 /// The term that a member says it leads. Returns `None`, which sorts first, for any other member.
@@ -540,124 +463,6 @@ fn not_asked<E: AppError>(member: &MemberStatus) -> Member<E> {
         id: Some(member.id),
         seen: Some(member.clone()),
         status: Err(EndpointState::NotAsked),
-    }
-}
-
-/// A column of the table of members, in `raft-cli status` and on the status page.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
-pub enum Column {
-    Id,
-    Address,
-    Role,
-    Term,
-    Commit,
-    Applied,
-    Log,
-    Lag,
-    Disk,
-    Version,
-    ClusterVersion,
-    Certificate,
-}
-
-impl Column {
-    /// All columns, from left to right.
-    pub const ALL: [Self; 12] = [
-        Self::Id,
-        Self::Address,
-        Self::Role,
-        Self::Term,
-        Self::Commit,
-        Self::Applied,
-        Self::Log,
-        Self::Lag,
-        Self::Disk,
-        Self::Version,
-        Self::ClusterVersion,
-        Self::Certificate,
-    ];
-
-    /// The columns that contain numbers.
-    pub const NUMBERS: [Self; 6] = [
-        Self::Id,
-        Self::Term,
-        Self::Commit,
-        Self::Applied,
-        Self::Lag,
-        Self::Disk,
-    ];
-
-    /// The text above the column.
-    #[must_use]
-    pub fn heading(self) -> &'static str {
-        match self {
-            Self::Id => "ID",
-            Self::Address => "ADDRESS",
-            Self::Role => "ROLE",
-            Self::Term => "TERM",
-            Self::Commit => "COMMIT",
-            Self::Applied => "APPLIED",
-            Self::Log => "LOG",
-            Self::Lag => "LAG",
-            Self::Disk => "DISK",
-            Self::Version => "VERSION",
-            Self::ClusterVersion => "CLUSTER VERSION",
-            Self::Certificate => "CERTIFICATE",
-        }
-    }
-}
-
-/// The text of a column for a member. `-` if the member did not answer.
-pub fn member_cell<E: AppError>(
-    overview: &Overview<E>,
-    member: &Member<E>,
-    column: Column,
-) -> String {
-    let status = member.status.as_ref().ok();
-    let of = |text: fn(&NodeStatus) -> String| status.map_or_else(|| "-".to_owned(), text);
-    match column {
-        Column::Id => member
-            .id
-            .map_or_else(|| "?".to_owned(), |id| id.to_string()),
-        Column::Address => member.address.clone(),
-        Column::Role => member.role().to_owned(),
-        Column::Term => of(|s| s.term.to_string()),
-        Column::Commit => of(|s| s.commit.to_string()),
-        Column::Applied => of(|s| s.applied.to_string()),
-        Column::Log => of(log_text),
-        Column::Lag => overview
-            .lag(member)
-            .map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
-        Column::Disk => of(|s| match s.disk_bytes {
-            0 => "-".to_owned(),
-            bytes => bytes_text(bytes),
-        }),
-        Column::Version => of(|s| s.version.clone()),
-        Column::ClusterVersion => of(cluster_version_text),
-        Column::Certificate => match status.and_then(|s| s.certificate_days) {
-            Some(days) => counted(days, "day"),
-            None => "-".to_owned(),
-        },
-    }
-}
-
-/// The first and the last index in the log of a node.
-fn log_text(status: &NodeStatus) -> String {
-    if status.first > status.last {
-        "empty".to_owned()
-    } else {
-        format!("{}..{}", status.first, status.last)
-    }
-}
-
-/// The cluster version in force, and the newest one that the node supports, if that is another.
-fn cluster_version_text(status: &NodeStatus) -> String {
-    let version = status.cluster_version;
-    if version == status.cluster_version_max {
-        version.to_string()
-    } else {
-        format!("{version} (supports {})", status.cluster_version_max)
     }
 }
 
@@ -768,6 +573,18 @@ mod tests {
             assert!(is_split(id, 5, 40));
         }
         assert!(!is_split(2, 5, 60));
+        // The leader hears node 2, and so has a quorum without node 3.
+        assert!(is_split(3, 5, 60));
+    }
+
+    #[test]
+    fn a_copy_of_a_sole_voter_does_not_answer_for_its_original() {
+        let follower = node(2, NodeRole::Follower, 4);
+        let mut first = node(1, NodeRole::Leader, 4);
+        assert!(answers_for(&first, &follower.members[0], &follower));
+
+        first.members.truncate(1);
+        assert!(!answers_for(&first, &follower.members[0], &follower));
     }
 
     /// A node that is partitioned from the others may still answer clients.
