@@ -59,7 +59,7 @@ fn recover_with<F: Files>(
     write: impl FnOnce(&SnapshotHead, StateSnapshot) -> Result<Summary, RecoverError>,
 ) -> Result<Recovered, RecoverError> {
     let directories = Directories::read(files, dirs, StateKind::Store)?;
-    let log = Log::new(&directories);
+    let log = Log::new(&directories)?;
     let items = Items::open(files, dirs, &directories, &log);
 
     let mut rebuild = Rebuild::new(&directories, &log, &items);

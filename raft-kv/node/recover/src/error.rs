@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-use raft_core::ClusterId;
+use raft_core::{ClusterId, Index};
 use raft_log::inspect::InspectError;
 use raft_node_machine::backup_file::BackupWriteError;
 use raft_node_protocol::StateKind;
@@ -68,6 +68,11 @@ pub enum RecoverError {
         /// The cluster of the other directory.
         other_cluster: ClusterId,
     },
+    /// The directories have two histories, which differ at this index.
+    #[error(
+        "split brain: these directories have two histories, which differ at entry {0}, and both may have acknowledged writes; recover each directory alone, and compare the backups: see \"Halted nodes\" in docs/operations/recovery.md"
+    )]
+    Forked(Index),
     /// A directory was given twice.
     #[error("{} is given twice", .0.display())]
     Twice(PathBuf),

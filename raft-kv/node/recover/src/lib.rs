@@ -16,6 +16,7 @@
 
 mod directories;
 mod error;
+mod fork;
 mod log;
 mod machine;
 mod output;

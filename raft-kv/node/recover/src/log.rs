@@ -18,10 +18,10 @@ use raft_node_replica::route::{Inventories, OwnLog};
 use raft_node_replica::wire::{EntryRun, Inventory};
 
 use super::directories::{Directories, Directory, stored_metadata};
-use super::{Obstacle, RecoverError, Replay, Unapplied};
+use super::{Obstacle, RecoverError, Replay, Unapplied, fork};
 
 /// The most bytes of entries that are read at once.
-const READ_BYTES: usize = 1 << 20;
+pub(super) const READ_BYTES: usize = 1 << 20;
 
 /// The entries of all directories.
 pub struct Log<'a, F: Files> {
@@ -36,7 +36,7 @@ pub struct Log<'a, F: Files> {
 }
 
 /// Whether no log can contain both entries.
-fn contradicts(one: LogId, other: LogId) -> bool {
+pub(super) fn contradicts(one: LogId, other: LogId) -> bool {
     let earlier = one.min(other);
     let later = one.max(other);
     earlier.term < later.term && earlier.index >= later.index
@@ -44,7 +44,10 @@ fn contradicts(one: LogId, other: LogId) -> bool {
 
 impl<'a, F: Files> Log<'a, F> {
     /// Decides which entries are trusted.
-    pub fn new(directories: &'a Directories<F>) -> Self {
+    ///
+    /// # Errors
+    /// [`RecoverError::Forked`] if the directories have two histories.
+    pub fn new(directories: &'a Directories<F>) -> Result<Self, RecoverError> {
         let used = &directories.used;
         let mut log = Self {
             directories,
@@ -68,6 +71,9 @@ impl<'a, F: Files> Log<'a, F> {
 
         let known: BTreeSet<LogId> = commits.chain(first).chain(snapshots).collect();
         log.committed = known.iter().flat_map(|&it| log.ancestors(it)).collect();
+        if let Some(index) = fork::find(directories, &log.committed) {
+            return Err(RecoverError::Forked(index));
+        }
         log.trusted = log.committed.clone();
 
         let run_ends = log.runs.iter().map(|run| LogId::new(run.last, run.term));
@@ -83,7 +89,7 @@ impl<'a, F: Files> Log<'a, F> {
                 log.trusted.extend(log.ancestors(last));
             }
         }
-        log
+        Ok(log)
     }
 
     /// An entry, and the first and last known entry of each term before it.
@@ -151,7 +157,8 @@ impl<'a, F: Files> Log<'a, F> {
         self.ends_after(last, &self.trusted)
     }
 
-    /// The same for the entries that are known to be committed, up to an index.
+    /// Like [`trusted_after`](Self::trusted_after), for the entries up to an index that are known to
+    /// be committed.
     pub fn committed_after(&self, last: LogId, until: Index) -> Vec<LogId> {
         let ends = self.ends_after(last, &self.committed).into_iter();
         let cut = |end: LogId| LogId::new(end.index.min(until).0, end.term.0);

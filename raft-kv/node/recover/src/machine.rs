@@ -57,7 +57,7 @@ pub fn rebuild(
     directories: &Directories<impl Files>,
 ) -> Result<Rebuilt, RecoverError> {
     let mut replay = restore_newest(machine, directories)?;
-    let log = Log::new(directories);
+    let log = Log::new(directories)?;
     let ends = log.trusted_after(replay.last);
     replay.run(&log, ends, |entry| {
         apply_entry(machine, entry).map(|()| true)

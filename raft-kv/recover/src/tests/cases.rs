@@ -475,7 +475,7 @@ fn an_uncertain_branch_supplies_no_items() {
     // The replaced entry now seems to lead to the checkpoint. Its item has the id of the lost one.
     let directories =
         Directories::read(&disk.fork(), &[0, 1, 2].map(dir), StateKind::Store).unwrap();
-    let log = raft_node_recover::Log::new(&directories);
+    let log = raft_node_recover::Log::new(&directories).unwrap();
     assert_eq!(log.trusted_after(fork), [dead.id]);
     let item_after = |entry| cluster.states[&entry].item(key(KEYS).as_bytes()).unwrap();
     assert_eq!(item_after(dead.id).id(), item_after(last).id());
@@ -695,4 +695,27 @@ fn compacted_segments_outlast_a_start_unless_the_disk_is_almost_full() {
         assert_eq!(files(&disk, ".seg").len() as u64, left);
     }
     append(&mut log);
+}
+
+#[test]
+fn two_histories_are_refused() {
+    for other_term in [1, 2] {
+        let mut cluster = Cluster::new(3, WHOLE);
+        let common = cluster.last();
+        cluster.execute(Operation::Put(put(1, "a"), vec![]));
+        cluster.replicate(0..2, true);
+
+        cluster.term = other_term;
+        let command = cluster.command(delete(1));
+        let entry = cluster.entry_after(common, command);
+        let index = entry.id.index;
+        cluster.write(2, &[entry], index);
+        cluster.stop_all();
+
+        let error = cluster.recover(&cluster.disk).err();
+        assert!(
+            matches!(error, Some(RecoverError::Forked(at)) if at == index),
+            "{error:?}"
+        );
+    }
 }

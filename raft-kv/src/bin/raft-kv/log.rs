@@ -15,8 +15,8 @@ use raft_log::{
     OpenError, OsFiles, OwnedRecord, Position, ReadError, Remains, SnapshotReadError,
     SnapshotReader, peek_identity,
 };
-use raft_node_disk::restored_state;
 use raft_node_disk::verify::{Findings, IntactLog};
+use raft_node_disk::{halt_file, restored_state};
 use raft_node_machine::SessionTable;
 use raft_node_machine::wire::read_head_and_ids;
 use raft_node_protocol::StateKind;
@@ -319,7 +319,12 @@ fn node(
 
     let of_store = raft_kv_files::verify(dir, Some((identity.incarnation, ids.as_ref())));
     let findings = Findings::of(inspection, dir, Ok(&log), of_store);
-    Ok((summary(verified, &identity, disk), findings))
+
+    let mut summary = summary(verified, &identity, disk);
+    if halt_file::path(dir).exists() {
+        summary.add("halted", true);
+    }
+    Ok((summary, findings))
 }
 
 /// Fails with [`io::ErrorKind::Unsupported`] if a newer release has written the state in a snapshot.

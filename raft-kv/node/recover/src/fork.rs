@@ -1,0 +1,51 @@
+//! Finds proof that the directories have two histories, as after a rollback. A recovery would keep
+//! one of them, or mix both, and report no loss.
+
+use std::collections::BTreeSet;
+
+use raft_core::{Index, LogId};
+use raft_log::{Files, RecordId, Remains};
+
+use super::directories::Directories;
+use super::log::{READ_BYTES, contradicts};
+
+/// Returns an index at which two histories differ, if the files prove that there are two.
+pub(super) fn find<F: Files>(directories: &Directories<F>, committed: &[LogId]) -> Option<Index> {
+    let sorted: BTreeSet<LogId> = committed.iter().copied().collect();
+    for (&earlier, &later) in sorted.iter().zip(sorted.iter().skip(1)) {
+        if contradicts(earlier, later) {
+            return Some(later.index);
+        }
+    }
+
+    let used = &directories.used;
+    used.iter().enumerate().find_map(|(position, one)| {
+        let mut others = used.iter().take(position);
+        others.find_map(|other| find_different_entry(&one.remains, &other.remains))
+    })
+}
+
+/// Finds two entries with the same index and term, but different contents. Two leaders of one term
+/// have written them.
+fn find_different_entry<F: Files>(one: &Remains<F>, other: &Remains<F>) -> Option<Index> {
+    let other_runs = other.runs();
+    for run in one.runs() {
+        for other_run in other_runs.iter().filter(|it| it.term == run.term) {
+            let mut next = RecordId {
+                index: run.first.max(other_run.first),
+                term: run.term,
+            };
+            while next.index <= run.last.min(other_run.last) {
+                let ours = one.read(next, READ_BYTES);
+                let theirs = other.read(next, READ_BYTES);
+                if let Some((record, _)) = ours.iter().zip(&theirs).find(|(a, b)| a != b) {
+                    return Some(Index(record.index));
+                }
+
+                // An unreadable entry proves nothing, and is skipped.
+                next.index += ours.len().min(theirs.len()).max(1) as u64;
+            }
+        }
+    }
+    None
+}
