@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use fastrand::Rng;
+use raft_core::LogId;
 use raft_log::inspect::{Inspection, Verified};
 use raft_log_sim::SimDisk;
 
@@ -24,6 +25,8 @@ pub(super) struct LastWrite {
     range: Range<usize>,
     /// The intact content of the whole file.
     segment: Vec<u8>,
+    /// The last entry of the log without this write. Zero if that log does not open.
+    pub(super) entry_before: LogId,
 }
 
 impl LastWrite {
@@ -36,8 +39,18 @@ impl LastWrite {
         }
 
         let file = dir().join(format!("{:020}.seg", end.segment));
+        let range = durable.offset as usize..end.offset as usize;
+
+        let erased = disk.fork();
+        erased.rot(&file, |segment| segment[range.clone()].fill(0));
+        let entry_before = verified_log(&erased).and_then(|log| {
+            let index = log.recovery.last_index;
+            Some(LogId::new(index, log.reader.term(index)?))
+        });
+
         Some(Self {
-            range: durable.offset as usize..end.offset as usize,
+            range,
+            entry_before: entry_before.unwrap_or_default(),
             segment: disk.content(&file)?,
             file,
         })

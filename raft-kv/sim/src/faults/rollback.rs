@@ -6,8 +6,9 @@
 //!
 //! - One node forgets at a time, and the other voters have their data.
 //! - It keeps the current membership, and neither is nor becomes the sole voter.
-//! - The other voters answer in time, and the one with the best log is elected in time. If either
-//!   wait of the node times out, it is restarted before it can act.
+//! - The other voters answer in time, and the one with the best log is elected in time. If a
+//!   wait of the node times out under faults, it is restarted before it can act. A start after the
+//!   end of the faults gets no such help.
 
 use std::time::Duration;
 
@@ -40,6 +41,19 @@ impl Rollbacks {
     pub(crate) fn forgetful_host(&self) -> Option<usize> {
         self.forgetful.map(|node| node.host)
     }
+
+    /// Returns what a node must still have or claim, if it may have forgotten later entries.
+    pub(crate) fn kept_by(&self, host: usize) -> Option<LogId> {
+        let node = self.forgetful.filter(|node| node.host == host)?;
+        Some(node.keeps)
+    }
+
+    /// Notes that a node starts, and so begins a new survey.
+    pub(crate) fn on_start(&mut self, host: usize, faults_active: bool) {
+        if let Some(node) = self.forgetful.as_mut().filter(|node| node.host == host) {
+            node.has_started_under_faults = faults_active;
+        }
+    }
 }
 
 /// The disk of a running node, as a snapshot of its virtual machine would have it.
@@ -57,6 +71,9 @@ struct Forgetful {
     member: MemberId,
     /// The node is like any other again when its log is this up to date.
     until: LogId,
+    /// What the node must still have or claim, because it is older than the corrupted write.
+    keeps: LogId,
+    has_started_under_faults: bool,
 }
 
 /// A node that will forget soon.
@@ -161,7 +178,7 @@ impl<A: App> World<A> {
 
         self.record_fault(format!("node {}: its last write is corrupted", host + 1));
         self.hit(Mark::LastWriteCorrupted);
-        self.begin_forgetting(host);
+        self.begin_forgetting(host, last_write.entry_before);
     }
 
     fn restore_old_copy(&mut self, host: usize, rng: &mut Rng) {
@@ -181,7 +198,7 @@ impl<A: App> World<A> {
             copy.taken_at
         ));
         self.hit(Mark::RolledBack);
-        self.begin_forgetting(host);
+        self.begin_forgetting(host, LogId::ZERO);
 
         self.checks.on_rollback(host, copy.member, copy.expected);
         self.hosts[host].disk = copy.disk.fork();
@@ -230,13 +247,15 @@ impl<A: App> World<A> {
         !self.checks.current_memberships().into_keys().all(has)
     }
 
-    fn begin_forgetting(&mut self, host: usize) {
+    fn begin_forgetting(&mut self, host: usize, keeps: LogId) {
         let member = self.hosts[host].member.expect("only members forget");
         let until = self.checks.on_forgetting(host, member);
         self.rollbacks.forgetful = Some(Forgetful {
             host,
             member,
             until,
+            keeps,
+            has_started_under_faults: true,
         });
     }
 
@@ -266,7 +285,8 @@ impl<A: App> World<A> {
             || format!("node {} gives up after {waited:?}", host + 1),
         )?;
 
-        if self.rollbacks.forgetful_host() == Some(host) {
+        let forgetful = self.rollbacks.forgetful;
+        if forgetful.is_some_and(|node| node.host == host && node.has_started_under_faults) {
             self.kill_process(host, "killed, to repeat its survey");
             self.start_in(host, Duration::ZERO);
         } else {

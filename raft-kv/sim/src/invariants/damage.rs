@@ -58,8 +58,29 @@ impl Checks {
         })
     }
 
-    /// Like [`Self::on_repair`], for a node that may not know what it has lost.
-    pub(crate) fn on_loss(&mut self, host: usize, member: MemberId, stored: &StoredLog) -> Checked {
+    /// Like [`Self::on_repair`], for a node whose last write is corrupted. It cannot know that it has
+    /// lost this write, but must have or claim the entries up to `kept`.
+    pub(crate) fn on_lost_write(
+        &mut self,
+        host: usize,
+        member: MemberId,
+        stored: &StoredLog,
+        kept: LogId,
+    ) -> Checked {
+        self.on_loss(host, member, stored)?;
+
+        let claim = stored.hard_state.and_then(|state| state.claim);
+        let claimed = stored.last().max(claim.unwrap_or_default());
+        hold(claimed >= kept, NAME, || {
+            format!(
+                "node {} had {kept} before its last write, and has {claimed}",
+                host + 1
+            )
+        })
+    }
+
+    /// Checks that `stored` is a log that has existed, and expects it from now on.
+    fn on_loss(&mut self, host: usize, member: MemberId, stored: &StoredLog) -> Checked {
         // The snapshot has replaced these entries on the disk, so take them from the committed log.
         let covered = self.committed.iter().take(stored.base.index.0 as usize);
         let covered: Vec<EntryDigest> = covered.map(|known| known.digest).collect();

@@ -238,8 +238,8 @@ impl<A: App> World<A> {
         };
 
         if let Data::Damaged { .. } = self.hosts[host].data {
-            if self.rollbacks.forgetful_host() == Some(host) {
-                self.checks.on_loss(host, member, &held)?;
+            if let Some(kept) = self.rollbacks.kept_by(host) {
+                self.checks.on_lost_write(host, member, &held, kept)?;
             } else {
                 self.checks.on_repair(host, member, &held)?;
             }
@@ -248,6 +248,7 @@ impl<A: App> World<A> {
 
         let before = self.hosts[host].data;
         self.note_claim(host);
+        self.rollbacks.on_start(host, self.faults_active);
         self.follow_forgetful_node(host);
         self.hosts[host].member = Some(member);
         if disk.is_some() {
