@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
@@ -51,14 +51,20 @@ mod bugs {
 /// Brings the copy up to date and builds it.
 pub(super) fn build(root: &Path, bugs: &[Bug]) -> Result<Programs> {
     let target = root.join("target");
-    let copy = target.join("bugs");
-    update(root, &copy, bugs)?;
+    let copy = prepare(root, bugs)?;
 
     let mut command = cargo::command(&["build", "--target-dir"]);
     // Both trees share the compiled dependencies. Cargo stores what a wrapper has compiled
     // separately, so they do not replace each other's crates. `env` only calls the compiler.
     command.arg(&target).current_dir(&copy);
     Programs::built_by(command.env("RUSTC_WORKSPACE_WRAPPER", "env"), SUFFIX)
+}
+
+/// Brings the copy up to date, and returns its path.
+pub(super) fn prepare(root: &Path, bugs: &[Bug]) -> Result<PathBuf> {
+    let copy = root.join("target/bugs");
+    update(root, &copy, bugs)?;
+    Ok(copy)
 }
 
 /// Makes `copy` the same as the source, but with the bugs. Files that are the same already keep

@@ -28,6 +28,8 @@ pub(super) struct Bug {
     pub(super) search: Option<String>,
     /// Another bug that has to be active in the search.
     pub(super) besides: Option<String>,
+    /// The arguments of `cargo test` for a test that finds it.
+    pub(super) test: Option<String>,
 }
 
 /// A place that a bug changes.
@@ -65,6 +67,9 @@ struct Entry {
     search: Option<String>,
     /// Another bug that must be active in the search, because this one does no harm alone.
     besides: Option<String>,
+    /// The arguments of `cargo test` for a test that finds the bug, if neither the simulator nor a
+    /// search can. The bug is active only in the test's own process.
+    test: Option<String>,
 }
 
 impl Bug {
@@ -85,6 +90,7 @@ impl Bug {
             database: entry.database,
             search: entry.search,
             besides: entry.besides,
+            test: entry.test,
         }
     }
 
@@ -132,8 +138,8 @@ pub(super) fn read(root: &Path) -> Result<Vec<Bug>> {
                     other.listed_in
                 );
             }
-            if entry.seed.is_none() && entry.search.is_none() {
-                bail!("{listed_in}: {name} needs a `seed` or a `search` that finds it");
+            if entry.seed.is_none() && entry.search.is_none() && entry.test.is_none() {
+                bail!("{listed_in}: {name} needs a `seed`, a `search` or a `test` that finds it");
             }
 
             bugs.push(Bug::new(name, &listed_in, entry));

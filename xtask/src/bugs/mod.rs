@@ -1,8 +1,9 @@
 //! `cargo xtask bugs`: checks that the tests find the deliberate bugs in `raft-kv/sim/bugs/`.
 //!
-//! A copy of the source contains all bugs, each behind a switch. For each bug, the simulator or the
-//! state space search runs in a process of its own, with only this bug active.
+//! A copy of the source contains all bugs, each behind a switch. For each bug, the simulator, the
+//! state space search or a test runs in a process of its own, with only this bug active.
 
+mod by_test;
 mod copy;
 mod list;
 
@@ -65,7 +66,14 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 
     bugs.retain(|bug| names.is_empty() || names.contains(&bug.name));
-    check(&root, &programs, &bugs, arguments.write)
+    check(&root, &programs, &bugs, arguments.write)?;
+    by_test::check(&root, &bugs)
+}
+
+/// Checks the bugs that CI leaves out.
+pub(crate) fn long() -> Result<()> {
+    let root = cargo::workspace_root();
+    by_test::check(&root, &list::read(&root)?)
 }
 
 /// Builds the programs with all bugs. None is active unless the environment names it.
@@ -74,7 +82,7 @@ pub(crate) fn programs() -> Result<Programs> {
     copy::build(&root, &list::read(&root)?)
 }
 
-/// Checks all bugs.
+/// Checks the bugs that the simulator or a search has to find.
 pub(crate) fn ci() -> Result<()> {
     let root = cargo::workspace_root();
     let bugs = list::read(&root)?;
@@ -96,9 +104,11 @@ fn show(programs: &Programs, names: &[String], options: &[String]) -> Result<()>
     Ok(())
 }
 
-/// Checks the bugs on all cores.
+/// Checks the bugs that name a seed or a search, on all cores.
 fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<()> {
     let begun = Instant::now();
+    let is_wanted = |bug: &&Bug| bug.seed.is_some() || bug.search.is_some();
+    let bugs: Vec<&Bug> = bugs.iter().filter(is_wanted).collect();
 
     // Some bugs take much longer than others, so each worker takes the next one when it is free.
     let next = AtomicUsize::new(0);
@@ -141,7 +151,7 @@ fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<
     ensure!(missed.is_empty(), "{}", missed.join("\n"));
     let count = bugs.len();
     let seconds = begun.elapsed().as_secs();
-    println!("all {count} deliberate bugs were found, in {seconds} s");
+    println!("the simulator and the search found their {count} deliberate bugs in {seconds} s");
     Ok(())
 }
 

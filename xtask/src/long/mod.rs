@@ -17,7 +17,7 @@ use self::record::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
 use crate::year::programs::Kind;
-use crate::{bench, cargo, ci, fuzz, git, kubernetes, portability, robustness, year};
+use crate::{bench, bugs, cargo, ci, fuzz, git, kubernetes, portability, robustness, year};
 
 /// Run the checks that CI leaves out, which takes hours
 ///
@@ -58,7 +58,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 24] = [
+const PARTS: [LongPart; 25] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -107,6 +107,11 @@ const PARTS: [LongPart; 24] = [
         name: "environments",
         what: "`cargo test` and the demo work in other people's environments",
         run: |_| environments::check(),
+    },
+    Part {
+        name: "bugs",
+        what: "deliberate bugs that ordinary tests must find",
+        run: |_| bugs::long(),
     },
     Part {
         name: "properties",
