@@ -43,7 +43,12 @@ pub(crate) fn examine<F: Files>(
         // So the error must not ask the operator to put it back.
         let is_replaced = !found.contains(&(id.index, id.term))
             && found.first().is_some_and(|&(newest, _)| newest > id.index);
-        if is_replaced && let Some(error) = log.last_batch_as_damage() {
+        // A batch that is wholly erased leaves no trace. Then only a valid snapshot is evidence.
+        if is_replaced
+            && (log.trimmed.is_some()
+                || newest_valid(files, dir, names)?.is_some_and(|newest| newest.index > id.index))
+            && let Some(error) = log.last_batch_as_damage()
+        {
             return Err(error);
         }
 

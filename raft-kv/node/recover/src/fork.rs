@@ -11,6 +11,12 @@ use super::log::{READ_BYTES, contradicts};
 
 /// Returns an index at which two histories differ, if the files prove that there are two.
 pub(super) fn find<F: Files>(directories: &Directories<F>, committed: &[LogId]) -> Option<Index> {
+    // One node has one history, and must stay recoverable whatever stray files it has.
+    let used = &directories.used;
+    if used.len() == 1 {
+        return None;
+    }
+
     let sorted: BTreeSet<LogId> = committed.iter().copied().collect();
     for (&earlier, &later) in sorted.iter().zip(sorted.iter().skip(1)) {
         if contradicts(earlier, later) {
@@ -18,7 +24,6 @@ pub(super) fn find<F: Files>(directories: &Directories<F>, committed: &[LogId]) 
         }
     }
 
-    let used = &directories.used;
     used.iter().enumerate().find_map(|(position, one)| {
         let mut others = used.iter().take(position);
         others.find_map(|other| find_different_entry(&one.remains, &other.remains))

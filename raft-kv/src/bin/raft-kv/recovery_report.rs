@@ -220,19 +220,15 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
         writeln!(out, "not given: {}", names(&absent))?;
     }
 
-    if has_halted(recovered) {
-        return writeln!(
-            out,
-            "keep these directories, and do not combine them with those of the other history"
-        );
-    }
-
     // Each acknowledged write is on a majority, and any two majorities have a node in common.
     if recovered.is_complete() {
         writeln!(
             out,
             "a majority is included, so no acknowledged write is lost, with two exceptions that no file shows: a directory is an older copy, or the last writes before a crash were erased, by damage or by a start that logged \"removed an incomplete write\""
         )?;
+        if has_halted(recovered) {
+            return Ok(());
+        }
         return writeln!(
             out,
             "if these are the latest directories of the nodes and their files are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster"
@@ -246,9 +242,15 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
             recovered.backup.last
         )?;
     }
+
+    let node = if has_halted(recovered) {
+        "halted node"
+    } else {
+        "node"
+    };
     writeln!(
         out,
-        "keep these directories; if you find that of another node, run this command again with all of them"
+        "keep these directories; if you find that of another {node}, run this command again with all of them"
     )
 }
 
