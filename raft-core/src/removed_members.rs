@@ -44,14 +44,14 @@ impl Raft {
         }
 
         self.removal_reports.insert(from.node, at);
-        // Too few voters have said so, or the log shows that the node was added again.
-        if self.may_be_member() {
-            return;
+        // Too few voters may have said so, or the log may show that the node was added again.
+        if !self.may_be_member() {
+            self.outbox.push(Effect::Event(Event::Removed { at }));
         }
 
-        self.outbox.push(Effect::Event(Event::Removed { at }));
-        // A removed node must not disturb the cluster with elections (thesis §4.2.3).
-        if !matches!(self.role, Role::Follower) {
+        // A removed node must not disturb the cluster with elections (thesis §4.2.3). That also
+        // holds if it was added again as a learner.
+        if !self.may_campaign() && !matches!(self.role, Role::Follower) {
             self.become_follower(self.term, None);
         }
     }
