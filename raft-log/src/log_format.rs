@@ -345,6 +345,10 @@
 //! So a repair takes the log for shorter than it was if the superblock is replaced by that of an
 //! earlier clean shutdown, and every record since then is destroyed too.
 //!
+//! One case comes before these rules: the segments open, the marked snapshot is gone, and a newer
+//! one verifies. Then only the last batch with the newer mark is lost. It is trimmed as in an
+//! opening, and the end before it counts as known.
+//!
 //! The new log begins with a segment M above all old ones, and a boot number that is 2 above all
 //! readable ones. The order of writes:
 //!

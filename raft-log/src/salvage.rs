@@ -15,13 +15,14 @@ use crate::error::{Damage, Failure, OpenError};
 use crate::files::{Files, OsFiles};
 use crate::format::{BadBlock, HEADER_BYTES, SegmentHeader};
 use crate::inspect::ReadOnly;
-use crate::open::{Names, Recovery, check_counters, describe, lock};
+use crate::open::{Names, Recovery, check_counters, describe, examine, lock};
 use crate::open_files::OpenFiles;
 use crate::position::RecordId;
 use crate::reader::Reader;
+use crate::recovery::Recovered;
 use crate::segment::{SegmentDir, segment_name, unknown_version};
 use crate::shared::Shared;
-use crate::snapshot::{self, SnapshotReader};
+use crate::snapshot::{self, SnapshotId, SnapshotReader, snapshot_name};
 use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts, read_full};
 pub use flipped_bits::{FlippedBit, find_flipped_bit};
 pub use remains::{Remains, Run, SnapshotCopies};
@@ -33,7 +34,7 @@ pub use snapshot_copies::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES, SnapshotCopy};
 /// What is known about the end of a damaged log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The last writes are readable.
+    /// The last writes are readable. As after an opening, the very last batch may be lost.
     Known {
         /// The last record before the damage. Nothing is lost if it is [`Salvage::kept`].
         last: RecordId,
@@ -160,9 +161,21 @@ impl<F: Files> Salvage<F> {
         let snapshots = if uses_snapshot { &snapshots[..] } else { &[] };
         let id = snapshot::newest_valid(&read_only, dir, snapshots)?;
 
+        let before_lost_mark = superblock
+            .as_ref()
+            .zip(id)
+            .and_then(|(superblock, newest)| {
+                let segment_dir = SegmentDir::for_reading(read_only.clone(), dir, &identity);
+                let log = examine(&segment_dir, superblock, &numbers, None).ok()??;
+                end_before_lost_mark(log, newest, snapshots)
+            });
+
         let mut scan = Scan::new(id, superblock);
         scan.segments(&segment_dir, &numbers)?;
-        let end = scan.end(&segment_dir, &numbers)?;
+        let end = match before_lost_mark {
+            Some(end) => end,
+            None => scan.end(&segment_dir, &numbers)?,
+        };
         let fallback = scan.fallback();
         let recovered = scan.into_recovered();
         // Skip one boot number, because a lost copy of the superblock may have recorded it.
@@ -191,6 +204,21 @@ impl<F: Files> Salvage<F> {
             segment_first,
         })
     }
+}
+
+/// The end of intact segments whose last batch is lost, if that batch has replaced the snapshot by
+/// `newest`. An opening would have trimmed any other last batch, so a repair does the same.
+fn end_before_lost_mark<F: Files>(
+    log: Recovered<F>,
+    newest: SnapshotId,
+    snapshots: &[String],
+) -> Option<End> {
+    let marked = log.index.snapshot?;
+    let is_removed = !snapshots.contains(&snapshot_name(marked.index, marked.term));
+    (is_removed && newest.index > marked.index).then(|| End::Known {
+        last: log.index.last_id(),
+        metadata: log.metadata,
+    })
 }
 
 /// Reads the superblock. `None` if it is missing, or both copies are damaged.

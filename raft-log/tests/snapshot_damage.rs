@@ -11,7 +11,7 @@ use crate::common::{
 use crate::harness::{bits, lengths_to_truncate};
 use proptest::prelude::*;
 use raft_log::{
-    Batch, Damage, Log, OpenError, SnapshotDamage, SnapshotId, SnapshotReadError,
+    Batch, Damage, End, Log, OpenError, Salvage, SnapshotDamage, SnapshotId, SnapshotReadError,
     SnapshotReceiveError, SnapshotWriteError,
 };
 use raft_log_sim::SimDisk;
@@ -406,6 +406,14 @@ fn a_corrupted_mark_in_the_last_batch_is_not_reported_as_a_missing_file() {
         bytes[last] = 0;
     });
     assert_eq!(last_or_damage(&disk), Err((segment(1), Damage::LastBatch)));
+
+    // With an unknown end, the node would not vote, and two voters could never elect a leader.
+    let Salvage { end, kept, .. } =
+        Salvage::open_with(disk.fork(), file.parent().unwrap()).unwrap();
+    assert!(
+        matches!(end, End::Known { last, .. } if last <= kept),
+        "{end:?}"
+    );
 
     disk.rot(&segment(1), |bytes| *bytes = without_mark);
     assert_eq!(last_or_damage(&disk), Err((segment(1), Damage::LastBatch)));
