@@ -25,8 +25,8 @@ pub(super) struct LastWrite {
     range: Range<usize>,
     /// The intact content of the whole file.
     segment: Vec<u8>,
-    /// The last entry of the log without this write. Zero if that log does not open.
-    pub(super) entry_before: LogId,
+    /// The whole disk before the damage.
+    intact: SimDisk,
 }
 
 impl LastWrite {
@@ -39,18 +39,9 @@ impl LastWrite {
         }
 
         let file = dir().join(format!("{:020}.seg", end.segment));
-        let range = durable.offset as usize..end.offset as usize;
-
-        let erased = disk.fork();
-        erased.rot(&file, |segment| segment[range.clone()].fill(0));
-        let entry_before = verified_log(&erased).and_then(|log| {
-            let index = log.recovery.last_index;
-            Some(LogId::new(index, log.reader.term(index)?))
-        });
-
         Some(Self {
-            range,
-            entry_before: entry_before.unwrap_or_default(),
+            range: durable.offset as usize..end.offset as usize,
+            intact: disk.fork(),
             segment: disk.content(&file)?,
             file,
         })
@@ -74,6 +65,30 @@ impl LastWrite {
         let intact = self.segment.get(self.range.clone());
         let segment = disk.content(&self.file);
         segment.is_some_and(|segment| segment.get(self.range.clone()) != intact)
+    }
+
+    /// Returns the last entry before the damage to this write, or zero if the log does not open
+    /// without the damaged writes. One damaged range can cover earlier writes too.
+    pub(super) fn entry_before_damage(&self, disk: &SimDisk) -> LogId {
+        let damaged = disk.content(&self.file).unwrap_or_default();
+        let same = self
+            .segment
+            .iter()
+            .zip(&damaged)
+            .take_while(|(a, b)| a == b);
+        let start = same.count().min(self.range.start);
+
+        let cut = self.intact.fork();
+        cut.rot(&self.file, |segment| {
+            segment[start..self.range.end]
+                .iter_mut()
+                .for_each(|byte| *byte = !*byte);
+        });
+        let last = verified_log(&cut).and_then(|log| {
+            let index = log.recovery.last_index;
+            Some(LogId::new(index, log.reader.term(index)?))
+        });
+        last.unwrap_or_default()
     }
 
     /// Undoes the damage to this write. Other changed bytes stay as they are.

@@ -176,9 +176,10 @@ impl<A: App> World<A> {
             return last_write.restore(disk);
         }
 
+        let keeps = last_write.entry_before_damage(disk);
         self.record_fault(format!("node {}: its last write is corrupted", host + 1));
         self.hit(Mark::LastWriteCorrupted);
-        self.begin_forgetting(host, last_write.entry_before);
+        self.begin_forgetting(host, keeps);
     }
 
     fn restore_old_copy(&mut self, host: usize, rng: &mut Rng) {
