@@ -345,9 +345,10 @@
 //! So a repair takes the log for shorter than it was if the superblock is replaced by that of an
 //! earlier clean shutdown, and every record since then is destroyed too.
 //!
-//! One case comes before these rules: the segments open, the marked snapshot is gone, and a newer
-//! one verifies. Then only the last batch with the newer mark is lost. It is trimmed as in an
-//! opening, and the end before it counts as known.
+//! If the end is still unknown, one more rule applies. The segments in use may be intact up to a
+//! tail that an opening would trim, while the marked snapshot or earlier segments are gone, and a
+//! newer snapshot replaces them. Then the tail had the mark or the compaction that removed these
+//! files. The repair trims it too, takes the end before it as known, and reports the lost write.
 //!
 //! The new log begins with a segment M above all old ones, and a boot number that is 2 above all
 //! readable ones. The order of writes:

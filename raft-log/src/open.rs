@@ -14,10 +14,10 @@ use crate::index::Index;
 use crate::log::{Log, write_checkpoint};
 use crate::open_files::{OpenFiles, SegmentInfo};
 use crate::options::Options;
-use crate::position::Position;
+use crate::position::{Position, RecordId};
 use crate::prepare::{Preparer, SegmentSizes};
 use crate::read_ahead::ReadAhead;
-use crate::recovery::{Recovered, TrimmedTail, read_checkpoint, recover};
+use crate::recovery::{Recovered, TrimmedTail, check_base, read_checkpoint, recover};
 use crate::recycle;
 use crate::salvage::interrupted_repair;
 use crate::segment::{SegmentDir, segment_name, segment_number};
@@ -343,6 +343,25 @@ pub(crate) fn examine<F: Files>(
     numbers: &[u64],
     read_ahead: Option<&ReadAhead>,
 ) -> Result<Option<Recovered<F>>, OpenError> {
+    let examined = examine_segments(segment_dir, superblock, numbers, read_ahead)?;
+    let Some((mut recovered, base)) = examined else {
+        return Ok(None);
+    };
+
+    check_base(segment_dir, &superblock.facts, recovered.index.base, base)?;
+    // Both agree, but a truncation may have made the term in the index unknown.
+    recovered.index.base = base;
+    Ok(Some(recovered))
+}
+
+/// Like [`examine`], but does not check that all entries before the first segment are compacted.
+/// Also returns the last compacted entry as the records state it.
+pub(crate) fn examine_segments<F: Files>(
+    segment_dir: &SegmentDir<F>,
+    superblock: &Superblock<F>,
+    numbers: &[u64],
+    read_ahead: Option<&ReadAhead>,
+) -> Result<Option<(Recovered<F>, RecordId)>, OpenError> {
     let facts = &superblock.facts;
     let counters = [facts.boot, facts.sequence, facts.segment_last];
     check_counters(&segment_dir.dir, &counters)?;
@@ -353,7 +372,7 @@ pub(crate) fn examine<F: Files>(
         return Ok(None);
     }
 
-    let recovered = recover(segment_dir, facts, read_ahead)?;
+    let (recovered, base) = recover(segment_dir, facts, read_ahead)?;
     check_counters(&segment_dir.dir, &[recovered.boot])?;
     check_boot(&segment_dir.dir, superblock, &recovered)?;
 
@@ -367,7 +386,7 @@ pub(crate) fn examine<F: Files>(
         return Err(error);
     }
 
-    Ok(Some(recovered))
+    Ok(Some((recovered, base)))
 }
 
 /// The boot number of the next opening.

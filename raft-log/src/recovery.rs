@@ -135,11 +135,13 @@ pub(crate) struct Tail {
 }
 
 /// Reads all segments in use. There is at least one.
+///
+/// Also returns the last compacted entry as the records state it, for [`check_base`].
 pub(crate) fn recover<F: Files>(
     segment_dir: &SegmentDir<F>,
     facts: &SuperblockFacts,
     read_ahead: Option<&ReadAhead>,
-) -> Result<Recovered<F>, OpenError> {
+) -> Result<(Recovered<F>, RecordId), OpenError> {
     let mut scan = Scan {
         staged: Staged::new(&Index::default(), true),
         staged_metadata: None,
@@ -175,16 +177,12 @@ pub(crate) fn recover<F: Files>(
         scan.state.active = Some(segment);
     }
 
-    let mut state = scan.state;
-    check_base(segment_dir, facts, state.index.base, scan.base)?;
-    // Both agree, but a truncation may have made the term in the index unknown.
-    state.index.base = scan.base;
-    Ok(state)
+    Ok((scan.state, scan.base))
 }
 
 /// Compares the last compacted entry that follows from reading all records with the one that the
 /// newest checkpoint or compaction record contains. A difference means that entries are missing.
-fn check_base<F: Files>(
+pub(crate) fn check_base<F: Files>(
     segment_dir: &SegmentDir<F>,
     facts: &SuperblockFacts,
     found: RecordId,

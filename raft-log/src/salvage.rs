@@ -15,7 +15,7 @@ use crate::error::{Damage, Failure, OpenError};
 use crate::files::{Files, OsFiles};
 use crate::format::{BadBlock, HEADER_BYTES, SegmentHeader};
 use crate::inspect::ReadOnly;
-use crate::open::{Names, Recovery, check_counters, describe, examine, lock};
+use crate::open::{Names, Recovery, check_counters, describe, examine_segments, lock};
 use crate::open_files::OpenFiles;
 use crate::position::RecordId;
 use crate::reader::Reader;
@@ -34,7 +34,7 @@ pub use snapshot_copies::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES, SnapshotCopy};
 /// What is known about the end of a damaged log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The last writes are readable. As after an opening, the very last batch may be lost.
+    /// The last writes are readable, except for [`Salvage::has_lost_last_write`].
     Known {
         /// The last record before the damage. Nothing is lost if it is [`Salvage::kept`].
         last: RecordId,
@@ -67,6 +67,9 @@ pub struct Salvage<F: Files = OsFiles> {
     pub kept: RecordId,
     /// How the log ended before the damage.
     pub end: End,
+    /// Whether a corrupted write follows [`Salvage::end`], and is trimmed as in an opening. It may
+    /// have been acknowledged.
+    pub has_lost_last_write: bool,
     /// The newest [fallback](crate::Batch::fallback). `None` if none was stored, or if the
     /// superblock is lost or outdated.
     pub fallback: Option<Vec<u8>>,
@@ -161,20 +164,21 @@ impl<F: Files> Salvage<F> {
         let snapshots = if uses_snapshot { &snapshots[..] } else { &[] };
         let id = snapshot::newest_valid(&read_only, dir, snapshots)?;
 
-        let before_lost_mark = superblock
+        let trimmed_end = superblock
             .as_ref()
             .zip(id)
             .and_then(|(superblock, newest)| {
                 let segment_dir = SegmentDir::for_reading(read_only.clone(), dir, &identity);
-                let log = examine(&segment_dir, superblock, &numbers, None).ok()??;
-                end_before_lost_mark(log, newest, snapshots)
+                let (log, base) =
+                    examine_segments(&segment_dir, superblock, &numbers, None).ok()??;
+                end_before_lost_write(log, base, newest, snapshots)
             });
 
         let mut scan = Scan::new(id, superblock);
         scan.segments(&segment_dir, &numbers)?;
-        let end = match before_lost_mark {
-            Some(end) => end,
-            None => scan.end(&segment_dir, &numbers)?,
+        let (end, has_lost_last_write) = match (scan.end(&segment_dir, &numbers)?, trimmed_end) {
+            (End::Unknown, Some(end)) => (end, true),
+            (end, _) => (end, false),
         };
         let fallback = scan.fallback();
         let recovered = scan.into_recovered();
@@ -193,6 +197,7 @@ impl<F: Files> Salvage<F> {
             identity,
             kept,
             end,
+            has_lost_last_write,
             fallback,
             recovery,
             reader: Reader::new(Arc::new(shared)),
@@ -206,16 +211,22 @@ impl<F: Files> Salvage<F> {
     }
 }
 
-/// The end of intact segments whose last batch is lost, if that batch has replaced the snapshot by
-/// `newest`. An opening would have trimmed any other last batch, so a repair does the same.
-fn end_before_lost_mark<F: Files>(
+/// The end of intact segments whose last write is lost, if that write has let the log remove files
+/// that the snapshot `newest` replaces. An opening trims any other last write, so a repair trims
+/// this one. `base` is the last compacted entry before that write.
+fn end_before_lost_write<F: Files>(
     log: Recovered<F>,
+    base: RecordId,
     newest: SnapshotId,
     snapshots: &[String],
 ) -> Option<End> {
-    let marked = log.index.snapshot?;
-    let is_removed = !snapshots.contains(&snapshot_name(marked.index, marked.term));
-    (is_removed && newest.index > marked.index).then(|| End::Known {
+    let has_removed_snapshot = log.index.snapshot.is_some_and(|marked| {
+        marked.index < newest.index
+            && !snapshots.contains(&snapshot_name(marked.index, marked.term))
+    });
+    let has_removed_segments = (base.index + 1..=newest.index).contains(&log.index.base.index);
+
+    (has_removed_snapshot || has_removed_segments).then(|| End::Known {
         last: log.index.last_id(),
         metadata: log.metadata,
     })

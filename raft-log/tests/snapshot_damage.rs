@@ -10,9 +10,10 @@ use crate::common::{
 };
 use crate::harness::{bits, lengths_to_truncate};
 use proptest::prelude::*;
+use raft_log::inspect::Inspection;
 use raft_log::{
-    Batch, Damage, End, Log, OpenError, Salvage, SnapshotDamage, SnapshotId, SnapshotReadError,
-    SnapshotReceiveError, SnapshotWriteError,
+    Batch, Damage, End, Log, OpenError, Record, Salvage, SnapshotDamage, SnapshotId,
+    SnapshotReadError, SnapshotReceiveError, SnapshotWriteError,
 };
 use raft_log_sim::SimDisk;
 
@@ -411,10 +412,56 @@ fn a_corrupted_mark_in_the_last_batch_is_not_reported_as_a_missing_file() {
     let Salvage { end, kept, .. } =
         Salvage::open_with(disk.fork(), file.parent().unwrap()).unwrap();
     assert!(
-        matches!(end, End::Known { last, .. } if last <= kept),
+        matches!(end, End::Known { last, .. } if last == kept),
         "{end:?}"
     );
 
     disk.rot(&segment(1), |bytes| *bytes = without_mark);
     assert_eq!(last_or_damage(&disk), Err((segment(1), Damage::LastBatch)));
+}
+
+#[test]
+fn a_repair_trims_a_corrupted_compaction_in_the_last_batch() {
+    let Subject {
+        disk,
+        mut log,
+        file,
+        ..
+    } = subject();
+    let mut last = log.last_index();
+    while disk.content(&segment(4)).is_none() {
+        last += 1;
+        let record = Record {
+            index: last,
+            term: 1,
+            kind: 0,
+            payload: &[1; 500],
+        };
+        log.commit(Batch::new().append(record)).unwrap();
+    }
+    let newer = write_snapshot(&log, last, 1, &payload(1));
+    log.commit(Batch::new().snapshot(&newer)).unwrap();
+    log.compact(last).unwrap();
+    disk.kill();
+
+    let dir = file.parent().unwrap();
+    let end = Inspection::open_with(disk.fork(), dir)
+        .unwrap()
+        .verify()
+        .unwrap()
+        .end;
+    disk.rot(&segment(end.segment), |bytes| {
+        bytes[end.offset as usize - 16] ^= 1
+    });
+    assert!(matches!(
+        last_or_damage(&disk),
+        Err((_, Damage::EntriesMissing { .. }))
+    ));
+
+    let salvage = Salvage::open_with(disk.fork(), dir).unwrap();
+    assert!(
+        matches!(salvage.end, End::Known { last: it, .. } if it.index == last),
+        "{salvage:?}"
+    );
+    assert!(salvage.has_lost_last_write);
 }

@@ -148,6 +148,7 @@ pub(crate) fn repair<F: Files>(
     } = fallback.metadata;
     let kept = kept(&salvage);
     let bytes = repair_bytes(&salvage);
+    let has_lost_last_write = salvage.has_lost_last_write;
 
     // A script that omits a file does so on all nodes. After their repairs, none of them could
     // lead, and putting the file back would not help.
@@ -161,8 +162,8 @@ pub(crate) fn repair<F: Files>(
     repaired.map_err(|source| failed(source, bytes))?;
 
     let outcome = match hard_state.claim {
-        None => "no entry is lost, and the node has repaired them",
-        Some(_) => "the node will ask the others for the entries that it has lost",
+        None if !has_lost_last_write => "no entry is lost, and the node has repaired them",
+        _ => "the node will ask the others for the entries that it has lost",
     };
     warn!(dir = %dir.display(), %kept, "found damaged files; {outcome}. Check the disk. The first damage: {damage}");
     Ok(())
@@ -204,8 +205,8 @@ fn plan<F: Files>(
         }
     };
 
-    // The node would wait forever. Unchanged files leave all options to the operator.
-    if is_only_voter && metadata.hard_state.claim.is_some() {
+    // No other node has the lost entries. Unchanged files leave all options to the operator.
+    if is_only_voter && (metadata.hard_state.claim.is_some() || salvage.has_lost_last_write) {
         let kept = kept(salvage);
         return Err(NoRepair::OnlyVoter { kept });
     }

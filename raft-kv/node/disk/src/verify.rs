@@ -127,6 +127,7 @@ pub(crate) fn damage_at_start<F: Files>(
 fn loses_nothing(salvage: Result<Salvage, OpenError>) -> bool {
     let metadata = salvage
         .ok()
+        .filter(|it| !it.has_lost_last_write)
         .and_then(|it| safe_metadata(&it).ok().flatten());
     metadata.is_some_and(|metadata| metadata.hard_state.claim.is_none())
 }

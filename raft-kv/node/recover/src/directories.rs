@@ -342,7 +342,10 @@ impl LogFacts {
             let salvage = Salvage::open_with(files, dir).ok();
             let facts = salvage.and_then(|salvage| {
                 let metadata = safe_metadata(&salvage).ok()??;
-                Some(Self::new(metadata, &salvage.recovery))
+                Some(Self {
+                    has_incomplete_write: salvage.has_lost_last_write,
+                    ..Self::new(metadata, &salvage.recovery)
+                })
             });
             return Ok(facts.unwrap_or_default());
         };
