@@ -451,7 +451,7 @@ fn a_repair_trims_a_corrupted_compaction_in_the_last_batch() {
         .unwrap()
         .end;
     disk.rot(&segment(end.segment), |bytes| {
-        bytes[end.offset as usize - 16] ^= 1
+        bytes[end.offset as usize - 16] ^= 1;
     });
     assert!(matches!(
         last_or_damage(&disk),

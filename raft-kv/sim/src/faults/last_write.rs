@@ -91,6 +91,13 @@ impl LastWrite {
         last.unwrap_or_default()
     }
 
+    /// Returns whether damage has changed the unused bytes after this write.
+    pub(super) fn is_followed_by_garbage(&self, disk: &SimDisk) -> bool {
+        let segment = disk.content(&self.file).unwrap_or_default();
+        let mut after = segment.iter().zip(&self.segment).skip(self.range.end);
+        after.any(|(now, before)| now != before)
+    }
+
     /// Undoes the damage to this write. Other changed bytes stay as they are.
     pub(super) fn restore(&self, disk: &SimDisk) {
         if !self.is_corrupted(disk) {

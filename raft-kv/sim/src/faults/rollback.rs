@@ -173,7 +173,9 @@ impl<A: App> World<A> {
             return;
         }
         if !self.has_witnesses(host) || self.has_outdated_membership(disk) {
-            return last_write.restore(disk);
+            last_write.restore(disk);
+            self.hosts[host].has_garbage_after_log |= last_write.is_followed_by_garbage(disk);
+            return;
         }
 
         let keeps = last_write.entry_before_damage(disk);

@@ -77,6 +77,8 @@ pub(crate) struct Host<A: App> {
     pub(crate) data: Data,
     /// Whether the last process closed its log.
     pub(crate) closed: bool,
+    /// Whether a fault has left bytes after the end of the intact log, which the next start trims.
+    pub(crate) has_garbage_after_log: bool,
     /// The member that the data directory belongs to.
     pub(crate) member: Option<MemberId>,
     /// Whether its disk was wiped. Then it must be kept out until it is added as a new member.
@@ -106,6 +108,7 @@ impl<A: App> Host<A> {
             damaged: false,
             data: Data::Whole,
             closed: false,
+            has_garbage_after_log: false,
             member: None,
             wiped: false,
             slow: 1,
@@ -313,12 +316,13 @@ impl<A: App> World<A> {
     /// Only a log that was not closed may end with an incomplete write.
     fn check_end_of_log(&mut self, host: usize, trimmed: bool) -> Checked {
         let closed = std::mem::take(&mut self.hosts[host].closed);
+        let has_garbage = std::mem::take(&mut self.hosts[host].has_garbage_after_log);
 
         if trimmed {
             self.hit(Mark::TornTail);
         }
 
-        if trimmed && closed {
+        if trimmed && closed && !has_garbage {
             return Err(crate::invariants::Violation {
                 invariant: "a closed log is complete",
                 what: format!("the log of node {} ends with an incomplete write", host + 1),
