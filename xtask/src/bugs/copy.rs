@@ -96,6 +96,9 @@ fn update(root: &Path, copy: &Path, bugs: &[Bug]) -> Result<()> {
         let manifest = text_of(root, &mut changed, &format!("{package}/Cargo.toml"))?;
         *manifest = with_suffix(manifest)?;
     }
+    let variable = "CARGO_BIN_EXE_raft-kv-sim";
+    let test = text_of(root, &mut changed, "raft-kv/sim/tests/campaign.rs")?;
+    *test = test.replace(variable, &format!("{variable}{SUFFIX}"));
 
     copy_source(root, copy, changed)
 }
