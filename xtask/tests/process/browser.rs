@@ -7,7 +7,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use xtask::local::wait_for;
 use xtask_http::Http;
-use xtask_process::{Process, hermetic_command};
+use xtask_process::{Process, free_port, hermetic_command};
 
 use crate::harness::WAIT_TIMEOUT;
 
@@ -21,26 +21,9 @@ pub(crate) struct Browser {
 impl Browser {
     /// Starts a browser.
     pub(crate) fn start() -> Browser {
-        let mut command = hermetic_command("chromedriver");
-        command
-            .arg("--port=0")
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null());
-        let mut driver = Process::start(&mut command).expect("chromedriver is installed");
-        let mut lines = BufReader::new(driver.stdout.take().unwrap())
-            .lines()
-            .map(Result::unwrap);
-        let port: u16 = lines
-            .find_map(|line| {
-                Some(
-                    line.split_once("on port ")?
-                        .1
-                        .strip_suffix('.')?
-                        .parse()
-                        .unwrap(),
-                )
-            })
-            .expect("chromedriver names its port");
+        let port = free_port().unwrap();
+        let driver = start_driver(port);
+
         // Chromium's sandbox does not work for root.
         let sandbox = rustix::process::geteuid()
             .is_root()
@@ -151,6 +134,27 @@ impl Browser {
         let log = self.ask("POST", "/se/log", &json!({"type": "browser"}));
         log.as_array().unwrap().clone()
     }
+}
+
+/// Starts chromedriver, and waits until it listens.
+///
+/// The port is not 0, because then chromedriver takes an ephemeral port of IPv6, and exits if any
+/// connection has the same port of IPv4.
+fn start_driver(port: u16) -> Process {
+    let mut command = hermetic_command("chromedriver");
+    command
+        .arg(format!("--port={port}"))
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    let mut driver = Process::start(&mut command).expect("chromedriver is installed");
+
+    let mut printed = String::new();
+    let mut stdout = BufReader::new(driver.stdout.take().unwrap());
+    while !printed.contains("started successfully") {
+        let length = stdout.read_line(&mut printed).unwrap();
+        assert!(length > 0, "chromedriver has ended:\n{printed}");
+    }
+    driver
 }
 
 impl Drop for Browser {
