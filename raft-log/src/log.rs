@@ -657,9 +657,12 @@ impl<F: Files> Log<F> {
             return Ok(());
         }
 
-        let written = self.superblock.write(|facts| facts.segment_first = new);
-        self.poison_on_error(written)?;
-        self.shared.counters.syncs.fetch_add(1, Ordering::Relaxed);
+        // Both copies. If one of them is corrupted later, the other must not list removed segments.
+        for _ in 0..2 {
+            let written = self.superblock.write(|facts| facts.segment_first = new);
+            self.poison_on_error(written)?;
+            self.shared.counters.syncs.fetch_add(1, Ordering::Relaxed);
+        }
 
         // One step under the lock, so that readers never miss a segment in use.
         let released = {

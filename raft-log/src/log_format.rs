@@ -216,8 +216,9 @@
 //! - **Idle**: after the `fdatasync` of the last batch, write the superblock with watermark = the
 //!   end of the log; `fdatasync`.
 //! - **Compact**: commit a compaction record. Write the superblock with first segment = the segment
-//!   with the first remaining entry (or the current one); `fdatasync`. From now on, the segments
-//!   before it are not in use: recycle some, remove the others; sync the directory.
+//!   with the first remaining entry (or the current one); `fdatasync`. Write it again, so that both
+//!   copies say so; `fdatasync`. From now on, the segments before it are not in use: recycle some,
+//!   remove the others; sync the directory.
 //! - **Snapshot**: the file and its name are durable before the mark is committed. Older snapshots
 //!   are removed only after that: see [`snapshot_format`](crate::snapshot_format). After a mark
 //!   that replaces the log, write the superblock and remove segments, as for a compaction.

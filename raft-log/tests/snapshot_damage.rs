@@ -5,8 +5,8 @@ use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
 use crate::common::{
-    append, assert_matches, content, last_or_damage, open, seal, segment, snapshot_file, try_open,
-    used, write_snapshot,
+    append, assert_matches, content, last_or_damage, open, seal, segment, snapshot_file,
+    superblock, try_open, used, write_snapshot,
 };
 use crate::harness::{bits, lengths_to_truncate};
 use proptest::prelude::*;
@@ -420,14 +420,8 @@ fn a_corrupted_mark_in_the_last_batch_is_not_reported_as_a_missing_file() {
     assert_eq!(last_or_damage(&disk), Err((segment(1), Damage::LastBatch)));
 }
 
-#[test]
-fn a_repair_trims_a_corrupted_compaction_in_the_last_batch() {
-    let Subject {
-        disk,
-        mut log,
-        file,
-        ..
-    } = subject();
+/// Fills several segments, compacts all of them, and crashes. Returns the last index.
+fn crash_after_a_compaction(disk: &SimDisk, mut log: Log<SimDisk>) -> u64 {
     let mut last = log.last_index();
     while disk.content(&segment(4)).is_none() {
         last += 1;
@@ -443,6 +437,27 @@ fn a_repair_trims_a_corrupted_compaction_in_the_last_batch() {
     log.commit(Batch::new().snapshot(&newer)).unwrap();
     log.compact(last).unwrap();
     disk.kill();
+    last
+}
+
+#[test]
+fn either_copy_of_the_superblock_is_enough_after_a_compaction() {
+    let Subject { disk, log, .. } = subject();
+    let last = crash_after_a_compaction(&disk, log);
+
+    for copy in [0, 4096] {
+        let disk = disk.fork();
+        disk.rot(&superblock(), |bytes| bytes[copy + 100] ^= 1);
+        assert_eq!(open(&disk).last_index(), last);
+    }
+}
+
+#[test]
+fn a_repair_trims_a_corrupted_compaction_in_the_last_batch() {
+    let Subject {
+        disk, log, file, ..
+    } = subject();
+    let last = crash_after_a_compaction(&disk, log);
 
     let dir = file.parent().unwrap();
     let end = Inspection::open_with(disk.fork(), dir)
