@@ -10,16 +10,12 @@ use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
 use raft_node_replica::{NotApplied, View};
 use raft_node_runtime::{PendingRead, Scheduler, not_applied};
-use tokio::time::Instant;
 
 use crate::KvRules;
 use crate::fair_queue::FairQueue;
 use crate::reads::read_store;
 use crate::status::header;
 
-/// Copying the store takes about a millisecond for a million keys. The node loop spends at most one
-/// part in this number of its time on that.
-const COPY_SHARE: u32 = 10;
 /// For how long the thread begins to answer reads from one copy. A copy keeps everything in memory
 /// that has changed since, and rights that were taken away.
 const COPY_AGE_MAX: Duration = Duration::from_millis(50);
@@ -65,17 +61,14 @@ impl LongReads {
         waiting.copies += 1;
         drop(waiting);
 
-        let begun = scheduler.now();
         let copy = store.clone();
         let archive = archive.clone();
-        // The node loop makes the copies, so they may take only a small share of its time.
-        let next_copy = begun + (scheduler.now() - begun) * COPY_SHARE;
 
         let answering = Running {
             reads: self.clone(),
             scheduler: scheduler.clone(),
         };
-        scheduler.spawn(move || answering.run(copy, &archive, view, next_copy));
+        scheduler.spawn(move || answering.run(copy, &archive, view));
     }
 
     /// Refuses all waiting reads, because the node is stopping.
@@ -97,7 +90,7 @@ struct Running {
 }
 
 impl Running {
-    fn run(self, mut copy: Store, archive: &Archive, view: View, next_copy: Instant) {
+    fn run(self, mut copy: Store, archive: &Archive, view: View) {
         let mut now = self.scheduler.now();
         let stop = now + COPY_AGE_MAX;
 
@@ -122,10 +115,6 @@ impl Running {
             let work = u64::try_from((now - begun).as_micros()).unwrap_or(u64::MAX);
             self.reads.waiting().reads.add_work(&user, work);
         }
-
-        // First, because the store must copy what it changes as long as this copy exists.
-        drop(copy);
-        std::thread::sleep(next_copy.saturating_duration_since(self.scheduler.now()));
     }
 
     /// Takes the read whose turn it is. None if it needs a newer copy. So reads of other users do

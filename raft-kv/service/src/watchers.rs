@@ -418,6 +418,7 @@ impl<C: Ord + Copy> Watchers<C> {
             changes,
             next,
             incomplete,
+            ..
         }) = found
         else {
             // A restored snapshot has moved the state past the start of the history.
@@ -537,18 +538,17 @@ impl<C: Ord + Copy> Watchers<C> {
         let want_previous = watcher.watch.want_previous;
         // Another thread reads a large revision in parts. Otherwise, each watcher would hold up the
         // node for it, and need memory for all of it.
-        let is_large = store.count_changes(first, first + 1) > WORK_MAX;
+        let is_large = history.count_at(first) > WORK_MAX;
         let found = (watcher.next_nth == 0 && !is_large)
             .then(|| history.changes(first, keys, want_previous, chunk_bytes, scanned_max))
             .and_then(Result::ok);
-        let scanned = found
-            .as_ref()
-            .map_or(0, |it| store.count_changes(first, it.next));
+        let scanned = found.as_ref().map_or(0, |found| found.work);
 
         let Some(FoundChanges {
             changes,
             next,
             incomplete,
+            ..
         }) = found.filter(|it| !it.incomplete.contains(&first))
         else {
             // The changes are too many, or they or their values are no longer in memory.

@@ -60,6 +60,11 @@ impl<T: Clone> CowQueue<T> {
         }
     }
 
+    pub(super) fn get(&self, position: usize) -> Option<&T> {
+        let (block, within) = self.locate(position);
+        self.blocks.get(block)?.get(within)
+    }
+
     pub(super) fn get_mut(&mut self, position: usize) -> Option<&mut T> {
         let (block, within) = self.locate(position);
         Arc::make_mut(self.blocks.get_mut(block)?).get_mut(within)

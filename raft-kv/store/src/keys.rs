@@ -3,7 +3,7 @@
 use raft_kv_api::KeyRange;
 use raft_node_machine::hash::HashSum;
 
-use super::cow_map::{CHUNK_KEYS_MAX, CowMap};
+use super::cow_map::{CowMap, Iter};
 use super::item::Item;
 use crate::data_share::DataBytes;
 
@@ -51,7 +51,7 @@ impl Keys {
     /// Whether no key was written since one of the two was cloned from the other.
     #[cfg(test)]
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        self.len() == other.len() && self.map.unshared_chunks(&other.map) == 0
+        self.len() == other.len() && self.map.unshared_leaves(&other.map) == 0
     }
 
     pub(super) fn item(&self, key: &[u8]) -> Option<&Item> {
@@ -64,33 +64,19 @@ impl Keys {
     }
 
     /// The keys of a range in ascending order.
-    pub(super) fn range(
-        &self,
-        keys: &KeyRange,
-    ) -> impl DoubleEndedIterator<Item = &Item> + use<'_> {
-        keys.bounds()
-            .map(|(from, to)| self.map.range(from, to))
-            .into_iter()
-            .flatten()
-    }
-
-    /// The number of keys in a range.
-    pub(super) fn count(&self, keys: &KeyRange) -> usize {
-        // One search instead of one for each end of the range.
+    pub(super) fn range(&self, keys: &KeyRange) -> Iter<'_, Item> {
         if let KeyRange::Key(key) = keys {
-            return usize::from(self.map.get(key).is_some());
+            return self.map.range_of_key(key);
         }
-        keys.bounds()
-            .map_or(0, |(from, to)| self.map.count(&from, to.as_deref()))
+        match keys.bounds() {
+            Some((from, to)) => self.map.range(&from, to.as_deref()),
+            None => self.map.at(0..0),
+        }
     }
 
-    /// The number of chunks in which the keys of a range are, and the most keys that these can
-    /// have. Takes the time of two lookups.
-    pub(super) fn chunks(&self, keys: &KeyRange) -> (usize, usize) {
-        let chunks = keys
-            .bounds()
-            .map_or(0, |(from, to)| self.map.chunks(&from, to.as_deref()));
-        (chunks, chunks * CHUNK_KEYS_MAX)
+    /// The number of keys in a range. Takes the time of two lookups.
+    pub(super) fn count(&self, keys: &KeyRange) -> usize {
+        self.range(keys).len()
     }
 
     /// Sets a key to the item that `next` returns for its current one. `next` must return an item

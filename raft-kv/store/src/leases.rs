@@ -98,8 +98,7 @@ impl fmt::Debug for LeaseKeys<'_> {
 
 impl<'a> LeaseKeys<'a> {
     pub(super) fn len(self) -> usize {
-        self.all
-            .count(&bound(&[], self.lease), end_of(self.lease).as_deref())
+        self.from(&[]).len()
     }
 
     pub(super) fn contains(self, key: &[u8]) -> bool {
@@ -107,11 +106,11 @@ impl<'a> LeaseKeys<'a> {
     }
 
     /// The keys that are not lower than `first`, in ascending order.
-    pub(super) fn from(self, first: &[u8]) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    pub(super) fn from(self, first: &[u8]) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
         let from = bound(first, self.lease);
         let to = end_of(self.lease);
-        let keys = self.all.range(from.into(), to.map(Bytes::from));
-        keys.filter_map(|key| key.get(size_of::<LeaseId>()..))
+        let keys = self.all.range(&from, to.as_deref());
+        keys.map(|key| key.split_at(size_of::<LeaseId>()).1)
     }
 }
 
@@ -165,7 +164,7 @@ impl Leases {
     /// The leases with a higher id, in ascending order.
     pub(super) fn after(&self, id: LeaseId) -> impl Iterator<Item = (LeaseId, &Lease)> {
         // The next possible key has an additional zero byte.
-        let leases = self.map.range(bound(&[0], id).into(), None);
+        let leases = self.map.range(&bound(&[0], id), None);
         leases.map(|lease| (lease.id(), lease))
     }
 
@@ -274,8 +273,8 @@ mod tests {
         }
         let clone = leases.clone();
         leases.move_key(&(KEYS + 7).to_be_bytes(), 1, 2);
-        // The chunk of each lease. The second one is full, so it is split.
-        assert!(leases.keys.unshared_chunks(&clone.keys) <= 3);
+        // The leaf of each lease. The second one is full, so it is split.
+        assert!(leases.keys.unshared_leaves(&clone.keys) <= 3);
         let lengths = |leases: &Leases| [1, 2].map(|lease| leases.keys(lease).len() as u32);
         assert_eq!(lengths(&leases), [KEYS - 1, KEYS + 1]);
         assert_eq!(lengths(&clone), [KEYS, KEYS]);

@@ -203,9 +203,8 @@ impl Store {
     /// Reads keys. The reply has at most `reply_bytes_max` bytes of key-values, but at least one
     /// key-value if there is one. Values are shared, not copied.
     ///
-    /// The time depends on the number of returned keys, and slightly on the number of keys in the
-    /// range, which are counted. At an older revision it also depends on the number of changes
-    /// since then.
+    /// The time depends on the number of returned keys. At an older revision it also depends on the
+    /// number of changes in the range since then.
     ///
     /// # Errors
     /// If the revision is not in memory, or does not exist yet.
@@ -289,11 +288,6 @@ impl Store {
     /// The items of all keys, in the order of the keys.
     pub fn items(&self) -> impl Iterator<Item = &Item> {
         self.keys.iter()
-    }
-
-    /// The number of changes in the revisions `from..to`.
-    pub fn count_changes(&self, from: Revision, to: Revision) -> usize {
-        self.history.count(from, to)
     }
 
     /// The oldest revision that can be read and watched from memory.

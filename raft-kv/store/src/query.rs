@@ -28,8 +28,8 @@ pub(super) fn query(
     reply_bytes_max: usize,
     fetch: Fetch<'_>,
 ) -> QueryReply {
-    let count = keys.count(&query.keys) as u64;
     let range = keys.range(&query.keys);
+    let count = range.len() as u64;
     if query.is_key_order_reversed() {
         answer(query, range.rev(), count, reply_bytes_max, fetch)
     } else {
@@ -51,15 +51,15 @@ impl Store {
             _ => {}
         }
 
-        let (chunks, keys) = self.keys.chunks(&query.keys);
+        let keys = self.keys.count(&query.keys);
         let returned = match usize::try_from(query.limit) {
             _ if query.count_only => 0,
             Ok(limit @ 1..) if !query.looks_at_all() => limit.min(keys),
             _ => keys,
         };
         let sorted = usize::from(sorts_values(query)) * SORTED_VALUES;
-        // Counting the keys of a chunk takes much less time than visiting one.
-        returned + chunks / 8 + sorted
+        // Even a count needs two lookups.
+        returned.max(1) + sorted
     }
 
     /// Whether a query would sort or filter too many keys, which blocks the node for too long.
@@ -85,10 +85,10 @@ impl Store {
         let other: Vec<&Item> = past.values().flatten().copied().collect();
 
         // Replace the changed keys of today by those that existed at the revision.
-        let count = self.keys.count(&query.keys) - changed + other.len();
+        let current = self.keys.range(&query.keys);
+        let count = current.len() - changed + other.len();
 
-        let same = self.keys.range(&query.keys);
-        let same = same.filter(move |item| !past.contains_key(item.key()));
+        let same = current.filter(move |item| !past.contains_key(item.key()));
         let other = other.into_iter();
         if query.is_key_order_reversed() {
             let merged = Merged::new(same.rev(), other.rev(), Ordering::Greater);

@@ -280,7 +280,7 @@ fn a_transaction_that_fails_touches_no_key() {
     ] {
         let refused = store.execute(Index(99_999), &transaction(vec![delete.clone(), last]));
         assert_eq!(refused, CommandReply::Refused(refusal));
-        assert!(store.keys.is_same(&before.keys), "chunks were copied");
+        assert!(store.keys.is_same(&before.keys), "leaves were copied");
     }
 }
 
@@ -301,7 +301,7 @@ fn a_command_deletes_a_limited_number_of_keys() {
         store.execute(Index(99_999), &Operation::Delete(part, vec![]));
     }
     assert_eq!((store.key_count(), store.revision()), (0, revision + 2));
-    assert_eq!(store.count_changes(revision + 2, revision + 3), 100_000);
+    assert_eq!(store.history().count_at(revision + 2), 100_000);
 }
 
 /// Otherwise, a command of 50 bytes could stop all nodes for seconds, and again at each start.

@@ -69,7 +69,6 @@ impl Store {
             Step::Transaction(nested) => self.work_of_transaction(nested),
         });
 
-        // Counting the keys of a range exactly would take too long here.
         let conditions = transaction.conditions.into_iter();
         let compared = conditions.map(|condition| self.work_of_condition(condition));
         compared.chain(keys).sum()

@@ -45,12 +45,13 @@ impl OldRead {
         let mut scanned = 0;
         let mut next = watcher.position();
 
-        'all: for (revision, all) in history.iter_from(next.revision) {
+        'all: for visit in history.search(Some(&watcher.keys), next.revision) {
+            let revision = visit.revision;
             if revision > last || scanned >= scanned_max || bytes > bytes_max {
                 break;
             }
-            scanned += all.len();
-            for (nth, change) in all.iter().enumerate().skip(next.nth) {
+            scanned += visit.work;
+            for (nth, change) in visit.changes.iter().enumerate().skip(next.nth) {
                 let Some(key) = change.key().filter(|key| watcher.keys.contains(key)) else {
                     continue;
                 };
@@ -68,7 +69,7 @@ impl OldRead {
             }
 
             next = Position {
-                revision: revision + 1,
+                revision: visit.next.min(last + 1),
                 nth: 0,
             };
         }

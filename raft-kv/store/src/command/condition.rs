@@ -1,5 +1,7 @@
 //! Conditions, which compare a field of a key with a value.
 
+use std::cmp::Ordering;
+
 use raft_kv_api::{Condition, Field, KeyRange, Relation};
 
 use super::transaction::VISITED_MAX;
@@ -11,7 +13,7 @@ use crate::large_value::Fetch;
 const COMPARED_BYTES_PER_VISIT: usize = 1024;
 /// Comparing a large value counts as at least this many visits, because it may be evicted.
 const VISITS_PER_READ: usize = 10;
-/// A search of the history counts as this many visits. It may look at all replicated changes.
+/// A search of the history counts as this many visits. It may sort all replicated changes.
 const VISITS_PER_SEARCH: usize = VISITED_MAX / 2;
 
 impl Store {
@@ -39,8 +41,8 @@ impl Store {
 
     fn holds(&self, condition: &Condition, fetch: Fetch<'_>) -> bool {
         if let Field::LastChange(wanted) = condition.field {
-            let found = self.history.last_change(&condition.keys, wanted);
-            return relates(&found, condition.relation, &wanted);
+            let order = self.history.compare_last_change(&condition.keys, wanted);
+            return relates(&order, condition.relation, &Ordering::Equal);
         }
         if let KeyRange::Key(key) = &condition.keys {
             return holds_for(condition, self.keys.item(key), fetch);

@@ -53,15 +53,12 @@ impl<T: Keyed> SortedVec<T> {
     }
 
     /// The elements at these positions. Empty if the positions do not exist.
-    pub(super) fn slice(
-        &self,
-        positions: Range<usize>,
-    ) -> impl DoubleEndedIterator<Item = &T> + ExactSizeIterator + use<'_, T> {
-        self.things.get(positions).unwrap_or_default().iter()
+    pub(super) fn slice(&self, positions: Range<usize>) -> &[T] {
+        self.things.get(positions).unwrap_or_default()
     }
 
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &T> + ExactSizeIterator {
-        self.slice(0..self.len())
+    pub(super) fn iter(&self) -> std::slice::Iter<'_, T> {
+        self.things.iter()
     }
 
     /// The position of a key, or the position at which it can be inserted.
@@ -105,20 +102,12 @@ impl<T: Keyed> SortedVec<T> {
         self.get(self.words.partition_point(|other| *other < word))
     }
 
-    /// The positions of the keys in `from..to`.
-    pub(super) fn positions(&self, from: &[u8], to: Option<&[u8]>) -> Range<usize> {
-        let at = |key| self.find(key).unwrap_or_else(|at| at);
-        at(from)..to.map_or(self.len(), at)
+    /// The number of elements with a lower key.
+    pub(super) fn position_for(&self, key: &[u8]) -> usize {
+        self.find(key).unwrap_or_else(|at| at)
     }
 
-    /// Inserts an element, whose key must not exist yet. Returns whether it is the last one now.
-    pub(super) fn insert(&mut self, thing: T) -> bool {
-        let at = self.find(thing.key()).unwrap_or_else(|at| at);
-        self.insert_at(at, thing);
-        at + 1 == self.len()
-    }
-
-    /// Like `insert`, if the position is known.
+    /// Inserts an element at the position for its key, which must not exist yet.
     pub(super) fn insert_at(&mut self, at: usize, thing: T) {
         let key = thing.key();
         let fits = self.fits(key);
@@ -137,9 +126,18 @@ impl<T: Keyed> SortedVec<T> {
     ///
     /// # Panics
     /// If the positions do not exist.
-    pub(super) fn take(&mut self, positions: Range<usize>) -> Vec<T> {
+    pub(super) fn take(&mut self, positions: Range<usize>) -> impl Iterator<Item = T> {
         self.words.drain(positions.clone());
-        self.things.drain(positions).collect()
+        self.things.drain(positions)
+    }
+
+    /// Removes the element at a position.
+    ///
+    /// # Panics
+    /// If the position does not exist.
+    pub(super) fn remove(&mut self, at: usize) -> T {
+        self.words.remove(at);
+        self.things.remove(at)
     }
 
     /// Splits off the elements from a position on.
@@ -165,19 +163,11 @@ impl<T: Keyed> SortedVec<T> {
         self.set_words();
     }
 
-    /// Replaces the first element. The new key may differ, but must be lower than the second one.
-    pub(super) fn replace_first(&mut self, thing: T) {
-        let fits = self.fits(thing.key());
-        let word = word(thing.key(), self.common);
-
-        if let (Some(first), Some(first_word)) = (self.things.first_mut(), self.words.first_mut()) {
-            *first = thing;
-            *first_word = word;
-        }
-
-        if !fits {
-            self.set_words();
-        }
+    /// Changes the first element. Its key may change, but must stay lower than the second key.
+    pub(super) fn change_first(&mut self, change: impl FnOnce(&mut T)) {
+        let mut first = self.remove(0);
+        change(&mut first);
+        self.insert_at(0, first);
     }
 
     /// Computes the common prefix and all words again.

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use bytes::Bytes;
+use fastrand::Rng;
+
+use super::node::{MERGED_WIDTH_MAX, WIDTH_MAX};
 use super::*;
 use crate::item::Metadata;
-use fastrand::Rng;
 
 fn key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&(number as u16).to_be_bytes())
@@ -23,29 +26,45 @@ fn item(key: &[u8], number: u64) -> Item {
     Item::new(key, b"", b"", numbers)
 }
 
-/// Checks the invariants of the chunks.
-fn check(map: &CowMap<Item>) {
-    let chunks: Vec<&Chunk<Item>> = map.chunks.iter().collect();
-    assert!(chunks.is_sorted_by(|a, b| a.start < b.start));
-    for (at, part) in chunks.iter().enumerate() {
-        assert_eq!(part.len, part.items.len());
-        assert!((1..=CHUNK_KEYS_MAX).contains(&part.len));
-        let keys: Vec<&[u8]> = part.items.iter().map(Item::key).collect();
-        assert!(keys.is_sorted_by(|a, b| a < b));
-        for (place, &key) in keys.iter().enumerate() {
-            assert!(at == 0 || *part.start <= *key);
-            assert!(chunks.get(at + 1).is_none_or(|next| *key < *next.start));
-            assert_eq!(part.items.find(key), Ok(place));
+/// Checks the invariants of the tree, and returns its depth.
+fn check(map: &CowMap<Item>) -> usize {
+    let mut keys = Vec::new();
+    let depth = check_node(&map.root, &mut keys);
+    assert_eq!(map.len(), keys.len());
+    assert!(keys.is_sorted_by(|a, b| a < b));
+    depth
+}
+
+/// Checks a node, adds its keys to the keys before it, and returns its depth.
+fn check_node<'a>(node: &'a Node<Item>, keys: &mut Vec<&'a [u8]>) -> usize {
+    assert!(node.width() <= WIDTH_MAX);
+    let children = match node {
+        Node::Branch(children) => children,
+        Node::Leaf(items) => {
+            for (at, item) in items.iter().enumerate() {
+                assert_eq!(items.find(item.key()), Ok(at));
+                keys.push(item.key());
+            }
+            return 1;
         }
+    };
+
+    let mut depths = Vec::new();
+    for (at, child) in children.iter().enumerate() {
+        assert_eq!(children.find(&child.start), Ok(at));
+        assert!(keys.last().is_none_or(|last| **last < *child.start));
+
+        let first = keys.len();
+        depths.push(check_node(&child.node, keys));
+        assert_eq!(child.len, keys.len() - first);
+        assert!(*child.start <= *keys[first]);
     }
-    let lengths: Vec<usize> = chunks.iter().map(|part| part.len).collect();
-    assert_eq!(map.len(), lengths.iter().sum::<usize>());
-    assert!(
-        lengths
-            .windows(2)
-            .all(|pair| pair[0] + pair[1] > JOINED_KEYS_MAX),
-        "small neighbours: {lengths:?}"
-    );
+    assert!(depths.iter().all(|depth| *depth == depths[0]));
+    depths[0] + 1
+}
+
+fn leaves(map: &CowMap<Item>) -> usize {
+    map.iter().leaves().count()
 }
 
 fn same<'a>(
@@ -88,9 +107,7 @@ fn it_behaves_like_a_btree_map() {
         }
         for _ in 0..300 {
             let from = key(random.u64(..));
-            let to = Bytes::from([&from[..], &[0]].concat());
-            map.extract(&from, Some(&to), |_| {});
-            plain.remove(&from);
+            assert_eq!(map.remove(&from).is_some(), plain.remove(&from).is_some());
         }
         check(&map);
         for _ in 0..10 {
@@ -100,19 +117,19 @@ fn it_behaves_like_a_btree_map() {
             assert_eq!(found.as_ref(), plain.get(&from));
             if from <= to {
                 let expected = || plain.range(from.clone()..to.clone());
-                assert_eq!(map.count(&from, Some(&to)), expected().count());
-                let range = || map.range(from.clone(), Some(to.clone()));
+                assert_eq!(map.range(&from, Some(&to)).len(), expected().count());
+                let range = || map.range(&from, Some(&to));
                 assert!(same(range(), expected()));
                 assert!(same(range().rev(), expected().rev()));
             }
-            assert_eq!(map.count(&from, None), plain.range(from..).count());
+            assert_eq!(map.range(&from, None).len(), plain.range(from..).count());
         }
         assert!(same(map.iter(), plain.iter()));
         // The clone must not have changed.
         check(&picture.0);
         assert!(same(picture.0.iter(), picture.1.iter()));
     }
-    assert!(map.chunks.len() > 10 && map.len() > 10_000);
+    assert_eq!(check(&map), 3);
 }
 
 #[test]
@@ -153,7 +170,7 @@ fn keys_of_all_lengths_and_beginnings_are_found() {
         assert_eq!(map.get(&key).is_some(), plain.contains_key(&key));
         if round % 100 == 0 {
             assert_eq!(
-                map.count(&key, None),
+                map.range(&key, None).len(),
                 plain.range::<Bytes, _>(range).count()
             );
         }
@@ -163,7 +180,7 @@ fn keys_of_all_lengths_and_beginnings_are_found() {
         }
     }
     check(&map);
-    assert!(map.chunks.len() > 10);
+    assert!(leaves(&map) > 10);
 }
 
 #[test]
@@ -184,33 +201,70 @@ fn keys_may_come_in_descending_order() {
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
-fn chunks_stay_well_filled() {
-    // Keys in ascending order fill the chunks.
+fn leaves_stay_well_filled() {
+    // Keys in ascending order fill the leaves.
     let mut map = CowMap::default();
     (0..60_000).for_each(|number| map.insert(item(&key(number), 0)));
     check(&map);
-    assert_eq!(map.chunks.len(), 60_000_usize.div_ceil(CHUNK_KEYS_MAX));
+    assert_eq!(leaves(&map), 60_000_usize.div_ceil(WIDTH_MAX));
     // Remove most of the keys.
     for number in (0..60_000).filter(|number| number % 100 != 0) {
         map.extract(&key(number), Some(&key(number + 1)), |_| {});
     }
     check(&map);
     assert_eq!(map.len(), 600);
-    assert!(map.chunks.len() <= 2 * 600 / JOINED_KEYS_MAX + 1);
+    assert!(leaves(&map) <= 2 * 600 / MERGED_WIDTH_MAX + 1);
     map.extract(b"", None, |_| {});
     check(&map);
-    assert_eq!((map.len(), map.chunks.len()), (0, 0));
+    assert_eq!((map.len(), leaves(&map)), (0, 0));
     map.insert(item(&key(7), 0));
-    assert_eq!(map.count(b"", None), 1);
+    assert_eq!(map.range(b"", None).len(), 1);
 }
 
 #[test]
-fn a_clone_shares_everything_except_written_chunks() {
+fn a_clone_shares_everything_except_written_leaves() {
     let mut map = CowMap::default();
     (0..10_000).for_each(|number| map.insert(item(&key(number), number)));
     let picture = map.clone();
     map.replace(&key(5000), |old| item(old.key(), 0)).unwrap();
-    assert_eq!(map.unshared_chunks(&picture), 1);
+    assert_eq!(map.unshared_leaves(&picture), 1);
     let items = map.iter().zip(picture.iter());
     assert_eq!(items.filter(|(a, b)| !a.is_same(b)).count(), 1);
+}
+
+#[test]
+fn both_ends_of_an_iterator_meet() {
+    let mut random = Rng::with_seed(xtask_testing::seed());
+    let mut map = CowMap::default();
+    (0..5000).for_each(|number| map.push(item(&key(number), number)));
+    assert_eq!(check(&map), 3);
+
+    for _ in 0..100 {
+        let from = random.u64(..5000);
+        let mut expected = from..(from + random.u64(..300)).min(5000);
+        let mut found = map.range(&key(expected.start), Some(&key(expected.end)));
+        while !expected.is_empty() {
+            assert_eq!(found.len() as u64, expected.end - expected.start);
+            let (item, number) = if random.bool() {
+                (found.next(), expected.next())
+            } else {
+                (found.next_back(), expected.next_back())
+            };
+            assert_eq!(item.map(|item| item.metadata().version), number);
+        }
+        assert!(found.next().is_none() && found.next_back().is_none());
+    }
+}
+
+#[test]
+fn the_tree_shrinks_with_its_content() {
+    let mut map = CowMap::default();
+    (0..10_000).for_each(|number| map.push(item(&key(number), number)));
+    map.extract(&key(5), Some(&key(4500)), |_| {});
+    assert_eq!(check(&map), 3);
+
+    map.extract(&key(5), Some(&key(9000)), |_| {});
+    assert_eq!(check(&map), 2);
+    map.extract(&key(5), Some(&key(9995)), |_| {});
+    assert_eq!((check(&map), map.len()), (1, 10));
 }

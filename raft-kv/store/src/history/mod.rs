@@ -14,6 +14,9 @@
 //! revision, so a client can read at any readable revision and watch from there. As in etcd, the
 //! changes of the compacted revision lack their previous key-values, which belong to older ones.
 
+mod search;
+
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Deref;
@@ -27,13 +30,15 @@ use super::cow_queue::CowQueue;
 use crate::hash;
 use crate::item::Item;
 use crate::large_value::{Fetch, without_evicted};
+pub use search::Visit;
+use search::{OpenRuns, Runs, open_runs, unsorted};
 
 /// The approximate memory of a change without its items, in bytes.
 const CHANGE_OVERHEAD_BYTES: u64 = 96;
 
 /// The most bytes of keys that a condition compares. The size of the history does not limit them,
 /// because a key counts there only when it is changed or deleted.
-const SEARCHED_KEY_BYTES_MAX: usize = 16 << 20;
+const SEARCHED_KEY_BYTES_MAX: u64 = 16 << 20;
 
 /// A change of a key at one revision: the item before and after. At least one of them exists.
 #[derive(Clone, Debug)]
@@ -147,33 +152,43 @@ struct RevisionChanges {
     hash: u64,
     /// The memory that the changes retain.
     bytes: u64,
-    /// The [size](History::size) of all earlier revisions that were in memory.
-    size_before: u64,
-    /// The same for their [new items](History::added).
-    added_before: u64,
+    /// The totals of all earlier revisions that were in memory.
+    before: Totals,
+    runs: Runs,
+}
+
+/// Sums over revisions, in bytes. The difference of two totals describes the revisions between.
+#[derive(Clone, Copy, Default)]
+struct Totals {
+    /// See [`History::size`].
+    size: u64,
+    /// See [`History::added`].
+    added: u64,
+    /// The lengths of the changed keys.
+    key_bytes: u64,
 }
 
 impl RevisionChanges {
-    fn new(revision: Revision, events: KeyChanges, size_before: u64, added_before: u64) -> Self {
+    fn new(revision: Revision, events: KeyChanges, before: Totals) -> Self {
         let hashes = events.iter().map(|change| change.hash(revision));
         Self {
             hash: hashes.fold(0, u64::wrapping_add),
             bytes: events.iter().map(KeyChange::bytes).sum(),
-            size_before,
-            added_before,
+            before,
+            runs: Runs::default(),
             events,
         }
+    }
+
+    fn key_bytes(&self) -> u64 {
+        let keys = self.events.iter().filter_map(KeyChange::key);
+        keys.map(|key| key.len() as u64).sum()
     }
 
     /// The size of the new items.
     fn added(&self) -> u64 {
         let after = self.events.iter().flat_map(|change| &change.after);
         after.map(Item::bytes).sum()
-    }
-
-    /// The size of the changes with their old and new items.
-    fn size(&self) -> u64 {
-        self.bytes + self.added()
     }
 }
 
@@ -186,6 +201,8 @@ pub struct FoundChanges {
     pub next: Revision,
     /// The revisions whose events lack values, because these are evicted.
     pub incomplete: BTreeSet<Revision>,
+    /// The work of the search, as a number of visited changes.
+    pub work: usize,
 }
 
 /// Changes that have left the history. Dropping them may take long.
@@ -209,9 +226,9 @@ pub struct History {
     /// The memory and the hash of the replicated changes.
     bytes: u64,
     hash: HashSum,
-    /// The [size](Self::size) of all revisions that were in memory.
-    size: u64,
-    added: u64,
+    /// The totals of all revisions that were in memory.
+    totals: Totals,
+    open_runs: OpenRuns,
     /// Whether changes stay until they are released. Not part of the state.
     pub(super) keeps: bool,
 }
@@ -240,8 +257,8 @@ impl History {
             kept: CowQueue::default(),
             bytes: 0,
             hash: HashSum::default(),
-            size: 0,
-            added: 0,
+            totals: Totals::default(),
+            open_runs: open_runs(first),
             keeps: false,
         }
     }
@@ -282,19 +299,29 @@ impl History {
         self.kept.after(skipped.unwrap_or(usize::MAX))
     }
 
+    /// The changes of a revision, if they are in memory.
+    fn get(&self, revision: Revision) -> Option<&RevisionChanges> {
+        let position = revision.checked_sub(self.first)?;
+        self.kept.get(usize::try_from(position).ok()?)
+    }
+
+    /// The totals of the revisions before this revision, or before the first revision in memory.
+    fn totals_before(&self, revision: Revision) -> Totals {
+        let changes = self.get(revision.max(self.first));
+        changes.map_or(self.totals, |changes| changes.before)
+    }
+
     /// About how many bytes the revisions `from..to` take with their old and new items, as far as
     /// they are in memory. Takes constant time.
     pub fn size(&self, from: Revision, to: Revision) -> u64 {
-        let before = |revision| self.starting_at(revision).next().map(|at| at.size_before);
-        let before = |revision| before(revision).unwrap_or(self.size);
+        let before = |revision| self.totals_before(revision).size;
         before(to).saturating_sub(before(from))
     }
 
     /// Like [`size`](Self::size), for only the new items. Keeping the revisions costs about this
     /// much more memory, because each old item was there before them, or is one of the new items.
     pub fn added(&self, from: Revision, to: Revision) -> u64 {
-        let before = |revision| self.starting_at(revision).next().map(|at| at.added_before);
-        let before = |revision| before(revision).unwrap_or(self.added);
+        let before = |revision| self.totals_before(revision).added;
         before(to).saturating_sub(before(from))
     }
 
@@ -354,19 +381,24 @@ impl History {
     /// The changes of a replicated revision, and its position.
     pub(super) fn at(&self, revision: Revision) -> Option<(usize, &[KeyChange])> {
         let nth = usize::try_from(revision.checked_sub(self.replicated)?).ok()?;
-        Some((nth, &self.starting_at(revision).next()?.events))
+        Some((nth, &self.get(revision)?.events))
     }
 
     /// Adds the changes of the next revision. Discards nothing, because a snapshot is within the
     /// limits.
     pub(super) fn restore(&mut self, events: impl Into<KeyChanges>) {
-        let changes = RevisionChanges::new(self.next(), events.into(), self.size, self.added);
+        let changes = RevisionChanges::new(self.next(), events.into(), self.totals);
         let added = changes.added();
-        self.size += changes.bytes + added;
-        self.added += added;
+        self.totals.size += changes.bytes + added;
+        self.totals.added += added;
+        self.totals.key_bytes += changes.key_bytes();
         self.bytes += changes.bytes;
         self.hash.add(changes.hash);
+
+        let count = changes.events.len();
+        self.end_runs_before(count);
         self.kept.push_back(changes);
+        self.extend_runs(count);
     }
 
     /// Discards the changes before a revision, which must not be higher than the newest.
@@ -390,11 +422,11 @@ impl History {
         };
 
         let events: Vec<_> = old.events.iter().map(KeyChange::compacted).collect();
-        let mut new =
-            RevisionChanges::new(revision, events.into(), old.size_before, old.added_before);
+        let mut new = RevisionChanges::new(revision, events.into(), old.before);
+        new.runs = unsorted(&old.runs);
         let freed = old.bytes - new.bytes;
         // The size of the revision is the distance to the next one, which stays where it is.
-        new.size_before += freed;
+        new.before.size += freed;
 
         if revision >= self.replicated {
             self.bytes -= freed;
@@ -406,7 +438,7 @@ impl History {
 
     /// Takes the oldest revision out of the replicated state.
     fn retire_one(&mut self) {
-        let oldest = self.starting_at(self.replicated).next();
+        let oldest = self.get(self.replicated);
         let (bytes, hash) = oldest.map_or((0, 0), |changes| (changes.bytes, changes.hash));
 
         self.replicated += 1;
@@ -438,7 +470,7 @@ impl History {
     }
 
     /// The keys in a range that changed after a revision, each with its item at that revision.
-    /// Takes time in proportion to the number of changes since then.
+    /// Takes time in proportion to the number of their changes since then.
     pub(super) fn differences(
         &self,
         revision: Revision,
@@ -446,47 +478,46 @@ impl History {
     ) -> BTreeMap<&[u8], Option<&Item>> {
         let mut found = BTreeMap::new();
         // The changes of the revision itself have already happened at that time.
-        for change in self.starting_at(revision + 1).flat_map(|c| c.events.iter()) {
-            if let Some(item) = change.item()
-                && keys.contains(item.key())
-            {
+        for change in self.changes_of(keys, revision + 1) {
+            if let Some(key) = change.key() {
                 // The first change after the revision has the item at that revision.
-                found.entry(item.key()).or_insert(change.before.as_ref());
+                found.entry(key).or_insert(change.before.as_ref());
             }
         }
         found
     }
 
-    /// The last revision from `from` on that may have changed a key in a range.
-    ///
-    /// The search goes back from the newest revision. It ends before a revision that is not
-    /// replicated, or that exceeds [`SEARCHED_KEY_BYTES_MAX`], and returns that one. So all nodes
-    /// find the same, however much history they keep.
-    pub(super) fn last_change(&self, keys: &KeyRange, from: Revision) -> Revision {
-        let mut key_bytes = 0;
-
-        for revision in (from.max(self.replicated)..=self.newest()).rev() {
-            let changes = self.at(revision).map_or(&[][..], |(_, changes)| changes);
-            let changed_keys = changes.iter().filter_map(KeyChange::key);
-            key_bytes += changed_keys.map(<[u8]>::len).sum::<usize>();
-
-            if key_bytes > SEARCHED_KEY_BYTES_MAX || changes.iter().any(|it| it.concerns(keys)) {
-                return revision;
-            }
+    /// Compares the last revision that may have changed a key in a range with `revision`.
+    pub(super) fn compare_last_change(&self, keys: &KeyRange, revision: Revision) -> Ordering {
+        if self.may_have_changed(keys, revision.saturating_add(1)) {
+            Ordering::Greater
+        } else if self.may_have_changed(keys, revision) {
+            Ordering::Equal
+        } else {
+            Ordering::Less
         }
-        self.replicated.saturating_sub(1)
     }
 
-    /// The number of changes in the revisions `from..to`.
-    pub(super) fn count(&self, from: Revision, to: Revision) -> usize {
-        let between = (from..to).zip(self.starting_at(from));
-        between.map(|(_, changes)| changes.events.len()).sum()
+    /// Whether a revision from `from` on may have changed a key in a range.
+    ///
+    /// That is assumed if one of these revisions is not replicated, or if their keys exceed
+    /// [`SEARCHED_KEY_BYTES_MAX`]. So all nodes agree, however much history they keep.
+    fn may_have_changed(&self, keys: &KeyRange, from: Revision) -> bool {
+        from < self.replicated
+            || self.totals.key_bytes - self.totals_before(from).key_bytes > SEARCHED_KEY_BYTES_MAX
+            || self.changes_of(keys, from).next().is_some()
+    }
+
+    /// The number of changes in a revision. 0 if the revision is not in memory.
+    pub fn count_at(&self, revision: Revision) -> usize {
+        self.get(revision).map_or(0, |changes| changes.events.len())
     }
 
     /// The changes from a revision on, of the given keys or of all keys. Stops after about
     /// `bytes_max` bytes or `scanned_max` visited changes, so the result may be empty though there
     /// are more. If there are changes, it visits at least one revision. A later one with more than
-    /// `scanned_max` changes is left for the next call.
+    /// `scanned_max` changes is left for the next call. Compacted changes are returned while they are still
+    /// in memory.
     ///
     /// # Errors
     /// [`RevisionError::Compacted`] if `from` is no longer in memory.
@@ -498,8 +529,8 @@ impl History {
         bytes_max: u64,
         scanned_max: usize,
     ) -> Result<FoundChanges, RevisionError> {
-        let oldest = self.oldest();
-        if from < oldest {
+        if from < self.first {
+            let oldest = self.oldest();
             return Err(RevisionError::Compacted { oldest });
         }
 
@@ -508,36 +539,36 @@ impl History {
             ..FoundChanges::default()
         };
         let mut bytes = 0;
-        let mut scanned = 0;
+        let mut search = self.search(keys, from);
 
-        for changes in self.starting_at(from) {
-            // Checked between revisions, because each is returned as a whole.
-            let is_large = found.next > from && changes.events.len() > scanned_max;
-            if bytes >= bytes_max || scanned >= scanned_max || is_large {
+        // The limits are checked between revisions, because each is returned as a whole.
+        while bytes < bytes_max
+            && found.work < scanned_max
+            && let Some(visit) = search.next()
+        {
+            let revision = visit.revision;
+            if revision > from && visit.changes.len() > scanned_max {
                 break;
             }
 
-            scanned += changes.events.len();
-            let concerned = changes
-                .events
-                .iter()
-                .filter(|change| keys.is_none_or(|keys| change.concerns(keys)));
+            let all = visit.changes.iter();
+            let concerned = all.filter(|change| keys.is_none_or(|keys| change.concerns(keys)));
             let (events, evicted): (Vec<Event>, _) = without_evicted(|fetch| {
                 let events = concerned.filter_map(|change| change.event(want_previous, fetch));
                 events.collect()
             });
 
-            let revision = found.next;
             if !evicted.is_empty() {
                 found.incomplete.insert(revision);
             }
             if !events.is_empty() {
-                bytes += changes.size();
+                bytes += self.size(revision, visit.next);
                 found.changes.push(Change { revision, events });
             }
 
-            // Also without a match, so that the caller does not visit this revision again.
-            found.next += 1;
+            // Also without a match, so that the caller does not visit these revisions again.
+            found.next = visit.next;
+            found.work += visit.work;
         }
         Ok(found)
     }

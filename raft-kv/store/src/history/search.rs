@@ -1,0 +1,261 @@
+//! Finds the changes of some keys in the history, without visiting all other changes.
+//!
+//! Consecutive revisions form a [`Run`], and consecutive short runs form a long run. A search that
+//! arrives at the start of a run looks its keys up there, and skips the run if it has none of them,
+//! as in a skip list. The first search sorts the keys of a run, so writes pay almost nothing.
+
+use std::sync::{Arc, OnceLock};
+
+use raft_kv_api::{KeyRange, Revision};
+
+use super::{History, KeyChange};
+use crate::item::Item;
+
+/// A run ends with the revision that gives it this number of changes.
+const LONG_RUN_CHANGES: usize = 4096;
+const SHORT_RUN_CHANGES: usize = 64;
+
+/// A lookup in a run is as much work as visiting this number of changes.
+const LOOKUP_WORK: usize = 8;
+
+/// The long run and the short run that start at a revision, as far as they are complete.
+pub(super) type Runs = [Option<Arc<Run>>; 2];
+
+/// Consecutive revisions. The first revision owns the run, so the run leaves the memory with it.
+pub(super) struct Run {
+    /// The revision after the run.
+    end: Revision,
+    /// An item for each key that the run changes, in the order of the keys.
+    keys: OnceLock<Box<[Item]>>,
+}
+
+impl Run {
+    fn until(end: Revision) -> Arc<Self> {
+        let keys = OnceLock::new();
+        Arc::new(Self { end, keys })
+    }
+}
+
+/// A run that is not complete yet.
+#[derive(Clone, Copy)]
+pub(super) struct OpenRun {
+    first: Revision,
+    changes: usize,
+}
+
+pub(super) type OpenRuns = [OpenRun; 2];
+
+pub(super) fn open_runs(first: Revision) -> OpenRuns {
+    [OpenRun { first, changes: 0 }; 2]
+}
+
+/// The same runs without their sorted keys, whose items may have been discarded from the history.
+pub(super) fn unsorted(runs: &Runs) -> Runs {
+    runs.each_ref()
+        .map(|run| run.as_ref().map(|run| Run::until(run.end)))
+}
+
+/// A step of a [search](History::search).
+#[derive(Debug)]
+pub struct Visit<'a> {
+    /// The first revision that the step has passed.
+    pub revision: Revision,
+    /// All changes of that revision, also of other keys. Empty if the step has skipped revisions.
+    pub changes: &'a [KeyChange],
+    /// The revision after the step.
+    pub next: Revision,
+    /// The work of the step, as a number of visited changes.
+    pub work: usize,
+}
+
+impl History {
+    /// Visits the revisions from `from` on that may have changed `keys`, and skips most others.
+    /// Without `keys`, it visits all revisions. It starts at the first revision in memory, if that
+    /// is later.
+    pub fn search<'a, 'k>(
+        &'a self,
+        keys: Option<&'k KeyRange>,
+        from: Revision,
+    ) -> impl Iterator<Item = Visit<'a>> + use<'a, 'k> {
+        let mut revision = from.max(self.first);
+        std::iter::from_fn(move || {
+            let visit = self.visit(keys, revision)?;
+            revision = visit.next;
+            Some(visit)
+        })
+    }
+
+    /// The changes of `keys` from a revision on, in the order of their revisions.
+    pub(super) fn changes_of<'a, 'k>(
+        &'a self,
+        keys: &'k KeyRange,
+        from: Revision,
+    ) -> impl Iterator<Item = &'a KeyChange> + use<'a, 'k> {
+        let changes = self.search(Some(keys), from).flat_map(|it| it.changes);
+        changes.filter(|change| change.concerns(keys))
+    }
+
+    fn visit(&self, keys: Option<&KeyRange>, revision: Revision) -> Option<Visit<'_>> {
+        let kept = self.get(revision)?;
+        let mut work = 0;
+
+        if let Some(keys) = keys {
+            for run in kept.runs.iter().flatten() {
+                let items = self.keys_of(run, revision, &mut work);
+                let first = items.partition_point(|item| item.key() < keys.start());
+                if !items.get(first).is_some_and(|it| keys.contains(it.key())) {
+                    return Some(Visit {
+                        revision,
+                        changes: &[],
+                        next: run.end,
+                        work,
+                    });
+                }
+            }
+        }
+
+        Some(Visit {
+            revision,
+            changes: &kept.events,
+            next: revision + 1,
+            work: work + kept.events.len(),
+        })
+    }
+
+    /// The sorted keys of the run that starts at `first`. Adds the work for a lookup to `work`.
+    fn keys_of<'a>(&self, run: &'a Run, first: Revision, work: &mut usize) -> &'a [Item] {
+        *work += LOOKUP_WORK;
+        if let Some(items) = run.keys.get() {
+            return items;
+        }
+
+        // Outside of `get_or_init`, so that the node loop never waits for another thread.
+        let revisions = self.starting_at(first).take((run.end - first) as usize);
+        let changes = revisions.flat_map(|changes| changes.events.iter());
+        let mut items: Vec<&Item> = changes.filter_map(KeyChange::item).collect();
+        *work += items.len();
+        // A stable sort is fast for large deletions, whose keys are in order already.
+        items.sort_by(|a, b| a.key().cmp(b.key()));
+        items.dedup_by(|a, b| a.key() == b.key());
+
+        run.keys
+            .get_or_init(|| items.into_iter().cloned().collect())
+    }
+
+    /// Prepares for a next revision with this number of changes. A large revision begins a run, so
+    /// that each search can skip it.
+    pub(super) fn end_runs_before(&mut self, changes: usize) {
+        if changes >= SHORT_RUN_CHANGES {
+            self.end_runs([LONG_RUN_CHANGES, 1]);
+        }
+    }
+
+    /// Adds the newest revision, which has this number of changes, to the open runs.
+    pub(super) fn extend_runs(&mut self, changes: usize) {
+        for open in &mut self.open_runs {
+            open.changes += changes;
+        }
+        self.end_runs([LONG_RUN_CHANGES, SHORT_RUN_CHANGES]);
+    }
+
+    /// Ends the open runs that have at least these numbers of changes.
+    fn end_runs(&mut self, changes_min: [usize; 2]) {
+        // A long run ends together with a short run. Otherwise, a search would jump over its start.
+        let end = self.next();
+        let levels = self.open_runs.iter_mut().zip(changes_min).enumerate();
+        for (level, (open, changes_min)) in levels.rev() {
+            if open.changes < changes_min {
+                break;
+            }
+
+            // The first revision of the run may have left the memory already.
+            let position = open.first.checked_sub(self.first);
+            let first = position.and_then(|position| self.kept.get_mut(position as usize));
+            if let Some(slot) = first.and_then(|first| first.runs.get_mut(level)) {
+                *slot = Some(Run::until(end));
+            }
+            open.first = end;
+            open.changes = 0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use fastrand::Rng;
+
+    use super::*;
+    use crate::Settings;
+    use crate::item::Metadata;
+
+    fn put(key: &str) -> KeyChange {
+        let numbers = Metadata {
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            lease: 0,
+            step: 0,
+        };
+        KeyChange {
+            before: None,
+            after: Some(Item::new(key.as_bytes(), b"", b"", numbers)),
+        }
+    }
+
+    #[test]
+    fn a_search_finds_the_same_changes_as_a_scan() {
+        let mut random = Rng::with_seed(xtask_testing::seed());
+        let settings = Settings {
+            history_revisions_max: 3000,
+            ..Settings::default()
+        };
+        let mut history = History::beginning_at(1);
+        let key = |random: &mut Rng| format!("{:05}", random.u32(..20_000));
+
+        for round in 0..4000 {
+            let count = if round % 97 == 0 {
+                70
+            } else {
+                random.usize(1..4)
+            };
+            let changes: Vec<_> = (0..count).map(|_| put(&key(&mut random))).collect();
+            history.push(changes, &settings);
+            if round == 3800 {
+                history.compact(history.oldest() + 100);
+            }
+            if round % 40 != 0 {
+                continue;
+            }
+
+            let start = Bytes::from(key(&mut random));
+            let keys = match random.u8(..3) {
+                0 => KeyRange::Key(start),
+                1 => KeyRange::Prefix(start.slice(..4)),
+                _ => KeyRange::Range(start, Some(key(&mut random).into())),
+            };
+            let from = random.u64(..=history.next());
+            let all = history.iter_from(from).flat_map(|(_, changes)| changes);
+            let scanned = all.filter(|change| change.concerns(&keys));
+            let found = history.changes_of(&keys, from).map(std::ptr::from_ref);
+            assert!(found.eq(scanned.map(std::ptr::from_ref)), "{keys:?} {from}");
+        }
+    }
+
+    #[test]
+    fn a_search_skips_the_changes_of_other_keys() {
+        let mut history = History::beginning_at(1);
+        for number in 0..20_000 {
+            let key = if number == 9000 { "quiet" } else { "busy" };
+            history.push(put(key), &Settings::default());
+        }
+
+        let large: Vec<_> = (0..10_000).map(|_| put("busy")).collect();
+        history.push(large, &Settings::default());
+
+        let keys = KeyRange::Key("quiet".into());
+        assert_eq!(history.changes_of(&keys, 3).count(), 1);
+        let work: usize = history.search(Some(&keys), 3).map(|it| it.work).sum();
+        assert!(work < 2000, "{work}");
+    }
+}
