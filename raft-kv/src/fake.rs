@@ -694,9 +694,8 @@ impl FakeState {
             .watchers
             .watches
             .begin(watch_id, &caller, watch, &self.store);
-        if let Err(error) = begun {
-            self.send(watch_id, Err(error));
-        }
+        let started = begun.map(|()| KvReply::Watch(WatchReply::Started).into());
+        self.send(watch_id, started);
     }
 
     fn unwatch(&mut self, connection: u64, request_id: u64) {

@@ -18,7 +18,7 @@ use raft_kv_api::*;
 use raft_net_tcp::tls::Tls;
 use raft_net_tcp::{Dial, Link, Local, ProcessIdentity, Role};
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports;
 use xtask_http::Http;
@@ -282,9 +282,11 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
         let read = soon(client.get("/secret").stale()).await;
         assert!(matches!(read, Err(ReadError::Unavailable(_))), "{read:?}");
         let watch = client.watch(KeyRange::Key("/secret".into())).from(1);
-        let mut watch = soon(watch).await.unwrap();
-        let told = timeout(Duration::from_secs(1), watch.next()).await;
-        assert!(!matches!(told, Ok(Ok(_))), "{told:?}");
+        let watch = soon(watch).await;
+        assert!(
+            matches!(watch, Err(WatchError::Unavailable(_))),
+            "{watch:?}"
+        );
     }
     // The owner of the data can see it as soon as there is a leader.
     let admin = at_node("admin").timeout(WAIT_TIMEOUT);

@@ -137,6 +137,17 @@ pub enum WatchReply {
     /// The watch has ended, because the client cancelled it or the node is stopping. In the second
     /// case, continue the watch on another node.
     Ended,
+    /// The node has accepted the watch. This is its first message, from protocol 3 on.
+    Started,
+    /// [`Progress`](Self::Progress) for several watches of the connection, from protocol 3 on. It
+    /// has the request id of the first of these watches.
+    SharedProgress {
+        /// The revision.
+        revision: Revision,
+        /// The request ids of the watches.
+        #[serde(deserialize_with = "packed::list")]
+        watches: Vec<u64>,
+    },
 }
 
 /// Why a revision cannot be read or watched.

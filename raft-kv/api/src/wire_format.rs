@@ -84,7 +84,9 @@
 //! variant 2, a client should ask the leader.
 //!
 //! A watch gets many responses with its own request id, until one of them is an error or says that
-//! the watch has ended.
+//! the watch has ended. From protocol 3 on, the first response is an error or says that the watch
+//! has started, and one response may report the progress of several watches of the connection. That
+//! response has the request id of the first of these watches.
 //!
 //! # Reply
 //!
@@ -94,7 +96,7 @@
 //! |---|---|---|
 //! | 0 | to a query | list of key-values, count `u64`, more `bool` |
 //! | 1 | to a query of leases | 0 a lease: `Option` of lease, time to live, `Option` of time left (`u64` each, in milliseconds), list of keys, more `bool`; 1 leases: list of lease and time to live, more `bool`; 2 kept alive: time to live |
-//! | 2 | to a watch | 0 changes: list of changes, unfinished `bool`; 1 progress: revision `u64`; 2 ended |
+//! | 2 | to a watch | 0 changes: list of changes, unfinished `bool`; 1 progress: revision `u64`; 2 ended; 3 started; 4 progress of several watches: revision `u64`, list of request ids `u64` |
 //! | 3 | the access document | version `u64`; the document: bytes; while access is open, a list of what would be refused otherwise: the last denial, how long ago in milliseconds `u64`, how often `u64`; for how long they were counted in milliseconds `u64`; list of users with the bytes of their data `u64` |
 //! | 4 | to a transaction that only reads | 0 and the fields of "transaction" below, or 1 and those of "refused" |
 //!

@@ -12,6 +12,7 @@ pub use crate::cluster::backup_first;
 pub use crate::lease::{all_leases, lease_request};
 pub use crate::lock::key_changed;
 pub use crate::read::{NO_KEYS, Readable, read, read_first};
+pub use crate::watch::{open_watch, watch_started};
 pub use crate::write::write;
 use crate::{AdminError, Client, ConnectError, EndpointState, Options, Update, Watch, WatchError};
 

@@ -2,16 +2,19 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use futures_channel::mpsc;
+use futures_core::Stream;
 use raft_kv_api::{
     self as api, Change, Event, KeyRange, KvError, KvRequest, Query, RequestError, Revision,
     RevisionError,
 };
-use tokio::sync::mpsc;
+use tokio::time::timeout_at;
 
 use super::Client;
-use super::machine::{WatchKey, WatchMessage};
+use super::machine::{WatchCursor, WatchKey, WatchMessage};
 use super::read::{NO_KEYS, ReadError, read};
 use super::stream::stream_until_error;
 use super::write::into_future;
@@ -28,10 +31,11 @@ pub enum WatchError {
         /// The oldest revision from which a watch can start.
         oldest: Revision,
     },
-    /// The request is not valid. A retry does not help.
+    /// The request is not valid or not allowed, or the nodes have
+    /// [too many watches](KvError::TooManyWatches). A watch that has begun never ends for that limit.
     #[error("{0}")]
     Refused(RequestError),
-    /// No node answered in time, this client has too many watches, or it is closed.
+    /// No node answered in time, or the client is closed.
     #[error("{0}")]
     Unavailable(Failure),
 }
@@ -70,7 +74,7 @@ pub struct BeginWatch {
 
 impl BeginWatch {
     /// Sets the first revision to report, which may be in the future. Without it, the watch reports
-    /// all changes after the call.
+    /// all changes after it has begun.
     pub fn from(mut self, revision: Revision) -> BeginWatch {
         self.watch.from = revision.max(1);
         self
@@ -82,34 +86,66 @@ impl BeginWatch {
         self
     }
 
-    /// Starts the watch. Without [`from`](BeginWatch::from), it first asks the cluster for its
-    /// revision, within the client's timeout.
+    /// Starts the watch, and waits until a node has accepted it, within the client's timeout.
+    /// Without [`from`](BeginWatch::from), it first asks the cluster for its revision.
     ///
     /// # Errors
-    /// See [`WatchError`].
+    /// See [`WatchError`]. Only [`Watch::next`] reports that the first revision is compacted.
     pub async fn begin(self) -> Result<Watch, WatchError> {
-        let BeginWatch { client, mut watch } = self;
-        if watch.from == 0 {
-            // With a first revision, the watch can continue on another node without a gap.
-            watch.from = newest_revision(&client).await?.saturating_add(1);
-        }
+        let BeginWatch { client, watch } = self;
+        let deadline = client.deadline();
+        let is_from_now = watch.from == 0;
 
-        let seen = watch.from - 1;
-        let opened = client.inner.open_stream(watch.into());
-        let (key, messages) = opened.map_err(WatchError::Unavailable)?;
-        Ok(Watch {
-            client,
-            key,
-            messages,
-            changes: VecDeque::new(),
-            unfinished: false,
-            message_bytes: 0,
-            unreported_bytes: 0,
-            seen,
-            ended: None,
-            has_yielded_error: false,
-        })
+        loop {
+            let mut request = watch.clone();
+            if is_from_now {
+                // With a first revision, the watch can continue on another node without a gap.
+                let newest = newest_revision(&client.until(deadline)).await?;
+                request.from = newest.saturating_add(1);
+            }
+
+            let mut watch = open_watch(&client, request.into())?;
+            match timeout_at(deadline, watch_started(&mut watch)).await {
+                // A compaction has overtaken the request.
+                Ok(Err(WatchError::Compacted { .. })) if is_from_now => {}
+                Ok(Ok(()) | Err(WatchError::Compacted { .. })) => return Ok(watch),
+                Ok(Err(error)) => return Err(error),
+                Err(_) => return Err(WatchError::Unavailable(client.inner.timed_out())),
+            }
+        }
     }
+}
+
+/// Starts a watch, without waiting for a node.
+///
+/// # Errors
+/// If the client is closed.
+pub fn open_watch(client: &Client, cursor: WatchCursor) -> Result<Watch, WatchError> {
+    let seen = cursor.seen();
+    let opened = client.inner.open_stream(cursor);
+    let (key, messages) = opened.map_err(WatchError::Unavailable)?;
+
+    Ok(Watch {
+        client: client.clone(),
+        key,
+        messages,
+        changes: VecDeque::new(),
+        unfinished: false,
+        message_bytes: 0,
+        unreported_bytes: 0,
+        seen,
+        ended: None,
+        has_yielded_error: false,
+    })
+}
+
+/// Waits until a node has accepted a watch that was just [opened](open_watch).
+///
+/// # Errors
+/// Why the watch has ended instead. [`Watch::next`] returns the same error.
+pub async fn watch_started(watch: &mut Watch) -> Result<(), WatchError> {
+    poll_fn(|context| watch.poll_message(context)).await;
+    watch.ended.clone().map_or(Ok(()), Err)
 }
 
 into_future!(BeginWatch::begin -> Watch, WatchError);
@@ -213,32 +249,41 @@ impl Watch {
                 return Poll::Ready(Err(error.clone()));
             }
 
-            // The caller has processed the last message when it asks for more.
-            self.report_taken();
-            let message = ready!(self.messages.poll_recv(context));
-            self.message_bytes = message.as_ref().map_or(0, WatchMessage::bytes);
-
-            match message {
-                Some(WatchMessage::Changes {
-                    changes,
-                    unfinished,
-                }) => {
-                    self.changes = changes.into();
-                    self.unfinished = unfinished;
-                }
-                Some(WatchMessage::Progress { revision }) => {
-                    self.seen = self.seen.max(revision);
-                    return Poll::Ready(Ok(Update {
-                        revision: self.seen,
-                        events: Vec::new(),
-                        complete: true,
-                    }));
-                }
-                Some(WatchMessage::Ended(failure)) => self.ended = Some(end(failure)),
-                // A watch always ends with a message, unless the machine has panicked.
-                None => self.ended = Some(end(Cause::Closed.into())),
+            if let Some(progress) = ready!(self.poll_message(context)) {
+                return Poll::Ready(Ok(progress));
             }
         }
+    }
+
+    /// Takes the next message. Returns an update if the message only reports progress.
+    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Update>> {
+        // The caller has processed the last message when it asks for more.
+        self.report_taken();
+        let message = ready!(Pin::new(&mut self.messages).poll_next(context));
+        self.message_bytes = message.as_ref().map_or(0, WatchMessage::bytes);
+
+        match message {
+            Some(WatchMessage::Started) => {}
+            Some(WatchMessage::Changes {
+                changes,
+                unfinished,
+            }) => {
+                self.changes = changes.into();
+                self.unfinished = unfinished;
+            }
+            Some(WatchMessage::Progress { revision }) => {
+                self.seen = self.seen.max(revision);
+                return Poll::Ready(Some(Update {
+                    revision: self.seen,
+                    events: Vec::new(),
+                    complete: true,
+                }));
+            }
+            Some(WatchMessage::Ended(failure)) => self.ended = Some(end(failure)),
+            // A watch always ends with a message, unless the machine has panicked.
+            None => self.ended = Some(end(Cause::Closed.into())),
+        }
+        Poll::Ready(None)
     }
 
     /// The revision up to which all changes have been returned. A watch of the same keys can
@@ -319,8 +364,9 @@ mod tests {
     #[tokio::test]
     async fn every_message_is_reported_as_taken() {
         let client = Client::connect(["127.0.0.1:1"], Options::default()).unwrap();
-        let mut watch = client.watch(NO_KEYS).from(1).await.unwrap();
-        let (sender, messages) = mpsc::unbounded_channel();
+        let request = client.watch(NO_KEYS).from(1).watch;
+        let mut watch = open_watch(&client, request.into()).unwrap();
+        let (sender, messages) = mpsc::unbounded();
         watch.messages = messages;
         let change = Change {
             revision: 3,
@@ -332,8 +378,8 @@ mod tests {
         };
         let progress = WatchMessage::Progress { revision: 2 };
         let bytes = progress.bytes() + changes.bytes();
-        sender.send(progress).unwrap();
-        sender.send(changes).unwrap();
+        sender.unbounded_send(progress).unwrap();
+        sender.unbounded_send(changes).unwrap();
         for revision in [2, 3] {
             let update = watch.next_or_progress().await.unwrap();
             assert_eq!(update.revision, revision);

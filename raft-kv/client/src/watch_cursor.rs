@@ -12,16 +12,15 @@ use raft_node_client::machine::{Stream, StreamReply};
 
 use crate::Failure;
 
-/// After this number of refusals, a watch is really not allowed. A follower may not know a new
-/// right yet.
-const DENIALS_MAX: u32 = 3;
-/// After this number of attempts, no node has room for a watch. They take more than 10 s. Within
-/// this time, a node notices that the connections of other watches are broken.
-const CAPACITY_ATTEMPTS_MAX: u32 = 40;
+/// After this number of refusals, a watch ends. A follower may not know a new right yet, and another
+/// node may have capacity.
+const REFUSALS_MAX: u32 = 3;
 
 /// A message of a watch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WatchMessage {
+    /// A node has accepted the watch. From now on, the watch waits if all nodes are full.
+    Started,
     /// Changes in the order of their revisions, each once.
     Changes {
         /// The changes.
@@ -48,7 +47,7 @@ impl WatchMessage {
         match self {
             WatchMessage::Changes { changes, .. } => changes.iter().map(change_bytes).sum(),
             WatchMessage::Progress { .. } => FIXED,
-            WatchMessage::Ended(_) => 0,
+            WatchMessage::Started | WatchMessage::Ended(_) => 0,
         }
     }
 }
@@ -74,6 +73,8 @@ pub struct WatchCursor {
     received_events: usize,
     /// How many of these events the current endpoint still has to repeat.
     events_to_skip: usize,
+    /// Whether any node has accepted the watch.
+    is_accepted: bool,
 }
 
 /// `watch.from` must not be 0, because then the watch could not continue on another node without a
@@ -84,6 +85,7 @@ impl From<Watch> for WatchCursor {
             watch,
             received_events: 0,
             events_to_skip: 0,
+            is_accepted: false,
         }
     }
 }
@@ -114,11 +116,28 @@ impl Stream<Kv> for WatchCursor {
 
     fn kind(reply: &KvReply) -> Option<StreamReply> {
         match reply {
+            KvReply::Watch(WatchReply::Started) => Some(StreamReply::Started),
             KvReply::Watch(WatchReply::Changes { .. }) => Some(StreamReply::Changes),
             KvReply::Watch(WatchReply::Progress { .. }) => Some(StreamReply::Progress),
             KvReply::Watch(WatchReply::Ended) => Some(StreamReply::Ended),
             _ => None,
         }
+    }
+
+    fn shared(reply: &KvReply) -> Option<(&[u64], KvReply)> {
+        let KvReply::Watch(WatchReply::SharedProgress { revision, watches }) = reply else {
+            return None;
+        };
+        let revision = *revision;
+        Some((watches, KvReply::Watch(WatchReply::Progress { revision })))
+    }
+
+    fn accepted(&mut self) -> Option<WatchMessage> {
+        if self.is_accepted {
+            return None;
+        }
+        self.is_accepted = true;
+        Some(WatchMessage::Started)
     }
 
     fn receive(&mut self, reply: KvReply) -> Option<WatchMessage> {
@@ -136,14 +155,16 @@ impl Stream<Kv> for WatchCursor {
         self.received_events > 0
     }
 
-    fn refusals_max(error: &RequestError) -> Option<u32> {
+    fn refusals_max(&self, error: &RequestError) -> Option<u32> {
         match error {
             // Other nodes would refuse the watch too, unless they keep more history.
             RequestError::App(KvError::Revision(_))
             | RequestError::Invalid(_)
             | RequestError::TooLarge { .. } => Some(1),
-            RequestError::App(KvError::TooManyWatches) => Some(CAPACITY_ATTEMPTS_MAX),
-            _ if error.is_denial() => Some(DENIALS_MAX),
+            // The caller relies on a watch that was accepted, so a limit must not end it.
+            RequestError::App(KvError::TooManyWatches) if self.is_accepted => None,
+            RequestError::App(KvError::TooManyWatches) => Some(REFUSALS_MAX),
+            _ if error.is_denial() => Some(REFUSALS_MAX),
             // Another error is a problem of the node, and not of the watch.
             _ => None,
         }
@@ -163,6 +184,19 @@ impl Stream<Kv> for WatchCursor {
 }
 
 impl WatchCursor {
+    /// A watch that takes over from an accepted watch. It waits if all nodes are full.
+    pub fn continuing(watch: Watch) -> WatchCursor {
+        WatchCursor {
+            is_accepted: true,
+            ..watch.into()
+        }
+    }
+
+    /// The revision up to which all changes were received.
+    pub(crate) fn seen(&self) -> Revision {
+        self.watch.from.saturating_sub(1)
+    }
+
     fn on_changes(&mut self, mut changes: Vec<Change>, unfinished: bool) -> Option<WatchMessage> {
         let continued = changes
             .last()

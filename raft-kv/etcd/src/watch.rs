@@ -5,7 +5,8 @@
 //! revision, no event comes before `created` or after `canceled`, and progress overtakes no event.
 //! While the client does not read, the task waits, and the client library pauses the feeds.
 //!
-//! While access is open, no request waits for another node. Otherwise, a new watch waits until a
+//! A watch is reported as created only when a node has accepted it, so no limit cancels it later.
+//! While access is open, no request waits for the leader. Otherwise, a new watch waits until a
 //! majority has confirmed the rights of its sender, however long an outage lasts.
 //!
 //! `watch_feeds` decides which watches share a feed, `watch_events` makes their messages, and
@@ -14,7 +15,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use raft_kv_api::{Header, KeyRange, Query, Revision};
+use raft_kv_api::{Header, KeyRange, KvError, Query, RequestError, Revision};
 use raft_kv_client::raw::{NO_KEYS, read, read_first};
 use raft_kv_client::{ReadError, WatchError};
 use tokio::sync::mpsc;
@@ -27,7 +28,7 @@ use crate::outbox::Outbox;
 use crate::pipeline::Pipeline;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::watch_events::{Batch, EncodedChange, EventsResponse, Interruption, Selection};
+use crate::watch_events::{Batch, EncodedChange, EventsResponse, Interruption, Reader, Selection};
 use crate::watch_feeds::{FeedId, Feeds, Watcher};
 use crate::watch_progress::Progress;
 use crate::{Call, RETRY_PAUSE, Replies, Requests};
@@ -86,9 +87,10 @@ struct Prepared {
 
 enum Action {
     Create {
-        request: WatchCreateRequest,
-        keys: KeyRange,
-        is_allowed: bool,
+        request: Box<WatchCreateRequest>,
+        selection: Selection,
+        /// The accepted watch, or why it is refused.
+        reader: Result<Box<Reader>, String>,
     },
     Cancel(i64),
     ReportProgress,
@@ -99,11 +101,18 @@ async fn prepare(call: &Call, request: WatchRequest) -> Result<Option<Prepared>,
     let (now, action) = match request.request_union {
         Some(RequestUnion::CreateRequest(request)) => {
             let keys = watched_keys(&request)?;
-            let (now, is_allowed) = check_rights(call, keys.clone()).await?;
+            let (mut now, is_allowed) = check_rights(call, keys.clone()).await?;
+            let selection = Selection::new(&keys, &request);
+            let reader = match refusal(&request, &keys, is_allowed) {
+                Some(reason) => Err(reason),
+                None => begin(call, &request, &selection, &mut now.revision)
+                    .await
+                    .map_err(|error| Status::from(error).text.into_owned()),
+            };
             let create = Action::Create {
-                request,
-                keys,
-                is_allowed,
+                request: Box::new(request),
+                selection,
+                reader,
             };
             (Some(now), create)
         }
@@ -120,6 +129,50 @@ async fn prepare(call: &Call, request: WatchRequest) -> Result<Option<Prepared>,
         None => return Ok(None),
     };
     Ok(Some(Prepared { now, action }))
+}
+
+/// Why a watch is not created. The order of the reasons is etcd's.
+fn refusal(request: &WatchCreateRequest, keys: &KeyRange, is_allowed: bool) -> Option<String> {
+    if request.start_revision < 0 {
+        Some(COMPACTED.text.into_owned())
+    } else if !is_allowed {
+        Some(NOT_ALLOWED.to_owned())
+    } else if matches!(keys, KeyRange::Range(from, Some(to)) if to <= from) {
+        Some(EMPTY_RANGE.to_owned())
+    } else {
+        None
+    }
+}
+
+/// Starts a watch of the client library, and waits until a node has accepted it. Raises `now` if a
+/// compaction has passed it meanwhile.
+async fn begin(
+    call: &Call,
+    request: &WatchCreateRequest,
+    selection: &Selection,
+    now: &mut Revision,
+) -> Result<Box<Reader>, WatchError> {
+    loop {
+        let mut reader = Reader::begin(&call.client, selection, start_of(request, *now))?;
+        match reader.started().await {
+            Err(WatchError::Compacted { oldest }) if request.start_revision == 0 => {
+                *now = oldest.max(*now + 1);
+            }
+            Err(full @ WatchError::Refused(RequestError::App(KvError::TooManyWatches))) => {
+                return Err(full);
+            }
+            // As in etcd, a watch is created before it ends for any other reason.
+            Ok(()) | Err(_) => return Ok(Box::new(reader)),
+        }
+    }
+}
+
+/// The first revision of a watch that is created at the revision `now`.
+fn start_of(request: &WatchCreateRequest, now: Revision) -> Revision {
+    match request.start_revision {
+        0 => now + 1,
+        start => start.cast_unsigned(),
+    }
 }
 
 /// The keys that a watch is about.
@@ -258,9 +311,9 @@ impl WatchStream {
         match action {
             Action::Create {
                 request,
-                keys,
-                is_allowed,
-            } => self.create(&request, &keys, is_allowed, now.revision).await,
+                selection,
+                reader,
+            } => self.create(&request, selection, reader, now.revision).await,
             Action::Cancel(watch_id) => {
                 if self.feeds.remove(watch_id) || self.ended.remove(&watch_id) {
                     let canceled = WatchResponse::default();
@@ -277,61 +330,50 @@ impl WatchStream {
     async fn create(
         &mut self,
         request: &WatchCreateRequest,
-        keys: &KeyRange,
-        is_allowed: bool,
+        selection: Selection,
+        reader: Result<Box<Reader>, String>,
         now: Revision,
     ) {
         self.ended.clear();
-        let mut created = WatchResponse {
-            created: true,
-            ..WatchResponse::default()
+        let is_duplicate = request.watch_id != 0 && self.feeds.has_watch(request.watch_id);
+        let reader = match reader {
+            Ok(_) if is_duplicate => return self.refuse(DUPLICATE_ID.to_owned(), now).await,
+            Err(reason) => return self.refuse(reason, now).await,
+            Ok(reader) => reader,
         };
-        if let Some(reason) = self.refusal(request, keys, is_allowed) {
-            // This is how etcd marks a watch that was not created.
-            created.watch_id = -1;
-            created.canceled = true;
-            created.cancel_reason = reason;
-            return self.sender.send(now, created).await;
-        }
 
         let watch_id = match request.watch_id {
             0 => self.free_id(),
             chosen => chosen,
         };
-        let start = match request.start_revision {
-            0 => now + 1,
-            start => start.cast_unsigned(),
-        };
+        let start = start_of(request, now);
 
         let permits = self.sender.call.front_end.sharing_watches.clone();
         let permit = permits.try_acquire_owned().ok();
         let watcher = Watcher::new(start, now, request.progress_notify, permit);
-        let selection = Selection::new(keys, request);
-        self.feeds.add(watch_id, watcher, selection);
+        if let Some(feed) = self.feeds.add(watch_id, watcher, selection) {
+            feed.attach(reader, self.sender.progress.wanted());
+        }
         self.sender.progress.add(watch_id, start);
 
-        created.watch_id = watch_id;
+        let created = WatchResponse {
+            watch_id,
+            created: true,
+            ..WatchResponse::default()
+        };
         self.sender.send(now, created).await;
     }
 
-    /// Why a watch is not created. The order of the reasons is etcd's.
-    fn refusal(
-        &self,
-        request: &WatchCreateRequest,
-        keys: &KeyRange,
-        is_allowed: bool,
-    ) -> Option<String> {
-        if request.start_revision < 0 {
-            Some(COMPACTED.text.into_owned())
-        } else if !is_allowed {
-            Some(NOT_ALLOWED.to_owned())
-        } else if matches!(keys, KeyRange::Range(from, Some(to)) if to <= from) {
-            Some(EMPTY_RANGE.to_owned())
-        } else if request.watch_id != 0 && self.feeds.has_watch(request.watch_id) {
-            Some(DUPLICATE_ID.to_owned())
-        } else {
-            None
-        }
+    /// Tells the client that a watch was not created, in the way of etcd.
+    async fn refuse(&mut self, cancel_reason: String, now: Revision) {
+        let refused = WatchResponse {
+            watch_id: -1,
+            created: true,
+            canceled: true,
+            cancel_reason,
+            ..WatchResponse::default()
+        };
+        self.sender.send(now, refused).await;
     }
 
     /// The next id that the client has not chosen itself.
@@ -349,7 +391,7 @@ impl WatchStream {
             return;
         };
         let wanted = self.sender.progress.wanted();
-        let batch = feed.read(&self.sender.call.client, wanted).await;
+        let batch = feed.read(&self.sender.call.client, wanted);
         self.send_batch(id, &batch).await;
 
         match batch.interruption {

@@ -11,8 +11,9 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::encoding::{DecodeContext, WireType, encode_key, encode_varint, message, skip_field};
 use prost::{DecodeError, Message};
-use raft_kv_api::{Event, KeyRange, KeyValue, Revision};
-use raft_kv_client::raw::poll_watch;
+use raft_kv_api::{self as api, Event, KeyRange, KeyValue, Revision};
+use raft_kv_client::raw::machine::WatchCursor;
+use raft_kv_client::raw::{open_watch, poll_watch, watch_started};
 use raft_kv_client::{Client, Update, Watch, WatchError};
 
 use crate::body::{SMALL_BYTES, first_part};
@@ -70,6 +71,15 @@ impl Selection {
             wants_deletes: !request.filters.contains(&(FilterType::Nodelete as i32)),
             wants_previous: request.prev_kv,
             wants_fragments: request.fragment,
+        }
+    }
+
+    /// The request for a watch of the client library.
+    fn watch(&self, from: Revision) -> api::Watch {
+        api::Watch {
+            keys: self.keys.clone(),
+            from,
+            want_previous: self.wants_previous,
         }
     }
 
@@ -369,21 +379,39 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Starts to watch at a revision above 0. This does not wait for a node.
-    pub(crate) async fn open(
+    /// Starts a new watch at a revision above 0. This does not wait for a node.
+    pub(crate) fn begin(
         client: &Client,
         selection: &Selection,
         from: Revision,
     ) -> Result<Self, WatchError> {
-        let mut watch = client.watch(selection.keys.clone()).from(from);
-        if selection.wants_previous {
-            watch = watch.previous();
-        }
+        Self::open(client, selection.watch(from).into())
+    }
 
+    /// Waits until a node has accepted a new watch. [`read`](Self::read) repeats the error.
+    pub(crate) async fn started(&mut self) -> Result<(), WatchError> {
+        watch_started(&mut self.watch).await
+    }
+
+    /// Takes over watches that were created already. This does not wait for a node.
+    pub(crate) fn resume(
+        client: &Client,
+        selection: &Selection,
+        from: Revision,
+    ) -> Result<Self, WatchError> {
+        Self::open(client, WatchCursor::continuing(selection.watch(from)))
+    }
+
+    fn open(client: &Client, cursor: WatchCursor) -> Result<Self, WatchError> {
         Ok(Self {
-            watch: watch.await?,
+            watch: open_watch(client, cursor)?,
             unfinished: EncodedChange::default(),
         })
+    }
+
+    /// The revision up to which it has read everything.
+    pub(crate) fn seen(&self) -> Revision {
+        self.watch.seen()
     }
 
     /// Asks the store for progress, unless the watch has reached this revision.

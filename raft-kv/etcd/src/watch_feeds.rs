@@ -89,32 +89,41 @@ impl Watcher {
     }
 }
 
+/// Watches by their ids. Most feeds have one, and the map would reserve space for eleven.
+type Watchers = BTreeMap<i64, Box<Watcher>>;
+
 /// A watch of the client library, and the watches that get its events.
 pub(crate) struct Feed {
     pub(crate) selection: Selection,
-    /// By their ids. There is at least one.
-    pub(crate) watchers: BTreeMap<i64, Watcher>,
+    /// There is at least one.
+    pub(crate) watchers: Watchers,
     /// All events up to this revision were sent.
     pub(crate) seen: Revision,
-    /// None until its first turn.
-    reader: Option<Reader>,
+    /// A feed that takes over the watches of another feed has no reader until its first turn.
+    reader: Option<Box<Reader>>,
     /// Gives the feed a turn.
     waker: Waker,
 }
 
 impl Feed {
+    /// Gives a new feed its reader, which may start before its watch. The stream waits for progress
+    /// up to `wanted`.
+    pub(crate) fn attach(&mut self, reader: Box<Reader>, wanted: Revision) {
+        self.seen = reader.seen();
+        reader.request_progress(wanted);
+        self.reader = Some(reader);
+    }
+
     /// Takes what has arrived. The stream waits for progress up to `wanted`.
-    pub(crate) async fn read(&mut self, client: &Client, wanted: Revision) -> Batch {
+    pub(crate) fn read(&mut self, client: &Client, wanted: Revision) -> Batch {
         if let Some(reader) = &mut self.reader {
             return reader.read(&self.selection, &self.waker);
         }
 
-        match Reader::open(client, &self.selection, self.seen + 1).await {
+        match Reader::resume(client, &self.selection, self.seen + 1) {
             Ok(reader) => {
-                reader.request_progress(wanted);
-                self.reader
-                    .insert(reader)
-                    .read(&self.selection, &self.waker)
+                self.attach(Box::new(reader), wanted);
+                self.read(client, wanted)
             }
             Err(error) => Batch {
                 interruption: Some(Interruption::Ended(error)),
@@ -189,16 +198,26 @@ impl Feeds {
         }
     }
 
-    /// Adds a watch with an id that is free.
-    pub(crate) fn add(&mut self, watch_id: i64, watcher: Watcher, selection: Selection) {
+    /// Adds a watch with an id that is free. Returns its new feed, unless it has joined another one.
+    pub(crate) fn add(
+        &mut self,
+        watch_id: i64,
+        watcher: Watcher,
+        selection: Selection,
+    ) -> Option<&mut Feed> {
         let start = watcher.start;
         let created = watcher.created;
-        let id = self.open(selection, start - 1, BTreeMap::from([(watch_id, watcher)]));
+        let id = self.open(
+            selection,
+            start - 1,
+            BTreeMap::from([(watch_id, Box::new(watcher))]),
+        );
 
         // Only the store can tell whether an earlier start is compacted.
         if start > created && !self.join_shared(id) && start == created + 1 {
             self.offer(id);
         }
+        self.feeds.get_mut(&id)
     }
 
     /// Removes a watch, and its feed if no other watch needs that. Returns whether it existed.
@@ -314,12 +333,7 @@ impl Feeds {
     }
 
     /// Opens a feed for watches that have all events up to `seen`, if there are any.
-    fn reopen(
-        &mut self,
-        selection: Selection,
-        seen: Revision,
-        mut watchers: BTreeMap<i64, Watcher>,
-    ) {
+    fn reopen(&mut self, selection: Selection, seen: Revision, mut watchers: Watchers) {
         let Some(start) = watchers.values().map(|watcher| watcher.start).min() else {
             return;
         };
@@ -330,12 +344,7 @@ impl Feeds {
         self.open(selection, seen.max(start - 1), watchers);
     }
 
-    fn open(
-        &mut self,
-        selection: Selection,
-        seen: Revision,
-        watchers: BTreeMap<i64, Watcher>,
-    ) -> FeedId {
+    fn open(&mut self, selection: Selection, seen: Revision, watchers: Watchers) -> FeedId {
         self.last_id += 1;
         let id = FeedId(self.last_id);
         for &watch_id in watchers.keys() {

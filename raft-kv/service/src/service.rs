@@ -196,7 +196,7 @@ where
         let responder = stream.responder;
         let connect = || {
             self.watch_streams
-                .connect(responder.outlet(), context.scheduler)
+                .connect(responder.outlet(), stream.protocol, context.scheduler)
         };
         let watches = watches.get_or_init(connect);
 
@@ -222,7 +222,7 @@ where
         watches.begin(responder, &stream.caller, watch, store, header);
     }
 
-    fn poll(&mut self, context: &Context<'_, Self>) -> Polled<KvRules> {
+    fn poll(&mut self, context: &mut Context<'_, Self>) -> Polled<KvRules> {
         let scheduler = context.scheduler;
         let view = context.view();
         let store = context.backend().store();
@@ -238,7 +238,7 @@ where
         }
         let has_more_changes = self.watch_streams.notify(store, archive, header, scheduler);
 
-        Polled {
+        let polled = Polled {
             rules: KvRules(rules.clone()),
             access: Access {
                 version: rules.version(),
@@ -246,7 +246,13 @@ where
             },
             leads: store.leads(),
             has_work: has_more_changes || self.long_writes.is_ready(),
-        }
+        };
+
+        let watched_from = self.watch_streams.needed_from();
+        context
+            .backend_mut()
+            .keep_history_for_watchers(watched_from);
+        polled
     }
 
     fn stop(&mut self, context: &Context<'_, Self>) {

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use raft_kv_api::access::{Caller, Token};
 use raft_kv_api::{
     CommandReply, Freshness, Header, KeyRange, KeyValue, Kv, KvReply, KvRequest, PutReply, Query,
-    QueryReply, Refusal, Reply, RequestError, Response, TransactionReply, Watch,
+    QueryReply, Refusal, Reply, RequestError, Response, TransactionReply, Watch, WatchReply,
 };
+use raft_kv_files::history::Archive;
 use raft_kv_store::{Settings, Store};
 use raft_node_machine::EntryReply;
 use raft_node_protocol::Protocol;
@@ -88,6 +89,7 @@ fn a_request_for_progress_counts_until_the_loop_has_processed_it() {
     };
 
     let change = StreamRequest::<KvService> {
+        protocol: ProtocolVersion::NEWEST,
         request: progress,
         caller: Caller::default(),
         responder: client.responder(2),
@@ -104,7 +106,11 @@ fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
     let mut client = TestConnection::new();
     let mut streams = WatchStreams::new(Bounds::default());
     let header = Header::default();
-    let watcher = streams.connect(client.outlet.clone(), &Scheduler::default());
+    let watcher = streams.connect(
+        client.outlet.clone(),
+        ProtocolVersion::NEWEST,
+        &Scheduler::default(),
+    );
     let store = Store::new(Settings::default());
     let begin = |responder, caller: &Caller| {
         let watch = Watch {
@@ -127,15 +133,54 @@ fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
     drop(refusal);
     assert!(client.is_free());
 
-    // A watch that has started gets no answer, only changes.
     begin(client.responder(7), &Caller::default());
-    assert!(client.is_free() && client.responses.try_recv().is_err());
+    assert!(!client.is_free());
+    let started = client
+        .responses
+        .try_recv()
+        .map(|it| it.response.decoded().body);
+    assert_eq!(started, Ok(Ok(KvReply::Watch(WatchReply::Started).into())));
+    assert!(client.is_free());
     assert_eq!(streams.count(), 1);
     watcher.end(7, client.responder(8), header);
     assert!(!client.is_free());
     assert_eq!(client.responses.try_recv().unwrap().request_id, 7);
     assert!(client.is_free());
     assert_eq!(streams.count(), 0);
+}
+
+#[test]
+fn a_client_of_protocol_2_gets_only_messages_that_it_knows() {
+    let mut client = TestConnection::new();
+    let mut streams = WatchStreams::new(Bounds {
+        progress_every_ms: 0,
+        ..Bounds::default()
+    });
+    let scheduler = Scheduler::default();
+    let watches = streams.connect(client.outlet.clone(), ProtocolVersion::V2, &scheduler);
+    let store = Store::new(Settings::default());
+    let header = Header::default();
+
+    for request_id in [7, 8] {
+        let watch = Watch {
+            keys: KeyRange::Key("a".into()),
+            from: 0,
+            want_previous: false,
+        };
+        let responder = client.responder(request_id);
+        watches.begin(responder, &Caller::default(), watch, &store, header);
+    }
+    for _ in 0..2 {
+        streams.notify(&store, &Archive::default(), header, &scheduler);
+    }
+
+    let progress: Reply = KvReply::Watch(WatchReply::Progress { revision: 1 }).into();
+    for request_id in [7, 8] {
+        let sent = client.responses.try_recv().unwrap();
+        assert_eq!(sent.request_id, request_id);
+        assert_eq!(sent.response.decoded().body, Ok(progress.clone()));
+    }
+    assert!(client.responses.is_empty());
 }
 
 /// Both parts of the code contain the numbers of the enum variants as literals.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_kv_api::access::Caller;
+use raft_kv_api::wire::ProtocolVersion;
 use raft_kv_api::{Header, Kv, KvReply, Reply, Response, Revision, Watch, WatchReply};
 use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
@@ -13,6 +14,8 @@ use raft_node_runtime::{
 
 use crate::watchers::{Bounds, Notification, WatchId, Watchers};
 
+/// The first message of a watch.
+const STARTED: Reply = Reply::App(KvReply::Watch(WatchReply::Started));
 /// The last message of a watch.
 pub(super) const ENDED: Reply = Reply::App(KvReply::Watch(WatchReply::Ended));
 
@@ -30,6 +33,7 @@ struct Streams {
 
 struct Client {
     outlet: Outlet<Kv>,
+    protocol: ProtocolVersion,
     on_sent: OnSent,
 }
 
@@ -53,6 +57,7 @@ impl WatchStreams {
     pub(super) fn connect(
         &mut self,
         outlet: Outlet<Kv>,
+        protocol: ProtocolVersion,
         scheduler: &Scheduler,
     ) -> ConnectionWatches {
         self.last_connection += 1;
@@ -67,15 +72,27 @@ impl WatchStreams {
         });
 
         let shared = self.shared.clone();
-        lock(&shared)
-            .clients
-            .insert(connection, Client { outlet, on_sent });
-        ConnectionWatches { shared, connection }
+        let client = Client {
+            outlet,
+            protocol,
+            on_sent,
+        };
+        lock(&shared).clients.insert(connection, client);
+        ConnectionWatches {
+            shared,
+            connection,
+            protocol,
+        }
     }
 
     /// The number of active watches.
     pub(super) fn count(&self) -> usize {
         lock(&self.shared).watches.count()
+    }
+
+    /// See [`Watchers::needed_from`].
+    pub(super) fn needed_from(&self) -> Revision {
+        lock(&self.shared).watches.needed_from()
     }
 
     /// Ends all watches. Clients continue them on other nodes.
@@ -131,6 +148,22 @@ impl Streams {
         let client = self.clients.get(&connection);
         let client = client.expect("the watches of a connection end with it");
 
+        // A client of 0.1.0 needs a message for each watch. The last of them counts for all.
+        if let Ok(WatchReply::SharedProgress { revision, watches }) = &body
+            && client.protocol < ProtocolVersion::V3
+        {
+            for (nth, &request_id) in (1..).zip(watches) {
+                let progress = Notification {
+                    body: Ok(WatchReply::Progress {
+                        revision: *revision,
+                    }),
+                    bytes: if nth == watches.len() { bytes } else { 0 },
+                };
+                self.send((connection, request_id), header, progress);
+            }
+            return;
+        }
+
         let body = body.map(|reply| KvReply::Watch(reply).into());
         let on_sent = client.on_sent.clone();
         let sent = client.outlet.send(Outgoing {
@@ -154,10 +187,11 @@ impl Streams {
 pub struct ConnectionWatches {
     shared: Arc<Mutex<Streams>>,
     connection: u64,
+    protocol: ProtocolVersion,
 }
 
 impl ConnectionWatches {
-    /// Starts a watch. Answers the request only if that fails.
+    /// Starts a watch, and tells the client whether it has started.
     pub(super) fn begin(
         &self,
         responder: Responder<Kv>,
@@ -167,11 +201,16 @@ impl ConnectionWatches {
         header: Header,
     ) {
         let id = (self.connection, responder.request_id);
+        // Such a watch ends with an error in a moment.
+        let is_compacted = (1..store.history().compacted()).contains(&watch.from);
+
         // In a statement of its own. With the answer, the channel may be dropped, and the messages
         // in it lock again.
         let begun = lock(&self.shared).watches.begin(id, caller, watch, store);
-        if let Err(error) = begun {
-            responder.send(header, Err(error));
+        match begun {
+            Err(error) => responder.send(header, Err(error)),
+            Ok(()) if is_compacted || self.protocol < ProtocolVersion::V3 => {}
+            Ok(()) => responder.uncounted().send(header, Ok(STARTED)),
         }
     }
 

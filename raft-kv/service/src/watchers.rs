@@ -6,7 +6,11 @@
 //! its client reads too slowly. It reads the history in chunks, at the speed of the client, until
 //! it is synced. `old` has those that must read from files: old changes, or evicted values.
 //!
-//! If a watcher is so slow that its next revision is compacted, its watch ends with that error.
+//! A compaction does not end a watch that keeps up, because the node keeps the changes that its
+//! watchers [still need](Watchers::needed_from) in memory for a moment. A watcher that is slower, or
+//! that reads from files, ends with an error when its next revision is compacted.
+//!
+//! `progress` tells idle watchers how far they have come.
 //!
 //! When the access document changes, the watches that are no longer allowed end, before anything
 //! that happened later is sent.
@@ -18,8 +22,9 @@ mod connections;
 mod index;
 mod messages;
 mod old;
+mod progress;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_kv_api::access::Caller;
@@ -28,7 +33,7 @@ use raft_kv_api::{Change, KeyRange, KvError, RequestError, Revision, Watch, Watc
 use raft_kv_files::history::Archive;
 use raft_kv_store::Store;
 use raft_kv_store::access::{Counts, need};
-use raft_kv_store::history::FoundChanges;
+use raft_kv_store::history::{FoundChanges, History};
 
 use crate::config::PROGRESS_EVERY_MS;
 use connections::Connections;
@@ -37,6 +42,7 @@ use index::Index;
 use messages::{MESSAGE_BYTES_MAX, messages};
 pub use old::OldRead;
 use old::OldWatchers;
+use progress::Progress;
 
 /// The most watchers of a node.
 const WATCHERS_MAX: usize = 50_000;
@@ -58,6 +64,9 @@ const CHUNK_BYTES: u64 = 128 << 10;
 const WORK_MAX: usize = 10_000;
 /// About how much work a message to a watcher is.
 const MESSAGE_WORK: usize = 20;
+/// How often the watchers release the changes that they have passed, in milliseconds. After a
+/// compaction, an unsynced watcher has one to two of these intervals to read the compacted changes.
+const RELEASE_EVERY_MS: u64 = 1000;
 
 /// Limits for watchers. The simulator uses lower ones than a node, so that small changes reach
 /// them.
@@ -119,6 +128,8 @@ struct Watcher {
     /// Its last place in the queue for files.
     turn: u64,
     synced: bool,
+    /// Whether its first revision was already compacted when it began.
+    began_compacted: bool,
     /// Whether the watcher has received changes since the last progress message.
     busy: bool,
     /// The client wants to know when the watcher has received everything up to this revision. 0 if
@@ -131,6 +142,11 @@ impl Watcher {
     /// have reached.
     fn has_reached(&self, seen: Revision) -> bool {
         self.synced && self.next <= seen + 1
+    }
+
+    /// Whether its next changes are in memory, and were not compacted before it began.
+    fn may_read_memory(&self, history: &History) -> bool {
+        !self.began_compacted && self.next >= history.first()
     }
 }
 
@@ -149,13 +165,13 @@ pub struct Watchers<C> {
     old: OldWatchers<C>,
     /// Synced watchers have received everything up to this revision.
     seen: Revision,
-    progress_at_ms: u64,
-    /// The watcher with which to continue the progress messages, if some are left.
-    progress_next: Option<WatchId<C>>,
-    /// The revision in the last progress messages, or a lower one.
-    progress_told: Revision,
-    /// The watchers whose clients have asked for progress, by the revision that they want.
-    wanted_progress: BTreeSet<(Revision, WatchId<C>)>,
+    /// See [`Watchers::needed_from`].
+    needed_from: Revision,
+    /// When to raise `needed_from` again, in milliseconds.
+    release_at_ms: u64,
+    /// The compacted revision when `needed_from` was last raised.
+    compacted_at_release: Revision,
+    progress: Progress<C>,
     /// The version of the access document that all watches are checked against.
     access_version: u64,
     bounds: Bounds,
@@ -179,10 +195,10 @@ impl<C> Watchers<C> {
             connections: Connections::new(bounds),
             old: OldWatchers::default(),
             seen: 0,
-            progress_at_ms: 0,
-            progress_next: None,
-            progress_told: 0,
-            wanted_progress: BTreeSet::new(),
+            needed_from: 0,
+            release_at_ms: 0,
+            compacted_at_release: 0,
+            progress: Progress::default(),
             access_version: 0,
         }
     }
@@ -192,6 +208,12 @@ impl<C: Ord + Copy> Watchers<C> {
     /// The number of watchers.
     pub fn count(&self) -> usize {
         self.watchers.len()
+    }
+
+    /// The first revision that should stay in memory until the next [`poll`](Self::poll), even if
+    /// it is compacted.
+    pub fn needed_from(&self) -> Revision {
+        self.needed_from
     }
 
     /// Starts the watch of a user.
@@ -239,10 +261,14 @@ impl<C: Ord + Copy> Watchers<C> {
             next_nth: 0,
             turn: 0,
             synced: false,
+            began_compacted: next < store.history().compacted(),
             busy: true,
             wanted_progress: 0,
         };
 
+        if watcher.may_read_memory(store.history()) {
+            self.needed_from = self.needed_from.min(next);
+        }
         self.owners.add(user);
         if is_range {
             self.range_owners.add(user);
@@ -257,7 +283,9 @@ impl<C: Ord + Copy> Watchers<C> {
     /// whether it is synced now.
     fn sync_if_possible(&mut self, id: WatchId<C>) -> bool {
         let found = self.watchers.get_mut(&id);
-        let Some(watcher) = found.filter(|watcher| watcher.next > self.seen) else {
+        let is_current =
+            |watcher: &&mut Watcher| watcher.next > self.seen && !watcher.began_compacted;
+        let Some(watcher) = found.filter(is_current) else {
             return false;
         };
         watcher.synced = true;
@@ -274,7 +302,9 @@ impl<C: Ord + Copy> Watchers<C> {
 
         self.old.remove(id, &watcher);
         let Watcher { caller, keys, .. } = watcher;
-        self.wanted_progress.remove(&(watcher.wanted_progress, id));
+        self.progress
+            .requests
+            .remove(&(watcher.wanted_progress, id));
         self.owners.remove(&caller.user);
         if matches!(keys, KeyRange::Range(..)) {
             self.range_owners.remove(&caller.user);
@@ -304,16 +334,6 @@ impl<C: Ord + Copy> Watchers<C> {
         ids
     }
 
-    /// Reports the progress of a watch as soon as this node has applied `revision`, unless the
-    /// watcher is unsynced then. Replaces an earlier request for the same watch.
-    pub fn request_progress(&mut self, id: WatchId<C>, revision: Revision) {
-        if let Some(watcher) = self.watchers.get_mut(&id) {
-            let earlier = std::mem::replace(&mut watcher.wanted_progress, revision);
-            self.wanted_progress.remove(&(earlier, id));
-            self.wanted_progress.insert((revision, id));
-        }
-    }
-
     /// Reports that a message of this size is no longer in flight. Returns whether to call
     /// [`poll`](Self::poll) soon, because there are changes that had to wait.
     pub fn taken(&mut self, connection: C, bytes: u64) -> bool {
@@ -331,6 +351,7 @@ impl<C: Ord + Copy> Watchers<C> {
         let mut notifications = Vec::new();
         if self.watchers.is_empty() {
             self.seen = store.revision();
+            self.needed_from = self.seen + 1;
             return (notifications, false);
         }
 
@@ -342,19 +363,29 @@ impl<C: Ord + Copy> Watchers<C> {
         self.notify_unsynced(store, &mut notifications);
         self.read_old(store, archive, &mut notifications);
 
-        if self.progress_next.is_none() && self.is_progress_due(store, now_ms) {
-            self.progress_at_ms = now_ms + self.bounds.progress_every_ms;
-            self.progress_told = self.seen;
-            self.progress_next = self.watchers.keys().next().copied();
-        }
-        self.notify_progress(&mut notifications);
+        let has_more_progress = self.notify_progress(store, now_ms, &mut notifications);
 
-        let more = self.answer_progress_requests(&mut notifications)
+        if now_ms >= self.release_at_ms {
+            self.release_at_ms = now_ms + RELEASE_EVERY_MS;
+            self.release_history(store.history());
+        }
+
+        let more = has_more_progress
             || self.seen < store.revision()
             || self.connections.has_ready()
-            || self.old.has_work()
-            || self.progress_next.is_some();
+            || self.old.has_work();
         (notifications, more)
+    }
+
+    /// Raises `needed_from` to the next revision of the slowest watcher that keeps up.
+    fn release_history(&mut self, history: &History) {
+        // A watcher that has not passed a compaction for a whole interval is stuck, or too slow.
+        let compacted = std::mem::replace(&mut self.compacted_at_release, history.compacted());
+        let keeps_up = |it: &&Watcher| it.may_read_memory(history) && it.next >= compacted;
+
+        let unsynced = self.watchers.values().filter(|watcher| !watcher.synced);
+        let needed = unsynced.filter(keeps_up).map(|watcher| watcher.next);
+        self.needed_from = needed.fold(self.seen + 1, Revision::min);
     }
 
     /// Adds a message.
@@ -388,17 +419,6 @@ impl<C: Ord + Copy> Watchers<C> {
             self.end(id);
             self.push(id, Err(why), 0, notifications);
         }
-    }
-
-    /// Whether to report progress. This happens at regular intervals, and earlier if there are many
-    /// writes. So an idle watcher can resume on another node: at most half of the history is
-    /// discarded between two messages.
-    fn is_progress_due(&self, store: &Store, now_ms: u64) -> bool {
-        let every_ms = self.bounds.progress_every_ms;
-        let kept = self.seen.saturating_sub(store.oldest_revision());
-        let moved = self.seen.saturating_sub(self.progress_told);
-        let soon = moved > kept / 4 && now_ms + every_ms >= self.progress_at_ms + every_ms / 100;
-        now_ms >= self.progress_at_ms || soon
     }
 
     /// Creates messages with new changes for the synced watchers.
@@ -539,7 +559,7 @@ impl<C: Ord + Copy> Watchers<C> {
         // Another thread reads a large revision in parts. Otherwise, each watcher would hold up the
         // node for it, and need memory for all of it.
         let is_large = history.count_at(first) > WORK_MAX;
-        let found = (watcher.next_nth == 0 && !is_large)
+        let found = (watcher.next_nth == 0 && !is_large && watcher.may_read_memory(history))
             .then(|| history.changes(first, keys, want_previous, chunk_bytes, scanned_max))
             .and_then(Result::ok);
         let scanned = found.as_ref().map_or(0, |found| found.work);
@@ -597,64 +617,6 @@ impl<C: Ord + Copy> Watchers<C> {
         ) {
             self.push(id, Ok(reply), bytes, notifications);
         }
-    }
-
-    /// Creates the next progress messages, if some are left.
-    fn notify_progress(&mut self, notifications: &mut Notifications<C>) {
-        let Some(first) = self.progress_next.take() else {
-            return;
-        };
-
-        let revision = self.seen;
-        let mut left = self.bounds.work_max;
-        let mut idle = Vec::new();
-        // Continues where the last round has stopped.
-        for (&id, watcher) in self.watchers.range_mut(first..) {
-            if left == 0 {
-                self.progress_next = Some(id);
-                break;
-            }
-
-            // The others have received changes, which show the progress too.
-            let is_idle =
-                !watcher.busy && watcher.has_reached(self.seen) && !self.connections.is_stuck(id.0);
-            if is_idle {
-                idle.push(id);
-            }
-
-            watcher.busy = false;
-            let work = if is_idle { MESSAGE_WORK } else { 1 };
-            left = left.saturating_sub(work);
-        }
-
-        for id in idle {
-            self.push(id, Ok(WatchReply::Progress { revision }), 0, notifications);
-        }
-    }
-
-    /// Reports progress to those who have asked for it. Returns whether some are left.
-    fn answer_progress_requests(&mut self, notifications: &mut Notifications<C>) -> bool {
-        let revision = self.seen;
-        let mut left = self.bounds.work_max;
-        while let Some(&(wanted, id)) = self.wanted_progress.first()
-            && wanted <= revision
-        {
-            if left == 0 {
-                return true;
-            }
-            left = left.saturating_sub(MESSAGE_WORK);
-            self.wanted_progress.pop_first();
-
-            // A progress message promises that all changes up to `revision` were sent, which does
-            // not hold for an unsynced watcher.
-            let watcher = self.watchers.get(&id);
-            if watcher.is_some_and(|watcher| watcher.has_reached(revision))
-                && !self.connections.is_stuck(id.0)
-            {
-                self.push(id, Ok(WatchReply::Progress { revision }), 0, notifications);
-            }
-        }
-        false
     }
 
     fn unsync_all(&mut self, store: &Store) {

@@ -357,14 +357,13 @@ fn a_poll_scans_a_limited_number_of_changes() {
     ));
     let all = world.store.revision();
     for id in 1..=4 {
-        world.watch(id, key("none"), all);
+        world.watch(id, key("k0"), all);
     }
-    // Each poll has time to scan the changes for two watchers.
-    let mut polls = 1;
-    while world.watchers.poll(&world.store, &Archive::default(), 0).1 {
-        polls += 1;
+    // The first watcher also sorts the keys. After that, a poll has time for two watchers.
+    for watchers in [1, 2, 1] {
+        let (sent, _) = world.watchers.poll(&world.store, &Archive::default(), 0);
+        assert_eq!(sent.len(), watchers);
     }
-    assert_eq!(polls, 2);
 }
 
 #[test]
@@ -404,12 +403,67 @@ fn an_idle_watcher_receives_progress() {
     world.poll();
     world.now_ms += bounds().progress_every_ms;
     world.put("b", 1);
-    world.poll();
-    world.now_ms += bounds().progress_every_ms;
     let revision = 2;
+    for _ in 0..2 {
+        let sent = world.poll();
+        assert_eq!(sent.len(), 1);
+        assert_eq!(sent[0].1.body, Ok(WatchReply::Progress { revision }));
+
+        // The next message waits until the client has taken this one.
+        world.now_ms += bounds().progress_every_ms;
+        assert_eq!(world.poll(), []);
+        world.watchers.taken(1, sent[0].1.bytes);
+        world.now_ms += bounds().progress_every_ms;
+    }
+}
+
+/// With a message for each watch, the window of the connection was full after 4,096 of them.
+#[test]
+fn one_message_reports_the_progress_of_all_idle_watches_of_a_connection() {
+    let mut world = World::new(Settings::default());
+    for request_id in 0..10_000 {
+        let watch = Watch {
+            keys: key(&format!("quiet{request_id}")),
+            from: 0,
+            want_previous: false,
+        };
+        world.begin((1, request_id), watch);
+    }
+    world.poll();
+    world.put("quiet0", 1);
+    world.poll();
+
+    world.now_ms += bounds().progress_every_ms;
     let sent = world.poll();
+    let progress = WatchReply::SharedProgress {
+        revision: 2,
+        watches: (1..10_000).collect(),
+    };
     assert_eq!(sent.len(), 1);
-    assert_eq!(sent[0].1.body, Ok(WatchReply::Progress { revision }));
+    assert!(sent[0].1.body == Ok(progress));
+}
+
+/// Returns the number of watches whose progress the messages report.
+fn progressed<'a>(sent: impl IntoIterator<Item = &'a Notification>) -> usize {
+    let count = |sent: &Notification| match &sent.body {
+        Ok(WatchReply::Progress { .. }) => 1,
+        Ok(WatchReply::SharedProgress { watches, .. }) => watches.len(),
+        _ => 0,
+    };
+    sent.into_iter().map(count).sum()
+}
+
+#[test]
+fn a_round_reports_the_progress_of_a_limited_number_of_connections() {
+    let mut world = World::new(Settings::default());
+    (0..5000).for_each(|connection| world.watch(connection, key("a"), 0));
+    world.poll();
+
+    world.now_ms += bounds().progress_every_ms;
+    let archive = Archive::default();
+    let (sent, more) = world.watchers.poll(&world.store, &archive, world.now_ms);
+    assert!(more && (100..1000).contains(&sent.len()), "{}", sent.len());
+    assert_eq!(sent.len() + world.poll().len(), 5000);
 }
 
 #[test]
@@ -446,17 +500,7 @@ fn a_poll_creates_a_limited_number_of_messages() {
     }
     assert!(revisions(&world.poll(), 11).is_empty());
 
-    // So does progress.
-    world.now_ms += bounds().progress_every_ms;
-    world.poll();
-    world.now_ms += bounds().progress_every_ms;
-    let (sent, more) = world
-        .watchers
-        .poll(&world.store, &Archive::default(), world.now_ms);
-    few(sent.len());
-    assert!(more);
-    assert_eq!(sent.len() + world.poll().len(), 5002);
-
+    // So do the answers to requests for progress.
     let revision = world.store.revision();
     for request_id in 0..5000 {
         let id = (request_id % 10, request_id);
@@ -465,9 +509,11 @@ fn a_poll_creates_a_limited_number_of_messages() {
     let (sent, more) = world
         .watchers
         .poll(&world.store, &Archive::default(), world.now_ms);
-    few(sent.len());
+    let first = progressed(sent.iter().map(|(_, sent)| sent));
+    few(first);
     assert!(more);
-    assert_eq!(sent.len() + world.poll().len(), 5000);
+    let rest = progressed(world.poll().iter().map(|(_, sent)| sent));
+    assert_eq!(first + rest, 5000);
 }
 
 #[test]

@@ -143,8 +143,7 @@ async fn a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
     assert_eq!(next(&mut watch).await, compacted, "and that is all of it");
     let mut watch = client.watch(all()).from(3).await.unwrap();
     assert_eq!(next(&mut watch).await.unwrap().revision, 3);
-    let mut wrong = client.watch(KeyRange::Key(Bytes::new())).await.unwrap();
-    let refused = next(&mut wrong).await;
+    let refused = client.watch(KeyRange::Key(Bytes::new())).await;
     assert!(
         matches!(refused, Err(WatchError::Refused(_))),
         "{refused:?}"

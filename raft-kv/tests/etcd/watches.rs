@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv::ServerConfig;
-use raft_kv_api::KvStatus;
-use raft_kv_client::raw;
+use raft_kv_api::{KeyRange, KvError, KvStatus};
+use raft_kv_client::{WatchError, raw};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
@@ -243,5 +243,63 @@ async fn watches_work_without_a_majority() {
         assert_eq!(progress(&watch.next()), 2);
         watch.send(&json!({ "cancel_request": { "watch_id": 1 } }));
         assert_eq!(watch.next()["result"]["canceled"], true);
+    });
+}
+
+/// The node applies the writes and the compaction in one round, before it serves its watches.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_survive_a_compaction_right_after_other_writes() {
+    let (_nodes, client) = Nodes::working(1).await;
+    let mut quiet = client.watch("quiet").await.unwrap();
+    // So many watches of one key are served over several rounds.
+    let mut crowd = Vec::new();
+    for _ in 0..600 {
+        crowd.push(client.watch("busy").await.unwrap());
+    }
+
+    for _ in 0..5 {
+        let now = client.get("busy").await.unwrap().header.revision;
+        let (first, second, third, compacted) = tokio::join!(
+            client.put("busy", "v"),
+            client.put("other", "v"),
+            client.put("other", "v"),
+            client.compact(now + 3),
+        );
+        second.and(third).unwrap();
+        compacted.unwrap();
+
+        let revision = first.unwrap().revision;
+        for watch in &mut crowd {
+            assert_eq!(soon(watch.next()).await.unwrap().revision, revision);
+        }
+    }
+
+    let written = client.put("quiet", "v").await.unwrap();
+    assert_eq!(soon(quiet.next()).await.unwrap().revision, written.revision);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_beyond_a_limit_is_refused_instead_of_created() {
+    let (nodes, client) = Nodes::working(1).await;
+    let range = || KeyRange::Range("a".into(), Some("z".into()));
+    let mut ranges = Vec::new();
+    for _ in 0..2000 {
+        ranges.push(client.watch(range()).from(2).await.unwrap());
+    }
+
+    let refused = client.watch(range()).await.unwrap_err();
+    assert_eq!(refused, WatchError::Refused(KvError::TooManyWatches.into()));
+
+    let address = nodes.cluster[&1].clone();
+    block_in_place(|| {
+        let etcd = Etcd { address };
+        let mut watch = etcd.watch(json!({ "key": b64("a"), "range_end": b64("z") }));
+        let refusal = &watch.next()["result"];
+        assert_eq!(refusal["canceled"], true, "{refusal}");
+        assert_eq!(refusal["watch_id"], "-1", "{refusal}");
+
+        // The stream still works.
+        watch.send(&json!({ "create_request": { "key": b64("a") } }));
+        assert_eq!(watch.next()["result"].get("canceled"), None);
     });
 }

@@ -162,23 +162,60 @@ fn a_refused_watch_is_retried_later_and_a_compacted_one_ends() {
 }
 
 #[test]
-fn a_watch_ends_if_no_node_has_room_for_it() {
+fn a_new_watch_ends_if_no_node_has_capacity_for_it() {
     let mut script = Script::new(&["a:1"]);
     let key = script.watch(3);
     let a = script.up("a:1");
-    let begun = script.now;
-    while script.messages.is_empty() {
+    for _ in 0..3 {
         let (id, _) = script.begun(a);
         script.answer(a, id, Err(RequestError::App(KvError::TooManyWatches)));
-        script.advance(500);
+        script.advance(50);
     }
-    // A broken connection has kept its watches for that time.
-    assert!(script.now > begun + ms(10_000));
     let (ended, WatchMessage::Ended(failure)) = script.messages.pop().unwrap() else {
         panic!("it has not ended");
     };
     let refused = Cause::Refused(RequestError::App(KvError::TooManyWatches));
     assert_eq!((ended, failure.cause), (key, refused));
+}
+
+fn watch_reply(reply: WatchReply) -> Result<Reply, RequestError> {
+    Ok(Reply::App(KvReply::Watch(reply)))
+}
+
+#[test]
+fn an_accepted_watch_waits_until_a_node_has_capacity() {
+    let mut script = Script::new(&["a:1"]);
+    let key = script.watch(3);
+    let a = script.up("a:1");
+    let (id, _) = script.begun(a);
+    script.answer(a, id, watch_reply(WatchReply::Started));
+    script.answer(a, id, watch_reply(WatchReply::Ended));
+
+    for _ in 0..100 {
+        script.advance(500);
+        let (id, _) = script.begun(a);
+        script.answer(a, id, Err(RequestError::App(KvError::TooManyWatches)));
+    }
+    assert_eq!(script.messages, [(key, WatchMessage::Started)]);
+}
+
+#[test]
+fn shared_progress_moves_only_the_watches_that_it_names() {
+    let mut script = Script::new(&["a:1"]);
+    let keys = [(); 3].map(|()| script.watch(3));
+    let a = script.up("a:1");
+    let ids = [(); 3].map(|()| script.begun(a).0);
+
+    // The message has the id of a watch that the caller has just ended.
+    script.machine.close_stream(script.now, keys[0]);
+    let progress = WatchReply::SharedProgress {
+        revision: 20,
+        watches: vec![ids[0], ids[2], u64::MAX],
+    };
+    script.answer(a, ids[0], watch_reply(progress));
+
+    let progress = WatchMessage::Progress { revision: 20 };
+    assert_eq!(script.messages, [(keys[2], progress)]);
 }
 
 #[test]
@@ -377,9 +414,7 @@ fn an_ended_watch_is_ended_at_the_node_and_receives_nothing() {
 
 #[test]
 fn an_invalid_watch_ends_at_once() {
-    let mut config = Config::default();
-    config.streams_max = 1;
-    let mut script = Script::with(config, &["a:1"]);
+    let mut script = Script::new(&["a:1"]);
     let cause = |script: &mut Script| match script.messages.pop() {
         Some((_, WatchMessage::Ended(failure))) => failure.cause,
         other => panic!("{other:?}"),
@@ -390,8 +425,6 @@ fn an_invalid_watch_ends_at_once() {
         Cause::Refused(RequestError::Invalid(_))
     ));
     script.watch(1);
-    script.watch(1);
-    assert_eq!(cause(&mut script), Cause::Busy);
     script.machine.close();
     script.drain();
     assert_eq!(cause(&mut script), Cause::Closed);

@@ -114,6 +114,11 @@ impl<M: HoldsStore> StoreBackend<M> {
         &self.history
     }
 
+    /// See [`Keeper::keep_for_watchers`].
+    pub fn keep_history_for_watchers(&mut self, from: u64) {
+        self.history.keep_for_watchers(from);
+    }
+
     /// The history files, to answer a client.
     pub fn archive(&self) -> &Archive {
         self.history.archive()

@@ -115,6 +115,8 @@ pub struct Keeper {
     behind_since_ms: Option<u64>,
     /// A change before this revision has an evicted value that cannot be read.
     unreadable_before: Revision,
+    /// The first revision that the watchers of this node are about to read from memory.
+    watched_from: Revision,
     fetch: Fetch,
     now_ms: u64,
     tasks: Vec<HistoryTask>,
@@ -141,6 +143,7 @@ impl Keeper {
             warning: None,
             behind_since_ms: None,
             unreadable_before: 0,
+            watched_from: Revision::MAX,
             fetch: Fetch::default(),
             now_ms: 0,
             tasks: Vec::new(),
@@ -212,7 +215,9 @@ impl Keeper {
         let has_older = oldest.is_some_and(|file| file.span.last < compacted);
         let has_damaged = (self.archive.damaged().iter()).any(|file| file.span.last < compacted);
 
-        !is_busy
+        // Changes that are kept for watchers may keep removed data files open.
+        memory.first() >= compacted
+            && !is_busy
             && !has_older
             && !has_damaged
             && self.removals == 0
@@ -228,6 +233,12 @@ impl Keeper {
     /// space for a snapshot, although its log does not grow.
     pub(crate) fn note_full(&mut self, was_full: bool) {
         self.file_was_full |= was_full;
+    }
+
+    /// Keeps the changes from this revision on in memory, even if they are compacted, up to
+    /// [`HistoryConfig::unsaved_bytes_max`]. Otherwise, a compaction could overtake the watchers within one round.
+    pub fn keep_for_watchers(&mut self, from: Revision) {
+        self.watched_from = from;
     }
 
     /// Returns the tasks to run on another thread. Call it after each round of the node loop.
@@ -410,6 +421,13 @@ impl Keeper {
             None
         };
 
+        // Only a compaction is so sudden that watchers need this protection.
+        if self.watched_from < memory.compacted()
+            && memory.added(self.watched_from, before) <= self.config.unsaved_bytes_max
+        {
+            before = before.min(self.watched_from);
+        }
+
         // This bounds the memory. The node fetches the dropped changes from other members later.
         if waiting_bytes > self.config.unsaved_bytes_max {
             before = memory.replicated();
@@ -425,7 +443,7 @@ impl Keeper {
 
         // Another thread frees the memory, which is not worth it for a few changes. But compacted
         // ones would keep removed data files open, and so keep their space.
-        if unreadable_before.max(memory.compacted()) > memory.first()
+        if unreadable_before.max(memory.compacted()).min(before) > memory.first()
             || memory.size(memory.first(), before) > self.config.file_bytes / 8
         {
             let released = store.release_history(before);

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_channel::mpsc::UnboundedReceiver;
 use raft_net_tcp::{OnlyTls, Plain, Transport, Tunnels};
 use raft_node_protocol::Protocol;
 use raft_node_protocol::access::{ADMIN, Token, encode_hello};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::failure::{Cause, Failure};
@@ -184,8 +185,9 @@ struct ClientInner<P: Protocol, X: Extension<P>> {
     deadline_max: Instant,
 }
 
-/// The key of a stream, and its messages.
-pub type OpenedStream<P, X> = (StreamKey, mpsc::UnboundedReceiver<Message<P, X>>);
+/// The key of a stream, and its messages. The channel is not tokio's, which reserves kilobytes for
+/// each idle stream.
+pub type OpenedStream<P, X> = (StreamKey, UnboundedReceiver<Message<P, X>>);
 
 #[derive(Clone, Copy)]
 enum Limit {
@@ -343,6 +345,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// [`Cause::Closed`]. None if it may help.
     pub fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
         self.inner.io.reason_to_stop()
+    }
+
+    /// The failure of a caller who has stopped waiting for the cluster, with what this client knows
+    /// about the endpoints.
+    pub fn timed_out(&self) -> Failure<P::Error> {
+        self.inner.io.timed_out()
     }
 
     /// Waits until there is a [`reason_to_stop`](Client::reason_to_stop).

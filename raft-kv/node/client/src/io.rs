@@ -24,7 +24,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
 use super::client::OpenedStream;
-use super::failure::{Cause, EndpointState};
+use super::failure::{Cause, EndpointState, Failure};
 use super::in_process::LocalNode;
 use super::machine::{
     ConnectionId, End, Extension, Machine, Message, NotSent, Output, RequestKey, Stream, StreamKey,
@@ -64,7 +64,7 @@ struct IoState<P: Protocol, X: Extension<P>> {
     machine: Machine<P, X>,
     connections: HashMap<ConnectionId, Connection<P>>,
     replies: HashMap<RequestKey, oneshot::Sender<End<P>>>,
-    readers: HashMap<StreamKey, mpsc::UnboundedSender<Message<P, X>>>,
+    readers: HashMap<StreamKey, futures_channel::mpsc::UnboundedSender<Message<P, X>>>,
     /// The results of completed requests. Their callers are notified after the lock is released.
     ended: Vec<(oneshot::Sender<End<P>>, End<P>)>,
     /// When the timer task wakes up next, if it does.
@@ -187,7 +187,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
 
     /// See [`Machine::open_stream`].
     pub(super) fn open_stream(&self, cursor: X::Stream) -> Result<OpenedStream<P, X>, Closed> {
-        let (messages, receiver) = mpsc::unbounded_channel();
+        let (messages, receiver) = futures_channel::mpsc::unbounded();
         self.update(|state, now| {
             let key = state.machine.open_stream(now, cursor);
             state.readers.insert(key, messages);
@@ -207,6 +207,11 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             return Some(Cause::Closed);
         }
         state.machine.reason_to_stop()
+    }
+
+    /// See [`Machine::timed_out`].
+    pub(super) fn timed_out(&self) -> Failure<P::Error> {
+        self.state().machine.timed_out()
     }
 
     /// Reports that the caller has taken this many bytes of a stream.
@@ -303,7 +308,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                     let ended = X::Stream::is_end(&message);
                     if let Some(reader) = state.readers.get(&key) {
                         // The reader may have been dropped.
-                        let _ = reader.send(message);
+                        let _ = reader.unbounded_send(message);
                     }
                     if ended {
                         state.readers.remove(&key);
@@ -436,6 +441,9 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
     ) {
         // The machine may have given up this attempt meanwhile.
         if let Some(open) = self.connections.get_mut(&connection) {
+            if let Requests::Socket(_, protocol) = requests {
+                self.machine.set_protocol(connection, protocol);
+            }
             open.requests = Some(requests);
             self.machine.connected(now, connection, cluster);
         }

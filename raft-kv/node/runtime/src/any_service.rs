@@ -166,7 +166,7 @@ where
         match stream.request {}
     }
 
-    fn poll(&mut self, _: &Context<'_, Self>) -> Polled<AnyRules> {
+    fn poll(&mut self, _: &mut Context<'_, Self>) -> Polled<AnyRules> {
         Polled {
             rules: self.rules.clone(),
             access: Access::default(),

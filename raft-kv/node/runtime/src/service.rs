@@ -108,7 +108,7 @@ pub trait Service: Send + Sized + 'static {
     fn change_stream(&mut self, request: StreamRequest<Self>, context: &Context<'_, Self>);
 
     /// Continues streams and other work at the end of each round.
-    fn poll(&mut self, context: &Context<'_, Self>) -> Polled<Self::Rules>;
+    fn poll(&mut self, context: &mut Context<'_, Self>) -> Polled<Self::Rules>;
 
     /// Refuses the requests that it still holds, after the last round.
     fn stop(&mut self, context: &Context<'_, Self>);

@@ -41,6 +41,8 @@ struct Flow {
     /// Whether the connection is in the queue.
     is_queued: bool,
     in_flight: u64,
+    /// The part of these bytes up to the end of the last regular progress message.
+    up_to_progress: u64,
     /// The request ids of its unsynced watchers.
     unsynced: BTreeSet<u64>,
     /// The request id of the watcher that had the last turn.
@@ -93,6 +95,19 @@ impl<C: Ord + Copy> Connections<C> {
         self.in_flight += flow.in_flight.min(window);
     }
 
+    /// Reports that the last message in flight is a regular progress message.
+    pub(super) fn sent_progress(&mut self, connection: C) {
+        if let Some(flow) = self.flows.get_mut(&connection) {
+            flow.up_to_progress = flow.in_flight;
+        }
+    }
+
+    /// Whether the last regular progress message is still in flight.
+    pub(super) fn has_progress_in_flight(&self, connection: C) -> bool {
+        let flow = self.flows.get(&connection);
+        flow.is_some_and(|flow| flow.up_to_progress > 0)
+    }
+
     /// Reports that a message is no longer in flight. Returns whether a watcher can receive changes
     /// that had to wait.
     pub(super) fn taken(&mut self, connection: C, bytes: u64) -> bool {
@@ -102,6 +117,7 @@ impl<C: Ord + Copy> Connections<C> {
         let window = self.bounds.window_bytes;
         self.in_flight -= flow.in_flight.min(window);
         flow.in_flight -= bytes;
+        flow.up_to_progress = flow.up_to_progress.saturating_sub(bytes);
         self.in_flight += flow.in_flight.min(window);
         self.update(connection)
     }

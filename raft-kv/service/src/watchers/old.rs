@@ -281,7 +281,12 @@ impl<C: Ord + Copy> Watchers<C> {
                 return;
             };
 
-            match archive.check(store.history(), watcher.next) {
+            let available = if watcher.may_read_memory(store.history()) {
+                Ok(())
+            } else {
+                archive.check(store.history(), watcher.next)
+            };
+            match available {
                 // Other watchers of the connection have filled its window meanwhile.
                 Ok(()) if !self.connections.has_capacity(id.0) => self.unsync(id, 0),
                 Ok(()) => {

@@ -129,7 +129,7 @@ impl KeyWatches {
             WatchMessage::Changes { changes, .. } => changes
                 .iter()
                 .any(|change| queue::is_changed(&watch.kv, &change.events)),
-            WatchMessage::Progress { .. } | WatchMessage::Ended(_) => false,
+            WatchMessage::Started | WatchMessage::Progress { .. } | WatchMessage::Ended(_) => false,
         };
         let ended = matches!(message, WatchMessage::Ended(_));
 

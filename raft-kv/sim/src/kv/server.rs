@@ -168,6 +168,7 @@ impl Server {
                 let stream = StreamRequest {
                     request,
                     caller,
+                    protocol: ProtocolVersion::NEWEST,
                     responder,
                     streams: Arc::downgrade(&connection.streams),
                 };
@@ -238,7 +239,7 @@ impl Server {
         sim: &mut Sim<'_, Kv>,
     ) {
         self.driver.set_elapsed(sim.now);
-        let polled = self.service.poll(&context(replica, &self.scheduler));
+        let polled = self.service.poll(&mut context(replica, &self.scheduler));
         if polled.has_work {
             sim.emit(Effect::WakeNode { host: self.host });
         }

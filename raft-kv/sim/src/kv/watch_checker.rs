@@ -108,6 +108,7 @@ struct WatchChecker<'a> {
 impl WatchChecker<'_> {
     fn hear(&mut self, at: Time, message: &WatchMessage, marks: &mut Marks) -> Result<(), String> {
         match message {
+            WatchMessage::Started => Ok(()),
             WatchMessage::Changes {
                 changes,
                 unfinished,

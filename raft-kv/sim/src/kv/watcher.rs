@@ -142,7 +142,7 @@ impl Watcher {
                 changes.last().map_or(0, |change| change.revision)
             }
             WatchMessage::Progress { revision } => *revision,
-            WatchMessage::Ended(_) => 0,
+            WatchMessage::Started | WatchMessage::Ended(_) => 0,
         };
         self.newest = self.newest.max(revision);
 
@@ -221,7 +221,7 @@ impl Stream {
                 unfinished,
             } => Some(changes.last()?.revision + u64::from(!unfinished)),
             WatchMessage::Progress { revision } => Some(revision + 1),
-            WatchMessage::Ended(_) => None,
+            WatchMessage::Started | WatchMessage::Ended(_) => None,
         });
         reached.unwrap_or(self.watch.from)
     }

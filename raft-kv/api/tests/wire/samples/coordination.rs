@@ -368,5 +368,18 @@ pub(super) fn watches() -> Vec<Sample> {
             WatchReply::Ended,
             "0101 636c75737465722d6964656e7469747901020304 000602 02",
         ),
+        told(
+            "watch started",
+            WatchReply::Started,
+            "0101 636c75737465722d6964656e7469747901020304 000602 03",
+        ),
+        told(
+            "shared progress",
+            WatchReply::SharedProgress {
+                revision: 300,
+                watches: vec![7, 301],
+            },
+            "0101 636c75737465722d6964656e7469747901020304 000602 04ac02 0207ad02",
+        ),
     ]
 }

@@ -69,9 +69,6 @@ pub struct Config {
     /// node that was removed or partitioned does not learn the new addresses of the members.
     /// Default 60 s.
     pub refresh_every: Duration,
-    /// The most open streams. Further ones fail at once with
-    /// [`Cause::Busy`](crate::Cause::Busy). Default 16,384.
-    pub streams_max: usize,
     /// The most bytes of a stream that wait for the caller, plus one message. Beyond that, the
     /// stream pauses until the caller has taken half of them. Default 1 MiB.
     pub stream_bytes_max: usize,
@@ -80,8 +77,9 @@ pub struct Config {
     /// endpoint. A shorter time causes more such requests. A longer time delays the detection.
     /// Default 2 s.
     pub stream_check: Duration,
-    /// A stream that receives nothing for this time moves to another endpoint. Nodes report
-    /// progress every 10 to 20 s. Default 30 s.
+    /// A stream that receives nothing for this time moves to another endpoint, because its node
+    /// cannot serve it. A node reports the progress of all idle streams of a connection in one
+    /// message, at least every 20 s. Default 30 s.
     pub stream_silence: Duration,
 }
 
@@ -125,7 +123,6 @@ impl Default for Config {
             idle_close: Duration::from_secs(10),
             reconnect_wait: (Duration::from_millis(500), Duration::from_secs(10)),
             refresh_every: Duration::from_secs(60),
-            streams_max: 16_384,
             stream_bytes_max: 1 << 20,
             stream_check: Duration::from_secs(2),
             stream_silence: Duration::from_secs(30),

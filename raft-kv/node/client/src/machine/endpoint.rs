@@ -5,6 +5,7 @@
 //! removed when their connection ends. But until a node has sent the members, every address that
 //! was reached counts as a member's, because it may be the only way to the cluster.
 
+use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{AppError, MemberAddresses};
 
 use super::{ConnectionId, RequestKey, Time};
@@ -31,6 +32,8 @@ pub(super) struct Endpoint<E: AppError> {
     /// Whether it is the address of a current member.
     member: bool,
     pub(super) link: Link,
+    /// The protocol of its last connection.
+    pub(super) protocol: ProtocolVersion,
     pub(super) state: EndpointState<E>,
     /// The request id of the open status request, if there is one.
     pub(super) probe: Option<u64>,
@@ -67,6 +70,7 @@ impl<E: AppError> Endpoint<E> {
             given: false,
             member: false,
             link: Link::Down,
+            protocol: ProtocolVersion::NEWEST,
             state: EndpointState::NotAsked,
             probe: None,
             in_flight: 0,

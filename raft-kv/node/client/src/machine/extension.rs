@@ -54,6 +54,13 @@ pub trait Stream<P: Protocol>: Debug + Send + 'static {
     /// What a reply means. None if it belongs to another kind of request.
     fn kind(reply: &P::Reply) -> Option<StreamReply>;
 
+    /// If a reply is for several streams of its connection: their request ids, and the reply for
+    /// each of them.
+    fn shared(reply: &P::Reply) -> Option<(&[u64], P::Reply)>;
+
+    /// Records that a node has accepted the stream. Returns a message for the caller the first time.
+    fn accepted(&mut self) -> Option<Self::Message>;
+
     /// Moves the position. Returns what is new for the caller, if anything is.
     fn receive(&mut self, reply: P::Reply) -> Option<Self::Message>;
 
@@ -62,7 +69,7 @@ pub trait Stream<P: Protocol>: Debug + Send + 'static {
 
     /// After this number of refusals in a row, the stream ends with the error. None if the error
     /// is a problem of the node, and not of the stream.
-    fn refusals_max(error: &RequestError<P::Error>) -> Option<u32>;
+    fn refusals_max(&self, error: &RequestError<P::Error>) -> Option<u32>;
 
     /// The approximate size of a message in memory, in bytes.
     fn bytes(message: &Self::Message) -> usize;
@@ -77,6 +84,8 @@ pub trait Stream<P: Protocol>: Debug + Send + 'static {
 /// What a reply of a stream means.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StreamReply {
+    /// The node has accepted the stream.
+    Started,
     /// The node has applied something new, so it is connected to the rest of the cluster.
     Changes,
     /// The node still serves the stream.
@@ -127,6 +136,14 @@ impl<P: Protocol> Stream<P> for Never {
         None
     }
 
+    fn shared(_: &P::Reply) -> Option<(&[u64], P::Reply)> {
+        None
+    }
+
+    fn accepted(&mut self) -> Option<()> {
+        match *self {}
+    }
+
     fn receive(&mut self, _: P::Reply) -> Option<()> {
         match *self {}
     }
@@ -135,7 +152,7 @@ impl<P: Protocol> Stream<P> for Never {
         match *self {}
     }
 
-    fn refusals_max(_: &RequestError<P::Error>) -> Option<u32> {
+    fn refusals_max(&self, _: &RequestError<P::Error>) -> Option<u32> {
         None
     }
 

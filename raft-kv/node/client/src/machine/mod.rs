@@ -41,6 +41,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use fastrand::Rng;
+use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Header, Protocol, Reply, RequestError, SessionReply};
 
 use self::backoff::Backoff;
@@ -328,6 +329,23 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         self.advance(now);
+    }
+
+    /// Reports the protocol that a connection has negotiated, before it is
+    /// [`connected`](Self::connected). The default is the newest protocol.
+    pub fn set_protocol(&mut self, connection: ConnectionId, protocol: ProtocolVersion) {
+        let index = self.endpoints.by_connection(connection);
+        if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
+            endpoint.protocol = protocol;
+        }
+    }
+
+    /// The failure of a caller who has stopped waiting for the cluster.
+    pub fn timed_out(&self) -> Failure<P::Error> {
+        Failure {
+            cause: Cause::Deadline,
+            endpoints: self.endpoints.report(),
+        }
     }
 
     /// Reports a connection that has closed. `reason` is for error messages.

@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Protocol, Reply, Request, RequestError, Response};
 
 use super::backoff::Backoff;
@@ -90,13 +91,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     pub fn open_stream(&mut self, now: Time, cursor: impl Into<X::Stream>) -> StreamKey {
         let key = StreamKey(self.fresh_id());
         let cursor = cursor.into();
-        let cause = if let Err(error) = cursor.validate() {
-            Some(Cause::Refused(error))
-        } else if self.streams.all.len() >= self.config.streams_max {
-            Some(Cause::Busy)
-        } else {
-            None
-        };
+        let validated = cursor.validate();
 
         let open = OpenStream {
             cursor,
@@ -111,9 +106,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         // Inserted in any case, because `end_stream` only reports known streams.
         self.streams.all.insert(key, open);
-        match cause {
-            Some(cause) => self.end_stream(key, cause),
-            None => {
+        match validated {
+            Err(error) => self.end_stream(key, Cause::Refused(error)),
+            Ok(()) => {
                 self.streams.waiting.insert(key);
             }
         }
@@ -238,6 +233,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             if let Some(open) = self.streams.all.get_mut(&key) {
                 open.attempt = Some(id);
             }
+
+            // A node of 0.1.0 does not say that it has accepted a stream.
+            let endpoint = self.endpoints.get(index);
+            if endpoint.is_some_and(|endpoint| endpoint.protocol < ProtocolVersion::V3) {
+                self.on_stream_accepted(key);
+            }
         }
     }
 
@@ -270,6 +271,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         attempt: Attempt,
         response: Response<P>,
     ) {
+        if let Ok(Reply::App(reply)) = &response.body
+            && let Some((request_ids, reply)) = X::Stream::shared(reply)
+        {
+            self.applied_max = self.applied_max.max(response.header.applied);
+            return self.on_shared_reply(now, attempt.connection, request_ids, &reply);
+        }
+
         let kind = match &response.body {
             Ok(Reply::App(reply)) => X::Stream::kind(reply),
             _ => None,
@@ -288,6 +296,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.drop_attempt(request_id);
                 self.move_stream(now, key, attempt.endpoint);
             }
+            (Ok(_), Some(StreamReply::Started)) => self.on_stream_accepted(key),
             (Ok(Reply::App(reply)), Some(kind)) => {
                 self.applied_max = self.applied_max.max(response.header.applied);
                 // A node that is cut off has no new changes.
@@ -296,15 +305,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 {
                     endpoint.proved_at = now;
                 }
-                self.streams.backoff.reset();
                 self.on_stream_reply(now, key, reply);
             }
             (Ok(_), _) => self.on_unexpected_response(now, attempt),
             (Err(error), _) => {
                 self.drop_attempt(request_id);
-                if let Some(refusals_max) = X::Stream::refusals_max(&error)
-                    && self.count_refusal(key) >= refusals_max
-                {
+                if self.is_last_refusal(key, &error) {
+                    // The next stream should not wait for the refusals of this one.
+                    self.streams.backoff.reset();
                     return self.end_stream(key, Cause::Refused(error));
                 }
                 self.move_stream(now, key, attempt.endpoint);
@@ -312,12 +320,43 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    fn count_refusal(&mut self, key: StreamKey) -> u32 {
+    /// Counts a refusal. Returns whether the stream ends with it.
+    fn is_last_refusal(&mut self, key: StreamKey, error: &RequestError<P::Error>) -> bool {
         let Some(open) = self.streams.all.get_mut(&key) else {
-            return 0;
+            return false;
         };
+        let Some(refusals_max) = open.cursor.refusals_max(error) else {
+            return false;
+        };
+
         open.refusals += 1;
-        open.refusals
+        open.refusals >= refusals_max
+    }
+
+    fn on_stream_accepted(&mut self, key: StreamKey) {
+        let open = self.streams.all.get_mut(&key);
+        if let Some(message) = open.and_then(|open| open.cursor.accepted()) {
+            self.deliver(key, message);
+        }
+    }
+
+    /// Passes a reply to several streams of a connection.
+    fn on_shared_reply(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        request_ids: &[u64],
+        reply: &P::Reply,
+    ) {
+        for request_id in request_ids {
+            // A faulty node must not speak for the streams of another node.
+            if let Some(attempt) = self.attempts.get(request_id)
+                && attempt.connection == connection
+                && let Purpose::Stream(key) = attempt.purpose
+            {
+                self.on_stream_reply(now, key, reply.clone());
+            }
+        }
     }
 
     fn on_stream_reply(&mut self, now: Time, key: StreamKey, reply: P::Reply) {
@@ -384,6 +423,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     fn hold_streams(&mut self, now: Time) {
+        // Not at each reply, or one busy stream would let all refused streams retry at once.
+        if now >= self.streams.hold_until + self.config.busy_wait.1 {
+            self.streams.backoff.reset();
+        }
         if now >= self.streams.hold_until {
             self.streams.hold_until = now + self.streams.backoff.next(&mut self.rng);
         }
@@ -441,7 +484,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.probe(now, index);
             }
 
-            // A single stream can be silent although its node works.
+            // A node that works may still lack the history that a stream needs.
             self.move_streams(now, index, self.config.stream_silence);
         }
     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_node_budget::STRANGERS;
 use raft_node_protocol::access::Caller;
+use raft_node_protocol::wire::ProtocolVersion;
 use raft_node_protocol::{Admin, Protocol, Reply, Request, RequestError};
 use raft_node_replica::ReadRequest;
 use tokio::sync::watch;
@@ -120,6 +121,7 @@ async fn locked_out<A: Admit>(caller: Option<Caller>, mut rules: watch::Receiver
 pub(super) struct Connection<S: Service> {
     /// None if the client has not proven who it is.
     caller: Option<Caller>,
+    protocol: ProtocolVersion,
     clients: Arc<Clients<S>>,
     quota: ConnectionQuota,
     inbox: RequestQueue<S>,
@@ -138,6 +140,7 @@ impl<S: Service> Connection<S> {
         clients: Arc<Clients<S>>,
         inbox: RequestQueue<S>,
         caller: Option<Caller>,
+        protocol: ProtocolVersion,
         outgoing: Outlet<ProtocolOf<S>>,
         requests_max: usize,
     ) -> Option<Self> {
@@ -160,6 +163,7 @@ impl<S: Service> Connection<S> {
             streams: Arc::default(),
             _announcements: Subscription::new(&clients, outgoing.clone(), caller.clone()),
             caller,
+            protocol,
             clients,
             inbox,
             outgoing,
@@ -358,6 +362,7 @@ impl<S: Service> Connection<S> {
         let request = LoopRequest::Stream(StreamRequest {
             request,
             caller: self.caller(),
+            protocol: self.protocol,
             responder,
             streams: Arc::downgrade(&self.streams),
         });

@@ -428,8 +428,8 @@ impl<S: Service> NodeLoop<S> {
         let is_removed = readability == Readability::Removed;
         self.parts.removed.set(is_removed, &self.parts.files);
 
-        let (service, context) = self.service();
-        let polled = service.poll(&context);
+        let (service, mut context) = self.service();
+        let polled = service.poll(&mut context);
         self.service_is_busy = polled.has_work;
 
         let Parts {

@@ -1,0 +1,159 @@
+//! Tells clients up to which revision their idle watches have had no changes. A client can continue
+//! a watch from there on another node, even if the history before is compacted.
+//!
+//! All synced watchers have reached the same revision, so one message serves a whole connection. A
+//! connection has at most one regular progress message in flight.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use raft_kv_api::{Revision, WatchReply};
+use raft_kv_store::Store;
+
+use super::{MESSAGE_WORK, Notifications, WatchId, Watchers};
+
+/// When progress is due, and who has asked for it.
+#[derive(Debug)]
+pub(super) struct Progress<C> {
+    /// When the next regular pass over all connections begins, in milliseconds.
+    due_at_ms: u64,
+    /// Where the pass continues. None between two passes.
+    pass: Option<Bound<WatchId<C>>>,
+    /// The revision that the last pass has reported, or a lower revision.
+    reported: Revision,
+    /// The watchers whose clients have asked for progress, by the revision that they want.
+    pub(super) requests: BTreeSet<(Revision, WatchId<C>)>,
+}
+
+impl<C> Default for Progress<C> {
+    fn default() -> Self {
+        Self {
+            due_at_ms: 0,
+            pass: None,
+            reported: 0,
+            requests: BTreeSet::new(),
+        }
+    }
+}
+
+impl<C: Ord + Copy> Watchers<C> {
+    /// Reports the progress of a watch as soon as this node has applied `revision`, unless the
+    /// watcher is unsynced then. Replaces an earlier request for the same watch.
+    pub fn request_progress(&mut self, id: WatchId<C>, revision: Revision) {
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            let earlier = std::mem::replace(&mut watcher.wanted_progress, revision);
+            self.progress.requests.remove(&(earlier, id));
+            self.progress.requests.insert((revision, id));
+        }
+    }
+
+    /// Creates the progress messages that are due. Returns whether some are left for the next round.
+    pub(super) fn notify_progress(
+        &mut self,
+        store: &Store,
+        now_ms: u64,
+        notifications: &mut Notifications<C>,
+    ) -> bool {
+        if self.progress.pass.is_none() && self.is_pass_due(store, now_ms) {
+            self.progress.due_at_ms = now_ms + self.bounds.progress_every_ms;
+            self.progress.reported = self.seen;
+            self.progress.pass = Some(Bound::Unbounded);
+        }
+        self.continue_pass(notifications);
+
+        self.answer_requests(notifications) || self.progress.pass.is_some()
+    }
+
+    /// Passes begin at regular intervals, and earlier if there are many writes. So an idle watcher
+    /// can resume on another node: at most half of the history is discarded between two messages.
+    fn is_pass_due(&self, store: &Store, now_ms: u64) -> bool {
+        let Progress {
+            due_at_ms,
+            reported,
+            ..
+        } = self.progress;
+        let every_ms = self.bounds.progress_every_ms;
+
+        let kept = self.seen.saturating_sub(store.oldest_revision());
+        let moved = self.seen.saturating_sub(reported);
+        let since_last_ms = (now_ms + every_ms).saturating_sub(due_at_ms);
+        let may_be_early = since_last_ms >= every_ms / 100;
+        now_ms >= due_at_ms || may_be_early && moved > kept / 4
+    }
+
+    /// Reports progress to the next connections, until the work of a round is done.
+    fn continue_pass(&mut self, notifications: &mut Notifications<C>) {
+        let mut left = self.bounds.work_max;
+        while left > 0
+            && let Some(from) = self.progress.pass.take()
+            && let Some((&(connection, _), _)) =
+                self.watchers.range((from, Bound::Unbounded)).next()
+        {
+            self.progress.pass = Some(Bound::Excluded((connection, u64::MAX)));
+            left = left.saturating_sub(MESSAGE_WORK);
+            if self.connections.has_progress_in_flight(connection) {
+                continue;
+            }
+
+            let mut idle = Vec::new();
+            let of_connection = (connection, 0)..=(connection, u64::MAX);
+            for (&(_, request_id), watcher) in self.watchers.range_mut(of_connection) {
+                // A busy watcher has received changes, which show its progress too.
+                if !watcher.busy && watcher.has_reached(self.seen) {
+                    idle.push(request_id);
+                }
+                watcher.busy = false;
+                left = left.saturating_sub(1);
+            }
+
+            if !idle.is_empty() {
+                self.push_progress(connection, idle, notifications);
+                self.connections.sent_progress(connection);
+            }
+        }
+    }
+
+    /// Reports progress to the clients that have asked for it. Returns whether some are left.
+    fn answer_requests(&mut self, notifications: &mut Notifications<C>) -> bool {
+        let is_due = |progress: &Progress<C>, seen| {
+            let first = progress.requests.first();
+            first.is_some_and(|(wanted, _)| *wanted <= seen)
+        };
+
+        let mut left = self.bounds.work_max;
+        while left > 0
+            && is_due(&self.progress, self.seen)
+            && let Some((_, id)) = self.progress.requests.pop_first()
+        {
+            left = left.saturating_sub(MESSAGE_WORK);
+
+            // A progress message promises that all changes up to its revision were sent, which does
+            // not hold for an unsynced watcher.
+            let watcher = self.watchers.get(&id);
+            if watcher.is_some_and(|watcher| watcher.has_reached(self.seen))
+                && !self.connections.is_stuck(id.0)
+            {
+                self.push_progress(id.0, vec![id.1], notifications);
+            }
+        }
+
+        is_due(&self.progress, self.seen)
+    }
+
+    /// Adds one message for these watches of a connection.
+    fn push_progress(
+        &mut self,
+        connection: C,
+        watches: Vec<u64>,
+        notifications: &mut Notifications<C>,
+    ) {
+        let revision = self.seen;
+        let bytes = size_of_val(watches.as_slice()) as u64;
+        let (first, reply) = match *watches {
+            [] => return,
+            [only] => (only, WatchReply::Progress { revision }),
+            [first, ..] => (first, WatchReply::SharedProgress { revision, watches }),
+        };
+        self.push((connection, first), Ok(reply), bytes, notifications);
+    }
+}
