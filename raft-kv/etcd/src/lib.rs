@@ -151,6 +151,9 @@ pub struct FrontEnd {
     passwords: password::Passwords,
     /// This node knows all changes of users from before this time. Held while it learns more.
     users_learned_at: tokio::sync::Mutex<Option<Instant>>,
+    /// Held during a change of users or roles, so that concurrent changes do not undo each other's
+    /// attempts.
+    changing_users: tokio::sync::Mutex<()>,
     groups: Arc<Groups>,
     /// How often a watch without events reports its progress, if its client wants that.
     progress_interval: Duration,
@@ -289,6 +292,7 @@ impl FrontEnd {
             sharing_watches: Arc::new(Semaphore::new(watch_feeds::SHARING_WATCHES_MAX)),
             passwords: password::Passwords::new(),
             users_learned_at: tokio::sync::Mutex::new(None),
+            changing_users: tokio::sync::Mutex::new(()),
             groups,
             progress_interval,
             started: Instant::now(),

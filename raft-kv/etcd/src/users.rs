@@ -12,7 +12,8 @@ use tokio::time::timeout_at;
 use crate::error::{
     ADMIN_IS_RESERVED, INVALID_MANAGEMENT, NEEDS_TLS, NO_ROOT_ROLE, NO_ROOT_USER, NODE_WITHOUT_TLS,
     PERMISSION_DENIED, PERMISSION_NOT_GIVEN, PERMISSION_NOT_GRANTED, ROLE_EMPTY, ROLE_EXISTS,
-    ROLE_NOT_FOUND, ROLE_NOT_GRANTED, Status, UNEXPECTED, USER_EMPTY, USER_EXISTS, USER_NOT_FOUND,
+    ROLE_NOT_FOUND, ROLE_NOT_GRANTED, Status, TIMED_OUT, UNEXPECTED, USER_EMPTY, USER_EXISTS,
+    USER_NOT_FOUND,
 };
 use crate::keys::key_range;
 use crate::maintenance::status_when;
@@ -62,6 +63,12 @@ async fn read_own(
 /// Changes the access document. Tries again if somebody else has changed it meanwhile. If `edit`
 /// changes nothing, the store only checks that the sender is an admin.
 async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -> Changed {
+    // Only admins may read the document. Other users must not keep them waiting for their turns.
+    call.client.access().await?;
+    // Each attempt logs the whole document, and only one of several concurrent attempts succeeds.
+    let turn = timeout_at(call.ends, call.front_end.changing_users.lock()).await;
+    let turn = turn.map_err(|_| TIMED_OUT)?;
+
     let header = loop {
         let known = call.client.access().await?;
         let mut access = known.access().map_err(|_| UNEXPECTED)?;
@@ -80,6 +87,7 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
             Err(error) => return Err(error.into()),
         }
     };
+    drop(turn);
 
     // The next request of the client expects that this node knows the change. The sender may just
     // have lost the right to ask.

@@ -367,6 +367,37 @@ async fn three_hundred_clients_log_in_together() {
     );
 }
 
+/// Provisioning tools do this. Each attempt logs the whole access document.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs curl"]
+async fn concurrent_changes_of_roles_take_one_log_entry_each() {
+    const ROLES: u64 = 16;
+    let nodes = Nodes::start(|config| config).await;
+    let client = nodes.client(Some(nodes.ca.user("admin")));
+    soon(client.confirm()).await.unwrap();
+    let admin = Curl::new(&nodes, 1).certified(&nodes.ca.user("admin"));
+    let add_role = |number: u64| {
+        let answer = admin.post("auth/role/add", &json!({ "name": format!("role{number}") }));
+        assert_eq!(answer.get("error"), None, "{answer}");
+    };
+    let applied = async || client.get("k").await.unwrap().header.applied;
+
+    // The first change also opens a session.
+    block_in_place(|| add_role(ROLES));
+    let before = applied().await;
+    block_in_place(|| {
+        std::thread::scope(|scope| {
+            for number in 0..ROLES {
+                scope.spawn(move || add_role(number));
+            }
+        });
+    });
+
+    // The leader may write an entry of its own meanwhile.
+    let entries = applied().await - before;
+    assert!(entries <= ROLES + 2, "{entries} entries");
+}
+
 /// Go's client would give the watch up after an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
