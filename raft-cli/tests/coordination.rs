@@ -421,8 +421,8 @@ fn everything_that_waits_ends_when_the_cluster_is_replaced() {
         start(&["elect", "--observe", "job"]),
         start(&["watch", "a"]),
     ];
-    // Each client in the queue watches its own key, and the one before it.
-    wait_until("all wait", || world.cluster.watches() == 1 + 2 + 2 + 1 + 1);
+    // The holder has one watch too.
+    wait_until("all wait", || world.cluster.watches() == 1 + waiting.len());
     world.cluster.replace();
     for (arguments, process) in waiting {
         let ended = process.wait_with_output().unwrap();

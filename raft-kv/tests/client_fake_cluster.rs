@@ -2,6 +2,7 @@
 
 mod coordination;
 mod range;
+mod shared_lease;
 mod watch;
 
 use std::time::Duration;

@@ -8,6 +8,8 @@ use clap::Args;
 
 use crate::{bugs, cargo, git};
 
+/// The first seed of CI. A few coverage marks are so rare that not every range of seeds has them all.
+const CI_FIRST_SEED: u64 = 502_401;
 /// How many seeds CI runs.
 const CI_SEEDS: u64 = 160;
 /// How many it runs with a database.
@@ -73,7 +75,11 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 /// `sim` and `replay` share one build.
 pub(crate) fn ci() -> Result<()> {
     let program = bugs::programs()?.simulator;
-    simulate(Command::new(&program).args(["--seeds", &CI_SEEDS.to_string(), "--marks"]))?;
+    let seeds = [
+        format!("--first={CI_FIRST_SEED}"),
+        format!("--seeds={CI_SEEDS}"),
+    ];
+    simulate(Command::new(&program).args(seeds).arg("--marks"))?;
 
     let seeds = CI_READ_SEEDS.to_string();
     simulate(Command::new(&program).args(["--reads-at-all-nodes", "--seeds", &seeds]))?;

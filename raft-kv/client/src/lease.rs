@@ -16,7 +16,6 @@ use raft_kv_api::{
     LeaseRequest, Operation, Refusal, Reply, RequestError, Revision, Revoke, RevokeReply,
 };
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Client;
@@ -80,8 +79,9 @@ pub struct Lease {
     ttl: Duration,
     client: Client,
     clock: Arc<LeaseClock>,
-    /// Sending a value leaves the lease as it is. Dropping the sender revokes it.
-    leave: oneshot::Sender<()>,
+    /// Sending a value leaves the lease as it is. Dropping the sender revokes it. None if this is
+    /// only a [share](Lease::share) of the lease.
+    leave: Option<oneshot::Sender<()>>,
 }
 
 impl Lease {
@@ -132,41 +132,36 @@ impl Lease {
     /// # Errors
     /// See [`WriteError`]. The lease is not renewed any more in any case. If it has ended
     /// already, the error is [`Refusal::NoSuchLease`].
-    pub async fn revoke(self) -> Result<Revoked, WriteError> {
-        let Lease {
-            id, client, leave, ..
-        } = self;
-        // The renewal task may have ended with the lease.
-        let _ = leave.send(());
-        client.revoke(id).await
+    pub async fn revoke(mut self) -> Result<Revoked, WriteError> {
+        self.stop_renewing();
+        // First, so that the locks that share the lease are lost before others can get them.
+        self.clock.end();
+        self.client.revoke(self.id).await
     }
 
     /// Stops renewing the lease, without revoking it. It expires after its time to live, unless
     /// [`Client::keep_alive`] renews it.
-    pub fn into_id(self) -> LeaseId {
-        let _ = self.leave.send(());
+    pub fn into_id(mut self) -> LeaseId {
+        self.stop_renewing();
         self.id
     }
 
-    /// Marks the lease as lost and revokes it when `condition` is ready. Dropping the result stops
-    /// that.
-    pub(super) fn lost_when(
-        &self,
-        condition: impl Future<Output = ()> + Send + 'static,
-    ) -> JoinSet<()> {
-        let client = self.client.clone();
-        let id = self.id;
-        let clock = self.clock.clone();
+    fn stop_renewing(&mut self) {
+        if let Some(leave) = self.leave.take() {
+            // The renewal task may have ended with the lease.
+            let _ = leave.send(());
+        }
+    }
 
-        let mut task = JoinSet::new();
-        task.spawn(async move {
-            condition.await;
-            // Marked as lost first, because the revocation can take long.
-            clock.end();
-            // If this fails, the lease expires.
-            let _ = client.revoke(id).await;
-        });
-        task
+    /// Another handle to the lease, which does not keep it alive.
+    pub(super) fn share(&self) -> Lease {
+        Lease {
+            id: self.id,
+            ttl: self.ttl,
+            client: self.client.clone(),
+            clock: self.clock.clone(),
+            leave: None,
+        }
     }
 
     /// Marks the lease as lost and revokes it.
@@ -178,12 +173,9 @@ impl Lease {
 
     /// Revokes the lease within this time, or lets it expire. Returns the failure if no node
     /// answered.
-    pub(super) async fn give_up(self, within: Duration) -> Option<Failure> {
-        let Lease {
-            id, client, leave, ..
-        } = self;
-        let _ = leave.send(());
-        match client.timeout(within).revoke(id).await {
+    pub(super) async fn give_up(mut self, within: Duration) -> Option<Failure> {
+        self.stop_renewing();
+        match self.client.timeout(within).revoke(self.id).await {
             Err(WriteError::NotApplied(failure) | WriteError::Unknown(failure)) => {
                 (failure.cause == Cause::Deadline).then_some(failure)
             }
@@ -270,7 +262,7 @@ impl LeaseClock {
 }
 
 /// The part of a time to live that a client may rely on.
-fn less_margin(ttl: Duration) -> Duration {
+pub fn less_margin(ttl: Duration) -> Duration {
     ttl - ttl / MARGIN
 }
 
@@ -314,14 +306,10 @@ async fn renew_until_dropped(
             }
             Err(LeaseError::Ended) => return clock.end(),
             // The lease has ended with its cluster.
-            Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::OtherCluster => {
-                clock.end();
-                break;
-            }
+            Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::OtherCluster => break,
             Err(LeaseError::Refused(_) | LeaseError::Unavailable(_)) => {
                 // As long as the lease lives, the next renewal may succeed.
                 if clock.remaining().is_zero() {
-                    clock.end();
                     break;
                 }
             }
@@ -329,7 +317,8 @@ async fn renew_until_dropped(
     }
 
     // The holder has dropped or lost the lease. Revoke it, so that other clients need not wait
-    // until it expires.
+    // until it expires. Before that, the locks that share it are lost.
+    clock.end();
     let _ = client.timeout(ttl.min(REVOKE_TIMEOUT)).revoke(id).await;
 }
 
@@ -395,7 +384,7 @@ impl Client {
             ttl,
             client,
             clock,
-            leave,
+            leave: Some(leave),
         })
     }
 

@@ -9,8 +9,8 @@ use raft_net_tcp::Transport;
 use raft_node_client::LocalNode;
 
 pub use crate::cluster::backup_first;
-pub use crate::lease::{all_leases, lease_request};
-pub use crate::lock::key_changed;
+pub use crate::lease::{all_leases, lease_request, less_margin};
+pub use crate::lock::Contender;
 pub use crate::read::{NO_KEYS, Readable, read, read_first};
 pub use crate::watch::{open_watch, watch_started};
 pub use crate::write::write;

@@ -1,18 +1,21 @@
-//! Locks and elections on behalf of clients. They use the same keys as the recipe of etcd's Go
-//! clients and [`raft_kv_client::Lock`], so all of them exclude each other.
+//! Locks and elections on behalf of clients. They follow the recipe of [`raft_kv_client::Lock`],
+//! with the keys of etcd's Go clients, so all of them exclude each other.
+//!
+//! As in etcd, two calls with the same name and lease share a key, so both hold the lock.
 
 use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{
-    CommandReply, Condition, Delete, Header, KeyRange, KeyValue, KvError, LeaseId, Operation, Put,
-    Query, QueryReply, RequestError, Revision, SortBy, Step, StepReply, Transaction,
-    TransactionReply,
+    CommandReply, Condition, Delete, Header, KeyRange, KeyValue, LeaseId, Operation, Put, Step,
+    Transaction, TransactionReply,
 };
-use raft_kv_client::raw::{key_changed, lock_queue, read, write};
-use raft_kv_client::{Client, LeaseError, ReadError, WatchError};
-use tokio::time::{sleep, sleep_until};
+use raft_kv_client::raw::lock_queue::{self, Entered, Entry, Turn};
+use raft_kv_client::raw::{Contender, less_margin, read, write};
+use raft_kv_client::{Client, LeaseError, WatchError};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{
     ELECTION_NO_LEADER, ELECTION_NOT_LEADER, INVALID_TOKEN, KEY_NOT_PROVIDED, LEADER_NOT_PROVIDED,
@@ -35,11 +38,10 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// A client's key in the queue of a lock or an election.
 struct QueuedKey {
     client: Client,
-    key: Bytes,
-    lease: LeaseId,
-    /// The create revision of the key.
-    revision: Revision,
-    /// The value when the client entered the queue.
+    contender: Contender,
+    /// The state in which the client has entered the queue.
+    entered: Header,
+    /// The value of the key at that time.
     value: Bytes,
     is_kept: bool,
 }
@@ -50,83 +52,79 @@ impl Drop for QueuedKey {
         if self.is_kept {
             return;
         }
+
         let client = self.client.clone();
-        let leaving = self.delete();
-        // If this fails, the key is deleted when its lease ends.
+        let leaving = self.contender.position().leave();
+        // If this fails, the key is deleted when its lease ends. A later attempt could delete the
+        // key after the client has called again, at another node, and holds the lock with it.
         tokio::spawn(async move { write(&client, leaving).await.map(drop) });
     }
 }
 
 impl QueuedKey {
-    fn delete(&self) -> Operation {
-        let keys = KeyRange::Key(self.key.clone());
-        // Another client may have created the key again.
-        let is_own = Condition::create_revision(self.key.clone(), self.revision);
-        let delete = Delete {
-            keys,
-            want_previous: false,
-        };
-        Operation::Delete(delete, vec![is_own])
+    fn own(&self) -> &KeyValue {
+        self.contender.position().own()
     }
 
-    /// Waits until all keys before this one are deleted.
-    async fn reached(&self, name: &Bytes) -> Result<Header, Status> {
-        // Each client waits only for the key before its own, so a deletion wakes only one of them.
-        let before = Query {
-            sort_by: SortBy::CreateRevision,
-            reverse: true,
-            max_create_revision: self.revision - 1,
-            limit: 1,
-            keys_only: true,
-            ..Query::new(lock_queue::keys(name))
-        };
-
+    /// Waits until all keys before this key are deleted.
+    async fn reached(&mut self, mut renewals: watch::Receiver<Renewals>) -> Result<(), Status> {
+        let mut known_lapses = 0;
         loop {
-            let (header, found) = self.read_patiently(&before).await?;
-            let Some(before) = found.kvs.first() else {
-                return self.still_exists(header).await;
-            };
-            match key_changed(&self.client, before, header.revision).await {
-                Ok(()) | Err(WatchError::Compacted { .. }) => {}
-                Err(
-                    WatchError::Unavailable(_)
-                    | WatchError::Refused(RequestError::App(KvError::TooManyWatches)),
-                ) => sleep(PAUSE).await,
-                Err(error) => return Err(error.into()),
+            let Renewals { lease_end, lapses } = *renewals.borrow_and_update();
+            // The client may have granted the lease again, with the same id and without this key.
+            if lapses > known_lapses {
+                known_lapses = lapses;
+                self.contender.forget();
             }
-        }
-    }
 
-    /// Someone may have deleted the key while its client was waiting.
-    async fn still_exists(&self, reached: Header) -> Result<Header, Status> {
-        let own = Query::new(KeyRange::Key(self.key.clone()));
-        let (_, found) = self.read_patiently(&own).await?;
+            let position = self.contender.position();
+            let remaining = lease_end.map_or(Duration::ZERO, |end| end - Instant::now());
+            match position.turn(remaining) {
+                Turn::Acquired => return Ok(()),
+                Turn::Lost if position.is_gone() => return Err(NO_SUCH_LEASE),
+                // If the lease may have ended, its next renewal tells.
+                Turn::Lost | Turn::Waiting => {}
+            }
 
-        let exists = |kv: &KeyValue| kv.create_revision == self.revision;
-        if found.kvs.first().is_some_and(exists) {
-            Ok(reached)
-        } else {
-            Err(NO_SUCH_LEASE)
-        }
-    }
-
-    /// Reads until there is an answer. An error would cost the client its position in the queue.
-    async fn read_patiently(&self, query: &Query) -> Result<(Header, QueryReply), Status> {
-        loop {
-            match read(&self.client, query.clone(), false).await {
-                Err(ReadError::Unavailable(_)) => sleep(PAUSE).await,
-                answered => return Ok(answered?),
+            let is_first = position.is_first();
+            tokio::select! {
+                biased;
+                advanced = self.contender.advance() => match advanced {
+                    Ok(()) => {}
+                    // An error would cost the client its position in the queue.
+                    Err(WatchError::Unavailable(_)) => sleep(PAUSE).await,
+                    Err(error) => return Err(error.into()),
+                },
+                Ok(()) = renewals.changed(), if is_first => {}
             }
         }
     }
 }
 
+/// What the renewals of a lease have proven.
+#[derive(Clone, Copy, Default)]
+struct Renewals {
+    /// Until when the lease certainly exists. None before the first renewal.
+    lease_end: Option<Instant>,
+    /// How often that time had passed before the next renewal was answered.
+    lapses: u64,
+}
+
 /// Renews a lease until it is gone.
-async fn keep_alive(client: &Client, lease: LeaseId) {
+async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<Renewals>) {
     loop {
+        let requested_at = Instant::now();
         match client.keep_alive(lease).await {
-            // Early enough to try again if a renewal fails.
-            Ok(ttl) => sleep(ttl / 3).await,
+            Ok(ttl) => {
+                renewals.send_modify(|renewals| {
+                    let before = renewals.lease_end.replace(requested_at + less_margin(ttl));
+                    if before.is_some_and(|end| end <= Instant::now()) {
+                        renewals.lapses += 1;
+                    }
+                });
+                // Early enough to try again if a renewal fails.
+                sleep_until(requested_at + ttl / 3).await;
+            }
             Err(LeaseError::Ended) => return,
             Err(_) => sleep(PAUSE).await,
         }
@@ -142,37 +140,32 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
         lease => lease.cast_unsigned(),
     };
 
-    let key = lock_queue::key(&name, lease);
-    let own = || Step::Get(Query::new(KeyRange::Key(key.clone())));
-    let holder = || Step::Get(lock_queue::holder_query(&name));
-    let put = Put {
+    let entry = Entry {
+        key: lock_queue::key(&name, lease),
+        name,
         lease,
-        ..Put::new(key.clone(), value)
+        value,
+        only_if_free: false,
     };
-    let enter = Transaction {
-        conditions: vec![Condition::absent(key.clone())],
-        then: vec![Step::Put(put), own(), holder()],
-        otherwise: vec![own(), holder()],
+    let (header, reply) = execute(&call.client, entry.transaction()).await?;
+    let (position, value) = match entry.entered(&reply) {
+        Some(Entered::Created(position)) => (position, entry.value),
+        Some(Entered::Found { position, value }) => (position, value),
+        Some(Entered::Taken { .. }) | None => return Err(UNEXPECTED),
     };
-    let (_, reply) = execute(&call.client, enter).await?;
 
-    let [.., StepReply::Got(own), StepReply::Got(holder)] = reply.steps.as_slice() else {
-        return Err(UNEXPECTED);
-    };
-    let own = own.kvs.first().ok_or(UNEXPECTED)?;
-    let is_held = holder.kvs.first().is_some_and(|holder| holder.key == key);
+    // The client may wait for as long as it likes.
+    let client = call.lasting().client;
     Ok(QueuedKey {
-        // The client may wait for as long as it likes.
-        client: call.lasting().client,
-        revision: own.create_revision,
-        value: own.value.clone(),
-        key,
-        lease,
-        is_kept: !reply.succeeded && is_held,
+        is_kept: !reply.succeeded && position.is_first(),
+        contender: Contender::new(client.clone(), position),
+        client,
+        entered: header,
+        value,
     })
 }
 
-/// Enters a queue, and waits until the client's key is the first. The caller has to keep the place.
+/// Enters a queue, and waits until the client's key is the first. The caller has to keep the key.
 async fn acquire(
     call: &Call,
     name: &Bytes,
@@ -182,7 +175,15 @@ async fn acquire(
     // A task, because the client may leave before the answer comes. Then the task drops the
     // `QueuedKey`, which deletes the key.
     let entered = tokio::spawn(enter(call.clone(), name.clone(), lease, value.clone()));
-    let queued = entered.await.map_err(|_| UNEXPECTED)??;
+    let mut queued = entered.await.map_err(|_| UNEXPECTED)??;
+    // As in etcd, the client itself knows how long its lease lasts.
+    if queued.contender.position().is_first() {
+        return Ok((queued.entered, queued));
+    }
+
+    let (renewed, renewals) = watch::channel(Renewals::default());
+    let client = queued.client.clone();
+    let lease = queued.own().lease;
 
     let mut closing = call.connection.closing.clone();
     let too_late = async {
@@ -191,15 +192,24 @@ async fn acquire(
             None => pending().await,
         }
     };
-    let header = tokio::select! {
-        reached = queued.reached(name) => reached?,
-        () = keep_alive(&queued.client, queued.lease) => return Err(NO_SUCH_LEASE),
+    tokio::select! {
+        biased;
+        () = keep_alive(&client, lease, renewed) => return Err(NO_SUCH_LEASE),
+        reached = queued.reached(renewals) => reached?,
         () = too_late => return Err(TIMED_OUT),
         _ = closing.changed() => return Err(STOPPING),
         true = call.is_removed_later() => return Err(REMOVED),
         () = call.token_ended() => return Err(INVALID_TOKEN),
-    };
-    Ok((header, queued))
+    }
+
+    let revision = queued.contender.position().seen();
+    Ok((
+        Header {
+            revision,
+            ..queued.entered
+        },
+        queued,
+    ))
 }
 
 async fn execute(
@@ -217,7 +227,7 @@ pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockRespons
     queued.is_kept = true;
     Ok(LockResponse {
         header: call.header(&header, header.revision),
-        key: queued.key.clone(),
+        key: queued.own().key.clone(),
     })
 }
 
@@ -243,9 +253,9 @@ pub(crate) async fn campaign(
     let call = call.lasting();
     let leader = LeaderKey {
         name,
-        key: queued.key.clone(),
-        rev: queued.revision.cast_signed(),
-        lease: queued.lease.cast_signed(),
+        key: queued.own().key.clone(),
+        rev: queued.own().create_revision.cast_signed(),
+        lease: queued.own().lease.cast_signed(),
     };
 
     // A client that campaigns again with the same lease may have another value now.

@@ -175,7 +175,7 @@ marks! {
     LockKeyReplaced,
     /// A holder was told that another client put its key again without the lease.
     LockLeaseRemoved,
-    /// A client read its key in the queue of a lock, because its watch missed some changes.
+    /// A client read its position in the queue of a lock again.
     LockKeyRead,
     /// A client got a lock while a former holder was not yet told that its key was changed.
     FormerHolderUntold,

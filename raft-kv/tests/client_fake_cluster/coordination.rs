@@ -11,7 +11,7 @@ use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-async fn until(cluster: &FakeCluster, holds: impl Fn(&Sessions<Store>) -> bool) {
+pub(super) async fn until(cluster: &FakeCluster, holds: impl Fn(&Sessions<Store>) -> bool) {
     soon(async {
         while !cluster.store(&holds) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -21,7 +21,7 @@ async fn until(cluster: &FakeCluster, holds: impl Fn(&Sessions<Store>) -> bool) 
 }
 
 /// Returns the keys in the queue of a lock. The first one holds the lock.
-fn queued(store: &Store, lock: &str) -> Vec<KeyValue> {
+pub(super) fn queued(store: &Store, lock: &str) -> Vec<KeyValue> {
     let all = Query {
         sort_by: SortBy::CreateRevision,
         ..Query::new(queue::keys(lock.as_bytes()))
@@ -30,7 +30,7 @@ fn queued(store: &Store, lock: &str) -> Vec<KeyValue> {
 }
 
 /// Returns the number of clients that hold or wait for a lock.
-fn contenders(cluster: &FakeCluster, lock: &str) -> usize {
+pub(super) fn contenders(cluster: &FakeCluster, lock: &str) -> usize {
     cluster.store(|store| queued(store, lock).len())
 }
 
@@ -612,9 +612,9 @@ async fn the_error_names_a_key_that_blocks_a_lock_forever() {
     assert_eq!(error, LockError::Blocked { key });
 }
 
-/// A client that gets the lock sends 8 requests: it grants and revokes a lease, enters the queue,
-/// reads it once, and starts and ends two watches. If a client gives up, only the next one reads
-/// the queue again.
+/// A client at the back sends 10 requests: it grants and revokes a lease, enters the queue, reads it
+/// once, and starts and ends three watches. If a client gives up, one other client reads the queue
+/// again.
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_thousand_contenders_send_a_bounded_number_of_requests_each() {
@@ -652,5 +652,5 @@ async fn a_thousand_contenders_send_a_bounded_number_of_requests_each() {
     }
     let requests = cluster.requests(1) - before;
     println!("{requests} requests of {CONTENDERS} contenders");
-    assert!(requests <= 10 * CONTENDERS as u64, "{requests} requests");
+    assert!(requests <= 11 * CONTENDERS as u64, "{requests} requests");
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::{Acquire, Lock, LockError};
 use serde_json::json;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use self::command::Signals;
 pub(crate) use self::command::run_helper;
@@ -136,13 +136,13 @@ impl Request {
         match acquired {
             Ok((Acquired::Interrupted(status), _)) => Ok(status),
             Ok((Acquired::Lock(lock), signals)) if has_command => {
-                match self.run_command(context, lock, signals).await {
+                match self.run_command(context, *lock, signals).await {
                     Ok(status) => Ok(status),
                     Err(failure) => report_failure(context, failure, FAILED),
                 }
             }
             Ok((Acquired::Lock(lock), signals)) => {
-                self.hold_until_signal(context, lock, signals).await
+                self.hold_until_signal(context, *lock, signals).await
             }
             // The exit status normally belongs to the command, so failures of `lock` use the
             // statuses that `timeout` reserves.
@@ -185,7 +185,7 @@ impl Request {
         let interruption = async { interrupt = Some(signals.next().await) };
         let result = acquire.acquire_unless(interruption).await;
         match (result, interrupt) {
-            (Ok(lock), _) => Ok(Acquired::Lock(lock)),
+            (Ok(lock), _) => Ok(Acquired::Lock(Box::new(lock))),
             (Err(LockError::GivenUp), Some(signal)) => {
                 Ok(Acquired::Interrupted(status_of_signal(signal)))
             }
@@ -207,8 +207,11 @@ impl Request {
         }
 
         tokio::select! {
-            () = lock.lost() => {
-                abandon(lock).await;
+            loss = until_lost(&lock) => {
+                // After an expiry, the cluster is probably unreachable, and the exit must not wait.
+                if loss == Loss::Removed {
+                    abandon(lock).await;
+                }
                 Err(lost(context, "the lock was lost; another client may hold it now"))
             }
             _ = signals.next() => tokio::select! {
@@ -236,6 +239,29 @@ impl Request {
         }
         // A script may wait for the token, while this process continues to hold the lock.
         output.flush()
+    }
+}
+
+/// How a lock was lost.
+#[derive(PartialEq)]
+enum Loss {
+    /// Its key was deleted, or its lease was revoked.
+    Removed,
+    /// Its time to live has passed without a renewal.
+    Expired,
+}
+
+async fn until_lost(lock: &Lock) -> Loss {
+    let mut expiry = Instant::now() + lock.remaining();
+    while !lock.is_lost() {
+        expiry = expiry.max(Instant::now() + lock.remaining());
+        lock.renewed().await;
+    }
+
+    if Instant::now() < expiry {
+        Loss::Removed
+    } else {
+        Loss::Expired
     }
 }
 
@@ -268,7 +294,7 @@ fn describe_holder() -> String {
 
 /// The result of waiting for a lock.
 enum Acquired {
-    Lock(Lock),
+    Lock(Box<Lock>),
     /// A signal arrived first. This is the exit status.
     Interrupted(u8),
 }

@@ -1,9 +1,11 @@
 //! Checks leases and locks (I16).
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use raft_kv_api::{
-    self as api, CommandReply, Condition, Event, Expire, Field, KeyRange, PutReply, Reply,
-    Revision, Token, TransactionReply,
+    self as api, CommandReply, Condition, Event, Expire, Field, PutReply, Reply, Revision, Token,
+    TransactionReply,
 };
 use raft_kv_client::raw::lock_queue as queue;
 use raft_kv_client::raw::machine::{Ask, End, Read, WatchMessage};
@@ -21,6 +23,7 @@ use crate::invariants::hold;
 use crate::world::Checked;
 
 const NAME_HOLDER: &str = "I16 a lock has one holder";
+const NAME_FIRST: &str = "I16 a holder was the first of the queue";
 const NAME_TOKEN: &str = "I16 fencing tokens increase";
 const NAME_LEASE: &str = "I16 a lease lasts its full time";
 const NAME_END: &str = "I16 a lease expires if it is not renewed";
@@ -115,8 +118,16 @@ impl LockChecker<'_> {
             all.map(|belief| (belief, loss(belief, oracle))).collect();
         beliefs.sort_by_key(|(belief, _)| belief.token);
 
+        let first_since = first_since(lock, oracle);
         for (at, (belief, lost)) in beliefs.iter().enumerate() {
             marks.hit(Mark::LockHeld);
+
+            let was_first = first_since.get(&belief.token).is_some_and(|&since| {
+                let had_key = lost.as_ref().is_none_or(|lost| since < lost.revision);
+                had_key && oracle.is_made(since, belief.from)
+            });
+            hold(was_first, NAME_FIRST, || format!("{belief:?} was not"))?;
+
             if let Some(lost) = lost {
                 self.believes_no_news(belief, lost, marks)?;
             }
@@ -181,8 +192,8 @@ impl LockChecker<'_> {
         })
     }
 
-    /// Returns when a client learned about a change of its key: from its watch, or by reading the
-    /// key after the watch missed some changes.
+    /// Returns when a client learned about a change of its key: from its watch, or by reading its
+    /// position after the watch missed some changes.
     fn told_at(&self, belief: &Belief, revision: Revision) -> Option<Time> {
         let own = queue::key(&belief.lock, belief.lease);
         let client = |locker: &&&Locker| locker.number == belief.client;
@@ -199,7 +210,7 @@ impl LockChecker<'_> {
             let (at, end) = operation.ended.as_ref()?;
             let is_own = operation.client == belief.client
                 && matches!(&operation.ask, Ask::Read { read: Read::Query(query), .. }
-                    if query.keys == KeyRange::Key(own.clone()));
+                    if query.max_create_revision == belief.token);
             match end {
                 End::Replied { header, .. } if is_own && header.revision >= revision => Some(*at),
                 _ => None,
@@ -224,6 +235,27 @@ impl LockChecker<'_> {
 
         belief.given_up.is_none_or(|given_up| at < given_up) && held.any(relies)
     }
+}
+
+/// Returns the revision at which each key of a lock became the first of the queue, by its token.
+fn first_since(lock: &Bytes, oracle: &Oracle) -> BTreeMap<Token, Revision> {
+    let keys = queue::keys(lock);
+    let mut queue: BTreeMap<&Bytes, Token> = BTreeMap::new();
+    let mut first_since = BTreeMap::new();
+
+    for revision in 1..=oracle.newest() {
+        let events = oracle.changes(revision).iter();
+        for event in events.filter(|event| keys.contains(key(event))) {
+            match event {
+                Event::Put { kv, .. } => queue.insert(&kv.key, kv.create_revision),
+                Event::Deleted { previous } => queue.remove(&previous.key),
+            };
+        }
+        if let Some(&token) = queue.values().min() {
+            first_since.entry(token).or_insert(revision);
+        }
+    }
+    first_since
 }
 
 /// Returns the first change by which the holder's key lost its place in the queue or its lease.
@@ -270,8 +302,8 @@ fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> 
             read: Read::Query(query),
             ..
         } = &operation.ask
-            && let KeyRange::Key(key) = &query.keys
-            && queue::keys(lock).contains(key)
+            && query.keys == queue::keys(lock)
+            && query.max_create_revision != 0
         {
             marks.hit(Mark::LockKeyRead);
         }
@@ -318,9 +350,10 @@ fn guards(ask: &Ask, lock: &Bytes) -> Option<Token> {
     };
 
     conditions.iter().find_map(|condition| match condition {
+        // With the create revision 0, a client enters the queue.
         Condition {
             keys: api::KeyRange::Key(key),
-            field: Field::CreateRevision(token),
+            field: Field::CreateRevision(token @ 1..),
             ..
         } if queue::keys(lock).contains(key) => Some(*token),
         _ => None,

@@ -2,14 +2,13 @@
 
 use bytes::Bytes;
 use raft_kv_api::{
-    Condition, Delete, Field, Grant, KeyRange, KeyValue, LeaseRequest, Operation, Put, Relation,
-    Step, Transaction,
+    Condition, Delete, Field, Grant, KeyRange, KeyValue, LeaseRequest, Operation, Put, Query,
+    Relation, Step, Transaction,
 };
-use raft_kv_client::raw::lock_queue as queue;
+use raft_kv_client::raw::lock_queue::{self as queue, Entry, Position};
 use raft_kv_client::raw::machine::{Ask, Machine, Read};
 
 use super::locker::{Locker, Stage, Won};
-use super::plain::query;
 use super::user::NewRequest;
 use crate::event_queue::Time;
 
@@ -28,6 +27,12 @@ impl Locker {
         let lease = self.lease();
         let won = self.won.clone();
 
+        if let Some(query) = self.position.as_ref().and_then(Position::query) {
+            let limit = self.read_limit;
+            let read = Read::Query(Query { limit, ..query });
+            return Some(NewRequest::of(Ask::Read { read, stale: false }));
+        }
+
         let ask = match self.stage {
             Stage::Idle => {
                 // Most clients want the same lock, so that they have to wait.
@@ -40,31 +45,24 @@ impl Locker {
                 which => match won {
                     // It does not hold that lock any more.
                     Some(won) if which == 1 => self.guarded_put(&won),
-                    _ => {
-                        let value = format!("{}.{}", self.number, self.asked);
-                        let enter = queue::enter(&self.lock, lease, value.into());
-                        Ask::Write(Operation::Transaction(enter))
-                    }
+                    _ => self.enter(),
                 },
             },
-            Stage::Waiting { token } => match self.watches.before().cloned() {
-                None => Ask::Read {
-                    read: Read::Query(queue::position_query(&self.lock, token)),
-                    stale: false,
-                },
-                Some(before) => match self.rng.u8(0..48) {
+            Stage::Waiting => {
+                let position = self.position.clone()?;
+                let before = position.ahead().first()?;
+                match self.rng.u8(0..48) {
                     0..=3 => self.leased_put(lease),
                     4..=7 => {
-                        let leave = Ask::Write(self.leave());
                         self.give_up(now, machine);
-                        leave
+                        Ask::Write(position.leave())
                     }
                     // A key without a lease does not go away by itself.
-                    which if which == 8 || before.lease == 0 => self.tamper(&before),
+                    which if which == 8 || before.lease == 0 => self.tamper(before),
                     _ => return None,
-                },
-            },
-            Stage::Holding { .. } => match (self.rng.u8(0..8), won) {
+                }
+            }
+            Stage::Holding => match (self.rng.u8(0..8), won) {
                 (0..=2, Some(won)) => self.guarded_put(&won),
                 (3 | 4, Some(won)) => self.guarded_transaction(&won, lease),
                 (5, _) => self.leased_put(lease),
@@ -83,6 +81,25 @@ impl Locker {
         Some(NewRequest::of(ask))
     }
 
+    /// Returns its request to join the queue.
+    pub(super) fn entry(&self) -> Entry {
+        Entry {
+            name: self.lock.clone(),
+            key: queue::key(&self.lock, self.lease()),
+            lease: self.lease(),
+            value: format!("{}.{}", self.number, self.asked).into(),
+            only_if_free: self.asked.is_multiple_of(8),
+        }
+    }
+
+    fn enter(&self) -> Ask {
+        let mut transaction = self.entry().transaction();
+        if let Some(Step::Get(query)) = transaction.then.last_mut() {
+            query.limit = self.read_limit;
+        }
+        Ask::Write(Operation::Transaction(transaction))
+    }
+
     fn grant(&mut self) -> Grant {
         Grant {
             ttl_ms: self.rng.u64(1000..4000),
@@ -94,10 +111,12 @@ impl Locker {
     /// Changes the key of another client, which loses the lock or its place in the queue by that. A
     /// key without a lease would block the lock for ever, so it is deleted.
     fn tamper(&mut self, other: &KeyValue) -> Ask {
-        let delete = Step::Delete(Delete {
-            keys: KeyRange::Key(other.key.clone()),
-            want_previous: false,
-        });
+        let delete = |key: Bytes| {
+            Step::Delete(Delete {
+                keys: KeyRange::Key(key),
+                want_previous: false,
+            })
+        };
         let value: Bytes = format!("{}.{}", self.number, self.asked).into();
         let put = |lease| {
             Step::Put(Put {
@@ -106,9 +125,11 @@ impl Locker {
             })
         };
 
-        let then = match (other.lease, self.rng.u8(0..3)) {
-            (0, _) | (_, 0) => vec![delete],
-            (lease, 1) => vec![delete, put(lease)],
+        let then = match (other.lease, self.rng.u8(0..4)) {
+            (0, _) | (_, 0) => vec![delete(other.key.clone())],
+            (lease, 1) => vec![delete(other.key.clone()), put(lease)],
+            // It must not get the lock, because it loses its own key in the same revision.
+            (_, 2) => vec![delete(other.key.clone()), delete(self.entry().key)],
             _ => vec![put(0)],
         };
 
@@ -133,15 +154,6 @@ impl Locker {
             },
             vec![won.holds()],
         ))
-    }
-
-    /// Deletes its key in the queue.
-    pub(super) fn leave(&self) -> Operation {
-        let delete = Delete {
-            keys: KeyRange::Key(queue::key(&self.lock, self.lease())),
-            want_previous: false,
-        };
-        Operation::Delete(delete, Vec::new())
     }
 
     fn guarded_transaction(&mut self, won: &Won, lease: u64) -> Ask {
@@ -199,14 +211,6 @@ impl Locker {
 pub(super) fn lease_request(request: LeaseRequest) -> Ask {
     Ask::Read {
         read: Read::Lease(request),
-        stale: false,
-    }
-}
-
-/// Reads one key.
-pub(super) fn read_key(key: &Bytes) -> Ask {
-    Ask::Read {
-        read: Read::Query(query(KeyRange::Key(key.clone()), 0)),
         stale: false,
     }
 }

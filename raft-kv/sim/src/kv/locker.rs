@@ -9,15 +9,15 @@ use bytes::Bytes;
 use fastrand::Rng;
 use raft_kv_api::{
     CommandReply, Delete, Grant, GrantReply, KeyRange, KvError, KvReply, LeaseReply, LeaseRequest,
-    Operation, Reply, RequestError, Revision, Revoke, Token,
+    Operation, Reply, RequestError, Revoke, Token,
 };
 use raft_kv_client::Cause;
-use raft_kv_client::raw::lock_queue::{self as queue, QueuePosition};
+use raft_kv_client::raw::lock_queue::{self as queue, Entered, Position, Turn};
 use raft_kv_client::raw::machine::{Ask, End, Machine, Read, WatchKey, WatchMessage};
 
 use super::held_leases::{Belief, HeldLease};
-use super::lock_requests::{LOCKS, lease_request, read_key};
-use super::lock_watches::{KeyWatches, News};
+use super::lock_requests::{LOCKS, lease_request};
+use super::lock_watches::QueueWatches;
 use super::user::NewRequest;
 use crate::event_queue::Time;
 use crate::random::until_next;
@@ -30,9 +30,9 @@ pub(super) enum Stage {
     /// It has a lease, but no key in the queue.
     Leased,
     /// Its key is in the queue, after another one.
-    Waiting { token: Token },
+    Waiting,
     /// Its key is the first one in the queue.
-    Holding { token: Token },
+    Holding,
 }
 
 /// A lock that the client got, with the client's key and token.
@@ -60,7 +60,11 @@ pub(super) struct Locker {
     awaits: Option<Time>,
     /// Requests to send at once, besides the steps.
     urgent: Vec<NewRequest>,
-    pub(super) watches: KeyWatches,
+    /// What it knows about the queue, while it waits or holds the lock.
+    pub(super) position: Option<Position>,
+    /// How many keys it reads of the queue. With fewer than usual, a short queue has a back too.
+    pub(super) read_limit: u64,
+    pub(super) watches: QueueWatches,
     keep_at: Time,
     keeping: bool,
     /// It does not renew its lease any more, and waits until it expires.
@@ -85,7 +89,9 @@ impl Locker {
             former: Vec::new(),
             awaits: None,
             urgent: Vec::new(),
-            watches: KeyWatches::default(),
+            position: None,
+            read_limit: rng.u64(2..=4),
+            watches: QueueWatches::default(),
             keep_at: Time::ZERO,
             keeping: false,
             forsakes: false,
@@ -128,7 +134,7 @@ impl Locker {
         let mut wishes = Vec::new();
         if self.held.as_ref().is_some_and(|held| held.until() <= now) {
             // A process that was suspended writes before it looks at the clock.
-            if let Stage::Holding { .. } = self.stage
+            if self.stage == Stage::Holding
                 && let Some(won) = self.won.clone()
                 && self.rng.bool()
             {
@@ -152,9 +158,7 @@ impl Locker {
 
         if self.awaits.is_none() && now >= self.next_at {
             self.next_at = now + until_next(&mut self.rng, self.pause);
-            if let Stage::Holding { .. } = self.stage
-                && now >= self.let_go_at
-            {
+            if self.stage == Stage::Holding && now >= self.let_go_at {
                 wishes.extend(self.let_go(now, machine));
             } else if let Some(wish) = self.step(now, machine) {
                 self.awaits = Some(now);
@@ -169,7 +173,7 @@ impl Locker {
     fn let_go(&mut self, now: Time, machine: &mut Machine) -> Option<NewRequest> {
         let held = self.held.as_ref()?;
         let operation = match self.rng.u8(0..4) {
-            0 | 1 => self.leave(),
+            0 | 1 => self.position.as_ref()?.leave(),
             2 => Operation::Revoke(Revoke { lease: held.lease }),
             _ => {
                 self.forsakes = true;
@@ -186,6 +190,7 @@ impl Locker {
     /// Leaves the queue and gives up the lock.
     pub(super) fn give_up(&mut self, now: Time, machine: &mut Machine) {
         self.watches.stop(now, machine);
+        self.position = None;
 
         if let Some(belief) = self.beliefs.last_mut() {
             belief.given_up.get_or_insert(now);
@@ -219,7 +224,7 @@ impl Locker {
         self.lose(now, machine);
     }
 
-    /// A watch reports something about its key, or about the one before it.
+    /// A watch reports something about the queue.
     pub(super) fn on_watch_message(
         &mut self,
         now: Time,
@@ -227,85 +232,71 @@ impl Locker {
         message: WatchMessage,
         machine: &mut Machine,
     ) {
-        match self.watches.on_watch_message(now, key, message, machine) {
-            Some(News::Lost) => self.lose_key(now, machine),
-            Some(News::Missed) => self.read_missed(),
-            Some(News::Look) => self.next_at = now,
-            None => {}
+        if let Some(position) = &mut self.position {
+            self.watches.on_watch_message(now, key, message, position);
+            self.decide(now, machine);
         }
     }
 
-    /// Reads its key if the watch missed some changes of it.
-    fn read_missed(&mut self) {
-        let missed = self.watches.missed().map(|own| read_key(&own.key));
-        self.urgent.extend(missed.map(NewRequest::of));
+    /// It has entered the queue or read it, and follows the queue from there.
+    fn follow(&mut self, position: Position, now: Time, machine: &mut Machine) {
+        self.watches.start(now, &position, machine);
+        self.position = Some(position);
+        self.decide(now, machine);
     }
 
-    /// It has read a key because the watch missed some changes.
-    fn has_read(&mut self, key: &Bytes, end: &End, now: Time, machine: &mut Machine) {
-        let missed = self.watches.missed().filter(|own| own.key == *key);
-        let Some(own) = missed.cloned() else {
+    /// Does what the recipe decides after an answer.
+    fn decide(&mut self, now: Time, machine: &mut Machine) {
+        let (Some(held), Some(position)) = (&self.held, &self.position) else {
             return;
         };
 
-        match end {
-            End::Replied {
-                header,
-                reply: Reply::App(KvReply::Query(found)),
-            } => match found.kvs.first() {
-                Some(kv) if queue::is_same(&own, kv) => {
-                    self.watches.guard(now, own, header.revision, machine);
-                }
-                _ => self.lose_key(now, machine),
-            },
-            _ => self.read_missed(),
+        match position.turn(held.until().saturating_sub(now)) {
+            Turn::Lost if position.is_gone() => self.lose_key(now, machine),
+            // The lease may have expired. `next_requests` notices that.
+            Turn::Lost => {}
+            Turn::Waiting if position.query().is_some() => {
+                self.watches.stop(now, machine);
+                self.next_at = now;
+            }
+            Turn::Acquired if self.stage == Stage::Waiting => {
+                let token = position.own().create_revision;
+                self.stage = Stage::Holding;
+                self.won = Some(Won {
+                    lock: self.lock.clone(),
+                    key: queue::key(&self.lock, held.lease),
+                    token,
+                });
+
+                self.let_go_at = now + until_next(&mut self.rng, Duration::from_millis(1500));
+                self.beliefs.push(Belief {
+                    client: self.number,
+                    lock: self.lock.clone(),
+                    token,
+                    from: now,
+                    given_up: None,
+                    lease: held.lease,
+                });
+            }
+            Turn::Waiting | Turn::Acquired => {}
         }
     }
 
-    /// An answer shows its place in the queue. None: its key is gone. `seen` is the revision of the
-    /// answer, if that is known.
-    fn stand(
-        &mut self,
-        place: Option<QueuePosition>,
-        seen: Option<Revision>,
-        now: Time,
-        machine: &mut Machine,
-    ) {
-        let (Some(held), Some(QueuePosition { own, before })) = (&self.held, place) else {
-            return self.lose(now, machine);
+    /// Its request to enter the queue has ended.
+    fn entered(&mut self, end: &End, now: Time, machine: &mut Machine) {
+        let entered = match command(end) {
+            Some(CommandReply::Transaction(reply)) => self.entry().entered(reply),
+            _ => None,
         };
 
-        // The lease may have expired. `next_requests` notices that.
-        if held.until() <= now {
-            return;
-        }
-
-        let token = own.create_revision;
-        if self.stage == Stage::Leased {
-            self.watches.guard(now, own, token, machine);
-        }
-
-        if let Some(before) = before {
-            self.stage = Stage::Waiting { token };
-            let seen = seen.unwrap_or(token);
-            self.watches.wait_for(now, before, seen, machine);
-        } else {
-            self.stage = Stage::Holding { token };
-            self.won = Some(Won {
-                lock: self.lock.clone(),
-                key: queue::key(&self.lock, held.lease),
-                token,
-            });
-
-            self.let_go_at = now + until_next(&mut self.rng, Duration::from_millis(1500));
-            self.beliefs.push(Belief {
-                client: self.number,
-                lock: self.lock.clone(),
-                token,
-                from: now,
-                given_up: None,
-                lease: held.lease,
-            });
+        match entered {
+            Some(Entered::Created(position)) => {
+                self.stage = Stage::Waiting;
+                self.follow(position, now, machine);
+            }
+            Some(Entered::Taken { .. }) => {}
+            // Without an answer, it may still enter the queue later. So it needs another lease.
+            Some(Entered::Found { .. }) | None => self.lose(now, machine),
         }
     }
 
@@ -324,15 +315,6 @@ impl Locker {
         } = ask
         {
             return self.kept(*lease, asked, end, now, machine);
-        }
-
-        if let Ask::Read {
-            read: Read::Query(query),
-            ..
-        } = ask
-            && let KeyRange::Key(key) = &query.keys
-        {
-            return self.has_read(key, end, now, machine);
         }
 
         // After it lost a lease, it starts again. Answers to older requests do not matter then.
@@ -357,10 +339,7 @@ impl Locker {
             }
             // The answer to a guarded transaction says nothing about the queue.
             Ask::Write(Operation::Transaction(_)) if self.stage == Stage::Leased => {
-                let lease = self.lease();
-                let place = command(end).and_then(|r| QueuePosition::entered(r, &self.lock, lease));
-                // Without an answer, it may still enter the queue later. So it needs another lease.
-                self.stand(place, None, now, machine);
+                self.entered(end, now, machine);
             }
             Ask::Read {
                 read: Read::Query(_),
@@ -370,9 +349,10 @@ impl Locker {
                     header,
                     reply: Reply::App(KvReply::Query(found)),
                 } = end
+                    && let Some(mut position) = self.position.take()
                 {
-                    let place = QueuePosition::seen(found, &self.lock, self.lease());
-                    self.stand(place, Some(header.revision), now, machine);
+                    position.on_read(found, header.revision);
+                    self.follow(position, now, machine);
                 }
             }
             Ask::Write(Operation::Revoke(Revoke { lease })) if self.holds(*lease) => {

@@ -1,0 +1,449 @@
+//! Acquires a lock: with a lease of its own, or with a lease that the caller shares.
+
+use std::future::pending;
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_api::{CommandReply, KeyValue, LeaseId, Operation};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::contender::Contender;
+use super::shared_key::{SharedKey, fresh_key};
+use super::{Lock, LockError};
+use crate::lock_queue::{self, Entered, Entry, Position, Turn};
+use crate::read::read;
+use crate::write::{WriteError, into_future, unexpected_reply, write};
+use crate::{Cause, Client, Failure, Lease};
+
+/// The default time to live of a lock's lease.
+const TTL: Duration = Duration::from_secs(10);
+/// How long to try to delete the client's key after it gave up waiting.
+const GIVE_UP_MAX: Duration = Duration::from_secs(1);
+
+/// A request for a lock; `.await` acquires it. See [`Client::lock`].
+#[must_use = "call .await to acquire the lock"]
+pub struct Acquire {
+    client: Client,
+    name: Bytes,
+    ttl: Duration,
+    /// The lease that the caller shares, if any.
+    lease: Option<Lease>,
+    value: Bytes,
+    wait: Option<Duration>,
+    once: bool,
+}
+
+impl Acquire {
+    pub(super) fn new(client: Client, name: Bytes) -> Acquire {
+        Acquire {
+            client,
+            name,
+            ttl: TTL,
+            lease: None,
+            value: Bytes::new(),
+            wait: None,
+            once: false,
+        }
+    }
+
+    /// Sets how long the lock outlives a holder that dies. The holder also loses the lock when it
+    /// cannot reach the cluster for this long. Default 10 s, minimum 1 s. Use several times the
+    /// cluster's election timeout.
+    pub fn ttl(mut self, ttl: Duration) -> Acquire {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Binds the lock to an existing lease, instead of granting one. That saves a round trip, and
+    /// many locks need only one renewal. The lease's time to live replaces [`ttl`](Self::ttl).
+    ///
+    /// Releasing the lock leaves the lease alive. If the lease is lost, revoked or dropped, all its
+    /// locks are lost. After [`Lease::into_id`], they are lost within the time to live, even if the
+    /// caller renews the lease. Two acquisitions of one lock exclude each other, even with the same
+    /// lease.
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    /// use raft_kv_client::Client;
+    ///
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let lease = client.grant(Duration::from_secs(10)).await?;
+    /// for account in ["alice", "bob"] {
+    ///     let lock = client.lock(format!("locks/{account}")).lease(&lease).await?;
+    ///     client.put(format!("billed/{account}"), "yes").if_lock(&lock).await?;
+    ///     lock.release().await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn lease(mut self, lease: &Lease) -> Acquire {
+        self.lease = Some(lease.share());
+        self
+    }
+
+    /// Sets the value of the client's key, for others to read. Default empty.
+    pub fn value(mut self, value: impl Into<Bytes>) -> Acquire {
+        self.value = value.into();
+        self
+    }
+
+    /// Waits for at most this long, and up to a second more to leave the queue. Default: no limit.
+    pub fn wait(mut self, wait: Duration) -> Acquire {
+        self.wait = Some(wait);
+        self
+    }
+
+    /// Does not wait: if another client holds the lock or waits for it, the error is
+    /// [`LockError::Taken`].
+    pub fn try_once(mut self) -> Acquire {
+        self.once = true;
+        self
+    }
+
+    /// Acquires the lock. A client that cannot reach the cluster for longer than its time to live
+    /// loses its place, and queues again at the end. With a [shared lease](Self::lease), the error is
+    /// [`LockError::Lost`] instead. Dropping the future leaves the queue, in the background.
+    ///
+    /// # Errors
+    /// See [`LockError`].
+    pub async fn acquire(self) -> Result<Lock, LockError> {
+        self.acquire_unless(pending()).await
+    }
+
+    /// Acquires the lock, unless `given_up` is ready first. Then the error is
+    /// [`LockError::GivenUp`], and the client has left the queue when this returns. A process that
+    /// is about to end needs this: it does not run background tasks to their end.
+    ///
+    /// # Errors
+    /// See [`LockError`].
+    pub async fn acquire_unless(
+        self,
+        given_up: impl Future<Output = ()>,
+    ) -> Result<Lock, LockError> {
+        let deadline = self.wait.and_then(|wait| Instant::now().checked_add(wait));
+        match &self.lease {
+            Some(lease) => self.with_shared_lease(lease, deadline, given_up).await,
+            None => self.with_own_lease(deadline, given_up).await,
+        }
+    }
+
+    fn entry(&self, key: Bytes, lease: &Lease) -> Entry {
+        Entry {
+            name: self.name.clone(),
+            key,
+            lease: lease.id(),
+            value: self.value.clone(),
+            only_if_free: self.once,
+        }
+    }
+
+    async fn with_shared_lease(
+        &self,
+        lease: &Lease,
+        deadline: Option<Instant>,
+        given_up: impl Future<Output = ()>,
+    ) -> Result<Lock, LockError> {
+        if lease.is_lost() {
+            return Err(LockError::Lost);
+        }
+
+        let client = self.client.lasting();
+        let entry = self.entry(fresh_key(&self.name, lease.id()), lease);
+        let (key, entered) = SharedKey::enter(&client, lease.share(), entry);
+
+        let wait_for_lock = async {
+            let enter_by = self.client.deadline();
+            let enter_by = deadline.map_or(enter_by, |deadline| deadline.min(enter_by));
+            let position = match timeout_at(enter_by, entered).await {
+                Ok(Ok(entered)) => created(entered?)?,
+                Ok(Err(_)) => return Err(LockError::Lost),
+                Err(_) => return Err(LockError::Unavailable(client.inner.timed_out())),
+            };
+            wait_for_turn(&client, position, lease, deadline).await
+        };
+        let reached = tokio::select! {
+            biased;
+            reached = wait_for_lock => reached,
+            () = lease.lost() => Err(LockError::Lost),
+            () = given_up => Err(LockError::GivenUp),
+        };
+
+        let error = match reached {
+            Ok(contender) => {
+                let name = self.name.clone();
+                return Ok(Lock::new(client, name, contender, lease.share(), Some(key)));
+            }
+            Err(error) => error,
+        };
+        Err(
+            match (error, key.leave(&client.timeout(GIVE_UP_MAX)).await) {
+                (LockError::TimedOut, Err(WriteError::Unknown(failure))) => {
+                    timed_out(Some(failure))
+                }
+                (error, _) => error,
+            },
+        )
+    }
+
+    /// Grants a lease and waits for the lock. Does both again after an outage.
+    async fn with_own_lease(
+        &self,
+        deadline: Option<Instant>,
+        given_up: impl Future<Output = ()>,
+    ) -> Result<Lock, LockError> {
+        let mut given_up = pin!(given_up);
+
+        // The caller's deadline is for the first requests. It does not limit how long the client
+        // waits for the lock, or holds it.
+        let lasting = self.client.lasting();
+        let mut request_client = &self.client;
+        let mut previous_lease = None;
+
+        loop {
+            let in_time = match deadline {
+                Some(deadline) => request_client.until(deadline.min(request_client.deadline())),
+                None => request_client.clone(),
+            };
+
+            let attempt = Attempt {
+                acquire: self,
+                request_client: &in_time,
+                client: &lasting,
+                deadline,
+                previous_lease,
+            };
+            let error = match attempt.run(given_up.as_mut()).await {
+                Ok(lock) => return Ok(lock),
+                Err(error) => error,
+            };
+
+            let late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            match error {
+                // The caller has waited long enough, whatever the reason was.
+                AttemptError::Outage { unanswered, .. } if late => {
+                    return Err(timed_out(unanswered));
+                }
+                AttemptError::Outage { lease, .. } => {
+                    // Queue again. The caller's deadline was only for the first requests.
+                    request_client = &lasting;
+                    previous_lease = Some(lease);
+                }
+                AttemptError::Failed(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// Why an attempt did not acquire the lock.
+enum AttemptError {
+    Failed(LockError),
+    /// The client was in the queue and could not reach the cluster for longer than this lease
+    /// lives. It queues again.
+    Outage {
+        lease: LeaseId,
+        /// The last request, if it got no answer. None if the cluster answers again.
+        unanswered: Option<Failure>,
+    },
+}
+
+/// The error of a client that has waited long enough. If no node answered its last request, it does
+/// not know whether another client still holds the lock.
+fn timed_out(unanswered: Option<Failure>) -> LockError {
+    unanswered.map_or(LockError::TimedOut, LockError::Unavailable)
+}
+
+/// Whether no node answered in time.
+fn is_timeout(error: &LockError) -> bool {
+    matches!(error, LockError::Unavailable(failure) if failure.cause == Cause::Deadline)
+}
+
+/// One lease, and the key in the queue that lives by it.
+struct Attempt<'a> {
+    acquire: &'a Acquire,
+    /// For the requests until the client is in the queue.
+    request_client: &'a Client,
+    client: &'a Client,
+    deadline: Option<Instant>,
+    /// The lease of the attempt before, if an outage ended that one.
+    previous_lease: Option<LeaseId>,
+}
+
+impl Attempt<'_> {
+    async fn run(
+        &self,
+        mut given_up: Pin<&mut impl Future<Output = ()>>,
+    ) -> Result<Lock, AttemptError> {
+        let lease = tokio::select! {
+            granted = self.grant() => granted.map_err(|error| match (self.previous_lease, error) {
+                // The outage is not over, so this is no reason to give up.
+                (Some(lease), LockError::Unavailable(failure))
+                    if failure.cause == Cause::Deadline =>
+                {
+                    let unanswered = Some(failure);
+                    AttemptError::Outage { lease, unanswered }
+                }
+                (_, error) => AttemptError::Failed(error),
+            })?,
+            () = &mut given_up => {
+                // The former key may still be in the queue.
+                if let Some(previous_lease) = self.previous_lease {
+                    let _ = self.client.timeout(GIVE_UP_MAX).revoke(previous_lease).await;
+                }
+                return Err(AttemptError::Failed(LockError::GivenUp));
+            }
+        };
+
+        let mut entered = false;
+        let reached = tokio::select! {
+            reached = self.wait_for_lock(&lease, &mut entered) => reached,
+            () = given_up => Err(LockError::GivenUp),
+        };
+
+        let error = match reached {
+            Ok(contender) => {
+                let name = self.acquire.name.clone();
+                return Ok(Lock::new(self.client.clone(), name, contender, lease, None));
+            }
+            Err(error) => error,
+        };
+
+        // Read now, because the next step ends the lease.
+        let id = lease.id();
+        let expired = lease.is_expired();
+        // Ending the lease deletes the client's key, which removes it from the queue.
+        let unanswered = lease.give_up(GIVE_UP_MAX).await;
+
+        // A client that lost its place because it could not renew its lease queues again.
+        let lost_place = entered && expired;
+        let outage = match &error {
+            LockError::Lost => lost_place,
+            // With a previous lease, this attempt was to queue again, and the outage continues.
+            error if is_timeout(error) => lost_place || self.previous_lease.is_some(),
+            _ => false,
+        };
+
+        Err(match error {
+            // With `try_once`, the caller does not want to queue again.
+            _ if outage && !self.acquire.once => AttemptError::Outage {
+                lease: id,
+                unanswered,
+            },
+            LockError::TimedOut => AttemptError::Failed(timed_out(unanswered)),
+            error => AttemptError::Failed(error),
+        })
+    }
+
+    /// Grants the lease of this attempt.
+    async fn grant(&self) -> Result<Lease, LockError> {
+        // A try that fails costs one read, and writes nothing.
+        if self.acquire.once
+            && let Some(holder) = self.holder().await?
+        {
+            return Err(taken(holder));
+        }
+
+        let lease = self
+            .client
+            .grant_by(self.acquire.ttl, self.request_client)
+            .await?;
+
+        if let Some(previous_lease) = self.previous_lease {
+            // A new leader gives every lease its full time again. Without this, the client could
+            // wait for its own former key.
+            match self.request_client.revoke(previous_lease).await {
+                Ok(_) | Err(WriteError::Refused(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(lease)
+    }
+
+    /// The key that holds the lock.
+    async fn holder(&self) -> Result<Option<KeyValue>, LockError> {
+        let query = lock_queue::holder_query(&self.acquire.name);
+        let (_, found) = read(self.request_client, query, false).await?;
+        Ok(found.kvs.into_iter().next())
+    }
+
+    /// Enters the queue, and waits until the client holds the lock.
+    async fn wait_for_lock(
+        &self,
+        lease: &Lease,
+        entered: &mut bool,
+    ) -> Result<Contender, LockError> {
+        let key = lock_queue::key(&self.acquire.name, lease.id());
+        let entry = self.acquire.entry(key, lease);
+        let position = created(enter(self.request_client, &entry).await?)?;
+        *entered = true;
+
+        wait_for_turn(self.client, position, lease, self.deadline).await
+    }
+}
+
+/// Puts a client's key into the queue.
+pub(super) async fn enter(client: &Client, entry: &Entry) -> Result<Entered, WriteError> {
+    match write(client, Operation::Transaction(entry.transaction())).await? {
+        (_, CommandReply::Transaction(reply)) => entry.entered(&reply).ok_or_else(unexpected_reply),
+        _ => Err(unexpected_reply()),
+    }
+}
+
+/// The position of a key that this acquisition has created.
+fn created(entered: Entered) -> Result<Position, LockError> {
+    match entered {
+        Entered::Created(position) => Ok(position),
+        Entered::Taken { holder } => Err(taken(holder)),
+        // Somebody else has put the key, and may rely on it.
+        Entered::Found { .. } => Err(LockError::Lost),
+    }
+}
+
+/// Waits until the client holds the lock.
+async fn wait_for_turn(
+    client: &Client,
+    position: Position,
+    lease: &Lease,
+    deadline: Option<Instant>,
+) -> Result<Contender, LockError> {
+    let mut contender = Contender::new(client.clone(), position);
+    loop {
+        let position = contender.position();
+        match position.turn(lease.remaining()) {
+            Turn::Acquired => return Ok(contender),
+            Turn::Lost => return Err(LockError::Lost),
+            Turn::Waiting => {}
+        }
+
+        // A key without a lease never expires, so the client could wait for it forever.
+        if let Some(kv) = position.ahead().iter().find(|kv| kv.lease == 0) {
+            let key = kv.key.clone();
+            return Err(LockError::Blocked { key });
+        }
+
+        tokio::select! {
+            // The error of the watch says why the lease is lost, if the cluster was replaced.
+            biased;
+            advanced = contender.advance() => advanced?,
+            () = lease.lost() => return Err(LockError::Lost),
+            () = until(deadline) => return Err(LockError::TimedOut),
+        }
+    }
+}
+
+/// The error of a client that does not wait.
+fn taken(holder: KeyValue) -> LockError {
+    match holder.lease {
+        0 => LockError::Blocked { key: holder.key },
+        _ => LockError::Taken { holder },
+    }
+}
+
+async fn until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => pending().await,
+    }
+}
+
+into_future!(Acquire::acquire -> Lock, LockError);

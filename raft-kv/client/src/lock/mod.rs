@@ -1,0 +1,272 @@
+//! Locks: a fair queue of keys, each bound to a lease. See [`lock_queue`](crate::lock_queue) for
+//! the recipe.
+
+mod acquire;
+mod contender;
+mod error;
+mod shared_key;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_api::{Condition, Refusal, Token};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::watch::WatchError;
+use crate::write::{WriteError, WriteRefusal};
+use crate::{Cause, Client, Lease};
+pub use acquire::Acquire;
+pub use contender::Contender;
+use contender::RETRY_PAUSE;
+pub use error::LockError;
+use shared_key::SharedKey;
+
+/// A lock that this client holds, until it is [lost](Lock::is_lost), released or dropped. Dropping
+/// releases it in the background.
+///
+/// A process may be suspended between checking the lock and using it. So send the
+/// [token](Lock::token) with every request to another system. Each holder has a higher token than
+/// those before, so the system can refuse requests of former holders. The store itself does that
+/// for writes with [`if_lock`](super::Put::if_lock).
+///
+/// All keys that begin with the lock's name and a slash belong to the lock. Do not put others
+/// there: a key without a lease blocks the lock.
+///
+/// ```no_run
+/// use std::time::Duration;
+/// use raft_kv_client::{Client, LockError};
+///
+/// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let lock = match client.lock("locks/report").wait(Duration::from_secs(30)).await {
+///     Ok(lock) => lock,
+///     Err(LockError::TimedOut) => return Ok(()),
+///     Err(other) => return Err(other.into()),
+/// };
+/// client.put("report/state", "begun").if_lock(&lock).await?;
+/// tokio::select! {
+///     () = write_the_report() => {}
+///     () = lock.lost() => return Err("another client may write it now".into()),
+/// }
+/// lock.release().await?;
+/// # Ok(())
+/// # }
+/// # async fn write_the_report() {}
+/// ```
+#[derive(Debug)]
+pub struct Lock {
+    client: Client,
+    name: Bytes,
+    key: Bytes,
+    token: Token,
+    lease: Lease,
+    /// Deletes the key, if the lease is shared. Otherwise, the end of the lease does that.
+    shared_key: Option<SharedKey>,
+    loss: Loss,
+    /// Reports the loss when the key is deleted.
+    guard: JoinSet<()>,
+}
+
+/// Records that a lock has lost its key.
+#[derive(Debug)]
+enum Loss {
+    /// Without its key, the lock's own lease is of no use. So the lease is lost with the key.
+    OfLease(Lease),
+    /// A shared lease lives on.
+    OfKey(watch::Sender<bool>),
+}
+
+impl Loss {
+    fn share(&self) -> Self {
+        match self {
+            Self::OfLease(lease) => Self::OfLease(lease.share()),
+            Self::OfKey(is_lost) => Self::OfKey(is_lost.clone()),
+        }
+    }
+
+    async fn report(&self) {
+        match self {
+            Self::OfLease(lease) => lease.end_and_revoke().await,
+            Self::OfKey(is_lost) => drop(is_lost.send_replace(true)),
+        }
+    }
+
+    fn is_key_lost(&self) -> bool {
+        matches!(self, Self::OfKey(is_lost) if *is_lost.borrow())
+    }
+
+    /// Waits until the lock has lost its key, but not its lease.
+    async fn key_lost(&self) {
+        match self {
+            Self::OfLease(_) => std::future::pending().await,
+            // This cannot fail, because the sender lives as long.
+            Self::OfKey(is_lost) => drop(is_lost.subscribe().wait_for(|it| *it).await),
+        }
+    }
+}
+
+/// Waits until the holder's key is deleted or gets another lease, or the holder cannot tell.
+async fn guard_key(mut holder: Contender) {
+    while !holder.position().is_gone() {
+        match holder.advance().await {
+            Ok(()) => {}
+            // Until the cluster answers again, only the lease tells whether the lock is held.
+            Err(WatchError::Unavailable(failure)) if failure.cause != Cause::Closed => {
+                sleep(RETRY_PAUSE).await;
+            }
+            Err(_) => return,
+        }
+    }
+}
+
+impl Lock {
+    fn new(
+        client: Client,
+        name: Bytes,
+        holder: Contender,
+        lease: Lease,
+        shared_key: Option<SharedKey>,
+    ) -> Lock {
+        let own = holder.position().own();
+        let key = own.key.clone();
+        let token = own.create_revision;
+        let loss = match shared_key {
+            Some(_) => Loss::OfKey(watch::Sender::new(false)),
+            None => Loss::OfLease(lease.share()),
+        };
+
+        let mut guard = JoinSet::new();
+        let reporter = loss.share();
+        guard.spawn(async move {
+            guard_key(holder).await;
+            reporter.report().await;
+        });
+
+        Lock {
+            client,
+            name,
+            key,
+            token,
+            lease,
+            shared_key,
+            loss,
+            guard,
+        }
+    }
+
+    /// The lock's name.
+    #[must_use]
+    pub fn name(&self) -> &Bytes {
+        &self.name
+    }
+
+    /// The key of this client: `NAME/LEASE`, with the lease in hexadecimal digits. With a
+    /// [shared lease](Acquire::lease), the key is `NAME/LEASE-NUMBER`.
+    #[must_use]
+    pub fn key(&self) -> Bytes {
+        self.key.clone()
+    }
+
+    /// The fencing token: the create revision of the key. It is higher than that of every former
+    /// holder.
+    #[must_use]
+    pub fn token(&self) -> Token {
+        self.token
+    }
+
+    /// The lease of the key. Other keys can use it too. They are deleted with the lock, unless the
+    /// caller has [shared](Acquire::lease) the lease.
+    #[must_use]
+    pub fn lease(&self) -> &Lease {
+        &self.lease
+    }
+
+    /// Whether another client may hold the lock by now. Once lost, a lock stays lost.
+    ///
+    /// The lock is lost by this process's own clock before the lease ends in the cluster. If
+    /// someone deletes the key or revokes the lease, this client learns that a moment later.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.remaining().is_zero()
+    }
+
+    /// How long the lock is still held if the cluster cannot be reached any more. Zero if it is
+    /// lost.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        if self.loss.is_key_lost() {
+            return Duration::ZERO;
+        }
+        self.lease.remaining()
+    }
+
+    /// Waits until the lock is lost.
+    pub async fn lost(&self) {
+        tokio::select! {
+            () = self.lease.lost() => {}
+            () = self.loss.key_lost() => {}
+        }
+    }
+
+    /// Waits until the lease is renewed, which raises [`remaining`](Lock::remaining), or the lock
+    /// is lost.
+    pub async fn renewed(&self) {
+        tokio::select! {
+            () = self.lease.renewed() => {}
+            () = self.loss.key_lost() => {}
+        }
+    }
+
+    /// A condition for writes that only the holder of the lock may do.
+    #[must_use]
+    pub fn condition(&self) -> Condition {
+        Condition::create_revision(self.key(), self.token)
+    }
+
+    /// Releases the lock. Returns whether it was held until then. If someone deleted the key a
+    /// moment ago, and other keys are bound to the lock's own lease, this may still return true.
+    ///
+    /// # Errors
+    /// See [`WriteError`]. After an error, the lock becomes free when its own lease expires. With a
+    /// [shared lease](Acquire::lease), the client keeps trying until it has lost the lease.
+    pub async fn release(self) -> Result<bool, WriteError> {
+        // Read first, because the lease ends below.
+        let held = !self.is_lost();
+        // It would take the deletion of the key for a loss of the lock.
+        drop(self.guard);
+
+        if let Some(key) = self.shared_key {
+            return Ok(key.leave(&self.client).await? && held);
+        }
+        match self.lease.revoke().await {
+            // If no key was deleted, somebody else had deleted it before.
+            Ok(revoked) => Ok(held && revoked.count > 0),
+            Err(WriteError::Refused(WriteRefusal::Store(Refusal::NoSuchLease))) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Changes the value of the key, which others can read or [observe](Client::observe).
+    ///
+    /// # Errors
+    /// See [`LockError`]. After [`LockError::Lost`], another client may hold the lock.
+    pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), LockError> {
+        let put = self.client.put(self.key(), value).lease(self.lease.id());
+        let changed = put.if_lock(self).await.map_err(LockError::from);
+        if matches!(changed, Err(LockError::Lost)) {
+            self.loss.report().await;
+        }
+        changed.map(drop)
+    }
+}
+
+impl Client {
+    /// Acquires a lock. Clients get it in the order in which they asked, those of etcd included.
+    ///
+    /// All keys that begin with `NAME/` belong to the lock `NAME`. So do not use them for other
+    /// keys, or as the name of another lock or election: they would block each other.
+    pub fn lock(&self, name: impl Into<Bytes>) -> Acquire {
+        Acquire::new(self.clone(), name.into())
+    }
+}

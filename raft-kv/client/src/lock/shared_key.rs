@@ -1,0 +1,128 @@
+//! The key of an acquisition that shares its lease.
+//!
+//! The lease outlives the acquisition, so a key that is left behind would block the lock. A task
+//! therefore owns the key: it learns the outcome of the put even if the caller has gone, and repeats
+//! the deletion until a minute after the lease is lost.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_api::{Delete, KeyRange, LeaseId, Operation};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout_at};
+
+use super::acquire::enter;
+use super::contender::RETRY_PAUSE;
+use crate::lock_queue::{self, Entered, Entry};
+use crate::write::{WriteError, write};
+use crate::{Client, Lease};
+
+/// How long the task goes on after the lease is lost. The lease usually ends and takes the key with
+/// it, but the caller may have [taken over](Lease::into_id) its renewals.
+const AFTER_LOSS_MAX: Duration = Duration::from_secs(60);
+
+/// Whether a deletion has found the key.
+type Left = Result<bool, WriteError>;
+
+/// A key in a queue. Dropping it deletes the key in the background.
+#[derive(Debug)]
+pub(super) struct SharedKey {
+    leave: oneshot::Sender<oneshot::Sender<Left>>,
+}
+
+/// A key that no other acquisition has. So acquisitions with the same name and lease queue up like
+/// all others.
+pub(super) fn fresh_key(name: &[u8], lease: LeaseId) -> Bytes {
+    // Only the process that has granted a lease can share it.
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    lock_queue::numbered_key(name, lease, NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+impl SharedKey {
+    /// Joins a queue. The receiver gets the result.
+    pub(super) fn enter(
+        client: &Client,
+        lease: Lease,
+        entry: Entry,
+    ) -> (Self, oneshot::Receiver<Result<Entered, WriteError>>) {
+        // A put that the client has given up could still be applied after the deletion.
+        let client = client.timeout(Duration::MAX);
+        let (report, entered) = oneshot::channel();
+        let (leave, left) = oneshot::channel();
+
+        tokio::spawn(async move {
+            let give_up = async {
+                lease.lost().await;
+                sleep(AFTER_LOSS_MAX).await;
+            };
+            tokio::select! {
+                () = own_key(&client, &entry, &lease, report, left) => {}
+                () = give_up => {}
+            }
+        });
+        (Self { leave }, entered)
+    }
+
+    /// Deletes the key, and waits for that within the timeout of `client`. Returns whether the key
+    /// was still there. After an error, the deletion continues in the background.
+    pub(super) async fn leave(self, client: &Client) -> Left {
+        let (report, left) = oneshot::channel();
+        // The task ends early if the lease is lost, or if the key was not created.
+        let _ = self.leave.send(report);
+
+        match timeout_at(client.deadline(), left).await {
+            Ok(left) => left.unwrap_or(Ok(false)),
+            Err(_) => Err(WriteError::Unknown(client.inner.timed_out())),
+        }
+    }
+}
+
+/// Puts the key, waits until the caller is done with it or has lost it, and deletes it.
+async fn own_key(
+    client: &Client,
+    entry: &Entry,
+    lease: &Lease,
+    report: oneshot::Sender<Result<Entered, WriteError>>,
+    left: oneshot::Receiver<oneshot::Sender<Left>>,
+) {
+    let entered = enter(client, entry).await;
+    let deletion = match &entered {
+        Ok(Entered::Created(position)) => Some(position.leave()),
+        // The token is unknown, but no other acquisition has this key.
+        Err(WriteError::Unknown(_)) => Some(delete(entry.key.clone())),
+        Ok(Entered::Found { .. } | Entered::Taken { .. }) | Err(_) => None,
+    };
+    // The caller may have stopped waiting.
+    let _ = report.send(entered);
+
+    let Some(deletion) = deletion else { return };
+    let mut report = tokio::select! {
+        report = left => report.ok(),
+        () = lease.lost() => None,
+    };
+    loop {
+        let left = match write(client, deletion.clone()).await {
+            Ok(_) => Ok(true),
+            Err(WriteError::ConditionFailed { .. }) => Ok(false),
+            Err(error) => Err(error),
+        };
+
+        let is_done = left.is_ok();
+        if let Some(report) = report.take() {
+            let _ = report.send(left);
+        }
+        if is_done {
+            return;
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+fn delete(key: Bytes) -> Operation {
+    let delete = Delete {
+        keys: KeyRange::Key(key),
+        want_previous: false,
+    };
+    Operation::Delete(delete, Vec::new())
+}

@@ -1,0 +1,163 @@
+//! Locks that share a lease, and handoffs without a read, with a fake cluster.
+
+use raft_kv::client::raw::lock_queue as queue;
+use raft_kv::client::{Lease, Lock, LockError};
+use tokio::task::JoinHandle;
+
+use super::coordination::{contenders, queued, until};
+use super::*;
+
+/// A cluster, a client, and a lease that needs no renewal during a test.
+async fn start() -> (FakeCluster, Client, Lease) {
+    let cluster = FakeCluster::start(1).await;
+    let client = client(&cluster);
+    let lease = client.grant(Duration::from_secs(3600)).await.unwrap();
+    (cluster, client, lease)
+}
+
+/// Lets one more client wait for the lock `l`.
+async fn queue_up(
+    cluster: &FakeCluster,
+    client: &Client,
+    lease: &Lease,
+) -> JoinHandle<Result<Lock, LockError>> {
+    let before = contenders(cluster, "l");
+    let waiter = tokio::spawn(client.lock("l").lease(lease).acquire());
+    until(cluster, |store| queued(store, "l").len() > before).await;
+    waiter
+}
+
+#[tokio::test]
+async fn acquisitions_with_one_lease_exclude_each_other_in_their_order() {
+    let (cluster, client, lease) = start().await;
+    let mut holder = client.lock("l").lease(&lease).await.unwrap();
+    let mut waiters = Vec::new();
+    for _ in 0..8 {
+        waiters.push(queue_up(&cluster, &client, &lease).await);
+    }
+
+    let tried = client.lock("l").lease(&lease).try_once().await;
+    assert!(matches!(tried, Err(LockError::Taken { holder: kv }) if kv.key == holder.key()));
+
+    for waiter in waiters {
+        assert!(!waiter.is_finished());
+        let token = holder.token();
+        assert!(holder.release().await.unwrap());
+        holder = soon(waiter).await.unwrap().unwrap();
+        assert!(holder.token() > token);
+    }
+    assert!(!lease.is_lost());
+}
+
+#[tokio::test]
+async fn a_handoff_needs_no_read() {
+    let (cluster, client, lease) = start().await;
+    cluster.refuse_queries();
+    let holder = client.lock("l").lease(&lease).await.unwrap();
+    let waiter = queue_up(&cluster, &client, &lease).await;
+
+    drop(holder);
+    soon(waiter).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_waiter_that_is_deleted_with_the_holder_does_not_acquire() {
+    let (cluster, client, lease) = start().await;
+    let holder = client.lock("l").lease(&lease).await.unwrap();
+    let other = client.lock("other").lease(&lease).await.unwrap();
+    let waiter = queue_up(&cluster, &client, &lease).await;
+
+    client.delete(queue::keys(b"l")).await.unwrap();
+    assert_eq!(soon(waiter).await.unwrap().unwrap_err(), LockError::Lost);
+    soon(holder.lost()).await;
+    assert!(holder.is_lost() && !other.is_lost() && !lease.is_lost());
+}
+
+#[tokio::test]
+async fn a_release_checks_its_token() {
+    let (cluster, client, lease) = start().await;
+    let holder = client.lock("l").lease(&lease).await.unwrap();
+    client.delete(KeyRange::Key(holder.key())).await.unwrap();
+    client
+        .put(holder.key(), "")
+        .lease(lease.id())
+        .await
+        .unwrap();
+
+    assert!(!holder.release().await.unwrap());
+    assert_eq!(contenders(&cluster, "l"), 1);
+}
+
+#[tokio::test]
+async fn a_release_outlasts_an_outage() {
+    let (cluster, client, lease) = start().await;
+    let mut hasty = options();
+    hasty.timeout = HASTY;
+    let hasty = Client::connect(cluster.endpoints(), hasty).unwrap();
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let holder = hasty.until(deadline).lock("l").lease(&lease).await.unwrap();
+    let waiter = queue_up(&cluster, &client, &lease).await;
+
+    cluster.lead(None);
+    assert!(holder.release().await.unwrap_err().maybe_applied());
+    cluster.lead(Some(1));
+    soon(waiter).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_release_that_has_failed_is_repeated() {
+    let (cluster, client, lease) = start().await;
+    let holder = client.lock("l").lease(&lease).await.unwrap();
+    let waiter = queue_up(&cluster, &client, &lease).await;
+
+    cluster.fault([Fault::LostAndUnknown, Fault::EndSession]);
+    assert!(holder.release().await.unwrap_err().maybe_applied());
+    soon(waiter).await.unwrap().unwrap();
+}
+
+/// The lease lives on, so a key that nobody deletes would block the lock.
+#[tokio::test]
+async fn a_key_that_arrives_after_its_caller_has_gone_is_deleted() {
+    let (cluster, client, lease) = start().await;
+    let revision = cluster.store(|store| store.revision());
+
+    cluster.lead(None);
+    let acquired = client.timeout(HASTY).lock("l").lease(&lease).await;
+    assert!(matches!(acquired, Err(LockError::Unavailable(_))));
+    cluster.lead(Some(1));
+
+    until(&cluster, |store| store.revision() == revision + 2).await;
+    assert_eq!(contenders(&cluster, "l"), 0);
+}
+
+#[tokio::test]
+async fn a_lost_lock_is_released_even_if_its_lease_is_renewed_by_hand() {
+    let (cluster, client, _) = start().await;
+    let lease = client.grant(Duration::from_secs(3)).await.unwrap();
+    let holder = client.lock("l").lease(&lease).await.unwrap();
+    let id = lease.into_id();
+
+    soon(async {
+        while contenders(&cluster, "l") > 0 {
+            // On a very slow machine, the lease may expire.
+            let _ = client.keep_alive(id).await;
+            sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    assert!(holder.is_lost());
+}
+
+#[tokio::test]
+async fn all_locks_are_lost_before_their_lease_is_revoked() {
+    let (cluster, client, lease) = start().await;
+    let holder = client.lock("l").lease(&lease).await.unwrap();
+    let waiter = queue_up(&cluster, &client, &lease).await;
+
+    // The revocation cannot be applied.
+    cluster.lead(None);
+    drop(lease);
+    soon(holder.lost()).await;
+    assert_eq!(soon(waiter).await.unwrap().unwrap_err(), LockError::Lost);
+    assert_eq!(contenders(&cluster, "l"), 2);
+}
