@@ -115,7 +115,7 @@ fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<
     let work = || {
         let mut checked = Vec::new();
         while let Some(bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
-            checked.push((bug, find(programs, bug)));
+            checked.push((bug, find(programs, bug, write)));
         }
         checked
     };
@@ -156,8 +156,8 @@ fn check(root: &Path, programs: &Programs, bugs: &[Bug], write: bool) -> Result<
 }
 
 /// Looks for a bug in each way that the list names. Returns a seed that finds the bug if the one in
-/// the list does not.
-fn find(programs: &Programs, bug: &Bug) -> Result<Option<u64>> {
+/// the list does not. With `write`, the seed in the list must pass without the bug too.
+fn find(programs: &Programs, bug: &Bug, write: bool) -> Result<Option<u64>> {
     if let Some(search) = &bug.search {
         let why = search_with(programs, bug, search)?;
         println!("{:<26} search `{search}`: {why}", bug.name);
@@ -173,8 +173,8 @@ fn find(programs: &Programs, bug: &Bug) -> Result<Option<u64>> {
     let others = (1..=SEEDS).flat_map(|nth| [nth, known % VARIANT + nth * VARIANT]);
     for seed in std::iter::once(known).chain(others) {
         if let Some(why) = simulate_with(programs, bug, &bug.name, seed)? {
-            // The seeds in the list were checked when they were new.
-            if seed != known
+            // The seeds in the list were checked when they were written.
+            if (write || seed != known)
                 && let Some(why) = simulate_with(programs, bug, "", seed)?
             {
                 bail!("seed {seed} fails without this bug too: {why}");
