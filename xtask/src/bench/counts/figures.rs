@@ -7,6 +7,8 @@ use anyhow::{Context, Result, bail, ensure};
 
 /// How far a count may rise.
 pub(super) const LIMIT_PERCENT: f64 = 3.0;
+/// How many times as high a count may be in a grown store.
+const GROWTH_MAX: f64 = 2.0;
 pub(super) const RENEW: &str = "renew the file with `cargo xtask bench counts --write`";
 
 const NAMES: [&str; 3] = ["instructions", "allocations", "system calls"];
@@ -90,13 +92,24 @@ impl fmt::Display for Figures {
     }
 }
 
+/// Describes each count of a load that grows with the store.
+pub(super) fn growth(load: &str, usual: Counts, grown: Counts) -> Vec<String> {
+    let mut growth = Vec::new();
+    for ((name, usual), grown) in NAMES.iter().zip(usual).zip(grown) {
+        if grown > GROWTH_MAX * usual {
+            growth.push(format!("{load}: {name} grew from {usual:.2} to {grown:.2}"));
+        }
+    }
+    growth
+}
+
 pub(super) fn heading() -> String {
     let names = NAMES.map(|name| format!("{name:>14}"));
-    format!("{:22}{}", "# load", names.concat())
+    format!("{:26}{}", "# load", names.concat())
 }
 
 pub(super) fn row(load: &str, [instructions, allocations, system_calls]: Counts) -> String {
-    format!("{load:22}{instructions:14.0}{allocations:14.2}{system_calls:14.3}")
+    format!("{load:26}{instructions:14.0}{allocations:14.2}{system_calls:14.3}")
 }
 
 fn parse_row(line: &str) -> Result<(&str, Counts)> {
@@ -155,6 +168,12 @@ mod tests {
                 "put: system calls rose by 100.0 %, from 0.62 to 1.25"
             ]
         );
+    }
+
+    #[test]
+    fn a_count_may_at_most_double_in_a_grown_store() {
+        let growth = growth("put", [10.0, 10.0, 10.0], [20.0, 20.5, 5.0]);
+        assert_eq!(growth, ["put: allocations grew from 10.00 to 20.50"]);
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! The loads, and how each is measured.
 //!
 //! Each load gets a new cluster, so that its counts do not depend on the other selected loads.
+//! Then the store grows, and the load is measured again.
 
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 
-use super::clients::Operation::{self, Get, LargePut, Put, Range};
+use super::clients::Operation::{self, Get, LargePut, Lock, Page, Put, Range, UnrelatedPut, Watch};
 use super::clients::etcd::EtcdClient;
+use super::clients::locks::LockClient;
 use super::clients::native::NativeClient;
 use super::clients::{Client, KEYS, StateClient};
 use super::figures::{Counts, medians};
@@ -16,10 +18,12 @@ use super::profile::Profile;
 use super::programs::Program;
 use Api::{Etcd, Native, State};
 
-pub(super) const LOADS: [Load; 18] = [
+pub(super) const LOADS: [Load; 22] = [
     Load::new("etcd-get", Etcd, Get),
     Load::new("etcd-get-32", Etcd, Get).in_batches(),
     Load::new("etcd-get-follower", Etcd, Get).at_follower(),
+    Load::new("etcd-lock", Etcd, Lock { contenders: 1 }),
+    Load::new("etcd-lock-handoff", Etcd, Lock { contenders: 8 }),
     Load::new("etcd-put", Etcd, Put),
     Load::new("etcd-put-32", Etcd, Put).in_batches(),
     Load::new("etcd-put-follower", Etcd, Put).at_follower(),
@@ -28,9 +32,11 @@ pub(super) const LOADS: [Load; 18] = [
     Load::new("native-get", Native, Get),
     Load::new("native-get-32", Native, Get).in_batches(),
     Load::new("native-get-follower", Native, Get).at_follower(),
+    Load::new("native-page", Native, Page),
     Load::new("native-put", Native, Put),
     Load::new("native-put-32", Native, Put).in_batches(),
     Load::new("native-range", Native, Range),
+    Load::new("native-watch", Native, Watch),
     Load::new("state-apply", State, Put),
     Load::new("state-apply-32", State, Put).in_batches(),
     Load::new("state-apply-follower", State, Put).at_follower(),
@@ -39,6 +45,19 @@ pub(super) const LOADS: [Load; 18] = [
 
 /// The history files in a turn of large puts. These puts also fill about one segment of the log.
 const HISTORY_FILES: usize = 4;
+
+/// A grown store has this many times the keys and the history.
+const GROWTH: u64 = 10;
+/// The watches of other keys in a grown store.
+const IDLE_WATCHES: u64 = 1000;
+
+/// What a load costs.
+pub(super) struct Measured {
+    pub usual: Counts,
+    /// The counts in a grown store. None for a `State`, and for large puts, whose history is in
+    /// files.
+    pub grown: Option<Counts>,
+}
 
 pub(super) struct Load {
     pub name: &'static str,
@@ -83,8 +102,7 @@ impl Load {
         }
     }
 
-    /// Returns the medians of three turns, after one that warms up.
-    pub(super) fn measure(&self, setup: &Setup<'_>, dir: &Path) -> Result<Counts> {
+    pub(super) fn measure(&self, setup: &Setup<'_>, dir: &Path) -> Result<Measured> {
         let mut nodes = Nodes::start(setup, dir)?;
         elect(&mut nodes)?;
         if self.program() == Program::Store {
@@ -99,25 +117,37 @@ impl Load {
             nodes,
             sent: 0,
         };
-        run.turn()?;
-        let turns = [run.turn()?, run.turn()?, run.turn()?];
+        let usual = run.medians()?;
+
+        let mut grown = None;
+        if self.program() == Program::Store && self.operation != LargePut {
+            let _watching = grow(&run.nodes, self.address(&run.nodes))?;
+            grown = Some(run.medians()?);
+        }
 
         run.nodes.finish()?;
-        Ok(medians(turns))
+        Ok(Measured { usual, grown })
+    }
+
+    /// Where the client connects.
+    fn address<'a>(&self, nodes: &'a Nodes) -> &'a str {
+        let [leader, follower, _] = &nodes.all;
+        if self.is_at_follower {
+            &follower.client_address
+        } else {
+            &leader.client_address
+        }
     }
 
     fn connect(&self, nodes: &Nodes) -> Result<Box<dyn Client>> {
-        let [leader, follower, _] = &nodes.all;
-        let node = if self.is_at_follower {
-            follower
-        } else {
-            leader
-        };
-
-        Ok(match self.api {
-            Etcd => Box::new(EtcdClient::connect(nodes, &node.client_address)?),
-            Native => Box::new(NativeClient::connect(nodes, &node.client_address)?),
-            State => Box::new(StateClient::connect(&node.client_address)?),
+        let address = self.address(nodes);
+        Ok(match (self.api, self.operation) {
+            (Etcd, Lock { contenders }) => {
+                Box::new(LockClient::connect(nodes, address, contenders)?)
+            }
+            (Etcd, _) => Box::new(EtcdClient::connect(nodes, address)?),
+            (Native, _) => Box::new(NativeClient::connect(nodes, address)?),
+            (State, _) => Box::new(StateClient::connect(address)?),
         })
     }
 }
@@ -142,6 +172,19 @@ fn fill(nodes: &Nodes) -> Result<()> {
     Ok(())
 }
 
+/// Adds unrelated keys with their history, and watches at one node. Returns the watching client.
+fn grow(nodes: &Nodes, address: &str) -> Result<NativeClient> {
+    let mut writer = NativeClient::connect(nodes, &nodes.all[0].address)?;
+    for first in (0..(GROWTH - 1) * KEYS).step_by(500) {
+        writer.batch(nodes, UnrelatedPut, first..first + 500)?;
+    }
+    nodes.pass_time()?;
+
+    let mut watcher = NativeClient::connect(nodes, address)?;
+    watcher.watch_idle_keys(nodes, IDLE_WATCHES)?;
+    Ok(watcher)
+}
+
 /// A load on its cluster.
 struct Run<'a> {
     load: &'a Load,
@@ -152,12 +195,18 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
+    /// Returns the medians of three turns, after one that warms up.
+    fn medians(&mut self) -> Result<Counts> {
+        self.turn()?;
+        Ok(medians([self.turn()?, self.turn()?, self.turn()?]))
+    }
+
     fn turn(&mut self) -> Result<Counts> {
         let sent_before = self.sent;
         match self.load.operation {
             LargePut => self.fill_history_files()?,
             Get | Put if self.load.batch_size == 1 => self.send_batches(64)?,
-            Get | Put | Range => self.send_batches(10)?,
+            _ => self.send_batches(10)?,
         }
 
         let operations = (self.sent - sent_before) as f64;

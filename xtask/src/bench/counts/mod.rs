@@ -17,7 +17,7 @@ use clap::Parser;
 
 use crate::cargo;
 use figures::{Counts, Figures, LIMIT_PERCENT, RENEW};
-use loads::{LOADS, Load};
+use loads::{LOADS, Load, Measured};
 use nodes::Setup;
 use programs::Program;
 
@@ -87,7 +87,7 @@ fn expected_figures(options: &Options) -> Result<Figures> {
     Ok(figures)
 }
 
-/// Measures the selected loads, and prints a row for each.
+/// Measures the selected loads, and prints their rows. Fails if a cost grows with the store.
 fn measure(options: &Options, expected: &Figures) -> Result<Vec<(String, Counts)>> {
     let dir = cargo::workspace_root().join(DIR);
     fs::create_dir_all(&dir)?;
@@ -97,6 +97,7 @@ fn measure(options: &Options, expected: &Figures) -> Result<Vec<(String, Counts)
     let lockstep = programs::build_lockstep(&dir)?;
 
     let mut measured = Vec::new();
+    let mut growth = Vec::new();
     for program in [Program::Store, Program::State] {
         let is_wanted = |load: &&Load| load.program() == program && options.selects(load);
         let loads: Vec<&Load> = LOADS.iter().filter(is_wanted).collect();
@@ -112,13 +113,28 @@ fn measure(options: &Options, expected: &Figures) -> Result<Vec<(String, Counts)
         println!("{}", figures::heading());
         for load in loads {
             let name = load.name;
-            let counts = load.measure(&setup, &dir.join(name));
-            let counts = counts.with_context(|| format!("{name} failed (logs in {DIR}/{name})"))?;
+            let Measured { usual, grown } = load
+                .measure(&setup, &dir.join(name))
+                .with_context(|| format!("{name} failed (logs in {DIR}/{name})"))?;
 
-            let changes = expected.changes(name, counts);
-            println!("{}{changes}", figures::row(name, counts));
-            measured.push((name.to_owned(), counts));
+            let mut rows = vec![(name.to_owned(), usual)];
+            if let Some(grown) = grown {
+                growth.extend(figures::growth(name, usual, grown));
+                rows.push((format!("{name}-x10"), grown));
+            }
+            for (name, counts) in rows {
+                let changes = expected.changes(&name, counts);
+                println!("{}{changes}", figures::row(&name, counts));
+                measured.push((name, counts));
+            }
         }
     }
+
+    ensure!(
+        growth.is_empty(),
+        "operations cost more than twice as much in a grown store:\n  {}\n\
+         the profiles are in {DIR}",
+        growth.join("\n  ")
+    );
     Ok(measured)
 }

@@ -6,9 +6,12 @@ use std::collections::HashMap;
 use std::mem;
 use std::ops::Range;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 
 use super::{Client, Connection, Nodes, Operation, Request, with_length};
+
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const PUT: &str = "/etcdserverpb.KV/Put";
 
 // Types of frames.
 const DATA: u8 = 0;
@@ -73,19 +76,42 @@ impl EtcdClient {
     }
 
     fn queue_request(&mut self, request: &Request) {
-        let field = |number: u8, bytes| [vec![number << 3 | 2], with_length(bytes)].concat();
         let (method, message) = match request {
-            Request::Get { key } => ("Range", field(1, key)),
-            Request::Range { from, to } => ("Range", [field(1, from), field(2, to)].concat()),
-            Request::Put { key, value } => ("Put", [field(1, key), field(2, value)].concat()),
+            Request::Get { key } => (RANGE, field(1, key)),
+            Request::Range { from, to } => (RANGE, [field(1, from), field(2, to)].concat()),
+            Request::Put { key, value } => (PUT, [field(1, key), field(2, value)].concat()),
+            Request::Page { .. } | Request::Watch { .. } => unreachable!("no load has them"),
         };
+        self.queue_call(method, &message);
+    }
 
+    /// Sends one request, and lets the nodes work on it.
+    pub(super) fn call(&mut self, nodes: &Nodes, method: &str, message: &[u8]) -> Result<()> {
+        self.queue_call(method, message);
+        self.flush()?;
+        nodes.settle()
+    }
+
+    /// Waits for the next response, which must be a success.
+    pub(super) fn expect_success(&mut self, nodes: &Nodes) -> Result<()> {
+        let mut has_message = false;
+        loop {
+            let frame = self.receive(nodes)?;
+            has_message |= frame.kind == DATA;
+            if frame.kind == HEADERS && frame.flags & END_STREAM != 0 {
+                ensure!(has_message, "a request has failed");
+                return Ok(());
+            }
+        }
+    }
+
+    fn queue_call(&mut self, method: &str, message: &[u8]) {
         let stream = self.next_stream;
         self.next_stream += 2;
         self.queue(HEADERS, END_HEADERS, stream, &headers(method, stream == 1));
 
         let length = (message.len() as u32).to_be_bytes();
-        let body = [&[0][..], &length, &message].concat();
+        let body = [&[0][..], &length, message].concat();
         let mut chunks = body.chunks(FRAME_BYTES_MAX);
         while let Some(chunk) = chunks.next() {
             let flags = if chunks.len() == 0 { END_STREAM } else { 0 };
@@ -144,15 +170,19 @@ impl Client for EtcdClient {
     }
 }
 
+/// A field of a protobuf message with bytes.
+pub(super) fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
+    [vec![number << 3 | 2], with_length(bytes)].concat()
+}
+
 /// The first request adds its headers to the table of HPACK (RFC 7541). Later ones refer to them.
 fn headers(method: &str, is_first: bool) -> Vec<u8> {
     const POST_OVER_HTTP: [u8; 2] = [0x83, 0x86];
     const ADD_TO_TABLE: u8 = 0x40;
     const NEWEST_IN_TABLE: u8 = 0x80 + 62;
 
-    let path = format!("/etcdserverpb.KV/{method}");
     let headers = [
-        (":path", path.as_str()),
+        (":path", method),
         (":authority", "localhost"),
         ("content-type", "application/grpc"),
         ("user-agent", "lockstep"),

@@ -3,6 +3,7 @@
 //! A real client has threads and timers, so its batches depend on the speed of the machine.
 
 pub(super) mod etcd;
+pub(super) mod locks;
 pub(super) mod native;
 
 use std::io::{ErrorKind, Read, Write};
@@ -18,6 +19,7 @@ use super::nodes::Nodes;
 /// The number of keys in the store.
 pub(super) const KEYS: u64 = 1000;
 const RANGE_KEYS: u64 = 500;
+const PAGE_KEYS: u64 = 100;
 const VALUE_BYTES: usize = 256;
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 
@@ -30,20 +32,35 @@ pub(super) trait Client {
 pub(super) enum Operation {
     Get,
     Range,
+    /// A page of a list, at a revision before the last key was written.
+    Page,
+    /// Resumes a watch at the start of the history, receives its one event, and ends it.
+    Watch,
     Put,
     LargePut,
+    /// Creates a key that no other operation uses.
+    UnrelatedPut,
+    /// Releases a lock, passes it to the next of this number of contenders, and queues again.
+    Lock {
+        contenders: u64,
+    },
 }
 
 /// A request to the store.
 enum Request {
     Get { key: Vec<u8> },
     Range { from: Vec<u8>, to: Vec<u8> },
+    Page { from: Vec<u8>, to: Vec<u8> },
+    Watch { key: Vec<u8> },
     Put { key: Vec<u8>, value: Vec<u8> },
 }
 
 impl Operation {
     fn is_write(self) -> bool {
-        matches!(self, Operation::Put | Operation::LargePut)
+        matches!(
+            self,
+            Operation::Put | Operation::LargePut | Operation::UnrelatedPut
+        )
     }
 
     fn request(self, number: u64) -> Request {
@@ -62,6 +79,18 @@ impl Operation {
                 from: key(number % RANGE_KEYS),
                 to: key(number % RANGE_KEYS + RANGE_KEYS),
             },
+            Operation::Page => Request::Page {
+                from: key(number % RANGE_KEYS),
+                to: key(KEYS),
+            },
+            Operation::Watch => Request::Watch {
+                key: key(number % KEYS),
+            },
+            Operation::UnrelatedPut => Request::Put {
+                key: format!("unrelated/{number:08}").into_bytes(),
+                value: Vec::new(),
+            },
+            Operation::Lock { .. } => unreachable!("locks have a client of their own"),
             Operation::Put => Request::Put {
                 key: key(number % KEYS),
                 value: value(VALUE_BYTES),
@@ -76,9 +105,13 @@ impl Operation {
     /// Fails if a reply is too short for its values. An error or an empty reply would be cheap.
     fn check_reply(self, bytes: usize) -> Result<()> {
         let values = match self {
-            Operation::Get => 1,
+            Operation::Get | Operation::Watch => 1,
+            Operation::Page => PAGE_KEYS as usize,
             Operation::Range => RANGE_KEYS as usize,
-            Operation::Put | Operation::LargePut => 0,
+            Operation::Put
+            | Operation::LargePut
+            | Operation::UnrelatedPut
+            | Operation::Lock { .. } => 0,
         };
         ensure!(
             bytes > values * VALUE_BYTES,

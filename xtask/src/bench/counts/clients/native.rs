@@ -8,7 +8,7 @@ use std::ops::Range;
 use anyhow::{Context, Result, ensure};
 use crc32c::crc32c;
 
-use super::{Client, Connection, Nodes, Operation, Request, varint, with_length};
+use super::{Client, Connection, KEYS, Nodes, Operation, PAGE_KEYS, Request, varint, with_length};
 
 const PREAMBLE: &[u8] = b"rafttcp\x01";
 
@@ -21,12 +21,17 @@ const HELLO: u8 = 0xf0;
 const COMMAND: &[u8] = &[1, 0, 1, 1, 1, 0];
 const CONFIRM_LEADERSHIP: &[u8] = &[1, 1, 1, 0, 0, 0];
 const READ: &[u8] = &[1, 2, 1, 0];
+const WATCH: &[u8] = &[1, 2, 1, 2];
+const UNWATCH: &[u8] = &[1, 2, 1, 3];
 
 // How responses start, without their version and header.
 const WAS_PUT: &[u8] = &[0, 3];
 const REGISTERED: &[u8] = &[1, 0, 0, 0];
 const CONFIRMED: &[u8] = &[1, 0, 1];
 const WAS_READ: &[u8] = &[1, 0, 6, 0];
+const CHANGES: &[u8] = &[1, 0, 6, 2, 0];
+const WATCH_ENDED: &[u8] = &[1, 0, 6, 2, 2];
+const WATCH_STARTED: &[u8] = &[1, 0, 6, 2, 3];
 
 pub(crate) struct NativeClient {
     connection: Connection,
@@ -52,6 +57,33 @@ impl NativeClient {
     pub(crate) fn is_at_leader(&mut self, nodes: &Nodes) -> Result<bool> {
         self.send([CONFIRM_LEADERSHIP.to_vec()])?;
         Ok(self.receive(nodes)? == CONFIRMED)
+    }
+
+    /// Starts watches of keys that never change.
+    pub(crate) fn watch_idle_keys(&mut self, nodes: &Nodes, count: u64) -> Result<()> {
+        self.send((0..count).map(|number| watch(format!("idle/{number:08}").as_bytes(), 0)))?;
+        (0..count).try_for_each(|_| self.expect(nodes, WATCH_STARTED).map(drop))
+    }
+
+    /// Receives a response that must start with these bytes, and returns its length.
+    fn expect(&mut self, nodes: &Nodes, start: &[u8]) -> Result<usize> {
+        let response = self.receive(nodes)?;
+        ensure!(
+            response.starts_with(start),
+            "a request has failed: {}",
+            response.escape_ascii()
+        );
+        Ok(response.len())
+    }
+
+    /// Receives the event of the last watch, and ends the watch. Returns the length of the event.
+    fn finish_watch(&mut self, nodes: &Nodes) -> Result<usize> {
+        self.expect(nodes, WATCH_STARTED)?;
+        let bytes = self.expect(nodes, CHANGES)?;
+
+        self.send([[UNWATCH, &varint(self.last_id)].concat()])?;
+        self.expect(nodes, WATCH_ENDED)?;
+        Ok(bytes)
     }
 
     fn open_session(&mut self, nodes: &Nodes) -> Result<()> {
@@ -89,14 +121,14 @@ impl NativeClient {
     }
 
     fn encode(&self, request: &Request, sequence: u64, first_outstanding: u64) -> Vec<u8> {
-        // A query without options, which is linearizable at any node.
-        let read = |keys: &[&[u8]]| [READ, &keys.concat(), &[0; 10], &[3, 0]].concat();
+        let range = |from, to| [&[2][..], &with_length(from), &[1], &with_length(to)].concat();
 
         match request {
-            Request::Get { key } => read(&[&[0], &with_length(key)]),
-            Request::Range { from, to } => {
-                read(&[&[2], &with_length(from), &[1], &with_length(to)])
-            }
+            Request::Get { key } => read(&one_key(key), 0, 0),
+            Request::Range { from, to } => read(&range(from, to), 0, 0),
+            // The first key has the revision 2.
+            Request::Page { from, to } => read(&range(from, to), PAGE_KEYS, KEYS),
+            Request::Watch { key } => watch(key, 1),
             Request::Put { key, value } => [
                 COMMAND,
                 &self.session,
@@ -125,30 +157,45 @@ impl Client for NativeClient {
         let requests: Vec<_> = numbers.clone().map(encode).collect();
         self.send(requests)?;
 
-        let success = if operation.is_write() {
-            WAS_PUT
-        } else {
-            WAS_READ
-        };
         for _ in numbers {
-            let response = self.receive(nodes)?;
-            ensure!(
-                response.starts_with(success),
-                "a request has failed: {}",
-                response.escape_ascii()
-            );
-            operation.check_reply(response.len())?;
+            let bytes = match operation {
+                Operation::Watch => self.finish_watch(nodes)?,
+                _ if operation.is_write() => self.expect(nodes, WAS_PUT)?,
+                _ => self.expect(nodes, WAS_READ)?,
+            };
+            operation.check_reply(bytes)?;
         }
         Ok(())
     }
+}
+
+fn one_key(key: &[u8]) -> Vec<u8> {
+    [&[0][..], &with_length(key)].concat()
+}
+
+/// A query without other options, which is linearizable at any node.
+fn read(keys: &[u8], limit: u64, revision: u64) -> Vec<u8> {
+    [
+        READ,
+        keys,
+        &varint(limit),
+        &[0; 8],
+        &varint(revision),
+        &[3, 0],
+    ]
+    .concat()
+}
+
+fn watch(key: &[u8], from: u64) -> Vec<u8> {
+    [WATCH, &one_key(key), &varint(from), &[0]].concat()
 }
 
 fn hello() -> Vec<u8> {
     let body_bytes_max: u32 = 8 << 20;
     let silence_millis: u32 = 60_000;
 
-    // A client that speaks the versions 1 and 2, and knows no cluster and no node.
-    let mut hello = vec![1, 0, 2, 0, 3];
+    // A client that speaks the versions 1 to 3, and knows no cluster and no node.
+    let mut hello = vec![1, 0, 3, 0, 3];
     hello.resize(56, 0);
     hello.extend(body_bytes_max.to_le_bytes());
     hello.extend(silence_millis.to_le_bytes());
