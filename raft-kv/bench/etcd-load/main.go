@@ -1,4 +1,5 @@
 // Command etcd-load drives a cluster through etcd's Go client, and prints one line of JSON.
+// For locks, it also drives ZooKeeper.
 //
 // Each client sends its next request when it has the previous reply or, with -rate, when the
 // request is due. A failed request is counted. A wrong reply ends the program, because the results
@@ -25,12 +26,13 @@ import (
 var (
 	endpoints = flag.String("endpoints", "127.0.0.1:2379", "addresses of the nodes, separated by commas")
 	pids      = flag.String("pids", "", "process ids of the nodes, separated by commas")
-	op        = flag.String("op", "put", "put, get, txn, range, watch or renew; fill writes all keys, and measures nothing")
+	op        = flag.String("op", "put", "put, get, txn, range, watch, renew, lock or zookeeper-lock; fill writes all keys, and measures nothing")
 	clients   = flag.Int("clients", 64, "number of requests at the same time; for watch, the number of watches")
 	rate      = flag.Float64("rate", 0, "requests per second of all clients; 0 for as many as possible")
 	keys      = flag.Int("keys", 20000, "number of keys")
 	valueSize = flag.Int("value-size", 256, "bytes of a value")
 	rangeKeys = flag.Int("range-keys", 500, "number of keys in a range")
+	hold      = flag.Duration("hold", 0, "time for which a contender holds the lock")
 	warmUp    = flag.Duration("warm-up", time.Second, "time of load before the measurement")
 	duration  = flag.Duration("duration", 0, "time of the measurement; with 0, print \"measuring\" and go on until standard input ends")
 )
@@ -82,6 +84,10 @@ func main() {
 		measure(watches(nodes, results), results)
 	case "renew":
 		measure(renewals(ctx, nodes), results)
+	case "lock":
+		measure(contend(serviceContenders(nodes[0]), results), results)
+	case "zookeeper-lock":
+		measure(contend(zooKeeperContenders(nodes[0]), results), results)
 	default:
 		log.Fatalf("there is no operation %q; -help lists them", *op)
 	}

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use raft_kv_client::{Client, Options, raw};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use xtask_cluster::cargo::Binaries;
 use xtask_cluster::local::{Echo, LocalCluster, Settings};
 use xtask_http::Http;
@@ -18,6 +18,7 @@ use crate::backend::{Backend, Etcd};
 use crate::load::Connection;
 use crate::processes::tied_command;
 use crate::run::{self, Run};
+use crate::zookeeper;
 
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
 const ASK_WITHIN: Duration = Duration::from_secs(2);
@@ -37,6 +38,8 @@ pub(crate) enum Side {
     /// raft-kv with certificates.
     Tls,
     Etcd,
+    /// Only for locks.
+    ZooKeeper,
     /// The physical limit of the machine. It has no [`Cluster`].
     Limit,
 }
@@ -48,6 +51,7 @@ impl Display for Side {
             Side::Before => "before",
             Side::Tls => "with TLS",
             Side::Etcd => "etcd",
+            Side::ZooKeeper => "ZooKeeper",
             Side::Limit => "limit",
         })
     }
@@ -61,7 +65,7 @@ struct View {
     syncs: u64,
 }
 
-/// The second port of a node of etcd.
+/// The port on which a node of etcd or ZooKeeper serves the other nodes.
 struct PeerPort {
     listen: SocketAddr,
     /// Where the other nodes reach it. With a distance, that is the forwarder.
@@ -75,10 +79,12 @@ pub(crate) struct Cluster<'a> {
     local: LocalCluster,
     /// Empty for raft-kv.
     peer_ports: Vec<PeerPort>,
+    /// ZooKeeper has a third port for its elections.
+    election_ports: Vec<u16>,
     /// More options for our nodes.
     options: Vec<String>,
     large_values: bool,
-    /// Requests the status of our nodes. None for etcd.
+    /// Requests the status of our nodes. None for the other sides.
     asker: Option<Client>,
 }
 
@@ -113,11 +119,12 @@ impl Cluster<'_> {
             side,
             local,
             peer_ports: Vec::new(),
+            election_ports: free_ports(if side == Side::ZooKeeper { nodes } else { 0 })?,
             options: Vec::new(),
             large_values: value_size > LARGE_VALUE_BYTES,
             asker: None,
         };
-        if side == Side::Etcd {
+        if matches!(side, Side::Etcd | Side::ZooKeeper) {
             cluster.open_peer_ports()?;
         } else {
             let options = cluster.options(ASK_WITHIN);
@@ -224,6 +231,7 @@ impl Cluster<'_> {
         let program = self.run.program(self.side);
         let arguments = match self.side {
             Side::Etcd => self.etcd_arguments(node),
+            Side::ZooKeeper => self.zookeeper_arguments(node)?,
             _ => self.raft_kv_arguments(node),
         };
 
@@ -264,6 +272,28 @@ impl Cluster<'_> {
             arguments.push(format!("--quota-backend-bytes={}", 8_u64 << 30));
         }
         arguments
+    }
+
+    fn zookeeper_arguments(&self, node: usize) -> Result<Vec<String>> {
+        let mut servers = Vec::new();
+        for (other, port) in self.peer_ports.iter().enumerate() {
+            let address = if other == node {
+                port.listen
+            } else {
+                port.advertised
+            };
+            servers.push(format!("{address}:{}", self.election_ports[other]));
+        }
+
+        let jar = &self.run.programs.zookeeper;
+        let dir = self.local.data_dir(id(node));
+        zookeeper::prepare_node(jar, &dir, id(node), &self.endpoint(node), &servers)
+    }
+
+    /// Waits for a leader, and returns its endpoint.
+    pub(crate) async fn leader_endpoint(&mut self) -> Result<String> {
+        let leader = self.leader_within(READY_WITHIN).await?;
+        Ok(self.endpoint(leader))
     }
 
     fn endpoint(&self, node: usize) -> String {
@@ -388,6 +418,13 @@ impl Cluster<'_> {
                 leads: status.is_leader(),
                 applied: status.applied,
                 syncs: status.syncs,
+            });
+        }
+        if self.side == Side::ZooKeeper {
+            return Ok(View {
+                leads: timeout(ASK_WITHIN, zookeeper::leads(&endpoint)).await??,
+                applied: 0,
+                syncs: 0,
             });
         }
         let status = Etcd::connect(endpoint, ASK_WITHIN).await?.status().await?;

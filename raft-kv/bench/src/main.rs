@@ -20,6 +20,7 @@ mod run;
 mod slow_node;
 mod table;
 mod transfer;
+mod zookeeper;
 
 use anyhow::{Context, Result};
 use clap::Parser;
@@ -51,6 +52,7 @@ async fn measure(run: &Run, part: Part, table: &mut Table) -> Result<()> {
             // These keep their clusters, and so they take all turns themselves.
             Part::Clients => return clients::measure(run, table).await,
             Part::Distance => return clients::measure_distances(run, table).await,
+            Part::Locks => return clients::locks::measure(run, table).await,
             Part::Load | Part::Nodes | Part::Keys => {
                 cells::measure(run, part, turn, table).await?;
             }

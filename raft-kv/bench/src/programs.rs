@@ -28,6 +28,10 @@ pub(crate) struct Programs {
     /// Compare with this etcd [default: build etcd 3.7.4 with Go]
     #[arg(long, value_name = "PATH", env = "BENCH_ETCD")]
     etcd: Option<PathBuf>,
+    /// Compare locks with this jar of ZooKeeper
+    #[arg(long, value_name = "PATH", env = "BENCH_ZOOKEEPER")]
+    #[arg(default_value = "/usr/share/java/zookeeper.jar")]
+    pub(crate) zookeeper: PathBuf,
     /// Use this load program [default: build raft-kv/bench/etcd-load with Go]
     #[arg(long, value_name = "PATH", env = "BENCH_ETCD_LOAD")]
     etcd_load: Option<PathBuf>,

@@ -12,6 +12,7 @@ use crate::clients::{self, Load};
 use crate::cluster::Side;
 use crate::load::Op;
 use crate::programs::{Programs, Tool, printed};
+use crate::zookeeper;
 
 const CLIENTS: &str = "Options of the part \"clients\"";
 const OTHERS: &str = "Options of the other parts";
@@ -35,7 +36,7 @@ pub(crate) struct Run {
     /// Seconds of load before each measurement
     #[arg(long, value_name = "SECONDS", default_value = "0.5", value_parser = seconds)]
     pub(crate) warm_up: Duration,
-    /// Round trip between the nodes in milliseconds; clients have none; not for "distance"
+    /// Round trip between the nodes in milliseconds; clients have none; not for "distance" and "locks"
     #[arg(long, value_name = "MS", default_value_t = 0)]
     pub(crate) round_trip: u32,
     /// Directory for the data of the servers, not on a tmpfs
@@ -72,9 +73,9 @@ pub(crate) struct Run {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Against {
-    /// etcd, with its default settings
+    /// etcd, with its default settings; for locks, ZooKeeper too
     Etcd,
-    /// raft-kv with TLS; not for the parts "clients" and "distance"
+    /// raft-kv with TLS; not for the parts "clients", "distance" and "locks"
     Tls,
     /// Nothing, except for --before
     None,
@@ -87,6 +88,8 @@ pub(crate) enum Part {
     Clients,
     /// etcd's Go client, with round trips of 0, 10 and 50 ms between the nodes
     Distance,
+    /// Round trips and CPU time of locks, next to etcd and ZooKeeper
+    Locks,
     /// Each operation with each number of clients
     Load,
     /// The longest time without an acknowledged write around a SIGKILL of the leader
@@ -139,13 +142,23 @@ impl Run {
         in_turn(sides, turn)
     }
 
+    /// The sides of the part "locks".
+    pub(crate) fn lock_sides(&self) -> Vec<Side> {
+        let mut sides = self.sides(0);
+        if self.against == Against::Etcd {
+            sides.push(Side::ZooKeeper);
+        }
+        sides
+    }
+
     /// Whether the nodes have a distance between them.
     pub(crate) fn has_distance(&self) -> bool {
         self.round_trip > 0
     }
 
     fn uses_go_client(&self) -> bool {
-        self.only.contains(&Part::Clients) || self.only.contains(&Part::Distance)
+        let uses_it = |part: &Part| matches!(part, Part::Clients | Part::Distance | Part::Locks);
+        self.only.iter().any(uses_it)
     }
 
     /// The program that a side runs.
@@ -158,6 +171,7 @@ impl Run {
                 .clone()
                 .expect("--before adds this side"),
             Side::Etcd => self.tool(Tool::Etcd),
+            Side::ZooKeeper => "java".into(),
             Side::Limit => self.tool(Tool::Floor),
         }
     }
@@ -191,7 +205,7 @@ impl Run {
         );
         ensure!(
             self.against != Against::Tls || !self.uses_go_client(),
-            "the parts \"clients\" and \"distance\" do not use TLS\n\
+            "the parts \"clients\", \"distance\" and \"locks\" do not use TLS\n\
              hint: choose other parts, such as `--only load`"
         );
 
@@ -210,6 +224,9 @@ impl Run {
         );
         empty(&self.data_dir())?;
 
+        if self.only.contains(&Part::Locks) && self.lock_sides().contains(&Side::ZooKeeper) {
+            self.version(Side::ZooKeeper)?;
+        }
         self.build_tools()?;
         if self.against == Against::Tls {
             for owners in ["ca", "node 1 2 3 4 5 6 7", "client bench"] {
@@ -237,6 +254,9 @@ impl Run {
 
     /// The first line that the program of a side prints for `--version`.
     pub(crate) fn version(&self, side: Side) -> Result<String> {
+        if side == Side::ZooKeeper {
+            return zookeeper::version(&self.programs.zookeeper);
+        }
         let text = printed(Command::new(self.program(side)).arg("--version"))?;
         Ok(text.lines().next().unwrap_or_default().to_owned())
     }

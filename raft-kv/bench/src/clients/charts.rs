@@ -2,6 +2,7 @@
 //! has all of them.
 
 use super::generators::{P99, RATE, SERVER_TIME};
+use super::locks::{Contention, DISTANT, NEAR, ROUND_TRIPS};
 use super::svg::{Bars, Better, Chart, Row};
 use super::{Load, ROUND_TRIPS_MS};
 use crate::cluster::Side;
@@ -94,6 +95,40 @@ pub(super) fn distance(table: &Table) -> Option<Chart> {
     })
 }
 
+/// Round trips and CPU time of locks.
+pub(super) fn locks(table: &Table) -> Option<Chart> {
+    let cell = |load: Contention, column| {
+        Some(Bars {
+            own_protocol: Some(table.median(&load.own_title(), Side::RaftKv, column)?),
+            zookeeper: Some(table.median(load.title, Side::ZooKeeper, column)?),
+            ..bars(table, load.title, column)?
+        })
+    };
+    let row = |label: &str, distant, near| {
+        Some(Row {
+            label: label.into(),
+            cells: vec![cell(distant, ROUND_TRIPS)?, cell(near, SERVER_TIME)?],
+        })
+    };
+
+    Some(Chart {
+        title: "Locks: lower is better",
+        columns: vec![
+            "round trips between the nodes".into(),
+            "servers' CPU µs per acquisition".into(),
+        ],
+        rows: vec![
+            row(
+                "contended lock, handoff to the next waiter",
+                DISTANT[0],
+                NEAR[0],
+            )?,
+            row("free lock, take and release", DISTANT[1], NEAR[1])?,
+        ],
+        note: "The clients ask the leader, and have their lease or session already. etcd API and etcd: etcd's lock service.",
+    })
+}
+
 /// Latencies become milliseconds.
 fn bars(table: &Table, case: &str, column: &str) -> Option<Bars> {
     let (unit, better) = match column {
@@ -106,6 +141,7 @@ fn bars(table: &Table, case: &str, column: &str) -> Option<Bars> {
         own_protocol: None,
         etcd_api: table.median(case, Side::RaftKv, column)? / unit,
         etcd: table.median(case, Side::Etcd, column)? / unit,
+        zookeeper: None,
         better,
     })
 }

@@ -17,6 +17,7 @@ use crate::run::Run;
 use crate::table::Sample;
 
 pub(super) const RATE: &str = "operations/s";
+pub(super) const P50: &str = "p50 µs";
 pub(super) const P99: &str = "p99 µs";
 pub(super) const SERVER_TIME: &str = "servers' CPU µs/op";
 const CLIENT_TIME: &str = "client's CPU µs/op";
@@ -26,7 +27,7 @@ const OTHER_CORES: &str = "other cores";
 const FIELDS: [(&str, &str); 7] = [
     (SERVER_TIME, "server_cpu_us_per_op"),
     (RATE, "ops_per_second"),
-    ("p50 µs", "p50_us"),
+    (P50, "p50_us"),
     (P99, "p99_us"),
     (CLIENT_TIME, "client_cpu_us_per_op"),
     (OTHER_CORES, "other_cores"),

@@ -8,6 +8,7 @@
 mod charts;
 mod generators;
 mod loads;
+pub(crate) mod locks;
 mod svg;
 
 use std::collections::BTreeMap;
@@ -131,10 +132,14 @@ fn write_chart(run: &Run, name: &str, chart: Option<Chart>) -> Result<()> {
     // Such as "etcd Version: 3.7.4".
     let version = run.version(Side::Etcd)?;
     let etcd = version.replace(" Version:", "");
+    let mut zookeeper = None;
+    if chart.has_zookeeper() {
+        zookeeper = Some(run.version(Side::ZooKeeper)?);
+    }
     let cores = std::thread::available_parallelism()?.get();
 
     let path = run.charts_dir().join(name);
-    let written = fs::write(&path, chart.draw(&etcd, cores));
+    let written = fs::write(&path, chart.draw(&etcd, zookeeper.as_deref(), cores));
     written.with_context(|| format!("cannot write {}", path.display()))?;
     eprintln!("Wrote {}", path.display());
     Ok(())

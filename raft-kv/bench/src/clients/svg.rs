@@ -12,11 +12,11 @@ const LINE_HEIGHT: usize = 17;
 
 const STYLE: &str = "\
   .card { fill: #ffffff; stroke: #d0d7de } text { fill: #22262c } .soft { fill: #5c646e }
-  .own { fill: #1f5fa8 } .api { fill: #2a8c82 } .etcd { fill: #b4bcc5 }
+  .own { fill: #1f5fa8 } .api { fill: #2a8c82 } .etcd { fill: #b4bcc5 } .zookeeper { fill: #c9a66b }
   line { stroke: #d0d7de } .behind { fill: #b3420e; font-weight: 650 }
   @media (prefers-color-scheme: dark) {
     .card { fill: #15181c; stroke: #2e343b } text { fill: #e3e6ea } .soft { fill: #9da6b0 }
-    .own { fill: #6fb0f5 } .api { fill: #5cc4b8 } .etcd { fill: #69737e }
+    .own { fill: #6fb0f5 } .api { fill: #5cc4b8 } .etcd { fill: #69737e } .zookeeper { fill: #9c8250 }
     line { stroke: #2e343b } .behind { fill: #ffa066 }
   }";
 
@@ -39,6 +39,7 @@ pub(super) struct Bars {
     pub(super) own_protocol: Option<f64>,
     pub(super) etcd_api: f64,
     pub(super) etcd: f64,
+    pub(super) zookeeper: Option<f64>,
     pub(super) better: Better,
 }
 
@@ -49,12 +50,18 @@ pub(super) enum Better {
 }
 
 impl Chart {
-    /// `etcd` is its name with its version.
-    pub(super) fn draw(&self, etcd: &str, cores: usize) -> String {
+    /// Whether the chart has bars for ZooKeeper.
+    pub(super) fn has_zookeeper(&self) -> bool {
+        self.rows[0].cells[0].zookeeper.is_some()
+    }
+
+    /// `etcd` and `zookeeper` are their names with their versions.
+    pub(super) fn draw(&self, etcd: &str, zookeeper: Option<&str>, cores: usize) -> String {
         let mut sides = vec![("api", "raft-kv, etcd API"), ("etcd", etcd)];
         if self.rows[0].cells[0].own_protocol.is_some() {
             sides.insert(0, ("own", "raft-kv, own protocol"));
         }
+        sides.extend(zookeeper.map(|name| ("zookeeper", name)));
         let mut body = legend(&sides);
 
         let column_width = (INNER_WIDTH - LABEL_WIDTH) / self.columns.len();
@@ -132,6 +139,10 @@ impl Bars {
         if let Some(value) = self.own_protocol {
             bars.insert(0, ("own", value, self.ratio(value)));
         }
+        bars.extend(
+            self.zookeeper
+                .map(|value| ("zookeeper", value, String::new())),
+        );
         let highest = bars.iter().map(|(_, value, _)| *value).fold(0.0, f64::max);
 
         let mut svg = String::new();
@@ -190,6 +201,7 @@ mod tests {
                 own_protocol: None,
                 etcd_api,
                 etcd: 2.0,
+                zookeeper: None,
                 better,
             };
             bars.draw(0, 100).contains("behind")
