@@ -281,12 +281,8 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
         let client = at_node(user);
         let read = soon(client.get("/secret").stale()).await;
         assert!(matches!(read, Err(ReadError::Unavailable(_))), "{read:?}");
-        let watch = client.watch(KeyRange::Key("/secret".into())).from(1);
-        let watch = soon(watch).await;
-        assert!(
-            matches!(watch, Err(WatchError::Unavailable(_))),
-            "{watch:?}"
-        );
+        let told = soon(client.watch("/secret").from(1)).await;
+        assert!(matches!(told, Err(WatchError::Unavailable(_))), "{told:?}");
     }
     // The owner of the data can see it as soon as there is a leader.
     let admin = at_node("admin").timeout(WAIT_TIMEOUT);
