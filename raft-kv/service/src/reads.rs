@@ -252,6 +252,7 @@ mod tests {
         for number in 1..=20_000 {
             put_key(&mut store, number);
         }
+
         let key = Query::new(KeyRange::Key("k000001".into()));
         let all = Query::new(KeyRange::Prefix("k".into()));
         let few = Query::new(KeyRange::Prefix("k00001".into()));
@@ -263,10 +264,12 @@ mod tests {
             count_only: true,
             ..all.clone()
         };
+
         let is_long_in = |query: &Query, has_time: bool| {
             StoreRead::Query(query.clone()).is_long(&store, || has_time)
         };
         let is_long = |query: &Query| is_long_in(query, true);
+
         for short in [&key, &few, &page, &count] {
             assert!(!is_long(short), "{short:?}");
             let past = Query {
@@ -278,6 +281,7 @@ mod tests {
             let keys = KeyRange::Range("z".into(), Some("a".into()));
             assert!(is_long(&Query { keys, ..past }));
         }
+
         let sorted = Query {
             sort_by: SortBy::Value,
             ..page.clone()
