@@ -110,18 +110,26 @@ struct Renewals {
     lapses: u64,
 }
 
+impl Renewals {
+    /// Records a renewal that was just answered. The key was in the queue at `queued_at`.
+    fn record(&mut self, queued_at: Instant, requested_at: Instant, ttl: Duration) {
+        // Until the first renewal, the client's own renewals cover at most one time to live.
+        let previous_end = self.lease_end.unwrap_or(queued_at + less_margin(ttl));
+        if previous_end <= Instant::now() {
+            self.lapses += 1;
+        }
+        self.lease_end = Some(requested_at + less_margin(ttl));
+    }
+}
+
 /// Renews a lease until it is gone.
 async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<Renewals>) {
+    let queued_at = Instant::now();
     loop {
         let requested_at = Instant::now();
         match client.keep_alive(lease).await {
             Ok(ttl) => {
-                renewals.send_modify(|renewals| {
-                    let before = renewals.lease_end.replace(requested_at + less_margin(ttl));
-                    if before.is_some_and(|end| end <= Instant::now()) {
-                        renewals.lapses += 1;
-                    }
-                });
+                renewals.send_modify(|renewals| renewals.record(queued_at, requested_at, ttl));
                 // Early enough to try again if a renewal fails.
                 sleep_until(requested_at + ttl / 3).await;
             }
@@ -372,5 +380,37 @@ pub(crate) async fn observe(
             kv: Some(key_value(leader)),
         };
         replies.send(&response).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const LEASE_TTL: Duration = Duration::from_secs(10);
+
+    /// The lapses after renewals that are answered at these intervals, in seconds.
+    async fn lapses_after(intervals: &[u64]) -> u64 {
+        let queued_at = Instant::now();
+        let mut renewals = Renewals::default();
+        for &seconds in intervals {
+            advance(Duration::from_secs(seconds)).await;
+            renewals.record(queued_at, Instant::now(), LEASE_TTL);
+        }
+        renewals.lapses
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn renewals_in_time_leave_no_doubt_about_the_lease() {
+        assert_eq!(lapses_after(&[0, 3, 9, 9]).await, 0);
+    }
+
+    /// The lease may have expired with its key, and the client may have granted it again.
+    #[tokio::test(start_paused = true)]
+    async fn a_late_renewal_is_a_lapse_even_if_it_is_the_first() {
+        assert_eq!(lapses_after(&[0, 11, 3]).await, 1);
+        assert_eq!(lapses_after(&[11, 3]).await, 1);
     }
 }
