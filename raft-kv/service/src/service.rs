@@ -188,7 +188,7 @@ where
         self.read(pending, context.backend_mut(), view, scheduler, deadline)
     }
 
-    fn change_stream(&mut self, stream: StreamRequest<Self>, context: &Context<'_, Self>) {
+    fn change_stream(&mut self, stream: StreamRequest<Self>, context: &mut Context<'_, Self>) {
         // The connection has closed meanwhile. Do not leave a watch behind.
         let Some(watches) = stream.streams.upgrade() else {
             return;
@@ -220,6 +220,12 @@ where
 
         let store = context.backend().store();
         watches.begin(responder, &stream.caller, watch, store, header);
+
+        // Now, and not only in `poll`, because this round may still apply a compaction.
+        let watched_from = self.watch_streams.needed_from();
+        context
+            .backend_mut()
+            .keep_history_for_watchers(watched_from);
     }
 
     fn poll(&mut self, context: &mut Context<'_, Self>) -> Polled<KvRules> {

@@ -162,7 +162,7 @@ where
         match read.request {}
     }
 
-    fn change_stream(&mut self, stream: StreamRequest<Self>, _: &Context<'_, Self>) {
+    fn change_stream(&mut self, stream: StreamRequest<Self>, _: &mut Context<'_, Self>) {
         match stream.request {}
     }
 

@@ -105,7 +105,7 @@ pub trait Service: Send + Sized + 'static {
     ) -> Option<PendingRead<Self::Rules>>;
 
     /// Begins, changes or ends a stream. The requests of a connection arrive in order.
-    fn change_stream(&mut self, request: StreamRequest<Self>, context: &Context<'_, Self>);
+    fn change_stream(&mut self, request: StreamRequest<Self>, context: &mut Context<'_, Self>);
 
     /// Continues streams and other work at the end of each round.
     fn poll(&mut self, context: &mut Context<'_, Self>) -> Polled<Self::Rules>;

@@ -172,8 +172,8 @@ impl Server {
                     responder,
                     streams: Arc::downgrade(&connection.streams),
                 };
-                let context = context(replica, &self.scheduler);
-                self.service.change_stream(stream, &context);
+                let mut context = context(replica, &self.scheduler);
+                self.service.change_stream(stream, &mut context);
                 ClientRequest::Handled
             }
             // No simulated client sends these.

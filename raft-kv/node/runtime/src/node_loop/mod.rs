@@ -310,8 +310,8 @@ impl<S: Service> NodeLoop<S> {
                     }
                 }
                 LoopRequest::Stream(request) => {
-                    let (service, context) = self.service();
-                    service.change_stream(request, &context);
+                    let (service, mut context) = self.service();
+                    service.change_stream(request, &mut context);
                 }
                 LoopRequest::Status(request) => self.report_status(request),
                 LoopRequest::Backup { caller, answer } => {
