@@ -73,8 +73,16 @@ pub struct WatchCursor {
     received_events: usize,
     /// How many of these events the current endpoint still has to repeat.
     events_to_skip: usize,
-    /// Whether any node has accepted the watch.
-    is_accepted: bool,
+    acceptance: Acceptance,
+}
+
+/// Whether any node has accepted a watch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Acceptance {
+    Pending,
+    /// The caller was told so, but the watch went to a node of 0.1.0, which has not answered yet.
+    Presumed,
+    Confirmed,
 }
 
 /// `watch.from` must not be 0, because then the watch could not continue on another node without a
@@ -85,7 +93,7 @@ impl From<Watch> for WatchCursor {
             watch,
             received_events: 0,
             events_to_skip: 0,
-            is_accepted: false,
+            acceptance: Acceptance::Pending,
         }
     }
 }
@@ -133,14 +141,23 @@ impl Stream<Kv> for WatchCursor {
     }
 
     fn accepted(&mut self) -> Option<WatchMessage> {
-        if self.is_accepted {
+        let before = std::mem::replace(&mut self.acceptance, Acceptance::Confirmed);
+        (before == Acceptance::Pending).then_some(WatchMessage::Started)
+    }
+
+    fn presumed_accepted(&mut self) -> Option<WatchMessage> {
+        if self.acceptance != Acceptance::Pending {
             return None;
         }
-        self.is_accepted = true;
+        self.acceptance = Acceptance::Presumed;
         Some(WatchMessage::Started)
     }
 
     fn receive(&mut self, reply: KvReply) -> Option<WatchMessage> {
+        if self.acceptance == Acceptance::Presumed {
+            self.acceptance = Acceptance::Confirmed;
+        }
+
         match reply {
             KvReply::Watch(WatchReply::Changes {
                 changes,
@@ -156,13 +173,14 @@ impl Stream<Kv> for WatchCursor {
     }
 
     fn refusals_max(&self, error: &RequestError) -> Option<u32> {
+        let is_confirmed = self.acceptance == Acceptance::Confirmed;
         match error {
             // Other nodes would refuse the watch too, unless they keep more history.
             RequestError::App(KvError::Revision(_))
             | RequestError::Invalid(_)
             | RequestError::TooLarge { .. } => Some(1),
             // The caller relies on a watch that was accepted, so a limit must not end it.
-            RequestError::App(KvError::TooManyWatches) if self.is_accepted => None,
+            RequestError::App(KvError::TooManyWatches) if is_confirmed => None,
             RequestError::App(KvError::TooManyWatches) => Some(REFUSALS_MAX),
             _ if error.is_denial() => Some(REFUSALS_MAX),
             // Another error is a problem of the node, and not of the watch.
@@ -187,7 +205,7 @@ impl WatchCursor {
     /// A watch that takes over from an accepted watch. It waits if all nodes are full.
     pub fn continuing(watch: Watch) -> WatchCursor {
         WatchCursor {
-            is_accepted: true,
+            acceptance: Acceptance::Confirmed,
             ..watch.into()
         }
     }

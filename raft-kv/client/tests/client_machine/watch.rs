@@ -2,6 +2,7 @@
 //! simulated nodes, with random faults.
 
 use super::*;
+use raft_kv_api::wire::ProtocolVersion;
 use raft_kv_api::{
     Change, Event, KeyValue, LeaseReply, LeaseRequest, RevisionError, Watch, WatchReply,
 };
@@ -176,6 +177,26 @@ fn a_new_watch_ends_if_no_node_has_capacity_for_it() {
     };
     let refused = Cause::Refused(RequestError::App(KvError::TooManyWatches));
     assert_eq!((ended, failure.cause), (key, refused));
+}
+
+#[test]
+fn a_new_watch_also_ends_if_nodes_of_0_1_0_have_no_capacity_for_it() {
+    let mut script = Script::new(&["a:1"]);
+    let key = script.watch(3);
+    let (connection, _) = script.connects[0];
+    script.machine.set_protocol(connection, ProtocolVersion::V2);
+    let a = script.up("a:1");
+    assert_eq!(script.messages, [(key, WatchMessage::Started)]);
+
+    for _ in 0..3 {
+        let (id, _) = script.begun(a);
+        script.answer(a, id, Err(RequestError::App(KvError::TooManyWatches)));
+        script.advance(50);
+    }
+    assert!(matches!(
+        script.messages[1..],
+        [(_, WatchMessage::Ended(_))]
+    ));
 }
 
 fn watch_reply(reply: WatchReply) -> Result<Reply, RequestError> {
@@ -515,6 +536,7 @@ fn run_with_random_faults(seed: u64) {
     let most = config.stream_bytes_max;
     let mut script = Script::with(config, &["a:1", "b:1", "c:1"]);
     let key = script.watch(1);
+
     let mut tellers: BTreeMap<u64, Teller> = BTreeMap::new();
     let mut seen = Vec::new();
     let mut ahead = 0;
@@ -522,10 +544,12 @@ fn run_with_random_faults(seed: u64) {
     let wanted: Vec<String> = (1..=LAST)
         .flat_map(|revision| (0..events_of(revision)).map(move |n| format!("{revision}/{n}")))
         .collect();
+
     for _ in 0..100_000 {
         if seen.len() == wanted.len() {
             break;
         }
+
         while let Some((_, address)) = script.connects.first().cloned() {
             script.up(&address);
         }
@@ -551,6 +575,7 @@ fn run_with_random_faults(seed: u64) {
                 _ => {}
             }
         }
+
         let ids: Vec<u64> = tellers.keys().copied().collect();
         for id in ids {
             let teller = tellers.get_mut(&id).unwrap();
@@ -572,6 +597,7 @@ fn run_with_random_faults(seed: u64) {
                 }
             }
         }
+
         for (_, message) in script.messages.clone() {
             ahead += message.bytes();
         }
@@ -579,6 +605,7 @@ fn run_with_random_faults(seed: u64) {
             seen.extend(names);
             open = goes_on.then(|| seen.last().cloned());
         }
+
         // Within a revision, a watch may exceed its limit 16 times. The last message comes on top.
         assert!(ahead <= most * 16 + 2000, "seed {seed}: {ahead} of {most}");
         if draw(4) == 0 {
@@ -587,6 +614,7 @@ fn run_with_random_faults(seed: u64) {
         }
         script.advance(draw(40));
     }
+
     assert_eq!(seen, wanted, "seed {seed}");
     assert_eq!(open, None, "seed {seed}: the last revision is whole");
 }

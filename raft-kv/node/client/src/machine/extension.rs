@@ -61,6 +61,10 @@ pub trait Stream<P: Protocol>: Debug + Send + 'static {
     /// Records that a node has accepted the stream. Returns a message for the caller the first time.
     fn accepted(&mut self) -> Option<Self::Message>;
 
+    /// Like [`accepted`](Self::accepted), for a node of 0.1.0, which confirms no stream and may
+    /// still refuse it.
+    fn presumed_accepted(&mut self) -> Option<Self::Message>;
+
     /// Moves the position. Returns what is new for the caller, if anything is.
     fn receive(&mut self, reply: P::Reply) -> Option<Self::Message>;
 
@@ -141,6 +145,10 @@ impl<P: Protocol> Stream<P> for Never {
     }
 
     fn accepted(&mut self) -> Option<()> {
+        match *self {}
+    }
+
+    fn presumed_accepted(&mut self) -> Option<()> {
         match *self {}
     }
 

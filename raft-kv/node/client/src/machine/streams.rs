@@ -236,8 +236,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
             // A node of 0.1.0 does not say that it has accepted a stream.
             let endpoint = self.endpoints.get(index);
-            if endpoint.is_some_and(|endpoint| endpoint.protocol < ProtocolVersion::V3) {
-                self.on_stream_accepted(key);
+            if endpoint.is_some_and(|endpoint| endpoint.protocol < ProtocolVersion::V3)
+                && let Some(open) = self.streams.all.get_mut(&key)
+                && let Some(message) = open.cursor.presumed_accepted()
+            {
+                self.deliver(key, message);
             }
         }
     }
