@@ -19,6 +19,7 @@ use crate::connection_task::ConnectionTask;
 use crate::error::{CloseReason, ConnectError};
 use crate::handshake::{AdmitAll, Local, Policy, Role};
 use crate::link::{self, Link, Opened};
+use crate::names::NAMES;
 use crate::socket::Socket;
 use crate::transport::{Plain, Secured, Transport};
 use crate::tunnel::Tunnel;
@@ -251,19 +252,12 @@ pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError
 
     let stream = match address.parse::<SocketAddr>() {
         Ok(address) => TcpStream::connect(address).await.map_err(tcp)?,
-        // Resolve names for each attempt, because their addresses can change.
         Err(_) => {
-            let resolve = |kind| ConnectError::Resolve {
+            let unresolved = |kind| ConnectError::Resolve {
                 address: address.to_owned(),
                 kind,
             };
-            let found = tokio::net::lookup_host(address)
-                .await
-                .map_err(|error| resolve(error.kind()))?;
-            let found: Vec<SocketAddr> = found.collect();
-            if found.is_empty() {
-                return Err(resolve(io::ErrorKind::NotFound));
-            }
+            let found = NAMES.resolve(address).await.map_err(unresolved)?;
             connect_any(found).await.map_err(tcp)?
         }
     };

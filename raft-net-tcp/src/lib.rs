@@ -15,6 +15,7 @@ mod handshake;
 mod inbox;
 mod link;
 mod listener;
+mod names;
 mod only_tls;
 mod peer;
 mod peer_log;

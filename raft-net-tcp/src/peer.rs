@@ -3,6 +3,7 @@
 //! Each connection has its own task and queue, so a peer that does not answer delays no other, and
 //! bulk data delays no heartbeat. No error ends the attempts to connect.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,14 @@ use crate::error::{CloseReason, ConnectError, SendError};
 use crate::frame::Body;
 use crate::handshake::{Hello, Role};
 use crate::link::Opened;
+use crate::names::NAMES;
 use crate::peer_log::{PeerLog, STABLE_AFTER};
 use crate::refusal::Refusal;
 use crate::send_queue::{Overflow, SendQueue};
 use crate::transport::Security;
+
+/// How often the name of a node is looked up while the node answers only at another address.
+const RESOLVE_EVERY: Duration = Duration::from_secs(2);
 
 /// The connection for bulk data may fail this often in a row before the main one has noticed that
 /// the node is gone. That one then reports it.
@@ -441,6 +446,8 @@ impl Task {
         let mut is_stable = false;
         let dial = self.dial.clone();
         let mut outdated = std::pin::pin!(dial.transport.outdated(&info.security));
+        let regular = self.addresses.borrow().first.clone();
+        let mut renamed = std::pin::pin!(rename(&dial, &info, regular, &self.statuses));
         let mut replace = std::pin::pin!(replaceable(&dial, &mut self.addresses, &info.address));
         loop {
             tokio::select! {
@@ -451,6 +458,7 @@ impl Task {
                 },
                 // The connection may no longer be secure, for example because a CA was removed.
                 () = &mut outdated => break End::Outdated,
+                never = &mut renamed => match never {},
                 // The condition is necessary, because a future must not be polled after its
                 // end.
                 () = &mut stable, if !is_stable => {
@@ -530,6 +538,30 @@ impl Task {
             }
         }
     }
+}
+
+/// Reports a connection under the regular address, once that name leads to the same socket. Until
+/// then, a name server may have had the earlier address of the node.
+async fn rename(
+    dial: &Dial,
+    info: &PeerInfo,
+    regular: String,
+    statuses: &watch::Sender<PeerStatus>,
+) -> Infallible {
+    let is_name = dial.transport.uses_tcp() && regular.parse::<SocketAddr>().is_err();
+    if is_name && regular != info.address {
+        let leads_here = |found: Vec<SocketAddr>| found.contains(&info.remote);
+        while !NAMES.resolve(&regular).await.is_ok_and(leads_here) {
+            sleep(RESOLVE_EVERY).await;
+        }
+
+        let renamed = PeerInfo {
+            address: regular,
+            ..info.clone()
+        };
+        statuses.send_modify(|status| status.connected = Some(Arc::new(renamed)));
+    }
+    std::future::pending().await
 }
 
 /// Tries another address than the regular one until the node answers there. The regular one has a

@@ -149,10 +149,11 @@ impl Transport for Plain {
 
 /// The certificate of the other side. One of our CAs has signed it.
 ///
-/// It says who that is by its DNS names. The subject plays no part.
+/// It says who that is by its DNS names. The caller decides whether the common name counts too.
 #[derive(Clone)]
 pub struct Certificate {
     names: Arc<[String]>,
+    common_name: Option<Arc<str>>,
     is_for: Arc<dyn Fn(&str) -> bool + Send + Sync>,
     /// Changes when a CA is removed.
     removals: watch::Receiver<u64>,
@@ -168,9 +169,24 @@ impl Certificate {
     ) -> Certificate {
         Certificate {
             names: names.into_iter().collect(),
+            common_name: None,
             is_for: Arc::new(is_for),
             removals,
         }
+    }
+
+    /// Sets or removes the common name.
+    #[must_use]
+    pub fn with_common_name(self, common_name: Option<Arc<str>>) -> Certificate {
+        Certificate {
+            common_name,
+            ..self
+        }
+    }
+
+    /// The common name of its subject, if it has exactly one. No other method looks at it.
+    pub fn common_name(&self) -> Option<&str> {
+        self.common_name.as_deref()
     }
 
     /// Whether the other side is this node.

@@ -1,17 +1,22 @@
 //! Reads what a certificate says.
 //!
-//! rustls decides whether a certificate is valid. This reader only tells people whose certificate
-//! it is and when it expires, because no public function of rustls does.
+//! rustls decides whether a certificate is valid. This reader only finds out whose certificate it
+//! is and when it expires, because no public function of rustls does.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
+/// The longest time before its expiry in which a certificate counts as overdue, in seconds.
+const OVERDUE_SECONDS_MAX: u64 = 30 * 86_400;
+
 /// What a certificate says. Nothing of it is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CertificateInfo {
+    /// The start of its validity, as Unix time in seconds.
+    pub start: u64,
     /// The end of its validity, as Unix time in seconds.
     pub expiry: u64,
     /// Its DNS names and IP addresses, in their order.
@@ -47,10 +52,12 @@ impl CertificateInfo {
         let issuer = fields.read(SEQUENCE)?.to_vec();
 
         let mut validity = Elements(fields.read(SEQUENCE)?);
-        let _start = validity.next()?;
+        let (start_kind, start) = validity.next()?;
         let (kind, end) = validity.next()?;
 
         let mut info = Self {
+            // A start before 1970 has no Unix time.
+            start: unix_time(start_kind, start).unwrap_or(0),
             expiry: unix_time(kind, end)?,
             names: Vec::new(),
             is_ca: false,
@@ -67,6 +74,31 @@ impl CertificateInfo {
             }
         }
         Some(info)
+    }
+
+    /// The Unix time in seconds by which it should have been renewed: when a quarter of its lifetime
+    /// is left, but at most 30 days. Automatic CAs usually renew when a third is left.
+    #[must_use]
+    pub fn renewal_deadline(&self) -> u64 {
+        let lifetime = self.expiry.saturating_sub(self.start);
+        self.expiry - (lifetime / 4).min(OVERDUE_SECONDS_MAX)
+    }
+
+    /// The common name of its subject. None unless there is exactly one, in ASCII or UTF-8.
+    #[must_use]
+    pub fn common_name(&self) -> Option<&str> {
+        let attributes = Elements(&self.subject).flat_map(|(_, set)| Elements(set));
+        let mut values = attributes.filter_map(|(_, attribute)| {
+            let mut fields = Elements(attribute);
+            (fields.read(OBJECT_ID)? == COMMON_NAME).then(|| fields.next())
+        });
+
+        match (values.next()??, values.next()) {
+            ((UTF8_STRING | PRINTABLE_STRING | IA5_STRING, name), None) => {
+                str::from_utf8(name).ok()
+            }
+            _ => None,
+        }
     }
 
     fn read_extension(&mut self, extension: &[u8]) -> Option<()> {
@@ -100,6 +132,9 @@ const BOOLEAN: u8 = 0x01;
 const INTEGER: u8 = 0x02;
 const OCTETS: u8 = 0x04;
 const OBJECT_ID: u8 = 0x06;
+const UTF8_STRING: u8 = 0x0c;
+const PRINTABLE_STRING: u8 = 0x13;
+const IA5_STRING: u8 = 0x16;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 const SEQUENCE: u8 = 0x30;
@@ -108,7 +143,8 @@ const EXTENSIONS: u8 = 0xa3;
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
 
-/// The ids 2.5.29.17 and 2.5.29.19.
+/// The ids 2.5.4.3, 2.5.29.17 and 2.5.29.19.
+const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
 const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
 const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 0x13];
 
@@ -245,6 +281,46 @@ mod tests {
         }
     }
 
+    fn info(start: u64, expiry: u64, subject: &[u8]) -> CertificateInfo {
+        CertificateInfo {
+            start,
+            expiry,
+            names: Vec::new(),
+            is_ca: false,
+            subject: subject.to_vec(),
+            issuer: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn the_deadline_for_a_renewal_follows_the_lifetime() {
+        const HOUR: u64 = 3600;
+        let hours_left = |days: u64| {
+            let info = info(1000, 1000 + days * 24 * HOUR, &[]);
+            (info.expiry - info.renewal_deadline()) / HOUR
+        };
+        assert_eq!([3, 90, 365].map(hours_left), [18, 540, 30 * 24]);
+        assert_eq!(info(9, 5, &[]).renewal_deadline(), 5);
+    }
+
+    #[test]
+    fn only_a_single_common_name_in_a_known_encoding_counts() {
+        let part = |id: u8, tag: u8| {
+            [&[0x31, 12, 0x30, 10, 6, 3, 0x55, 4, id, tag, 3][..], b"web"].concat()
+        };
+        let name_in =
+            |parts: &[&[u8]]| info(0, 0, &parts.concat()).common_name().map(str::to_owned);
+        let common_name = &part(3, UTF8_STRING);
+        let organization = &part(10, UTF8_STRING);
+        let in_utf_16 = &part(3, 0x1e);
+
+        assert_eq!(name_in(&[organization, common_name]).unwrap(), "web");
+        assert_eq!(name_in(&[organization]), None);
+        assert_eq!(name_in(&[common_name, common_name]), None);
+        assert_eq!(name_in(&[in_utf_16]), None);
+        assert_eq!(name_in(&[in_utf_16, common_name]), None);
+    }
+
     #[test]
     #[ignore = "slow; use cargo xtask test"]
     fn a_damaged_certificate_is_refused_or_read() {
@@ -274,7 +350,7 @@ mod tests {
             for byte in 0..=255 {
                 let mut damaged = der.clone();
                 damaged[place] = byte;
-                let _ = CertificateInfo::from_der(&damaged);
+                let _ = CertificateInfo::from_der(&damaged).map(|it| it.common_name().is_some());
             }
         }
     }

@@ -128,9 +128,8 @@ impl CertificateSet {
 }
 
 impl CertificateSet {
-    /// The earliest expiry of the certificates that this side presents and of their CA, as Unix
-    /// time in seconds.
-    pub(super) fn expiry(&self) -> Option<u64> {
+    /// The certificates that this side presents, and their CA.
+    pub(super) fn chain(&self) -> Vec<CertificateInfo> {
         let read = |der: &CertificateDer<'_>| CertificateInfo::from_der(der);
         let chain = self.own.iter().flat_map(|own| &own.chain);
         let mut chain: Vec<CertificateInfo> = chain.filter_map(read).collect();
@@ -140,8 +139,7 @@ impl CertificateSet {
         let authorities = self.authorities.iter().filter_map(read).filter(signed);
         let authorities: Vec<_> = authorities.collect();
         chain.extend(authorities);
-
-        chain.iter().map(|certificate| certificate.expiry).min()
+        chain
     }
 }
 

@@ -150,7 +150,14 @@ impl Tls {
     /// When the certificate of this side expires, or its CA if that is earlier, as Unix time in
     /// seconds.
     pub fn certificate_expiry(&self) -> Option<u64> {
-        self.set().expiry()
+        self.set().chain().iter().map(|it| it.expiry).min()
+    }
+
+    /// The earliest [`renewal_deadline`](CertificateInfo::renewal_deadline) of the certificate of
+    /// this side and of its CA.
+    pub fn renewal_deadline(&self) -> Option<u64> {
+        let chain = self.set().chain();
+        chain.iter().map(CertificateInfo::renewal_deadline).min()
     }
 
     /// Why other sides refuse the certificate of this side, if their clocks show `now`. None if
@@ -192,6 +199,8 @@ impl Tls {
 fn certificate(der: &CertificateDer<'_>, removals: watch::Receiver<u64>) -> Certificate {
     let der = der.clone().into_owned();
     let info = CertificateInfo::from_der(&der);
+    let common_name = info.as_ref().and_then(CertificateInfo::common_name);
+    let common_name = common_name.map(Arc::from);
     let names = info.map(|info| info.names).unwrap_or_default();
 
     let is_for = move |name: &str| {
@@ -202,7 +211,7 @@ fn certificate(der: &CertificateDer<'_>, removals: watch::Receiver<u64>) -> Cert
         let parsed = ParsedCertificate::try_from(&der);
         parsed.is_ok_and(|parsed| verify_server_name(&parsed, &name).is_ok())
     };
-    Certificate::new(names, is_for, removals)
+    Certificate::new(names, is_for, removals).with_common_name(common_name)
 }
 
 fn secured(stream: TlsStream<Socket>, removals: watch::Receiver<u64>) -> Secured {
