@@ -82,6 +82,34 @@ impl Raft {
         })
     }
 
+    /// On the leader: the voters with a higher [priority](crate::Member::priority) that could take
+    /// over now. They answer, keep up, and have no problem that would make them leave again.
+    ///
+    /// The core never transfers leadership because of a priority. A driver can do that, when a voter
+    /// has been in this list for so long that it is unlikely to fail again.
+    pub fn preferred_leaders(&self) -> impl Iterator<Item = NodeId> {
+        let priority = |node| self.membership().member(node).map_or(0, |it| it.priority);
+        let own = priority(self.me().node);
+
+        let voters = self.membership().voters().iter().copied();
+        voters.filter(move |&node| {
+            let is_fit = |peer: &Progress| {
+                peer.member.node == node
+                    && peer.unusable == Some(false)
+                    && !peer.full
+                    && peer.stalls.longest() == 0
+                    && peer.mode == Mode::Replicate
+                    && peer.next_index > self.commit
+            };
+            // A node that was slow as the leader may seem fast as a follower.
+            let is_slow = || {
+                self.slow_predecessor() == Some(node)
+                    || self.slow_members().any(|(slow, _)| slow == node)
+            };
+            priority(node) > own && self.best_transfer_target_where(is_fit).is_some() && !is_slow()
+        })
+    }
+
     fn transfer_target(&self, node: NodeId) -> Result<MemberId, TransferError> {
         if node == self.me().node {
             return Err(TransferError::LeadsAlready);
