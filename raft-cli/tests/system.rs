@@ -155,6 +155,38 @@ fn status_shows_how_full_the_store_is() {
 }
 
 #[test]
+fn only_the_newest_backups_of_a_directory_are_kept() {
+    with_node(|home, cli| {
+        let dir = home.join("backups");
+        let save = || {
+            let mut save = cli(&["snapshot", "save", "--keep=2"]);
+            run(save.arg(&dir), "")
+        };
+        save().exits(2).says("name a directory that exists");
+
+        // The last one is from a clock that was ahead.
+        let [oldest, old, ahead] = ["2019", "2020", "2999"];
+        let name = |year| format!("raft-kv-{year}0101T000000Z.snap");
+        std::fs::create_dir(&dir).unwrap();
+        let others = ["mine.snap".into(), name(old) + ".17.part"];
+        for file in [oldest, old, ahead].map(name).iter().chain(&others) {
+            std::fs::write(dir.join(file), "").unwrap();
+        }
+        save().exits(0).says(&name(oldest));
+
+        let files = std::fs::read_dir(&dir).unwrap();
+        let mut files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
+        files.sort();
+        let [mine, kept, new, later] = &files[..] else {
+            panic!("{files:?}");
+        };
+        assert!(mine.ends_with("mine.snap"));
+        assert!(kept.ends_with(name(old)) && later.ends_with(name(ahead)));
+        assert_eq!(Backup::read(new).unwrap().summary().keys, Some(1));
+    });
+}
+
+#[test]
 fn standard_output_has_only_the_backup() {
     with_node(|home, cli| {
         let file = home.join("backup.snap");

@@ -2,6 +2,7 @@
 //! output.
 
 mod access;
+mod backup_directory;
 mod bench;
 mod cas;
 pub(crate) mod certs;

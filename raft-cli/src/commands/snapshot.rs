@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use raft_kv_store::backup::{
 };
 use serde_json::json;
 
+use super::backup_directory::BackupDirectory;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::note;
@@ -42,11 +44,15 @@ pub(crate) enum SnapshotCommand {
     /// If the cluster is newer than this raft-cli, the backup is saved too. A note says what could
     /// not be verified.
     Save {
-        /// File to create, a pipe, or - for standard output
+        /// File to create, a pipe, or - for standard output; with --keep, a directory
         file: PathBuf,
         /// Replace an existing file
         #[arg(long)]
         force: bool,
+        /// Name the backup after the time, such as raft-kv-20270131T000000Z.snap. Then delete all
+        /// but the newest N backups with such names
+        #[arg(long, value_name = "N", conflicts_with = "force")]
+        keep: Option<NonZeroUsize>,
     },
     /// Check that a backup is complete and undamaged
     ///
@@ -74,7 +80,21 @@ enum Verified {
 
 pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) -> Outcome {
     match command {
-        SnapshotCommand::Save { file, force } => {
+        SnapshotCommand::Save {
+            file,
+            keep: Some(keep),
+            ..
+        } => {
+            let directory = BackupDirectory::open(&file)?;
+            let saved = save(context, &directory.new_file, false).await?;
+            note(format_args!("saved {}", directory.new_file.display()));
+            // A backup that could not be verified must not replace verified ones.
+            if !matches!(saved, Verified::Nothing) {
+                directory.keep_newest(keep)?;
+            }
+            print(context, &saved)
+        }
+        SnapshotCommand::Save { file, force, .. } => {
             let to_stdout = is_stdout(&file);
             match save(context, &file, force).await {
                 // Print nothing else there, because the reader expects only the backup.
