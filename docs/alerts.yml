@@ -21,6 +21,15 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: "The cluster can lose fewer further nodes now. Start the node, or replace it with `raft-cli member add`."
 
+      - alert: RaftKvVoterMissing
+        # Unlike `up`, this also notices a voter whose target has left the service discovery.
+        expr: raft_kv_failure_tolerance{job="etcd-raft-kv"} < floor((raft_kv_voters{job="etcd-raft-kv"} - 1) / 2)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a voter does not answer {{ $labels.instance }}; {{ $value }} more may fail before the quorum is lost"
+          description: "`raft-cli status` names the voter. Start it or replace it, and stop no other node meanwhile."
+
       - alert: RaftKvUnstableLeader
         expr: increase(raft_kv_leader_changes_total{job="etcd-raft-kv"}[15m]) >= 4
         labels: {severity: warning}
@@ -64,9 +73,11 @@ groups:
           description: "A node whose disk is full takes no writes. Make room on the disk; nothing in the data directory may be deleted."
 
       - alert: RaftKvCertificateExpires
-        # Without TLS, the metric is 0.
-        expr: (raft_kv_certificate_expiry_seconds{job="etcd-raft-kv"} > 0) - time() < 30 * 86400
-        for: 1h
+        # Without TLS, the metrics are 0.
+        expr: >-
+          raft_kv_certificate_expiry_seconds{job="etcd-raft-kv"} - time()
+          and (raft_kv_certificate_renewal_deadline_seconds{job="etcd-raft-kv"} > 0) < time()
+        for: 10m
         labels: {severity: warning}
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"

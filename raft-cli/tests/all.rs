@@ -19,6 +19,8 @@ mod coordination;
 mod dropped_input;
 mod export;
 mod keys;
+#[cfg(feature = "tls")]
+mod load_balancer;
 mod lock;
 mod locks;
 mod newer_cluster;

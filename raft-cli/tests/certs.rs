@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 
 use raft_kv::{NodeConfig, Server};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports::port;
 use xtask_process::hermetic_command;
 
@@ -168,9 +170,15 @@ fn show_knows_when_certificates_end() {
     certificates.ok(&["node", "1", "--days", "36500"]);
     assert_eq!(certificates.run(&["show"]).status, 0);
     certificates.ok(&["client", "admin", "--days", "30"]);
-    let ran = certificates.run(&["show"]);
-    ran.exits(10)
-        .says_first("error: certs/admin/tls.crt expires in 30 days\n");
+    assert_eq!(certificates.run(&["show"]).status, 0, "it is new");
+
+    // This one has been valid for years.
+    let home = tempfile::tempdir().unwrap();
+    let mut authority = Authority::new(home.path());
+    authority.lifetime = Some(Duration::from_secs(20 * 86_400));
+    let old = authority.user("old");
+    let ran = certificates.run(&["show", old.to_str().unwrap()]);
+    ran.exits(10).says("old/tls.crt expires in 20 days\n");
 
     // Certificates of other programs, with both forms of a time.
     for (name, days) in [("short", 1), ("long", 20_000)] {
@@ -296,7 +304,7 @@ fn bench_and_commands_with_a_lock_use_the_certificates() {
         &["invalid", "--timeout", SHORT_TIMEOUT, "get", "a"][..],
     ]
     .concat());
-    ran.exits(6)
+    ran.exits(9)
         .says("hint: use --tls-dir with the certificate of a user");
 
     let ran = cli(&["--timeout", SHORT_TIMEOUT, "get", "a"]);

@@ -25,6 +25,7 @@ use raft_net_tcp::{
 };
 #[doc(no_inline)]
 pub use raft_node_machine::Sessions;
+use raft_node_protocol::forwarding::ForwardRequest;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -329,6 +330,11 @@ async fn relay(
     shared: &Mutex<FakeState>,
     hung_up: &mut watch::Receiver<()>,
 ) {
+    // Clients can reach each node of this cluster that runs, so none forwards a connection.
+    if ForwardRequest::decode(&link.hello.application).is_some() {
+        return;
+    }
+
     loop {
         let frames = tokio::select! {
             frames = link.receiver.recv_many() => frames,

@@ -15,7 +15,12 @@ tests:
       - {series: 'raft_kv_peer_round_trip_seconds_bucket{job="etcd-raft-kv", instance="a", To="2", le="+Inf"}', values: '0+100x120'}
       - {series: 'raft_kv_disk_bytes{job="etcd-raft-kv", instance="a"}', values: '9000000000x120'}
       - {series: 'raft_kv_disk_limit_bytes{job="etcd-raft-kv", instance="a"}', values: '10000000000x120'}
-      - {series: 'raft_kv_certificate_expiry_seconds{job="etcd-raft-kv", instance="a"}', values: '2700000x120'}
+      # A short-lived certificate.
+      - {series: 'raft_kv_certificate_expiry_seconds{job="etcd-raft-kv", instance="a"}', values: '200000x120'}
+      - {series: 'raft_kv_certificate_renewal_deadline_seconds{job="etcd-raft-kv", instance="a"}', values: '150000x120'}
+      - {series: 'raft_kv_certificate_renewal_deadline_seconds{job="etcd-raft-kv", instance="b"}', values: '0x120'}
+      - {series: 'raft_kv_voters{job="etcd-raft-kv", instance="a"}', values: '3x120'}
+      - {series: 'raft_kv_failure_tolerance{job="etcd-raft-kv", instance="a"}', values: '1x120'}
       - {series: 'raft_kv_certificate_expiry_seconds{job="etcd-raft-kv", instance="b"}', values: '0x120'}
       - {series: 'raft_kv_certificates_failed{job="etcd-raft-kv", instance="a"}', values: '0x120'}
       - {series: 'raft_kv_state_bytes{job="etcd-raft-kv", instance="a"}', values: '79x120'}
@@ -33,6 +38,7 @@ tests:
       - {eval_time: 100m, alertname: RaftKvTaskFailing}
       - {eval_time: 100m, alertname: RaftKvNoLeader}
       - {eval_time: 100m, alertname: RaftKvMemberDown}
+      - {eval_time: 100m, alertname: RaftKvVoterMissing}
       - {eval_time: 100m, alertname: RaftKvUnstableLeader}
       - {eval_time: 100m, alertname: RaftKvSlowDisk}
       - {eval_time: 100m, alertname: RaftKvSlowMember}
@@ -73,6 +79,9 @@ tests:
       - {series: 'raft_kv_disk_bytes{job="etcd-raft-kv", instance="b"}', values: '300000000x3000'}
       - {series: 'raft_kv_disk_limit_bytes{job="etcd-raft-kv", instance="b"}', values: '400000000x3000'}
       - {series: 'raft_kv_certificate_expiry_seconds{job="etcd-raft-kv", instance="a"}', values: '2592000x3000'}
+      - {series: 'raft_kv_certificate_renewal_deadline_seconds{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
+      - {series: 'raft_kv_voters{job="etcd-raft-kv", instance="a"}', values: '5x3000'}
+      - {series: 'raft_kv_failure_tolerance{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       - {series: 'raft_kv_certificates_failed{job="etcd-raft-kv", instance="a"}', values: '1x3000'}
       - {series: 'raft_kv_state_bytes{job="etcd-raft-kv", instance="a"}', values: '100x3000'}
       - {series: 'raft_kv_state_limit_bytes{job="etcd-raft-kv", instance="a"}', values: '100x3000'}
@@ -94,6 +103,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="RaftKvNoLeader"}', value: 1}
           - {labels: '{alertname="RaftKvMemberDown"}', value: 1}
+          - {labels: '{alertname="RaftKvVoterMissing"}', value: 1}
           - {labels: '{alertname="RaftKvUnstableLeader"}', value: 1}
           - {labels: '{alertname="RaftKvSlowDisk"}', value: 1}
           - {labels: '{alertname="RaftKvSlowMember"}', value: 1}

@@ -43,6 +43,8 @@ mod node_snapshots;
 mod node_upgrade;
 mod other_releases;
 mod own_state;
+#[cfg(all(feature = "tls", feature = "http"))]
+mod readiness;
 #[cfg(feature = "tls")]
 mod retirement;
 mod rollbacks;

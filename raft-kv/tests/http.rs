@@ -290,7 +290,8 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
     // Followers answer linearizable reads too.
     for address in cluster.values() {
         let ready = until(address, "/readyz?verbose", |answer| answer.status == 200).await;
-        assert!(ready.body.ends_with("[+]linearizable_read ok\nok\n"));
+        let last_checks = "[+]linearizable_read ok\n[+]forwarding ok\nok\n";
+        assert!(ready.body.ends_with(last_checks), "{}", ready.body);
         let healthy = until(address, "/health", |answer| answer.status == 200).await;
         let said: Value = serde_json::from_str(&healthy.body).unwrap();
         assert_eq!(said, json!({ "health": "true", "reason": "" }));

@@ -41,7 +41,6 @@ fn invalid_flags_cause_exit_status_2() {
         ("GOOD --heartbeat soon", "250ms, 2s, 15m or 1h"),
         ("GOOD --replace-after 25h", "at most 24h"),
         ("GOOD --listen nowhere", "HOST:PORT"),
-        ("GOOD --join", "use either --cluster"),
         ("GOOD --http-hosts etcd,etcd:2379", "without a port"),
         ("GOOD --quota-backend-bytes=1", "use --state-max"),
         ("GOOD --name a --cert-file b", "use --tls-dir"),
@@ -119,7 +118,8 @@ fn flags_override_the_environment_which_overrides_the_file() {
         "id = 1 # file\nlisten = \"a:1\" # from --cluster\ndata_dir = \"/from/file\" # file\ncluster = \"1=a:1,2=b:2\" # \
          file\njoin = false # default\nelection_timeout = \"2s\" # flag\nheartbeat = \"80ms\" # environment\nreplace_after = \"15m\" # default\nsnapshot_every = 500000 # \
          default\nsnapshot_bytes = \"64MiB\" # default\nstate_max = \"2GiB\" # default\nvalue_memory = \"256MiB\" # default\nhistory_max = \"2GiB\" # default\nwatch_progress_notify_interval = \"5000ms\" # default\nsegment_bytes = \"16MiB\" # default\nlog_format = \"text\" # \
-         default\naudit_keys = false # default\ntls_migrate = false # default\ninsecure = false # default\nprint_entries = false # default\nexit_with_stdin = false # default\n"
+         default\naudit_keys = false # default\ntls_migrate = false # default\n\
+         common_name_users = false # default\ninsecure = false # default\nprint_entries = false # default\nexit_with_stdin = false # default\n"
     );
     // The output is a valid configuration file.
     fs::write(&file, said).unwrap();
@@ -296,7 +296,6 @@ fn an_error_about_a_variable_names_it() {
         ("RAFT_KV_ID", "0", "at least 1"),
         ("RAFT_KV_ID", "7", "does not list this node (7)"),
         ("RAFT_KV_JOIN", "perhaps", "not a boolean"),
-        ("RAFT_KV_JOIN", "1", "use either"),
         ("RAFT_KV_LISTEN", "nowhere", "HOST:PORT"),
         ("RAFT_KV_CLUSTER", "1=nowhere", "HOST:PORT"),
         ("RAFT_KV_CLUSTER", "nowhere", "ID=HOST:PORT"),

@@ -83,6 +83,7 @@ pub(crate) fn ci() -> Result<()> {
 
     let seeds = CI_READ_SEEDS.to_string();
     simulate(Command::new(&program).args(["--reads-at-all-nodes", "--seeds", &seeds]))?;
+    simulate(Command::new(&program).args(["--orchestrated", "--seeds", &seeds]))?;
 
     let seeds = CI_DATABASE_SEEDS.to_string();
     simulate(Command::new(&program).args(["--database", "--seeds", &seeds]))

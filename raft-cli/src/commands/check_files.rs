@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raft_kv_api::{DamagedFile, FileCheck, RequestError, bytes_text, counted};
-use raft_kv_client::raw::Member;
+use raft_kv_client::raw::{self, Member};
 use raft_kv_client::{Client, EndpointState};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -81,8 +81,15 @@ pub(super) async fn check_files(context: &mut Context, args: &FileArgs) -> Outco
 
 /// Starts the check of a node, and follows it until all damage is repaired or it makes no progress.
 async fn check_node(client: Client, node: Member, args: FileArgs) -> Result<FileCheck, NotChecked> {
-    node.status.map_err(NotChecked::Failed)?;
+    let id = node.status.map_err(NotChecked::Failed)?.id;
     let ask = async |start| {
+        // A load balancer may choose another node if the connection was lost.
+        let status = raw::status(&client, &node.address).await;
+        if status.map_err(NotChecked::Failed)?.id != id {
+            let why = "another node answers at its address now".to_owned();
+            return Err(NotChecked::Failed(EndpointState::Lost(why)));
+        }
+
         let check = client.check_files(&node.address, start).await;
         check
             .map_err(NotChecked::Failed)?

@@ -1,5 +1,6 @@
 //! `member`.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -13,7 +14,7 @@ use super::leader::wait_for_leader;
 use super::status::{in_words, overview, replacements};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{add, table};
+use crate::output::{add, note, printable, table};
 use crate::values::duration;
 
 /// How long `member add` waits for a node that may have been started just before.
@@ -70,7 +71,29 @@ pub(crate) enum MemberCommand {
         #[arg(long)]
         off: bool,
     },
-    /// Let no standby replace a voter for a time, such as during maintenance
+    /// Prefer a voter as the leader
+    ///
+    /// The leader hands over to a voter with a higher priority when that has kept up for ten
+    /// election timeouts. In an election, a voter waits one more election timeout for each priority
+    /// above its own, up to three. Any voter can still lead if it must. `member pause` suspends the
+    /// handover.
+    Priority {
+        /// Node id
+        id: u64,
+        /// From 0, which is the default, to 255
+        priority: u8,
+    },
+    /// Add and remove members until the voters are those of a list
+    ///
+    /// This is for deployment tools, such as the Helm chart. It first adds the missing voters, which
+    /// need not run yet. When all listed nodes vote, it removes the other voters. Other learners and
+    /// standbys stay, and no address changes.
+    SetVoters {
+        /// All voters, as in `raft-kv serve --cluster`
+        #[arg(value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true, value_parser = voter)]
+        voters: Vec<(u64, String)>,
+    },
+    /// Suspend replacements, readmissions and returns of leadership, such as during maintenance
     Pause {
         /// Length of the pause from now on, at most 24h
         #[arg(value_parser = duration)]
@@ -141,6 +164,11 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             let (changed, members) = change(context, MemberChange::set_standby(id, !off)).await?;
             print(context, Some(changed), &members)
         }
+        MemberCommand::Priority { id, priority } => {
+            let (changed, _) = change(context, MemberChange::set_priority(id, priority)).await?;
+            list(context, Some(changed)).await
+        }
+        MemberCommand::SetVoters { voters } => set_voters(context, &voters).await,
         MemberCommand::Pause { time } => pause(context, time).await,
         MemberCommand::Resume => pause(context, Duration::ZERO).await,
         MemberCommand::Update { id, address, force } => {
@@ -185,6 +213,76 @@ fn print_notes(context: &mut Context, notes: impl IntoIterator<Item = String>) -
         context.output.text(format!("\n{}\n", notes.join("\n")))?;
     }
     Ok(())
+}
+
+/// Parses `ID=HOST:PORT`.
+fn voter(text: &str) -> Result<(u64, String), &'static str> {
+    let parsed = text.split_once('=').and_then(|(id, address)| {
+        let id = id.parse().ok().filter(|id| *id > 0)?;
+        Some((id, address.to_owned()))
+    });
+    parsed.ok_or("use ID=HOST:PORT, with an id of at least 1")
+}
+
+async fn set_voters(context: &mut Context, voters: &[(u64, String)]) -> Outcome {
+    let overview = wait_for_leader(context).await?;
+    let members = overview.leader().map_or(&[][..], |leader| &leader.members);
+    let mut members: Vec<MemberInfo> = member_infos(members);
+    members.sort_by_key(|member| Reverse(member.id));
+
+    let votes = |it: &MemberInfo| matches!(it.kind, MemberKind::Voter | MemberKind::Promotable);
+    let is_listed = |it: &MemberInfo| voters.iter().any(|(id, _)| *id == it.id);
+    // Otherwise, a list for another cluster would take this one apart.
+    let is_same = |it: &MemberInfo| voters.contains(&(it.id, it.address.clone()));
+    if !members.iter().any(|it| votes(it) && is_same(it)) {
+        let message = "the list has none of the present voters with its address";
+        return Err(Failure::usage(message).hint("see `raft-cli member list`"));
+    }
+
+    let mut changed = false;
+    for (id, address) in voters {
+        let next = match members.iter().find(|member| member.id == *id) {
+            None => MemberChange::add(*id, address, JoinAs::Voter),
+            Some(member) if !votes(member) => MemberChange::promote(*id),
+            Some(member) => {
+                if member.address != *address {
+                    let kept = printable(&member.address);
+                    note(format_args!(
+                        "node {id} keeps its address {kept}; `raft-cli member update` changes it"
+                    ));
+                }
+                continue;
+            }
+        };
+        changed |= change(context, next).await?.0;
+    }
+
+    for member in members.iter().filter(|it| votes(it) && !is_listed(it)) {
+        if member.kind == MemberKind::Voter {
+            wait_until_all_vote(context, voters).await?;
+        }
+        changed |= change(context, MemberChange::remove(member.id)).await?.0;
+    }
+    list(context, Some(changed)).await
+}
+
+/// Otherwise, a removal would leave fewer voters than the list has.
+async fn wait_until_all_vote(context: &Context, voters: &[(u64, String)]) -> Outcome {
+    loop {
+        let overview = wait_for_leader(context).await?;
+        let members = overview.leader().map_or(&[][..], |leader| &leader.members);
+        let votes = |id: u64| members.iter().any(|it| it.id == id && it.voter);
+        let Some((id, _)) = voters.iter().find(|(id, _)| !votes(*id)) else {
+            return Ok(());
+        };
+
+        if Instant::now() + 2 * RETRY_INTERVAL >= context.deadline {
+            let message = format!("node {id} cannot vote yet, so the other voters stay");
+            return Err(Failure::new(Exit::Other, message)
+                .hint("start it, and repeat this command with a longer --timeout"));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
 }
 
 async fn pause(context: &mut Context, time: Duration) -> Outcome {
@@ -300,6 +398,7 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberInfo]) -
                 "voter": member.kind == MemberKind::Voter,
                 "promotable": member.kind == MemberKind::Promotable,
                 "standby": member.kind == MemberKind::Standby,
+                "priority": member.priority,
                 "started": member.incarnation.is_some(),
                 // As text, because many programs read numbers of this size inexactly.
                 "incarnation": format!("{:016x}", member.incarnation.unwrap_or(0)),
@@ -318,6 +417,9 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberInfo]) -
         let mut role = role(member).to_owned();
         if member.incarnation.is_none() {
             role.insert_str(0, "unstarted ");
+        }
+        if member.priority > 0 {
+            role += &format!(", priority {}", member.priority);
         }
         vec![member.id.to_string(), member.address.clone(), role]
     };

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::cluster_options::ClusterOptions;
 use crate::context::Context;
-use crate::failure::{Exit, Failure, Outcome, no_answer_hint};
+use crate::failure::{Exit, Failure, Outcome, no_answer_hint, rejects_credentials};
 use crate::output::{column_widths, printable, table};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -126,7 +126,12 @@ pub(super) fn replacements(overview: &Overview) -> impl Iterator<Item = String> 
 pub(super) fn no_answer(overview: &Overview) -> Failure {
     let members = overview.members.iter();
     let answers = members.filter_map(|member| member.status.as_ref().err());
-    Failure::new(Exit::Unavailable, overview.no_answer()).hint(no_answer_hint(answers))
+    let exit = if answers.clone().any(rejects_credentials) {
+        Exit::Refused
+    } else {
+        Exit::Unavailable
+    };
+    Failure::new(exit, overview.no_answer()).hint(no_answer_hint(answers))
 }
 
 fn overview_json(overview: &Overview) -> Value {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::client_errors::refused_write;
 pub(crate) use self::conditions::Conditions;
-pub(crate) use self::unavailable::{FORMING_HINT, no_answer_hint};
+pub(crate) use self::unavailable::{FORMING_HINT, no_answer_hint, rejects_credentials};
 use crate::output::{Output, add};
 
 /// The exit statuses that `raft-cli --help` lists.

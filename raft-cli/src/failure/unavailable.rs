@@ -23,6 +23,10 @@ impl Failure {
     /// The cluster did not answer in time, and nothing was changed. The hint depends on what the
     /// endpoints answered.
     pub(crate) fn unavailable(failure: &ClientFailure) -> Failure {
+        if let Cause::Refused(error @ RequestError::Unauthenticated) = &failure.cause {
+            return Failure::refused(error);
+        }
+
         let any = |is: fn(&EndpointState) -> bool| {
             let mut states = failure.endpoints.iter().map(|report| &report.state);
             states.any(is)
@@ -120,6 +124,14 @@ fn has_answered(state: &EndpointState) -> bool {
     )
 }
 
+/// Whether this endpoint has rejected the credentials of the client.
+pub(crate) fn rejects_credentials(state: &EndpointState) -> bool {
+    matches!(
+        state,
+        EndpointState::Unidentified(_) | EndpointState::Error(RequestError::Unauthenticated)
+    )
+}
+
 /// What to do if no endpoint has answered. It depends on how the attempts to reach them ended.
 pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>) -> &'static str {
     let mut is_silent = false;
@@ -130,8 +142,7 @@ pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>
 
     for state in states {
         match state {
-            EndpointState::Unidentified(_)
-            | EndpointState::Error(RequestError::Unauthenticated) => is_unknown = true,
+            state if rejects_credentials(state) => is_unknown = true,
             EndpointState::TlsMismatch(_) => has_tls_problem = true,
             EndpointState::OtherCluster => is_other_cluster = true,
             EndpointState::Silent => is_silent = true,

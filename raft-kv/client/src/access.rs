@@ -1,3 +1,3 @@
 //! The tokens with which users prove who they are, and the names that have a fixed meaning.
 
-pub use raft_kv_api::access::{ADMIN, MONITOR, ROOT, Token, TokenHash};
+pub use raft_kv_api::access::{ADMIN, BACKUP, MONITOR, ROOT, Token, TokenHash};

@@ -90,3 +90,9 @@ pub async fn status_with_header(
 ) -> Result<(Header, NodeStatus), EndpointState> {
     client.inner.status_with_header(address).await
 }
+
+/// Whether the client has no connection, because the nodes reject its token or its certificate.
+#[must_use]
+pub fn is_unidentified(client: &Client) -> bool {
+    client.inner.is_unidentified()
+}

@@ -3,6 +3,7 @@
 mod access;
 mod contact;
 mod follower_reads;
+mod forwarding;
 mod replaced;
 mod slow;
 mod watch;
@@ -35,6 +36,7 @@ struct Script {
     machine: Machine,
     now: Time,
     connects: Vec<(ConnectionId, String)>,
+    forwards: Vec<(ConnectionId, String)>,
     disconnects: Vec<ConnectionId>,
     sent: Vec<(ConnectionId, u64, Request)>,
     ends: BTreeMap<RequestKey, (Time, End)>,
@@ -51,6 +53,7 @@ impl Script {
             machine: Machine::new(config, endpoints.iter().map(|&e| e.to_owned()), 42),
             now: ms(1000),
             connects: Vec::new(),
+            forwards: Vec::new(),
             disconnects: Vec::new(),
             sent: Vec::new(),
             ends: BTreeMap::new(),
@@ -66,6 +69,7 @@ impl Script {
                     address,
                     ..
                 } => self.connects.push((connection, address)),
+                Output::Forward { connection, via } => self.forwards.push((connection, via)),
                 Output::Disconnect { connection } => self.disconnects.push(connection),
                 Output::Send {
                     connection,

@@ -358,6 +358,8 @@ impl World {
                         },
                     );
                 }
+                // Here, every node can be reached directly.
+                Output::Forward { .. } => {}
                 Output::Disconnect { connection } => {
                     self.connections.remove(&connection);
                 }

@@ -27,6 +27,13 @@ const RECOVER: &str = "stop all nodes and give their data directories to `raft-k
 fn for_store(kind: &ProblemKind) -> Option<String> {
     Some(match kind {
         ProblemKind::AwaitsVoters => "--survey-timeout limits this wait".into(),
+        ProblemKind::CommonNameIgnored => "to accept it, use --common-name-users".into(),
+        ProblemKind::QuorumWiped => {
+            format!("for disaster recovery, {RECOVER}; see docs/operations/recovery.md")
+        }
+        ProblemKind::ListensOnLoopback => {
+            "correct /etc/hosts, or give --listen with `[::]:PORT`".into()
+        }
         ProblemKind::EntriesLost => format!("if this lasts for a minute, {RECOVER}"),
         ProblemKind::EntryNeedsLostValue => format!("if that does not help, {RECOVER}"),
         ProblemKind::ValueLost => "afterwards, run `raft-cli status` again".into(),

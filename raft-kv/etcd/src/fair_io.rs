@@ -94,7 +94,11 @@ impl Groups {
         let slot = self.capacity.clone().try_acquire_owned().ok()?;
 
         // Without TLS, there are no users, and no limit for each of them.
-        let user = is_proven.then(|| certified_user(security).unwrap_or_default());
+        let user = is_proven.then(|| {
+            certified_user(security)
+                .map(|(name, _)| name)
+                .unwrap_or_default()
+        });
         let group = self.of(user.as_deref()).ok()?;
         Some(GroupSlot(Arc::new(Mutex::new(Current {
             user,

@@ -56,6 +56,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
+use raft_kv_api::access::Caller;
 use raft_kv_api::{Advisor, Header, KeyRange, Query, Readability, Revision};
 use raft_kv_client::raw::{NO_KEYS, lasting, read};
 use raft_kv_client::{Client, ReadError};
@@ -80,6 +81,7 @@ pub use body::{Body, HEAD_BYTES, frame};
 pub use fair_io::{FairIo, GroupSlot, Groups};
 pub use login::{Identity, Login, PasswordSalt};
 pub use memory::EtcdBudgets;
+pub use users::key_grant;
 
 /// Compiles the example of the README.
 #[cfg(doctest)]
@@ -182,7 +184,7 @@ pub struct ClientConnection {
     /// One permit for each of [`pipeline::RUNNING_MAX`].
     stream_messages: Arc<Semaphore>,
     /// The user of the certificate.
-    user: OnceLock<Option<String>>,
+    user: OnceLock<Option<(String, Caller)>>,
     /// Whether the client has proven who it is, in the last request that needed a proof.
     is_proven: Arc<AtomicBool>,
     group: GroupSlot,
@@ -240,9 +242,10 @@ impl ClientConnection {
         self.accounts.unread.stalls(written).await;
     }
 
-    fn user(&self) -> Option<&str> {
+    /// The user of the client's certificate.
+    fn certified(&self) -> Option<&(String, Caller)> {
         let user = || login::certified_user(&self.security);
-        self.user.get_or_init(user).as_deref()
+        self.user.get_or_init(user).as_ref()
     }
 }
 

@@ -41,6 +41,8 @@ pub enum Identity {
     Node,
     /// For the user of a certificate.
     User(String),
+    /// For the user in the common name of a certificate, who can be no administrator.
+    CommonName(String),
     /// For the user of a token. The nodes check it, too.
     Token(Token),
 }
@@ -50,7 +52,7 @@ impl Identity {
     pub(crate) fn user(&self) -> Option<&str> {
         match self {
             Self::Node => None,
-            Self::User(user) => Some(user),
+            Self::User(user) | Self::CommonName(user) => Some(user),
             Self::Token(token) => Some(token.user()),
         }
     }
@@ -109,15 +111,15 @@ impl Login {
         let may_lack_users = (self.may_lack_users)();
         let denied = |why| if may_lack_users { CATCHING_UP } else { why };
         let Some(token) = token else {
-            let user = connection.user().ok_or(USER_EMPTY)?;
-            let caller = Caller {
-                user: user.to_owned().into(),
-                ..Caller::default()
-            };
-            if !(self.admits)(&caller) {
+            let (user, caller) = connection.certified().ok_or(USER_EMPTY)?;
+            if !(self.admits)(caller) {
                 return Err(denied(PERMISSION_DENIED));
             }
-            return Ok(Identity::User(user.to_owned()));
+            return Ok(if caller.by_common_name {
+                Identity::CommonName(user.clone())
+            } else {
+                Identity::User(user.clone())
+            });
         };
 
         let text = token.to_str().unwrap_or_default();
@@ -131,14 +133,17 @@ impl Login {
     }
 }
 
-/// The user of a certificate.
-pub(crate) fn certified_user(security: &Security) -> Option<String> {
+/// The user of a certificate, with its name.
+pub(crate) fn certified_user(security: &Security) -> Option<(String, Caller)> {
     let certificate = security.certificate.as_ref()?;
-    // Nodes can write to the log anyway.
-    let node = || certificate.is_any_node().then_some(ADMIN);
-    let user = certificate.user().or_else(node)?;
-    let caller = Caller::identify(&encode_hello(user, None), security);
-    caller.map(|_| user.to_owned())
+    let user = match Caller::of_certificate(certificate) {
+        Some((user, _)) => user,
+        // Nodes can write to the log anyway.
+        None if certificate.is_any_node() => ADMIN,
+        None => return None,
+    };
+    let caller = Caller::identify(&encode_hello(user, None), security)?;
+    Some((user.to_owned(), caller))
 }
 
 /// What acts for a user.

@@ -322,12 +322,8 @@ pub(crate) async fn grant_permission(
     request: AuthRoleGrantPermissionRequest,
 ) -> Changed {
     let permission = request.perm.ok_or(PERMISSION_NOT_GIVEN)?;
-    let rights = match Type::try_from(permission.perm_type).map_err(Status::invalid)? {
-        Type::Read => Rights::Read,
-        Type::Write => Rights::Write,
-        Type::Readwrite => Rights::ReadWrite,
-    };
-    let keys = granted_keys(permission.key, permission.range_end).ok_or(INVALID_MANAGEMENT)?;
+    Type::try_from(permission.perm_type).map_err(Status::invalid)?;
+    let KeyGrant { rights, keys } = key_grant(permission).ok_or(INVALID_MANAGEMENT)?;
 
     change(&call, |access| {
         let grants = &mut role(access, &request.name)?.grants;
@@ -377,6 +373,19 @@ fn user<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut User, Status> 
 
 fn role<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut Role, Status> {
     access.roles.get_mut(name).ok_or(ROLE_NOT_FOUND)
+}
+
+/// The grant that allows the same as a permission of etcd. None if the permission has no keys, or
+/// an unknown type.
+#[must_use]
+pub fn key_grant(permission: Permission) -> Option<KeyGrant> {
+    let rights = match Type::try_from(permission.perm_type).ok()? {
+        Type::Read => Rights::Read,
+        Type::Write => Rights::Write,
+        Type::Readwrite => Rights::ReadWrite,
+    };
+    let keys = granted_keys(permission.key, permission.range_end)?;
+    Some(KeyGrant { rights, keys })
 }
 
 /// The keys of a permission, as a prefix if possible. None if there are none.

@@ -10,7 +10,7 @@ use raft_kv_api::{
 use raft_kv_store::access::Rules;
 use raft_kv_store::access::need::{self, Need};
 use raft_node_protocol::access::Caller;
-use raft_node_runtime::{Admit, Admitted, Authentication, Observed};
+use raft_node_runtime::{Admit, Admitted, Authentication, MAY_LACK_USERS, Observed};
 
 use crate::reads::StoreRead;
 
@@ -60,6 +60,9 @@ impl Admit for KvRules {
     ) -> Result<(), RequestError> {
         let rules = &*self.0;
         rules.admit(caller)?;
+        if caller.by_common_name {
+            check_common_name(rules, caller, observed, request)?;
+        }
 
         // Whether the user owns a lease is checked later, against the state.
         let owns = |_| true;
@@ -139,6 +142,24 @@ impl Admit for KvRules {
             }
         })
     }
+}
+
+/// Keeps a user whom only a common name proves from administering, also while access is open.
+fn check_common_name(
+    rules: &Rules,
+    caller: &Caller,
+    observed: &Observed,
+    request: &Request,
+) -> Result<(), RequestError> {
+    // A backup and the access document have the hashes of all passwords.
+    if let Request::Admin(_) | Request::Backup { .. } | Request::App(KvRequest::Access) = request {
+        return Err(rules.denied(&caller.user, Need::Admin).into());
+    }
+    // The rules of this node may be from before the user became an administrator.
+    if !observed.has_caught_up {
+        return Err(RequestError::NotNow(MAY_LACK_USERS.into()));
+    }
+    Ok(())
 }
 
 /// Whether this node knows the rights in force, or that everyone may do everything.

@@ -205,7 +205,7 @@ mod tests {
             caller: Caller {
                 user: "web".into(),
                 token: Some(TokenHash::of("revoked")),
-                is_node: false,
+                ..Caller::default()
             },
             responder: client.responder(1),
         });

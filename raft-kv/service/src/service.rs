@@ -162,7 +162,8 @@ where
             Right::User if store.rules().is_idle() => return Ok(()),
             Right::User => Need::KnownUser,
             // Open access only counts what it would refuse, and admission has done that.
-            Right::Admin if !store.rules().is_closed() => return Ok(()),
+            Right::Backup | Right::Admin if !store.rules().is_closed() => return Ok(()),
+            Right::Backup => Need::Backup,
             Right::Admin => Need::Admin,
         };
         Ok(store.authorize(&caller.user, |check| check(need))?)

@@ -124,7 +124,7 @@ fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
     let revoked = Caller {
         user: "eve".into(),
         token: Some(Token::generate("eve").unwrap().hash()),
-        is_node: false,
+        ..Caller::default()
     };
     begin(client.responder(7), &revoked);
     assert!(!client.is_free());

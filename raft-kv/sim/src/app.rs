@@ -17,7 +17,7 @@ use crate::clock::Clock;
 use crate::coverage::Marks;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
-use crate::network::LinkId;
+use crate::network::{LinkId, Path};
 use crate::node::backend::SimBackend;
 use crate::setup::Setup;
 use crate::trace::TraceEvent;
@@ -275,6 +275,7 @@ pub(crate) enum Effect<A: App> {
         link: LinkId,
         address: String,
         cluster: [u8; 16],
+        path: Path,
     },
     /// Close the connection of a client.
     Disconnect { link: LinkId },

@@ -253,10 +253,12 @@ impl<A: App> World<A> {
             elections
         };
 
+        let returns = self.replacements.returns;
         let end = self.now() + timeout * 30;
         self.run_until(end)?;
         let since = self.checks.elections() - elections;
-        if since > 0 {
+        // A return to a preferred voter is an election on purpose. L13 checks that these end.
+        if since > self.replacements.returns - returns {
             return Err(Violation {
                 invariant: "L1 a leader stays",
                 what: format!("{since} elections without faults"),
@@ -284,6 +286,7 @@ impl<A: App> World<A> {
         self.wait_for_databases(&good)?;
         self.check_dead_voters(&good)?;
         self.check_slow_nodes()?;
+        self.check_orchestration(&good)?;
         self.wait_for_history(&good)?;
         self.wait_for_watchers()?;
         self.app.recovered(&good);

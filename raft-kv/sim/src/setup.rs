@@ -27,6 +27,9 @@ pub struct Setup {
     pub coordination: Coordination,
     /// Whether the clients send their linearizable reads to all nodes.
     pub reads_at_all_nodes: bool,
+    /// Whether the cluster runs as under Kubernetes: clients are behind a load balancer, wiped nodes
+    /// are readmitted, and voters have priorities.
+    pub is_orchestrated: bool,
     /// The classes of faults that may occur.
     pub faults: Faults,
     /// If set, only these single faults occur. It does not affect classes without single faults,
@@ -137,7 +140,9 @@ impl Setup {
 
     /// Returns whether the voters may change.
     pub(crate) fn changes_members(&self) -> bool {
-        self.faults.has(Fault::Membership) || self.faults.has(Fault::Standby)
+        self.faults.has(Fault::Membership)
+            || self.faults.has(Fault::Standby)
+            || self.is_orchestrated
     }
 
     /// Returns the setup of a seed: 1, 3 or 5 nodes, with clients, faults and settings.
@@ -165,6 +170,7 @@ impl Setup {
             clients: rng.usize(3..=6),
             coordination: Coordination::draw(seed),
             reads_at_all_nodes: false,
+            is_orchestrated: false,
             faults,
             only: None,
             horizon: Duration::from_secs(60),
@@ -202,6 +208,9 @@ impl Setup {
         }
         if self.reads_at_all_nodes {
             add("--reads-at-all-nodes".into());
+        }
+        if self.is_orchestrated {
+            add("--orchestrated".into());
         }
         if self.nodes != drawn.nodes {
             add(format!("--nodes {}", self.nodes));

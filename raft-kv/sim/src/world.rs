@@ -365,7 +365,8 @@ impl<A: App> World<A> {
                     link,
                     address,
                     cluster,
-                } => self.dial_client(client, link, &address, cluster),
+                    path,
+                } => self.dial_client(client, link, &address, cluster, path),
                 Effect::Disconnect { link } => self.close_end(link, Side::Dialer),
                 // Clients always open their connections, so requests leave the dialer and responses
                 // leave the acceptor.

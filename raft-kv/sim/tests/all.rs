@@ -23,6 +23,7 @@ mod replica_files;
 mod replica_growth;
 mod replica_limits;
 mod replica_membership;
+mod replica_orchestration;
 mod replica_readability;
 mod replica_requests;
 mod replica_standby;

@@ -166,6 +166,10 @@ impl Etcd {
                 match identity {
                     Identity::Node => {}
                     Identity::User(user) => options.machine.user = user.clone().into(),
+                    Identity::CommonName(user) => {
+                        options.machine.user = user.clone().into();
+                        options.by_common_name = true;
+                    }
                     Identity::Token(token) => {
                         options.machine.user = token.user().to_owned().into();
                         options.token = Some(token.clone());

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_core::Index;
+use raft_kv_api::access::{ACCESS_BYTES_MAX, Access};
 use raft_kv_api::{
     DELETED_MAX, KeyValue, LeaseId, RequestError, Revision, TTL_MS_MAX, TTL_MS_MIN,
     VALUE_BYTES_MAX, at_most, validate_key,
@@ -44,6 +45,25 @@ impl Import {
         };
         let steps = BTreeMap::new();
         Ok(Self { store, steps })
+    }
+
+    /// Sets the users and roles.
+    ///
+    /// # Errors
+    /// If the document is invalid, or exceeds a limit of the store.
+    pub fn set_access(&mut self, access: Access) -> Result<(), RequestError> {
+        access.validate()?;
+        at_most(
+            "the access document",
+            access.encode().len(),
+            ACCESS_BYTES_MAX,
+        )?;
+
+        // Version 0 tells the nodes that no user was ever defined.
+        if access != Access::default() {
+            self.store.set_access(access);
+        }
+        Ok(())
     }
 
     /// Adds a lease. A short one starts again with its full time, as with a new leader.

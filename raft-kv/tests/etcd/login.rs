@@ -603,6 +603,8 @@ async fn a_move_logs_in_over_tls() {
     let skip = |value: &'static str| ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", value.as_ref());
     for (variables, expected) in [
         (&certified[..], "copied 1 key"),
+        (&certified[..], "access is closed"),
+        (&certified[..], "who need one: root"),
         (&[], "set ETCDCTL_USER"),
         (&[root], "set ETCDCTL_PASSWORD"),
         (&[root, password, no_ca, system], "copied 1 key"),

@@ -29,12 +29,19 @@ pub(crate) fn create(certificates: &Path, arguments: &[&str]) {
 }
 
 impl Secured {
-    /// The certificate of the node expires in five days.
+    /// The certificate of the node is old, and expires in five days.
     fn start() -> Secured {
         let certificates = tempfile::tempdir().unwrap();
         create(certificates.path(), &["ca"]);
-        create(certificates.path(), &["node", "1", "--days", "5"]);
+        create(certificates.path(), &["node", "1"]);
         create(certificates.path(), &["client", "web"]);
+
+        let mut backdate = hermetic_command("sh");
+        backdate.args(["-c", include_str!("../../src/package/test/backdate.sh")]);
+        backdate.env("certs", certificates.path());
+        let output = backdate.envs([("name", "node-1"), ("days", "5")]).output();
+        assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+
         let own = certificates.path().join("node-1");
         let mut cluster = prepared_with(1, T, &[("--tls-dir", own.to_str().unwrap())]);
         cluster.start_all().unwrap();
@@ -133,7 +140,7 @@ fn openssl_curl_and_raft_cli_check_the_certificate_of_a_node() {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs curl, openssl"]
 fn a_certificate_that_expires_soon_is_reported_until_it_is_renewed() {
     let mut node = Secured::start();
     let health = node.cli(&["health"]);
@@ -170,4 +177,13 @@ fn a_certificate_that_expires_soon_is_reported_until_it_is_renewed() {
     });
     let status = node.cli(&["status", "--wide"]).stdout;
     assert!(status.contains("  365 days\n"), "{status}");
+
+    // A new certificate with a short lifetime is no problem.
+    create(node.certificates.path(), &["node", "1", "--days", "3"]);
+    signal(pid, Signal::HUP).unwrap();
+    eventually("the short certificate", || -> Result<()> {
+        ensure!(metric(&node) < before);
+        Ok(())
+    });
+    assert_eq!(node.cli(&["health"]).status, Some(0));
 }

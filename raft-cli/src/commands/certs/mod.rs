@@ -82,8 +82,8 @@ pub(crate) enum CertsCommand {
     },
     /// Show whose certificates there are, and when they expire
     ///
-    /// Exit with status 10 if a certificate expires within 30 days. A CA is listed once, even if
-    /// several files have it.
+    /// Exit with status 10 if a certificate has less than a quarter of its lifetime left, and less
+    /// than 30 days. A CA is listed once, even if several files have it.
     Show {
         /// Files or directories [default: that of --dir]
         #[arg(value_name = "PATH", conflicts_with = "dir")]

@@ -14,8 +14,6 @@ use serde_json::{Value, json};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Output, printable, table};
 
-/// `show` fails if a certificate expires within this number of days.
-const WARNING_DAYS: u64 = 30;
 /// The names of users end with this.
 const ANY_USER: &str = "user.raft-kv.internal";
 /// Limit on the size of a file. Certificates have about 1 KiB.
@@ -137,12 +135,12 @@ pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
     Ok(output.flush()?)
 }
 
-/// Fails if a certificate expires soon.
+/// Fails if a certificate should have been renewed.
 pub(super) fn warn(found: &[Found]) -> Outcome {
     let expiring: Vec<String> = found
         .iter()
+        .filter(|(_, info)| days_until(info.renewal_deadline()) == 0)
         .map(|(file, info)| (file, days_until(info.expiry)))
-        .filter(|(_, days)| *days <= WARNING_DAYS)
         .map(|(file, days)| format!("{} {}", file.display(), expires_in(days)))
         .collect();
     if expiring.is_empty() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv_client::{Acquire, Lock, LockError};
+use raft_kv_client::{Acquire, Lock, LockError, raw};
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
@@ -273,7 +273,13 @@ async fn abandon(lock: Lock) {
 
 /// The failure of a lost lock. Says why, if this client knows that.
 fn lost(context: &Context, message: &str) -> Failure {
-    match context.client().reason_to_stop() {
+    let client = context.client();
+    if raw::is_unidentified(&client) {
+        let why = "the cluster no longer accepts the token or the certificate of this client";
+        return Failure::new(Exit::Refused, format!("{message}: {why}"));
+    }
+
+    match client.reason_to_stop() {
         Some(cause) => {
             let mut failure = Failure::unavailable(&cause.into());
             failure.message = format!("{message}: {}", failure.message);

@@ -341,10 +341,19 @@ fn a_watch_leaves_a_node_without_a_leader() {
     let a = script.up("a:1");
     script.begun(a);
     let b = script.up("b:1");
+
+    // It is a member. The client leaves a load balancer sooner.
+    let mut member = MemberStatus::default();
+    member.address = "a:1".into();
+    let mut status = NodeStatus::default();
+    status.members = vec![member];
     for role in [NodeRole::Follower, NodeRole::Candidate] {
         script.advance(2000);
-        script.say(a, role, 1, None);
+        status.role = role;
+        let (id, _) = script.take(a, |r| matches!(r, Request::Status)).unwrap();
+        script.answer(a, id, Ok(Reply::Status(Box::new(status.clone()))));
     }
+
     script.advance(1900);
     assert!(script.sent.is_empty(), "that may be an election");
     script.advance(200);

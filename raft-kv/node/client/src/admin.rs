@@ -173,6 +173,9 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             let _ = timeout_at(deadline, sleep(PAUSE)).await;
         }
 
+        if self.is_unidentified() {
+            return Err(AdminError::Refused(RequestError::Unauthenticated));
+        }
         let cause = self.reason_to_stop().unwrap_or(Cause::Deadline);
         Err(AdminError::NotApplied(Failure {
             cause,

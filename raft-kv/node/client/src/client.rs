@@ -10,13 +10,14 @@ use bytes::Bytes;
 use futures_channel::mpsc::UnboundedReceiver;
 use raft_net_tcp::{OnlyTls, Plain, Transport, Tunnels};
 use raft_node_protocol::Protocol;
-use raft_node_protocol::access::{ADMIN, Token, encode_hello};
+use raft_node_protocol::access::{ADMIN, Caller, Token, encode_common_name_hello, encode_hello};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::connector::Connector;
 use crate::failure::{Cause, Failure};
 use crate::in_process::LocalNode;
-use crate::io::{ClientIo, Connector};
+use crate::io::ClientIo;
 use crate::machine::{self, Ask, End, Extension, Machine, Message, ReadFrom, StreamKey};
 
 /// How often a caller that waits for a reason to stop asks the machine.
@@ -57,6 +58,9 @@ pub struct Options {
     /// are addresses of that transport, `tls_dir` has no effect, and the client acts as `admin`
     /// unless it has a token.
     pub tunnels: Option<Tunnels>,
+    /// For a client in the process of a node: whether only a common name proves its user.
+    #[doc(hidden)]
+    pub by_common_name: bool,
 }
 
 impl Default for Options {
@@ -69,6 +73,7 @@ impl Default for Options {
             tls_dir: None,
             token: None,
             tunnels: None,
+            by_common_name: false,
         }
     }
 }
@@ -147,11 +152,13 @@ fn tls(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
         }
     })?;
 
-    let user = tls.own_certificate().and_then(|own| match own.user() {
-        Some(user) => Some(Bytes::copy_from_slice(user.as_bytes())),
-        // Nodes can write to the log anyway.
-        None => own.is_any_node().then(|| ADMIN.into()),
-    });
+    let user = tls
+        .own_certificate()
+        .and_then(|own| match Caller::of_certificate(&own) {
+            Some((_, caller)) => Some(caller.user),
+            // Nodes can write to the log anyway.
+            None => own.is_any_node().then(|| ADMIN.into()),
+        });
     Ok((Arc::new(tls), user.unwrap_or_default()))
 }
 
@@ -164,8 +171,8 @@ fn tls(_: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
 
 /// A client of a cluster whose nodes speak the protocol `P`. `X` adds reads and streams.
 ///
-/// It finds the leader and follows it to other nodes. Any part of the cluster's addresses is enough
-/// to start with. Concurrent requests share one connection. Writes are applied once, even if they
+/// It finds the leader and follows it to other nodes. One reachable node or a load balancer is
+/// enough, because nodes forward connections to each other. Concurrent requests share one connection. Writes are applied once, even if they
 /// are sent several times. Clones share the connections and the session.
 pub struct Client<P: Protocol, X: Extension<P> = ()> {
     inner: Arc<ClientInner<P, X>>,
@@ -240,7 +247,9 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     where
         E: Into<String>,
     {
-        let options = options.read_from(ReadFrom::FirstEndpoint);
+        let mut options = options.read_from(ReadFrom::FirstEndpoint);
+        // The transport of the node already leads to every member that Raft reaches.
+        options.machine.forwarding = false;
         Self::over(transport, Some(node), endpoints, options)
     }
 
@@ -279,6 +288,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
         let hello = match std::str::from_utf8(&options.machine.user) {
             Ok("") | Err(_) => Bytes::new(),
+            Ok(user) if options.by_common_name => encode_common_name_hello(user),
             Ok(user) => encode_hello(user, options.token.as_ref()),
         };
         // The transport of a node may connect without TLS, and then anyone could read the token.
@@ -345,6 +355,11 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// [`Cause::Closed`]. None if it may help.
     pub fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
         self.inner.io.reason_to_stop()
+    }
+
+    /// Whether the client has no connection, because the nodes reject its credentials.
+    pub fn is_unidentified(&self) -> bool {
+        self.inner.io.is_unidentified()
     }
 
     /// The failure of a caller who has stopped waiting for the cluster, with what this client knows

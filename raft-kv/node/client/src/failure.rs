@@ -101,6 +101,16 @@ pub enum EndpointState<E: AppError = Never> {
     OtherCluster,
 }
 
+impl<E: AppError> EndpointState<E> {
+    /// Whether the node has said that it knows no leader.
+    pub(crate) fn lacks_leader(&self) -> bool {
+        matches!(
+            self,
+            Self::Follows(None) | Self::Error(RequestError::NotFormed(_))
+        )
+    }
+}
+
 impl<E: AppError> From<&NodeStatus> for EndpointState<E> {
     fn from(status: &NodeStatus) -> Self {
         if status.is_leader() {

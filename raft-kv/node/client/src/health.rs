@@ -292,10 +292,14 @@ impl<E: AppError> Overview<E> {
         })
     }
 
-    /// Names the nodes whose certificate expires within a week.
+    /// Names the nodes whose certificate expires within a week, and should have been renewed.
     pub fn expiring_certificates(&self) -> impl Iterator<Item = String> {
         self.answered().filter_map(|status| {
             let days = status.certificate_days.filter(|days| *days <= 7)?;
+            // Only the node knows the lifetime of its certificate, which may be less than a week.
+            if days > 0 && status.problem(&ProblemKind::CertificateExpires).is_none() {
+                return None;
+            }
             Some(format!(
                 "node {}: the certificate {}",
                 status.id,
@@ -713,11 +717,15 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_expires_within_a_week_is_a_problem() {
+    fn an_overdue_certificate_that_expires_within_a_week_is_a_problem() {
         let mut overview = healthy();
+        let overdue = ProblemKind::CertificateExpires.with_text("");
         status(&mut overview, 1).certificate_days = Some(8);
-        assert_eq!(overview.expiring_certificates().count(), 0);
+        status(&mut overview, 1).problems.push(overdue.clone());
         status(&mut overview, 2).certificate_days = Some(7);
+        assert_eq!(overview.expiring_certificates().count(), 0);
+
+        status(&mut overview, 2).problems.push(overdue);
         status(&mut overview, 3).certificate_days = Some(0);
         let found: Vec<String> = overview.expiring_certificates().collect();
         let expected = [

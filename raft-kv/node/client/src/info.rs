@@ -74,6 +74,8 @@ pub struct MemberInfo<Id> {
     pub address: String,
     /// Whether it votes, or will.
     pub kind: MemberKind,
+    /// Voters with a higher priority are preferred as the leader.
+    pub priority: u8,
     /// Identifies its data directory. None if the leader has not reached the node yet.
     pub incarnation: Option<u64>,
     /// The last index that it is known to have. Only the leader knows one.
@@ -167,6 +169,7 @@ pub(crate) fn member_info<Id: From<u64>>(member: &MemberStatus) -> MemberInfo<Id
         id: member.id.into(),
         address: member.address.clone(),
         kind: kind_of(member),
+        priority: member.priority,
         incarnation: (!member.is_unstarted()).then_some(member.incarnation),
         match_index: Some(member.match_index).filter(|index| *index > 0),
         silent_for: member.silent_ms.map(Duration::from_millis),

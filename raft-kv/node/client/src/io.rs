@@ -10,25 +10,22 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-use raft_net_tcp::{
-    CloseReason, ConnectError, Dial, Frame, Link, Local, NetworkConfig, ProcessIdentity, Refusal,
-    Role, SendError, Sender, Transport,
-};
+use raft_net_tcp::{ConnectError, Frame, Link, SendError, Sender};
 use raft_node_protocol::wire;
-use raft_node_protocol::{AppError, Protocol, Request, Response};
+use raft_node_protocol::{Protocol, Request, Response};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::client::OpenedStream;
-use super::failure::{Cause, EndpointState, Failure};
+use super::connector::{Connector, Opened, Target, endpoint_state};
+use super::failure::{Cause, Failure};
 use super::in_process::LocalNode;
 use super::machine::{
     ConnectionId, End, Extension, Machine, Message, NotSent, Output, RequestKey, Stream, StreamKey,
-    Time, WAIT_MAX,
+    Time,
 };
 
 /// The most responses that are passed to the machine at once. Their callers can then send the next
@@ -36,6 +33,8 @@ use super::machine::{
 const RESPONSES_MAX: usize = 32;
 /// Limit on the factor for the time of an attempt to connect.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
+/// How long a direct attempt to connect runs alone, before one through another node begins.
+const HEAD_START: Duration = Duration::from_millis(100);
 
 /// A machine with its connections. They close when it is dropped.
 pub(super) struct ClientIo<P: Protocol, X: Extension<P>> {
@@ -49,17 +48,6 @@ pub(super) struct ClientIo<P: Protocol, X: Extension<P>> {
     this: Weak<ClientIo<P, X>>,
 }
 
-/// How the client connects.
-pub(super) struct Connector<P: Protocol> {
-    /// The time limit for an attempt.
-    pub(super) timeout: Duration,
-    pub(super) transport: Arc<dyn Transport>,
-    /// What the client says about itself.
-    pub(super) hello: Bytes,
-    /// The node that runs in this process, if there is one.
-    pub(super) node: Option<Arc<dyn LocalNode<P>>>,
-}
-
 struct IoState<P: Protocol, X: Extension<P>> {
     machine: Machine<P, X>,
     connections: HashMap<ConnectionId, Connection<P>>,
@@ -69,17 +57,28 @@ struct IoState<P: Protocol, X: Extension<P>> {
     ended: Vec<(oneshot::Sender<End<P>>, End<P>)>,
     /// When the timer task wakes up next, if it does.
     timer_at: Option<Time>,
-    /// A factor for the time that an attempt to connect may take.
-    timeout_factor: u32,
+    /// Factors for the time that an attempt to connect may take, for the addresses that need more.
+    timeout_factors: HashMap<String, u32>,
     /// Whether all requests fail: after an abort, the end of the runtime, or a panic.
     closed: bool,
 }
 
 /// A connection that is open or being opened. Dropping it closes the connection.
 struct Connection<P: Protocol> {
+    target: Target,
+    /// None until the connection is open.
     requests: Option<Requests<P>>,
-    task: AbortHandle,
+    /// The attempts that have not failed. The first to succeed goes on to receive the responses.
+    direct: Option<Task>,
+    forwarded: Option<Task>,
+    /// Why the direct attempt has failed.
+    error: Option<ConnectError>,
+    /// Ends the head start of the direct attempt.
+    direct_failed: Arc<Notify>,
 }
+
+/// A task that ends when this is dropped.
+struct Task(AbortHandle);
 
 /// Where the requests of an open connection go.
 enum Requests<P: Protocol> {
@@ -122,9 +121,9 @@ impl<P: Protocol> Requests<P> {
     }
 }
 
-impl<P: Protocol> Drop for Connection<P> {
+impl Drop for Task {
     fn drop(&mut self) {
-        self.task.abort();
+        self.0.abort();
     }
 }
 
@@ -153,7 +152,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                 readers: HashMap::new(),
                 ended: Vec::new(),
                 timer_at: None,
-                timeout_factor: 1,
+                timeout_factors: HashMap::new(),
                 closed: false,
             }),
             start: Instant::now(),
@@ -207,6 +206,11 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
             return Some(Cause::Closed);
         }
         state.machine.reason_to_stop()
+    }
+
+    /// See [`Machine::is_unidentified`].
+    pub(super) fn is_unidentified(&self) -> bool {
+        self.state().machine.is_unidentified()
     }
 
     /// See [`Machine::timed_out`].
@@ -291,9 +295,18 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                     address,
                     cluster,
                 } => {
-                    let connecting =
-                        self.connect(connection, address, cluster, state.timeout_factor);
+                    let connecting = self.connect(connection, state.target(address, cluster));
                     state.connections.insert(connection, connecting);
+                }
+                Output::Forward { connection, via } => {
+                    let Some(connecting) = state.connections.get(&connection) else {
+                        continue;
+                    };
+                    let via = state.target(via, connecting.target.cluster);
+                    let task = self.forward(connection, connecting, via);
+                    if let Some(connecting) = state.connections.get_mut(&connection) {
+                        connecting.forwarded = Some(task);
+                    }
                 }
                 Output::Disconnect { connection } => {
                     // Dropping the connection closes it.
@@ -323,73 +336,54 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         }
     }
 
-    /// `timeout_factor` multiplies the time limit.
-    fn connect(
-        &self,
-        connection: ConnectionId,
-        address: String,
-        cluster: [u8; 16],
-        timeout_factor: u32,
-    ) -> Connection<P> {
-        if let Some(node) = &self.connector.node
-            && let Some(cluster) = node.cluster_at(&address)
-        {
-            let served = connect_here(connection, node.clone(), cluster, self.this.clone());
-            let task = self.runtime.spawn(served);
-            return Connection {
-                requests: None,
-                task: task.abort_handle(),
-            };
-        }
-
-        let mut config = NetworkConfig::default();
-        let timeout = self.connector.timeout.saturating_mul(timeout_factor);
-        config.connect_timeout = timeout.min(WAIT_MAX);
-        config.client.frame_bytes_max = wire::CLIENT_FRAME_BYTES_MAX;
-        // A firewall may forget a connection to a leader that still works. The client asks for a
-        // ping each second, so it notices that within a few seconds.
-        config.client.silence_timeout = Duration::from_secs(3);
-        config.client.ping_interval = Duration::from_secs(1);
-
-        // With the id, a node of another cluster refuses the connection.
-        let identity = ProcessIdentity {
-            cluster,
-            ..ProcessIdentity::default()
-        };
-        let hello = self.connector.hello.clone();
-        let dial = Dial::new(config, Role::Client, move || Local {
-            application: hello.clone(),
-            ..Local::new(wire::PROTOCOL, identity)
-        })
-        .transport(self.connector.transport.clone());
-
+    /// Starts the direct attempt to connect.
+    fn connect(&self, connection: ConnectionId, target: Target) -> Connection<P> {
         let io = self.this.clone();
-        let task = self.runtime.spawn(async move {
-            let ended = match dial.connect(&address).await {
-                Ok(link) => Ok(receive(connection, link, &io).await),
-                Err(error) => Err(error),
-            };
-            if let Some(io) = io.upgrade() {
-                let _ = io.update(|state, now| match ended {
-                    Ok(reason) => state.on_down(now, connection, &reason),
-                    Err(error) => {
-                        state.connections.remove(&connection);
-                        // The nodes may be so far away that connecting takes longer.
-                        if error.is_timeout() {
-                            state.timeout_factor =
-                                (2 * state.timeout_factor).min(TIMEOUT_FACTOR_MAX);
-                        }
-                        let answer = endpoint_state(&error);
-                        state.machine.not_connected(now, connection, answer);
-                    }
-                });
-            }
-        });
+        let task = if let Some(node) = &self.connector.node
+            && let Some(cluster) = node.cluster_at(&target.address)
+        {
+            self.spawn(connect_here(connection, node.clone(), cluster, io))
+        } else {
+            let attempt = self.connector.direct(target.clone());
+            self.spawn(async move {
+                match attempt.await {
+                    Ok(opened) => serve(connection, opened, &io).await,
+                    Err(error) => update(&io, |state, now| {
+                        state.on_direct_failure(now, connection, error);
+                    }),
+                }
+            })
+        };
 
         Connection {
+            target,
             requests: None,
-            task: task.abort_handle(),
+            direct: Some(task),
+            forwarded: None,
+            error: None,
+            direct_failed: Arc::default(),
         }
+    }
+
+    /// Starts the attempt to connect through the node at `via`.
+    fn forward(&self, connection: ConnectionId, connecting: &Connection<P>, via: Target) -> Task {
+        let io = self.this.clone();
+        let attempt = self.connector.forwarded(connecting.target.clone(), via);
+        let direct_failed = connecting.direct_failed.clone();
+
+        self.spawn(async move {
+            let _ = timeout(HEAD_START, direct_failed.notified()).await;
+            match attempt.await {
+                Some(opened) => serve(connection, opened, &io).await,
+                None => update(&io, |state, now| {
+                    state.on_forwarding_failure(now, connection);
+                }),
+            }
+        })
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Task {
+        Task(self.runtime.spawn(task).abort_handle())
     }
 
     /// Passes received responses to the machine. Returns whether to keep the connection.
@@ -432,20 +426,85 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
 }
 
 impl<P: Protocol, X: Extension<P>> IoState<P, X> {
+    fn target(&self, address: String, cluster: [u8; 16]) -> Target {
+        Target {
+            timeout_factor: self.timeout_factors.get(&address).copied().unwrap_or(1),
+            address,
+            cluster,
+        }
+    }
+
+    /// Handles an attempt that has succeeded. Returns whether its connection is used.
     fn on_up(
         &mut self,
         now: Time,
         connection: ConnectionId,
         requests: Requests<P>,
         cluster: [u8; 16],
-    ) {
-        // The machine may have given up this attempt meanwhile.
-        if let Some(open) = self.connections.get_mut(&connection) {
-            if let Requests::Socket(_, protocol) = requests {
-                self.machine.set_protocol(connection, protocol);
-            }
-            open.requests = Some(requests);
-            self.machine.connected(now, connection, cluster);
+        is_forwarded: bool,
+    ) -> bool {
+        // The machine may have given up meanwhile, or the other attempt may have been faster.
+        let connecting = self.connections.get_mut(&connection);
+        let Some(open) = connecting.filter(|it| it.requests.is_none()) else {
+            return false;
+        };
+
+        if is_forwarded {
+            open.direct = None;
+            self.machine.set_forwarded(connection);
+        } else {
+            open.forwarded = None;
+        }
+        if let Requests::Socket(_, protocol) = requests {
+            self.machine.set_protocol(connection, protocol);
+        }
+
+        open.requests = Some(requests);
+        self.machine.connected(now, connection, cluster);
+        true
+    }
+
+    fn on_direct_failure(&mut self, now: Time, connection: ConnectionId, error: ConnectError) {
+        let Some(connecting) = self.connections.get_mut(&connection) else {
+            return;
+        };
+
+        // The node may be so far away that connecting takes longer.
+        if error.is_timeout() {
+            let Target {
+                address,
+                timeout_factor,
+                ..
+            } = connecting.target.clone();
+            let known = self.machine.addresses();
+            self.timeout_factors.retain(|it, _| known.contains(it));
+            let longer = (2 * timeout_factor).min(TIMEOUT_FACTOR_MAX);
+            self.timeout_factors.insert(address, longer);
+        }
+
+        connecting.direct = None;
+        connecting.error = Some(error);
+        connecting.direct_failed.notify_one();
+        self.fail_without_attempts(now, connection);
+    }
+
+    fn on_forwarding_failure(&mut self, now: Time, connection: ConnectionId) {
+        if let Some(connecting) = self.connections.get_mut(&connection) {
+            connecting.forwarded = None;
+            self.machine.not_forwarded(connection);
+            self.fail_without_attempts(now, connection);
+        }
+    }
+
+    /// Tells the machine if all attempts to open a connection have failed.
+    fn fail_without_attempts(&mut self, now: Time, connection: ConnectionId) {
+        if let Some(connecting) = self.connections.get(&connection)
+            && connecting.forwarded.is_none()
+            && let Some(error) = &connecting.error
+        {
+            let state = endpoint_state(error);
+            self.connections.remove(&connection);
+            self.machine.not_connected(now, connection, state);
         }
     }
 
@@ -480,24 +539,31 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
     }
 }
 
-/// Why a connection could not be opened.
-fn endpoint_state<E: AppError>(error: &ConnectError) -> EndpointState<E> {
-    let answer = match error {
-        ConnectError::Silent { .. } => return EndpointState::Silent,
-        ConnectError::Handshake { reason, .. } => match reason {
-            CloseReason::Tls(_) | CloseReason::Remote(Refusal::TlsOnly | Refusal::NoTls) => {
-                EndpointState::TlsMismatch
-            }
-            CloseReason::Remote(Refusal::WrongCluster { .. }) => {
-                return EndpointState::OtherCluster;
-            }
-            // Any user's certificate would do, so this client has none, and no valid token.
-            CloseReason::Remote(Refusal::WrongCertificate { .. }) => EndpointState::Unidentified,
-            _ => EndpointState::Unreachable,
-        },
-        _ => EndpointState::Unreachable,
-    };
-    answer(error.reason())
+/// Calls an input of the machine, unless the client has ended.
+fn update<P: Protocol, X: Extension<P>, T: Default>(
+    io: &Weak<ClientIo<P, X>>,
+    input: impl FnOnce(&mut IoState<P, X>, Time) -> T,
+) -> T {
+    let updated = io.upgrade().and_then(|io| io.update(input).ok());
+    updated.unwrap_or_default()
+}
+
+/// Reports an open connection, and passes on its responses until it ends.
+async fn serve<P: Protocol, X: Extension<P>>(
+    connection: ConnectionId,
+    opened: Opened,
+    io: &Weak<ClientIo<P, X>>,
+) {
+    let requests = Requests::Socket(opened.link.sender.clone(), opened.protocol);
+    let cluster = opened.link.hello.identity.cluster;
+    let is_used = update(io, |state, now| {
+        state.on_up(now, connection, requests, cluster, opened.is_forwarded)
+    });
+
+    if is_used {
+        let reason = receive(connection, opened.link, io).await;
+        update(io, |state, now| state.on_down(now, connection, &reason));
+    }
 }
 
 /// Passes on the responses of a connection until it ends. Returns the reason, for error messages.
@@ -506,13 +572,6 @@ async fn receive<P: Protocol, X: Extension<P>>(
     mut link: Link,
     io: &Weak<ClientIo<P, X>>,
 ) -> String {
-    if let Some(io) = io.upgrade() {
-        let protocol = wire::ProtocolVersion::negotiated(link.version);
-        let requests = Requests::Socket(link.sender.clone(), protocol);
-        let cluster = link.hello.identity.cluster;
-        let _ = io.update(|state, now| state.on_up(now, connection, requests, cluster));
-    }
-
     loop {
         match link.receiver.recv_many().await {
             Ok(frames) => {
@@ -545,15 +604,13 @@ async fn connect_here<P: Protocol, X: Extension<P>>(
     io: Weak<ClientIo<P, X>>,
 ) {
     let (sender, requests) = mpsc::unbounded_channel();
-    if let Some(io) = io.upgrade() {
-        let requests = Requests::Process(sender);
-        let _ = io.update(|state, now| state.on_up(now, connection, requests, cluster));
-    }
+    update(&io, |state, now| {
+        state.on_up(now, connection, Requests::Process(sender), cluster, false)
+    });
 
     let to = io.clone();
     let respond = move |responses: Vec<(u64, Response<P>)>| {
-        let Some(io) = to.upgrade() else { return };
-        let _ = io.update(|state, now| {
+        update(&to, |state, now| {
             for (request_id, response) in responses {
                 let machine = &mut state.machine;
                 machine.received(now, connection, request_id, response);
@@ -562,10 +619,8 @@ async fn connect_here<P: Protocol, X: Extension<P>>(
     };
     node.serve(requests, Box::new(respond)).await;
 
-    if let Some(io) = io.upgrade() {
-        let ended = "the node in this process has ended the connection";
-        let _ = io.update(|state, now| state.on_down(now, connection, ended));
-    }
+    let ended = "the node in this process has ended the connection";
+    update(&io, |state, now| state.on_down(now, connection, ended));
 }
 
 /// Decodes the response in a frame. Returns it with its request id, or an error message.
@@ -621,7 +676,8 @@ async fn wake(deadline: Option<Instant>) {
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use raft_net_tcp::{Hello, Listener, Plain};
+    use bytes::Bytes;
+    use raft_net_tcp::{Hello, Listener, Local, NetworkConfig, Plain, ProcessIdentity};
     use raft_node_protocol::{Custom, Header, NodeRole, NodeStatus, Opaque, Reply, SessionReply};
     use tokio::time::sleep;
 

@@ -65,6 +65,15 @@ impl<Id: Into<u64>> MemberChange<Id> {
         })
     }
 
+    /// Sets the priority of a member, which is 0 by default. When a voter with a higher priority
+    /// than the leader has kept up for ten election timeouts, the leader hands over to it.
+    pub fn set_priority(id: Id, priority: u8) -> Self {
+        Self::new(Admin::SetPriority {
+            id: id.into(),
+            priority,
+        })
+    }
+
     /// Changes the address of a member, which must already answer there.
     pub fn set_address(id: Id, address: impl Into<String>) -> Self {
         Self::new(Admin::UpdateMember {

@@ -8,6 +8,7 @@ use raft_node_protocol::{
 use tokio::task::JoinSet;
 
 use super::Client;
+use super::connector::BALANCER_ATTEMPTS;
 use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End, Extension};
 
@@ -226,7 +227,22 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// Asks all endpoints and members for their status, and every member that an answer names. Ends
     /// by the client's deadline, with the answers that there are by then.
     pub async fn overview(&self) -> Overview<P::Error> {
-        self.overview_with(None).await
+        let client = self.until(self.deadline());
+        let mut overview = client.overview_with(None).await;
+
+        let is_refused =
+            |it: &Member<P::Error>| matches!(it.status, Err(EndpointState::Unreachable(_)));
+        for _ in 1..BALANCER_ATTEMPTS {
+            if !overview.members.iter().all(is_refused) {
+                break;
+            }
+            // Without time for another attempt, the last one says more.
+            let again = client.overview_with(None).await;
+            if again.answered().next().is_some() {
+                overview = again;
+            }
+        }
+        overview
     }
 
     /// Like [`overview`](Self::overview), for a node that need not ask itself. It gives its address
@@ -264,6 +280,17 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             let Ok((address, status)) = joined else {
                 continue;
             };
+
+            // Members that refused the first connections may be reachable through this node.
+            if status.is_ok() && answers.iter().all(|(_, earlier)| earlier.is_err()) {
+                let is_unreachable = |(_, earlier): &mut StatusAt<P::Error>| {
+                    matches!(earlier, Err(EndpointState::Unreachable(_)))
+                };
+                for (address, _) in answers.extract_if(.., is_unreachable) {
+                    visited.remove(&address);
+                    to_ask.push(address);
+                }
+            }
 
             if let Ok(status) = &status {
                 let known = || answers.iter().filter_map(|(_, s)| s.as_ref().ok());

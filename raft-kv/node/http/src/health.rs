@@ -2,7 +2,8 @@
 //!
 //! - `/livez`: does the node's loop work? If not, restart the process.
 //! - `/readyz`: can this node serve requests?
-//! - `/health`: does a read succeed, is no alarm raised, and does the disk of this node work?
+//! - `/health`: does a read succeed, can a write reach the leader, is no alarm raised, and does the
+//!   disk of this node work?
 //!
 //! `?exclude=NAME` leaves out a check, and `/livez/NAME` or `/readyz/NAME` runs only that one.
 //!
@@ -46,6 +47,7 @@ const READYZ: &[(&str, Check)] = &[
     ("data_corruption", Check::NotCorrupt),
     ("serializable_read", Check::SerializableRead),
     ("linearizable_read", Check::LinearizableRead),
+    ("forwarding", Check::Forwarding),
 ];
 
 #[derive(Clone, Copy, Debug)]
@@ -56,6 +58,7 @@ enum Check {
     NotCorrupt,
     SerializableRead,
     LinearizableRead,
+    Forwarding,
 }
 
 /// The error says why a check has failed.
@@ -78,6 +81,7 @@ impl Check {
                     Err(why) => Err(why),
                 }
             }
+            Self::Forwarding => site.reaches_leader(&*site.node_state().await?).await,
         })
     }
 }
@@ -285,7 +289,12 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
     } else {
         return Err("RAFT NO LEADER".into());
     };
-    read.map_err(|why| format!("RANGE ERROR:{why}"))
+    read.map_err(|why| format!("RANGE ERROR:{why}"))?;
+
+    if is_serializable {
+        return Ok(());
+    }
+    site.reaches_leader(&state).await
 }
 
 fn health_response(verdict: Verdict) -> HttpResponse {

@@ -9,6 +9,7 @@
 //! A [`Handler`] can answer further requests, also of HTTP/2. [`Tabs`] add to the status page.
 
 mod cluster;
+mod forwarding;
 mod handler;
 mod health;
 mod host;

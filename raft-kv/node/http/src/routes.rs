@@ -25,6 +25,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::cluster::{Members, Program};
+use super::forwarding::Forwarding;
 use super::handler::Handler;
 use super::health::{self, Probe, Verdict};
 use super::host::KnownHosts;
@@ -87,6 +88,8 @@ pub struct Site {
     state: Cached<Option<Arc<NodeState>>>,
     linearizable_read: Cached<Verdict>,
     stale_read: Cached<Verdict>,
+    /// None without a running node.
+    forwarding: Option<Forwarding>,
     metrics: Cached<Option<Bytes>>,
     status_page: Cached<Option<StatusPage>>,
     pub(super) handler: Option<Arc<dyn Handler>>,
@@ -128,6 +131,7 @@ impl Site {
         );
         Self {
             replaceable_max: REPLACEABLE_MIN.max(port.client_connections_max / 8),
+            forwarding: Some(Forwarding::new(port.forwarding.clone())),
             ..site
         }
     }
@@ -171,6 +175,7 @@ impl Site {
             state: Cached::new(STATE_FRESH),
             linearizable_read: Cached::new(STATE_FRESH),
             stale_read: Cached::new(STATE_FRESH),
+            forwarding: None,
             metrics: Cached::new(PAGE_FRESH),
             status_page: Cached::new(PAGE_FRESH),
             handler: None,
@@ -369,11 +374,18 @@ impl Site {
 
     /// The user of a certificate, unless it was removed.
     fn certified_user(&self, security: &Security) -> Option<String> {
-        // The certificate of a node has no user.
-        let user = security.certificate.as_ref()?.user().unwrap_or(NODE);
-        let caller = Caller {
-            user: user.to_owned().into(),
-            ..Caller::default()
+        let certificate = security.certificate.as_ref()?;
+        let (user, caller) = match Caller::of_certificate(certificate) {
+            Some(certified) => certified,
+            // The certificate of a node has no user. While access is open, any other one will do.
+            None if certificate.is_any_node() || !self.node_security.is_closed() => {
+                let caller = Caller {
+                    user: NODE.into(),
+                    ..Caller::default()
+                };
+                (NODE, caller)
+            }
+            None => return None,
         };
         self.handshake.admits(&caller).then(|| user.to_owned())
     }
@@ -526,6 +538,14 @@ impl Site {
         let read = || async move { health::read(&site.send, freshness).await };
         let verdict = shared.get(self.health_runtime.clone(), read).await;
         verdict.unwrap_or_else(|| Err(health::STOPPING.into()))
+    }
+
+    /// Whether this node can forward requests to its leader. Other checks fail if there is none.
+    pub(super) async fn reaches_leader(&self, state: &NodeState) -> Verdict {
+        match (&self.forwarding, &state.node.leader) {
+            (Some(check), Some(leader)) => check.verdict(leader, self.health_runtime.clone()).await,
+            _ => Ok(()),
+        }
     }
 
     pub(super) async fn node_state(self: &Arc<Self>) -> Option<Arc<NodeState>> {

@@ -79,6 +79,14 @@ pub enum Admin {
         /// Whether to start a check first, unless one is in progress.
         start: bool,
     },
+    /// Set the priority of a member. Leadership returns to a voter with a higher priority. A leader
+    /// of release 0.1.0 refuses this request.
+    SetPriority {
+        /// The id of the member.
+        id: u64,
+        /// Its priority; 0 is the default and the lowest.
+        priority: u8,
+    },
 }
 
 /// The result of an operator's request.

@@ -19,6 +19,7 @@ mod alarm;
 mod command;
 mod error;
 mod file_check;
+pub mod forwarding;
 pub mod padding;
 mod problem;
 mod protocol;

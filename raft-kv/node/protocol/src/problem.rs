@@ -148,6 +148,12 @@ pub enum ProblemKind {
     NeedsUpgrade,
     /// The node has restarted, and waits for the other voters before it takes part.
     AwaitsVoters,
+    /// The certificate of a client has only a common name, which the node was not told to trust.
+    CommonNameIgnored,
+    /// So many voters have lost their data that the others are no quorum.
+    QuorumWiped,
+    /// The node listens on a loopback address by accident.
+    ListensOnLoopback,
 }
 
 impl ProblemKind {

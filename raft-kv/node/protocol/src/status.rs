@@ -243,6 +243,20 @@ impl NodeStatus {
         voters.filter(|voter| self.hears(voter))
     }
 
+    /// The number of voters in the membership.
+    #[must_use]
+    pub fn voter_count(&self) -> usize {
+        self.members.iter().filter(|member| member.voter).count()
+    }
+
+    /// On the leader: how many more voters may fail before the cluster loses its quorum.
+    #[must_use]
+    pub fn failure_tolerance(&self) -> Option<usize> {
+        let quorum = self.voter_count() / 2 + 1;
+        let spare = self.voters_heard().count().saturating_sub(quorum);
+        self.is_leader().then_some(spare)
+    }
+
     /// The alarms of admins, and the [node's own](Self::space_alarm). Every report of an alarm, or
     /// of a full node, follows this.
     #[must_use]
@@ -408,6 +422,8 @@ pub struct MemberStatus {
     pub silent_ms: Option<u64>,
     /// On the leader: whether another member has reported a full disk. False elsewhere.
     pub has_full_disk: bool,
+    /// Voters with a higher priority are preferred as the leader. 0 in the status of release 0.1.0.
+    pub priority: u8,
 }
 
 impl MemberStatus {

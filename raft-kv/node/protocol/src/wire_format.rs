@@ -146,7 +146,7 @@
 //! |---|---|---|
 //! | 0 | confirm that the node serves reads | stale `bool`: without asking a majority; least applied index `u64` |
 //! | 1 | status | |
-//! | 2 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause; 8 report on the check of this node's files: start one `bool` |
+//! | 2 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause; 8 report on the check of this node's files: start one `bool`; 9 set priority: id, priority `u8` |
 //! | 3 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64`; whether a node that does not lead makes a new one `bool` |
 //!
 //! # Response
@@ -216,4 +216,20 @@
 //!
 //! The node accepts the name if the client's certificate is for that user or for a node, or if the
 //! token belongs to the user. With a token, the certificate does not matter. A connection without
-//! TLS has no user.
+//! TLS has no user. On request, a node also accepts the common name of the certificate. When it
+//! connects to another member for such a user, it sends the version 3, with the same fields.
+//!
+//! # Forwarding
+//!
+//! Since protocol 3, a client can ask a node to forward its connection to another member. It then
+//! sends this as the application blob:
+//!
+//! | bytes | what |
+//! |---|---|
+//! | 1 | version: 2 |
+//! | | packed: the address of the member in the membership; the client information, as bytes |
+//!
+//! The node authenticates the client, and connects to the member with the same client information.
+//! If that fails, it closes the connection. Otherwise, its first frame has the kind 18 and the
+//! request id 0. The body is a `u16`: the protocol of all later frames, which the node passes on
+//! unchanged in both directions.

@@ -414,6 +414,18 @@ pub enum Notice {
         /// The standby as it is now.
         standby: MemberId,
     },
+    /// This leader readmits a member that has a new data directory.
+    Readmitting {
+        /// The member as it was.
+        old: MemberId,
+        /// The member as it is now.
+        new: MemberId,
+    },
+    /// This leader transfers leadership to a voter with a higher priority.
+    ReturningLeadership {
+        /// The voter.
+        to: NodeId,
+    },
     /// This leader binds a member to its node, which has started.
     MemberStarted {
         /// The member as it is now.

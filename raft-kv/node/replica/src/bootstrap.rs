@@ -101,7 +101,7 @@ pub enum BootstrapError {
 #[non_exhaustive]
 pub enum InitialMembersError {
     /// The list does not contain this node.
-    #[error("`cluster` does not list this node ({0}); add it, or correct `id`")]
+    #[error("`cluster` does not list this node ({0}); add it, correct `id`, or set `join`")]
     WithoutSelf(NodeId),
     /// Two nodes have the same address.
     #[error("`cluster` lists nodes {0} and {1} at the same address {2}; correct one of them")]

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use raft_core::{
-    ChangeStep, Incarnation, MemberId, MemberRole, Membership, MembershipChange, NodeId,
+    ChangeStep, Incarnation, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId,
 };
 
 use crate::convert;
@@ -53,18 +53,22 @@ pub fn binding(membership: &Membership, found: MemberId) -> Option<MembershipCha
         incarnation: UNSTARTED,
         ..found
     };
+    let steps = rebinding(unstarted, found, member);
+    Some(MembershipChange { steps })
+}
+
+/// The steps that give a learner another incarnation, and keep everything else.
+pub(crate) fn rebinding(old: MemberId, new: MemberId, member: &Member) -> Vec<ChangeStep> {
     let role = if member.promote {
         MemberRole::Promotable
     } else {
         MemberRole::Learner
     };
     let add = ChangeStep::Add {
-        member: found,
+        member: new,
         context: member.context.clone(),
         role,
         priority: member.priority,
     };
-    Some(MembershipChange {
-        steps: vec![ChangeStep::Remove(unstarted), add],
-    })
+    vec![ChangeStep::Remove(old), add]
 }

@@ -12,6 +12,7 @@ use raft_node_replica::REPLACE_AFTER;
 use raft_node_replica::bootstrap::{InitialMembersError, NodeAddresses, check_initial_members};
 use raft_node_replica::ticks::TICK;
 
+use crate::launch::check_settings;
 use crate::port::custom::CustomTransport;
 
 /// Limit on the size of a command, in bytes. It includes a header of up to 100 bytes with the
@@ -52,7 +53,8 @@ pub struct NodeConfig {
     /// `localhost`, and the names of members and of the certificate are, against DNS rebinding.
     pub http_hosts: Vec<String>,
     /// Wait until a leader adds this node to its cluster, instead of bootstrapping one. Only used
-    /// while the data directory is new, and never together with `cluster`.
+    /// while the data directory is new. `cluster` then only supplies addresses, and need not list
+    /// this node.
     pub join: bool,
     /// The minimum election timeout. A follower that hears from no leader starts an election after
     /// a random time between this and twice as much. A multiple of 10 ms. Default 1 s.
@@ -71,6 +73,11 @@ pub struct NodeConfig {
     /// next replacement waits four times as long. From 1 s to a day, but it counts as at least six
     /// election timeouts. Default 15 minutes, which is longer than a reboot.
     pub replace_after: Duration,
+    /// Readmit a member that returns with an empty data directory, when its old incarnation has been
+    /// silent for this time. It joins as a learner, and gets its vote back when it has caught up.
+    /// Set this on all nodes. The limits are those of [`replace_after`](Self::replace_after). By
+    /// default, an operator has to add the node again.
+    pub readmit_after: Option<Duration>,
     /// The shortest time between two comparisons of the members' whole states, while this node
     /// leads. A large state waits longer: 8 s for each MiB, up to a day. Default 1 minute. Outputs
     /// are compared all the time, and so is the key-value store.
@@ -103,6 +110,9 @@ pub struct NodeConfig {
     /// With `tls_dir`, accept connections without TLS, too. For the time in which a running cluster
     /// changes to TLS.
     pub tls_migrate: bool,
+    /// Let the common name of a client's certificate name its user, as in etcd, if the certificate
+    /// has none of our DNS names. A common name never makes a node or an administrator.
+    pub common_name_users: bool,
     /// Listen on an address that other machines can reach, although there is no `tls_dir`. Everyone
     /// who reaches it can then read and change everything.
     pub insecure: bool,
@@ -130,9 +140,6 @@ pub enum NodeConfigError {
         "the data directory is new: set `cluster` to create a cluster, or `join` to join an existing one"
     )]
     NoCluster,
-    /// Both `cluster` and `join` are set.
-    #[error("use either `cluster`, to create a cluster, or `join`, to join one")]
-    ClusterAndJoin,
     /// The list of initial members is invalid.
     #[error(transparent)]
     Cluster(#[from] InitialMembersError),
@@ -166,6 +173,9 @@ pub enum NodeConfigError {
     /// The time before a replacement is out of range.
     #[error("`replace_after` is {0:?}; it must be at least 1s and at most 24h")]
     ReplaceAfter(Duration),
+    /// The time before a readmission is out of range.
+    #[error("`readmit_after` is {0:?}; it must be at least 1s and at most 24h")]
+    ReadmitAfter(Duration),
     /// The size of the log files is invalid.
     #[error("`segment_bytes`: {0}")]
     Segments(#[from] raft_log::OptionsError),
@@ -182,6 +192,9 @@ pub enum NodeConfigError {
     /// Without certificates, there is no TLS to change to.
     #[error("`tls_migrate` needs `tls_dir`")]
     NothingToMigrateTo,
+    /// Without TLS, clients have no certificates.
+    #[error("`common_name_users` needs `tls_dir`")]
+    CommonNamesWithoutTls,
     /// There is a transport of the program, and a setting for the security of the node's own port.
     #[error(
         "with `transport`, the program secures all connections; leave out `tls_dir` and `insecure`"
@@ -255,6 +268,7 @@ impl NodeConfig {
             survey_timeout: None,
             request_timeout: Duration::from_secs(10),
             replace_after: REPLACE_AFTER,
+            readmit_after: None,
             compare_interval: Duration::from_mins(1),
             dial_override: BTreeMap::new(),
             snapshot_every: 500_000,
@@ -264,6 +278,7 @@ impl NodeConfig {
             check_interval: Duration::from_secs(24 * 60 * 60),
             tls_dir: None,
             tls_migrate: false,
+            common_name_users: false,
             insecure: false,
             advisor: Advisor::default(),
             transport: None,
@@ -313,6 +328,15 @@ impl NodeConfig {
         Ok(config)
     }
 
+    /// Makes the checks of a start that need neither the port nor the data directory: those of
+    /// [`validate`](Self::validate), of the certificates, and of the address to listen on.
+    ///
+    /// # Errors
+    /// The first problem that a start would report.
+    pub async fn check(&self) -> Result<(), NodeConfigError> {
+        check_settings(self, &[]).await.map(drop)
+    }
+
     /// Checks all settings without using the disk or the network.
     ///
     /// # Errors
@@ -321,7 +345,7 @@ impl NodeConfig {
         if self.id == 0 {
             return Err(NodeConfigError::BadId);
         }
-        if !self.cluster.is_empty() {
+        if !self.cluster.is_empty() && !self.joins() {
             check_initial_members(&initial_members_of(self), NodeId(self.id))?;
         }
 
@@ -338,9 +362,6 @@ impl NodeConfig {
             return Err(NodeConfigError::HttpHost(host.clone()));
         }
 
-        if self.join && !self.cluster.is_empty() {
-            return Err(NodeConfigError::ClusterAndJoin);
-        }
         if self.transport.is_some() && (self.tls_dir.is_some() || self.insecure) {
             return Err(NodeConfigError::TransportAndPort);
         }
@@ -350,12 +371,19 @@ impl NodeConfig {
         if self.tls_dir.is_none() && self.tls_migrate {
             return Err(NodeConfigError::NothingToMigrateTo);
         }
+        if self.tls_dir.is_none() && self.common_name_users {
+            return Err(NodeConfigError::CommonNamesWithoutTls);
+        }
 
         if self.snapshot_every == 0 || self.snapshot_bytes == 0 {
             return Err(NodeConfigError::NoSnapshots);
         }
-        if !(1..=24 * 60 * 60).contains(&self.replace_after.as_secs()) {
+        let is_in_range = |time: Duration| (1..=24 * 60 * 60).contains(&time.as_secs());
+        if !is_in_range(self.replace_after) {
             return Err(NodeConfigError::ReplaceAfter(self.replace_after));
+        }
+        if let Some(time) = self.readmit_after.filter(|time| !is_in_range(*time)) {
+            return Err(NodeConfigError::ReadmitAfter(time));
         }
 
         let mut options = raft_log::Options::default();
@@ -363,6 +391,13 @@ impl NodeConfig {
         // As when the log is opened, but before anything is created on the disk.
         options.validate()?;
         self.core(0).map(drop)
+    }
+
+    /// Whether a node with an empty data directory waits to be added. With `readmit_after`, an
+    /// orchestrator starts the nodes, and a node that `cluster` does not list is a new replica.
+    pub(crate) fn joins(&self) -> bool {
+        let is_unlisted = !self.cluster.is_empty() && !self.cluster.contains_key(&self.id);
+        self.join || (self.readmit_after.is_some() && is_unlisted)
     }
 }
 

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft_core::{Identity, Index, Membership, NodeId, Raft};
 use raft_net_tcp::{BindError, Listener, Secured};
@@ -19,6 +20,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
+use crate::clients::forwarding::ForwardingCheck;
 use crate::clients::in_process::LocalClients;
 use crate::clients::{Clients, Closer};
 use crate::config::{NodeConfig, NodeConfigError, initial_members_of};
@@ -26,11 +28,12 @@ use crate::monitoring::Liveness;
 use crate::node_loop::inbox::{Inbox, inbox};
 use crate::node_loop::publisher::Publisher;
 use crate::node_loop::{NodeLoop, Parts};
+use crate::peers::routes::Routes;
 use crate::peers::{Dialer, Peers};
 use crate::port::Port;
 use crate::port::handshake::HandshakePolicy;
 use crate::port::http::{HttpPort, ServeHttp};
-use crate::port::listen::Source;
+use crate::port::listen::{ListenAddresses, Source, listen_addresses};
 use crate::port::network::network_with;
 use crate::port::security::NodeSecurity;
 use crate::service::{ReplicaOf, Service};
@@ -95,20 +98,19 @@ pub(crate) async fn launch<S: Service>(
         http2,
     } = application;
 
-    config.validate()?;
     let versions: &[&str] = match (&http, http2) {
         (Some(_), true) => &["h2", "http/1.1"],
         (Some(_), false) => &["http/1.1"],
         (None, _) => &[],
     };
 
-    let security = Arc::new(NodeSecurity::load(&config, versions)?);
+    let (security, addresses) = check_settings(&config, versions).await?;
+    let security = Arc::new(security);
     let network = network_with(&config, open_files);
     let connections_max = network.client.connections_max;
     let (clients, closer) = Clients::new(&config, &backend, connections_max);
 
-    // Check the address before anything is created on the disk.
-    let source = Source::of(&config).await?;
+    let source = Source::of(&config, addresses);
     let loaded = load(&config, backend).await?;
 
     let endpoint = Endpoint {
@@ -125,6 +127,17 @@ pub(crate) async fn launch<S: Service>(
         Arc::new(clients),
         closer,
     )
+}
+
+/// Makes all checks that need neither the port nor the data directory. Returns the certificates,
+/// and the addresses on which the node may listen.
+pub(crate) async fn check_settings(
+    config: &NodeConfig,
+    http: &'static [&'static str],
+) -> Result<(NodeSecurity, ListenAddresses), NodeConfigError> {
+    config.validate()?;
+    let security = NodeSecurity::load(config, http)?;
+    Ok((security, listen_addresses(config).await?))
 }
 
 /// Opens the data directory, and starts the replica on it.
@@ -194,9 +207,11 @@ impl<S: Service> Endpoint<S> {
         let handshakes = config.transport.is_none().then(handshakes::thread);
         let handshakes = handshakes.transpose().map_err(StartError::Thread)?;
         let runtime = handshakes.as_ref().map(|thread| thread.runtime.clone());
+        let transport = self.security.transport.clone();
         let dialer = Dialer {
             config: self.network,
-            transport: self.security.transport.clone(),
+            routes: Arc::new(Routes::new(transport.clone(), config.dial_override.clone())),
+            transport,
             handshake: Arc::new(policy),
             runtime: runtime.unwrap_or_else(tokio::runtime::Handle::current),
         };
@@ -231,6 +246,7 @@ impl<S: Service> Listening<S> {
             local_addr: self.listener.local_addr(),
             client_connections_max: self.dialer.config.client.connections_max,
             handshake: self.dialer.handshake.clone(),
+            forwarding: ForwardingCheck::new(self.dialer.clone()),
             security: self.security.clone(),
             liveness: liveness.clone(),
             runtime: self.dialer.runtime.clone(),
@@ -296,7 +312,10 @@ fn run<S: Service>(
     let applied = publisher.applied.clone();
     let requests = &inbox.requests;
     let security = &listening.security;
-    let local = LocalClients::new(config, local_addr, &clients, requests, security, seen);
+    let routes = listening.dialer.routes.clone();
+    let local = LocalClients::new(
+        config, local_addr, &clients, requests, security, routes, seen,
+    );
     let http_ended = listening.serve_http(config, &inbox, &liveness, &local);
     let (port, dialer) = listening.accept(http_ended, &inbox, &clients);
 
@@ -360,8 +379,10 @@ fn recall_removal<S: Service>(config: &NodeConfig, replica: &mut ReplicaOf<S>) -
 }
 
 fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig {
+    let ticks = |time: Duration| time.div_duration_f64(TICK).round() as u64;
     ReplicaConfig {
-        replace_after_ticks: config.replace_after.div_duration_f64(TICK).round() as u64,
+        replace_after_ticks: ticks(config.replace_after),
+        readmit_after_ticks: config.readmit_after.map(ticks),
         compare_ticks: Some(config.compare_interval.div_duration_f64(TICK) as u64),
         ..ReplicaConfig::new(core)
     }
@@ -451,7 +472,7 @@ fn origin(loaded: Option<LoadedState>, config: &NodeConfig) -> Origin {
             initial_members,
             restored,
         },
-        None if config.join => Origin::Join,
+        None if config.joins() => Origin::Join,
         None => Origin::Bootstrap(initial_members_of(config)),
     }
 }
@@ -462,7 +483,7 @@ fn check_initial_members(
     config: &NodeConfig,
     initial_members: &NodeAddresses,
 ) -> Result<(), DirectoryError> {
-    let given = if config.join {
+    let given = if config.join && config.cluster.is_empty() {
         "`join`".to_owned()
     } else if config.cluster.is_empty() || initial_members_of(config) == *initial_members {
         return Ok(());
@@ -511,13 +532,12 @@ fn format_addresses(initial_members: &NodeAddresses) -> String {
 fn peers(config: &NodeConfig, Identity { member, boot, .. }: Identity, dialer: Dialer) -> Peers {
     // Pauses between attempts differ from node to node, so that nodes do not retry in step.
     let seed = member.incarnation.0 ^ boot.0;
-    let overrides = config.dial_override.clone();
     Peers::new(
         member.node,
         dialer,
-        overrides,
         initial_members_of(config),
         seed,
+        config.readmit_after.is_some(),
     )
 }
 

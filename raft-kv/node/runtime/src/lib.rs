@@ -38,6 +38,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 pub use any_service::{AnyRules, AnyService};
 pub use clients::admission::{Admission, Admitted, Observed, decode};
 pub use clients::backup::BackupRequest;
+pub use clients::forwarding::ForwardingCheck;
 pub use clients::in_process::LocalClients;
 pub use clients::metrics::RequestStart;
 pub use clients::quota::Permit;

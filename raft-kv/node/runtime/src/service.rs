@@ -191,6 +191,8 @@ pub enum Authentication {
 pub enum Right {
     /// To be a user of the cluster.
     User,
+    /// To save a backup.
+    Backup,
     /// To administer the cluster.
     Admin,
 }

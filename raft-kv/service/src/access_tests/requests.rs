@@ -133,6 +133,7 @@ fn admin_requests() -> Vec<(&'static str, Request, Needs)> {
             },
         ),
         admin("member pause", Admin::PauseReplacements { pause_ms: 1 }),
+        admin("member priority", Admin::SetPriority { id: 1, priority: 1 }),
         admin("leader move", Admin::TransferLeadership { to: 0 }),
         admin("check", Admin::HashState),
         admin("check files", Admin::CheckFiles { start: true }),
@@ -344,6 +345,19 @@ fn a_leader_confirms_only_for_known_users() {
     assert_eq!(node.read("web", &confirm(false)), Ok(Reply::Confirmed));
     let refused = node.read("stranger", &confirm(false)).unwrap_err();
     assert!(refused.is_about_stranger());
+}
+
+#[test]
+fn the_user_backup_saves_backups_if_it_may_read_all_keys() {
+    let may_save = |user: &str, grant: &str| {
+        let mut node = Node::open();
+        node.set_access(access(true, [(user, &[grant][..])]));
+        node.admit(Some(&caller(user)), &backup(0), true).is_ok()
+    };
+
+    assert!(may_save("backup", "r:*"));
+    assert!(!may_save("backup", "r:/app/*"));
+    assert!(!may_save("web", "rw:*"));
 }
 
 fn backup(id: u64) -> Request {

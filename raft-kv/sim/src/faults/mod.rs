@@ -8,6 +8,7 @@ mod forgery;
 mod last_write;
 mod nemesis;
 mod operator;
+mod orchestration;
 pub(crate) mod rollback;
 mod slow_nodes;
 pub(crate) mod standby;

@@ -428,7 +428,7 @@ impl<A: App> World<A> {
         half(membership.voters(), 0) && half(membership.outgoing(), membership.replaced().len())
     }
 
-    fn wipe(&mut self, host: usize, time: Duration) {
+    pub(super) fn wipe(&mut self, host: usize, time: Duration) {
         if !self.may_lose_data(host) {
             return;
         }

@@ -28,6 +28,10 @@ impl<A: App> World<A> {
             return;
         };
 
+        if self.setup.is_orchestrated && amount.is_multiple_of(5) {
+            return self.shuffle_priorities(leader, rng);
+        }
+
         if amount.is_multiple_of(4) {
             let voters = status.membership.voters();
             let to = rng.bool().then(|| voters[rng.usize(0..voters.len())]);

@@ -82,6 +82,8 @@ impl<A: App> World<A> {
             self.schedule_round(leader);
         }
 
+        self.wait_for_preferred_leader(&voters)?;
+
         // Nodes that have just started do not know their delays yet.
         if self.run_under_load(&voters, 8, |_| {})?
             && let Some((leader, voters)) = self.running_voters()

@@ -24,14 +24,16 @@ pub(crate) struct Replacements {
     pub(crate) answers: Vec<(Time, usize, MemberId)>,
     /// When each replacement began, and its entry. The entry may have been truncated since.
     begun: Vec<(Time, LogId)>,
+    /// How often a leader has begun a transfer to a voter with a higher priority.
+    pub(crate) returns: usize,
 }
 
-fn host_of(member: MemberId) -> usize {
+pub(super) fn host_of(member: MemberId) -> usize {
     (member.node.0 - 1) as usize
 }
 
 impl<A: App> World<A> {
-    fn replace_after(&self) -> Duration {
+    pub(super) fn replace_after(&self) -> Duration {
         self.setup.tuning.election_timeout * REPLACE_AFTER_TIMEOUTS
     }
 
@@ -115,6 +117,22 @@ impl<A: App> World<A> {
             "I26 a replacement keeps the number of voters",
             || format!("node {} changes the voters {old:?} to {new:?}", leader + 1),
         )?;
+
+        self.check_giving_up(leader, voter)
+    }
+
+    /// Checks the rest of I26, when a leader has appended the first entry of a replacement or of a
+    /// readmission.
+    pub(crate) fn check_giving_up(&mut self, leader: usize, voter: MemberId) -> Checked {
+        let process = self.hosts[leader].process.as_ref();
+        let Some(status) = process.and_then(|process| process.replica.status()) else {
+            return Ok(());
+        };
+        // A learner is readmitted without a joint membership, and on the word of the leader.
+        let old = status.membership.outgoing();
+        if old.is_empty() {
+            return Ok(());
+        }
 
         let now = self.now();
         let after = self.replace_after();

@@ -29,7 +29,7 @@
 //! | I23 | The history in a node's files has the true keys and changes of each revision |
 //! | I24 | A node keeps its history until it is compacted, except after a snapshot, damage or a limit |
 //! | I25 | The data files have all items of the snapshot, unless a fault has damaged them |
-//! | I26 | A standby replaces only a voter that was silent for a majority. The number of voters stays the same, and the next replacement waits |
+//! | I26 | Only a voter that was silent for a majority is replaced or readmitted. With a standby, the number of voters stays the same, and the next replacement waits |
 //! | I27 | A node sends only what its own release can decode |
 //! | I28 | A database is intact, and has at least the entries of the snapshot, unless a fault has damaged the disk |
 //! | I29 | A fetched database is durable once it is installed. It has all entries that the node has applied, unless a fault has damaged the disk |
@@ -44,6 +44,8 @@
 //! | L10 | A standby replaces each dead voter |
 //! | L11 | All members get intact databases with equal content. A running node replaces a damaged one |
 //! | L12 | All voters report a member whose output or state differs, and the entry. That ends with its cause, and idle members compare nothing |
+//! | L13 | Leadership returns to the voter with the highest priority, and stays there |
+//! | L14 | A wiped voter is readmitted, if the nodes are told to do that |
 //!
 //! Some violations have a name instead of a number. Examples are a panic, a node that does not
 //! survive a crash, a reused boot number, a wiped node that rejoins by itself, and a node that does

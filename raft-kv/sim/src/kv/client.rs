@@ -11,13 +11,14 @@ use raft_kv_client::ReadFrom;
 use raft_kv_client::raw::machine::{Ask, ConnectionId, End, Machine, Output, RequestKey};
 use raft_net_tcp::Frame;
 
+use super::balancer::{BALANCER, Balancer};
 use super::rights::{self, Governor};
 use super::user::{NewRequest, User};
 use super::{Kv, Operation, trace_events};
 use crate::app::{Effect, OutgoingFrame, Sim};
 use crate::event_queue::Time;
 use crate::faults::Fault;
-use crate::network::LinkId;
+use crate::network::{LinkId, Path};
 use crate::node::host::address;
 use crate::random::{Purpose, stream};
 use crate::setup::Setup;
@@ -34,6 +35,12 @@ pub(super) struct Client {
     names: BTreeMap<LinkId, ConnectionId>,
     addresses: BTreeMap<ConnectionId, String>,
     given: Vec<String>,
+    /// Its only way to the nodes, if it cannot reach them directly.
+    balancer: Option<Balancer>,
+    /// The connections that it opens through another node.
+    forwarded: BTreeSet<ConnectionId>,
+    /// The cluster that its last attempt to connect has expected.
+    cluster: [u8; 16],
     /// The addresses that it has connected to.
     reached: BTreeSet<String>,
     /// Whether a node has sent it the addresses of the members.
@@ -63,18 +70,30 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(setup: &Setup, number: usize) -> Self {
         let mut rng = stream(setup.seed, Purpose::Clients, 100 + number as u64);
-        let given = given(setup, number);
+        // The first client stays direct, so that both kinds are mixed.
+        let is_balanced = setup.is_orchestrated && number > 0;
+        let given = given(setup, if is_balanced { 0 } else { number });
+        let endpoints = if is_balanced {
+            vec![BALANCER.to_owned()]
+        } else {
+            given.clone()
+        };
+
         let machine_seed = rng.u64(..);
         let user = User::new(setup, number, &mut rng);
         let caller = rights::caller(setup, number);
         let mut config = user.config();
         config.user = caller.user.clone();
+        config.forwarding = setup.is_orchestrated;
         if setup.reads_at_all_nodes {
             config.read_from = ReadFrom::AllNodes;
         }
 
         Self {
-            machine: Machine::new(config, given.clone(), machine_seed),
+            machine: Machine::new(config, endpoints, machine_seed),
+            balancer: is_balanced.then(|| Balancer::new(setup.hosts(), number)),
+            forwarded: BTreeSet::new(),
+            cluster: [0; 16],
             caller,
             governor: Governor::of(setup, number),
             links: BTreeMap::new(),
@@ -101,6 +120,9 @@ impl Client {
             let address = self.addresses.get(&connection);
             self.found += u64::from(address.is_some_and(|address| !self.given.contains(address)));
             self.reached.extend(address.cloned());
+            if self.forwarded.remove(&connection) {
+                self.machine.set_forwarded(connection);
+            }
             self.machine.connected(now, connection, cluster);
         }
     }
@@ -219,6 +241,52 @@ impl Client {
     fn operation_of(&self, request_id: u64) -> Option<usize> {
         let key = self.machine.request_of(request_id)?;
         self.open.get(&key).copied()
+    }
+
+    /// Starts to open a connection. Returns its link.
+    fn dial(
+        &mut self,
+        number: usize,
+        connection: ConnectionId,
+        (address, path): (String, Path),
+        sim: &mut Sim<'_, Kv>,
+    ) -> LinkId {
+        let link = sim.fresh_link();
+        self.links.insert(connection, link);
+        self.names.insert(link, connection);
+        self.addresses.insert(connection, address.clone());
+        sim.emit(Effect::Connect {
+            client: number,
+            link,
+            address,
+            cluster: self.cluster,
+            path,
+        });
+        link
+    }
+
+    /// Replaces a direct attempt by one through the load balancer. Without one, the direct attempt
+    /// is always faster, and this returns none.
+    fn forward(
+        &mut self,
+        number: usize,
+        connection: ConnectionId,
+        sim: &mut Sim<'_, Kv>,
+    ) -> Option<LinkId> {
+        let path = Path::Through(self.balancer.as_mut()?.next_host());
+        let address = self.addresses.get(&connection)?.clone();
+
+        self.close(connection, sim);
+        self.forwarded.insert(connection);
+        Some(self.dial(number, connection, (address, path), sim))
+    }
+
+    fn close(&mut self, connection: ConnectionId, sim: &mut Sim<'_, Kv>) {
+        self.addresses.remove(&connection);
+        if let Some(link) = self.links.remove(&connection) {
+            self.names.remove(&link);
+            sim.emit(Effect::Disconnect { link });
+        }
     }
 
     /// Sends a request and records it in the trace.
@@ -345,25 +413,20 @@ impl Kv {
                     address,
                     cluster,
                 } => {
-                    let link = sim.fresh_link();
+                    client.cluster = cluster;
+                    let target = match &mut client.balancer {
+                        Some(balancer) => balancer.resolve(address),
+                        None => (address, Path::Direct),
+                    };
+                    let link = client.dial(number, connection, target, sim);
                     self.owners.insert(link, number);
-                    client.links.insert(connection, link);
-                    client.names.insert(link, connection);
-                    client.addresses.insert(connection, address.clone());
-                    sim.emit(Effect::Connect {
-                        client: number,
-                        link,
-                        address,
-                        cluster,
-                    });
                 }
-                Output::Disconnect { connection } => {
-                    client.addresses.remove(&connection);
-                    if let Some(link) = client.links.remove(&connection) {
-                        client.names.remove(&link);
-                        sim.emit(Effect::Disconnect { link });
+                Output::Forward { connection, .. } => {
+                    if let Some(link) = client.forward(number, connection, sim) {
+                        self.owners.insert(link, number);
                     }
                 }
+                Output::Disconnect { connection } => client.close(connection, sim),
                 Output::Send {
                     connection,
                     request_id,

@@ -2,6 +2,7 @@
 //! and the client library are the production code.
 
 mod alarms;
+mod balancer;
 mod client;
 mod held_leases;
 mod history;

@@ -56,7 +56,7 @@ pub(super) fn caller(setup: &Setup, client: usize) -> Caller {
     Caller {
         user,
         token,
-        is_node: false,
+        ..Caller::default()
     }
 }
 

@@ -18,7 +18,7 @@ use crate::app::{App, ClientRequest, OutgoingFrame};
 use crate::coverage::Mark;
 use crate::event_queue::Time;
 use crate::invariants::Violation;
-use crate::network::{Endpoint, LinkId, Packet, Side};
+use crate::network::{Endpoint, LinkId, Packet, Path, Side};
 use crate::random::between;
 use crate::world::{Checked, Event, World};
 
@@ -76,11 +76,12 @@ impl<A: App> World<A> {
 
     /// Sends a packet. It is delivered after all earlier ones in the same direction.
     pub(crate) fn send_packet(&mut self, id: LinkId, from_side: Side, packet: Packet) {
+        let link = self.net.links.get(&id);
+        let is_cut = link.is_some_and(|link| self.net.is_link_cut(link, from_side));
         let Some(link) = self.net.links.get_mut(&id) else {
             return;
         };
 
-        let (from, to) = link.route(from_side);
         let pipe = link.pipe(from_side);
         // The sender notices nothing.
         if pipe.black_hole {
@@ -95,7 +96,7 @@ impl<A: App> World<A> {
         };
 
         // A packet must not overtake those that wait for the end of a partition.
-        if !pipe.held_back.is_empty() || self.net.cut.contains(&(from, to)) {
+        if !pipe.held_back.is_empty() || is_cut {
             if let Some(link) = self.net.links.get_mut(&id) {
                 link.pipe(from_side).held_back.push_back(packet);
             }
@@ -129,12 +130,8 @@ impl<A: App> World<A> {
         let ids: Vec<LinkId> = self.net.links.keys().copied().collect();
         for id in ids {
             for side in [Side::Dialer, Side::Acceptor] {
-                let Some(link) = self.net.links.get_mut(&id) else {
-                    continue;
-                };
-
-                let (from, to) = link.route(side);
-                if self.net.cut.contains(&(from, to)) {
+                let link = self.net.links.get(&id);
+                if link.is_none_or(|link| self.net.is_link_cut(link, side)) {
                     continue;
                 }
 
@@ -317,7 +314,10 @@ impl<A: App> World<A> {
         }
 
         match (side, endpoint) {
-            (Side::Dialer, Endpoint::Host(host)) => self.peer_open(host, id),
+            (Side::Dialer, Endpoint::Host(host)) => {
+                self.peer_open(host, id);
+                self.report_connection(host, hello);
+            }
             (Side::Dialer, Endpoint::Client(client)) => {
                 let cluster = hello.identity.cluster;
                 self.with_app(|app, sim| app.connected(client, id, cluster, sim))?;
@@ -467,6 +467,7 @@ impl<A: App> World<A> {
         match (side, endpoint) {
             (Side::Dialer, Endpoint::Host(host)) => {
                 self.peer_lost(host, id);
+                self.report_connected(host);
                 Ok(())
             }
             (Side::Dialer, Endpoint::Client(client)) => {
@@ -541,6 +542,29 @@ impl<A: App> World<A> {
             }
 
             self.remove_if_gone(id);
+        }
+
+        if let Endpoint::Host(host) = endpoint {
+            self.drop_forwarded(host, told);
+        }
+    }
+
+    /// Ends the connections that a node has forwarded. Unless they are `told`, their ends only
+    /// notice the silence.
+    fn drop_forwarded(&mut self, host: usize, told: bool) {
+        let links = self.net.links.iter();
+        let forwarded = links.filter(|(_, link)| link.path == Path::Through(host));
+        let forwarded: Vec<LinkId> = forwarded.map(|(id, _)| *id).collect();
+
+        for id in forwarded {
+            for side in [Side::Dialer, Side::Acceptor] {
+                if told {
+                    self.send_packet(id, side, Packet::Reset);
+                }
+                if let Some(link) = self.net.links.get_mut(&id) {
+                    link.pipe(side).black_hole = true;
+                }
+            }
         }
     }
 }

@@ -8,13 +8,25 @@ use raft_kv_api::wire;
 use raft_net_tcp::{Connection, Local, ProcessIdentity, Role};
 
 use crate::app::App;
-use crate::network::{End, Endpoint, Link, LinkId, Packet, Pipe, Side};
+use crate::network::{End, Endpoint, Link, LinkId, Packet, Path, Pipe, Side};
 use crate::node::host::host_at;
 use crate::world::{Checked, Event, World};
 
 impl<A: App> World<A> {
     pub(crate) fn dial(
         &mut self,
+        id: LinkId,
+        from: Endpoint,
+        to: usize,
+        expected: Option<NodeId>,
+        role: Role,
+    ) {
+        self.dial_on(Path::Direct, id, from, to, expected, role);
+    }
+
+    fn dial_on(
+        &mut self,
+        path: Path,
         id: LinkId,
         from: Endpoint,
         to: usize,
@@ -28,21 +40,21 @@ impl<A: App> World<A> {
             remote: None,
             timer: None,
         };
-        self.net.links.insert(
-            id,
-            Link {
-                dialer: end(from),
-                acceptor: end(to),
-                to_acceptor: Pipe::default(),
-                to_dialer: Pipe::default(),
-                dialing: true,
-                expected,
-                role,
-            },
-        );
+        let link = Link {
+            path,
+            dialer: end(from),
+            acceptor: end(to),
+            to_acceptor: Pipe::default(),
+            to_dialer: Pipe::default(),
+            dialing: true,
+            expected,
+            role,
+        };
+        let is_cut = self.net.is_link_cut(&link, Side::Dialer);
+        self.net.links.insert(id, link);
 
         // Across a partition, the request is lost, and only the deadline below ends the attempt.
-        if !self.net.is_cut(from, to) {
+        if !is_cut {
             let delay = self.delay();
             self.events
                 .schedule_in(delay, Event::DialArrived { link: id });
@@ -64,12 +76,24 @@ impl<A: App> World<A> {
         link: LinkId,
         address: &str,
         cluster: [u8; 16],
+        path: Path,
     ) {
         let Some(host) = host_at(address).filter(|host| *host < self.hosts.len()) else {
             return;
         };
 
-        self.dial(link, Endpoint::Client(client), host, None, Role::Client);
+        let path = match path {
+            Path::Through(via) if self.hosts[via].process.is_none() => Path::Blocked,
+            path => path,
+        };
+        self.dial_on(
+            path,
+            link,
+            Endpoint::Client(client),
+            host,
+            None,
+            Role::Client,
+        );
         if let Some(made) = self.net.links.get_mut(&link) {
             // The hello of the client needs this when the connection is open.
             made.dialer.remote = Some(ProcessIdentity {
@@ -86,10 +110,10 @@ impl<A: App> World<A> {
             return;
         };
 
-        let (from, to) = link.route(Side::Dialer);
+        let (_, to) = link.route(Side::Dialer);
         let Endpoint::Host(host) = to else { return };
         // Nobody answers, so the dialer waits until its time limit.
-        if !self.hosts[host].on || self.net.is_cut(to, from) {
+        if !self.hosts[host].on || self.net.is_link_cut(link, Side::Acceptor) {
             return;
         }
 

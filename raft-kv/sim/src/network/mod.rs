@@ -104,8 +104,19 @@ pub(crate) struct Pipe {
     pub(crate) garbles: bool,
 }
 
+/// How the packets of a connection travel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Path {
+    Direct,
+    /// The node on this machine forwards them.
+    Through(usize),
+    /// The dialer has no route to the address.
+    Blocked,
+}
+
 /// A connection.
 pub(crate) struct Link {
+    pub(crate) path: Path,
     pub(crate) dialer: End,
     pub(crate) acceptor: End,
     pub(crate) to_acceptor: Pipe,
@@ -180,6 +191,18 @@ impl Net {
 
     pub(crate) fn is_cut(&self, from: Endpoint, to: Endpoint) -> bool {
         self.cut.contains(&(from, to))
+    }
+
+    /// Returns whether a partition stops the packets of a connection that start at `from`.
+    pub(crate) fn is_link_cut(&self, link: &Link, from: Side) -> bool {
+        let (from, to) = link.route(from);
+        match link.path {
+            Path::Direct => self.is_cut(from, to),
+            Path::Through(host) => {
+                self.is_cut(from, Endpoint::Host(host)) || self.is_cut(Endpoint::Host(host), to)
+            }
+            Path::Blocked => true,
+        }
     }
 
     /// Returns all connections of an endpoint.

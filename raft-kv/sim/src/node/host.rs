@@ -343,6 +343,8 @@ impl<A: App> World<A> {
                 ..FetchConfig::new(ticks_in(tuning.heartbeat) as u32)
             },
             replace_after_ticks: ticks_in(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS),
+            readmit_after_ticks: (self.setup.is_orchestrated)
+                .then_some(ticks_in(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS)),
             compare_ticks: A::HAS_SESSIONS
                 .then_some(ticks_in(tuning.election_timeout * COMPARE_TIMEOUTS)),
             ..ReplicaConfig::new(self.core_config(seed))

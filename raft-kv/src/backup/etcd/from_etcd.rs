@@ -18,6 +18,7 @@ use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotHead};
 
 use super::connection::Connection;
+use super::users::{CopiedUsers, read_users};
 use super::{EtcdOptions, MoveError, Moved, all_keys, count};
 
 /// The fewest keys of a page. etcd counts all remaining keys for each page, so small pages are
@@ -29,26 +30,42 @@ const PAGE_BYTES: usize = 16 << 20;
 /// The most leases that are read at the same time.
 const LEASE_READS_MAX: usize = 64;
 
-/// Writes a backup with the keys and leases of etcd. Keys keep their revisions and versions, and
-/// leases their ids. Users and the history are not copied. All data must fit into memory.
-///
-/// With `force`, it replaces an existing file. With `allow_writes`, the backup has the state at the
-/// start of the copy.
+/// How [`from_etcd`] copies. By default, all of these are off.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct FromEtcdOptions {
+    /// Replace an existing file.
+    pub force: bool,
+    /// Go on if clients write to etcd meanwhile. The backup has the state at the start of the copy.
+    pub allow_writes: bool,
+    /// Copy no users and roles. Everybody with a certificate may then use all keys.
+    pub without_users: bool,
+}
+
+/// Writes a backup with the keys, leases, users and roles of etcd. Keys keep their revisions and
+/// versions, and leases their ids. Passwords and the history are not copied. All data must fit into
+/// memory.
 ///
 /// # Errors
 /// See [`MoveError`]. No file is left, and etcd is never changed.
 pub async fn from_etcd(
-    options: &EtcdOptions,
+    connection: &EtcdOptions,
     out: &Path,
-    force: bool,
-    allow_writes: bool,
-) -> Result<Moved, MoveError> {
+    options: FromEtcdOptions,
+) -> Result<(Moved, CopiedUsers), MoveError> {
     // First, so that a wrong name costs no time.
-    let draft = BackupWriter::create(out, force)?;
-    let etcd = &mut Connection::open(options).await?;
+    let draft = BackupWriter::create(out, options.force)?;
+    let etcd = &mut Connection::open(connection).await?;
     let (revision, keys) = count(etcd).await?;
-
     let mut import = Import::new(revision).map_err(|why| unfit("the revision".into(), &why))?;
+
+    let mut users = CopiedUsers::default();
+    if !options.without_users {
+        users = (read_users(etcd).await).map_err(|error| MoveError::Users(error.into()))?;
+        let set = import.set_access(users.access.clone());
+        set.map_err(|why| unfit("a user or a role".into(), &why))?;
+    }
+
     // Leases come first, because the import leaves out a key whose lease it does not know.
     copy_leases(etcd, &mut import).await?;
 
@@ -61,7 +78,7 @@ pub async fn from_etcd(
         added.map_err(|why| unfit(format!("the key \"{}\"", KeyRange::Key(kv.key)), &why))
     };
     read_keys(etcd, revision, false, copy).await?;
-    if !allow_writes {
+    if !options.allow_writes {
         check_unwritten(etcd, revision, unleased).await?;
     }
 
@@ -83,7 +100,7 @@ pub async fn from_etcd(
     // Verifying the file needs as much memory again.
     drop(store);
     draft.finish::<BackupState>()?;
-    Ok(moved)
+    Ok((moved, users))
 }
 
 async fn copy_leases(etcd: &mut Connection, import: &mut Import) -> Result<(), MoveError> {

@@ -1,4 +1,5 @@
-//! Moves keys and leases from a running etcd into a backup, and from a backup into etcd.
+//! Moves keys, leases and users from a running etcd into a backup, and keys and leases from a backup
+//! into etcd.
 
 mod connection;
 mod endpoint;
@@ -6,14 +7,16 @@ mod from_etcd;
 #[cfg(feature = "tls")]
 mod tls;
 mod to_etcd;
+mod users;
 
 use bytes::Bytes;
 use raft_kv_etcd::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use raft_kv_store::backup::{BackupError, BackupWriteError};
 
 pub use endpoint::{EtcdLogin, EtcdOptions};
-pub use from_etcd::from_etcd;
+pub use from_etcd::{FromEtcdOptions, from_etcd};
 pub use to_etcd::to_etcd;
+pub use users::CopiedUsers;
 
 /// What was moved.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,6 +53,9 @@ pub enum MoveError {
         /// The error.
         why: String,
     },
+    /// The users and roles of etcd cannot be read.
+    #[error("{0}; log in as a user with the role root, or use --without-users")]
+    Users(Box<MoveError>),
     /// The store cannot hold a key or a lease of etcd.
     #[error("cannot move {what}: {why}; remove it from etcd, and run the command again")]
     Unfit {

@@ -59,8 +59,12 @@ const ADVICE: &[(&str, &str)] = &[
          peer-client-key-file self-signed-cert-validity",
     ),
     (
+        "use --tls-dir, and --common-name-users if the certificates of clients name their users",
+        "client-cert-auth",
+    ),
+    (
         "use --tls-dir, with which each member and client must prove who it is",
-        "client-cert-auth client-cert-allowed-hostname peer-client-cert-auth \
+        "client-cert-allowed-hostname peer-client-cert-auth \
          peer-cert-allowed-cn peer-cert-allowed-hostname peer-skip-client-san-verification",
     ),
     (

@@ -32,7 +32,10 @@ pub(crate) enum Verb {
     /// Exit status: 0 stopped; 2 wrong options; 3 data directory beyond repair, in use, not
     /// writable, of another node, or halted after a split brain; 1 other error.
     Serve(Flags),
-    /// Show the settings that `serve` would use, and where each comes from
+    /// Check the settings of `serve`, and show where each comes from
+    ///
+    /// This makes all checks of `serve` that need neither the port nor the data directory, including
+    /// those of the certificates. So it is safe while the node runs.
     CheckConfig(Flags),
     /// Inspect the log of a stopped node, without changing it
     #[command(subcommand)]
@@ -70,8 +73,8 @@ pub(crate) enum Verb {
     /// Create a backup from a running etcd
     ///
     /// Stop all programs that write to etcd first. Keys keep their revisions, and leases their ids.
-    /// Create a new cluster from the file with `raft-kv restore`. The options and variables for the
-    /// connection are those of etcdctl.
+    /// Users and roles are copied without their passwords. Create a new cluster from the file with
+    /// `raft-kv restore`. The options and variables for the connection are those of etcdctl.
     ///
     /// Exit status: 0 done; 2 wrong usage; 3 a key or a lease exceeds a limit; 1 other error; 128+N
     /// stopped by signal N.
@@ -223,8 +226,8 @@ pub(crate) struct Flags {
     /// does not answer at its own
     #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_CLUSTER")]
     pub(crate) cluster: Option<Addresses>,
-    /// Join an existing cluster, before or after `raft-cli member add`. Ignored after the first
-    /// start
+    /// With an empty data directory, wait for `raft-cli member add`, and never form a new cluster.
+    /// Ignored once the node has data
     #[arg(long, env = "RAFT_KV_JOIN", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) join: bool,
     /// Address for the other members, if it differs from the one this node listens on
@@ -248,6 +251,10 @@ pub(crate) struct Flags {
     /// four times as long. Less than 5m is for tests
     #[arg(long, value_name = "TIME", env = "RAFT_KV_REPLACE_AFTER", default_value_t = Time(defaults().node.replace_after))]
     pub(crate) replace_after: Time,
+    /// Readmit a member that returns with an empty data directory, when its old incarnation has been
+    /// silent for this time. Use it on all nodes [default: wait for `raft-cli member add`]
+    #[arg(long, value_name = "TIME", env = "RAFT_KV_READMIT_AFTER")]
+    pub(crate) readmit_after: Option<Time>,
     /// Take a snapshot after this number of log entries
     #[arg(long, value_name = "ENTRIES", env = "RAFT_KV_SNAPSHOT_EVERY", default_value_t = defaults().node.snapshot_every)]
     pub(crate) snapshot_every: u64,
@@ -294,6 +301,10 @@ pub(crate) struct Flags {
     /// Accept connections without TLS, too, while a running cluster changes to TLS
     #[arg(long, env = "RAFT_KV_TLS_MIGRATE", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) tls_migrate: bool,
+    /// Let the common name of a client's certificate name its user, as in etcd. It never makes a
+    /// node or an administrator
+    #[arg(long, env = "RAFT_KV_COMMON_NAME_USERS", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
+    pub(crate) common_name_users: bool,
     /// Let everyone who reaches the port read and change everything. Needed to listen on an address
     /// of the network without --tls-dir
     #[arg(long, env = "RAFT_KV_INSECURE", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]

@@ -96,7 +96,9 @@ fn run() -> Result<(), Failure> {
         Verb::Serve(_) => serve::serve(Settings::gather().inspect_err(|_| warn_about_etcd())?),
         Verb::CheckConfig(_) => {
             warn_about_etcd();
-            let _ = write!(std::io::stdout(), "{}", Settings::gather()?);
+            let settings = Settings::gather()?;
+            serve::check(&settings)?;
+            let _ = write!(std::io::stdout(), "{settings}");
             Ok(())
         }
         Verb::Log(verb) => {

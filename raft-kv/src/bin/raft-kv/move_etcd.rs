@@ -9,13 +9,17 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use raft_kv::ServerConfig;
 use raft_kv::backup::BackupError;
-use raft_kv::backup::etcd::{EtcdLogin, EtcdOptions, MoveError, Moved, from_etcd, to_etcd};
+use raft_kv::backup::etcd::{
+    CopiedUsers, EtcdLogin, EtcdOptions, FromEtcdOptions, MoveError, Moved, from_etcd, to_etcd,
+};
 use raft_kv_api::{bytes_text, counted};
 use raft_kv_command_line::advice;
 use raft_kv_command_line::quoting::quote_path;
 use raft_kv_store::backup::{BackupWriter, is_stdout};
 
 use crate::{EXIT_DATA, EXIT_OTHER, EXIT_USAGE, Failure, exit_on_signal};
+
+const NO_USERS: &str = "users and roles are not copied\n";
 
 #[derive(Debug, Args)]
 pub(crate) struct FromEtcdFlags {
@@ -30,6 +34,9 @@ pub(crate) struct FromEtcdFlags {
     /// Go on if clients write to etcd meanwhile; the backup lacks these writes
     #[arg(long)]
     allow_writes: bool,
+    /// Copy no users and roles; everybody with a certificate may then use all keys
+    #[arg(long)]
+    without_users: bool,
 }
 
 #[derive(Debug, Args)]
@@ -191,9 +198,18 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
         "nothing was written, and etcd is unchanged".into()
     })?;
 
-    let moved = run(from_etcd(&options, out, flags.force, flags.allow_writes))?;
+    let mut how = FromEtcdOptions::default();
+    how.force = flags.force;
+    how.allow_writes = flags.allow_writes;
+    how.without_users = flags.without_users;
+    let (moved, users) = run(from_etcd(&options, out, how))?;
 
     let mut text = summary(&moved);
+    text += &if flags.without_users {
+        NO_USERS.to_owned()
+    } else {
+        users_summary(&users)
+    };
     // A restored cluster would refuse new keys at once, or soon.
     if moved.state_bytes > ServerConfig::joining(0, "", "").state_max / 2 {
         let size = bytes_text(moved.state_bytes);
@@ -221,11 +237,11 @@ pub(crate) fn run_to_etcd(flags: ToEtcdFlags) -> Result<(), Failure> {
         &options,
         flags.allow_lower_revisions,
     ))?;
-    let _ = std::io::stdout().write_all(summary(&moved).as_bytes());
+    let _ = std::io::stdout().write_all((summary(&moved) + NO_USERS).as_bytes());
     Ok(())
 }
 
-fn run(moving: impl Future<Output = Result<Moved, MoveError>>) -> Result<Moved, Failure> {
+fn run<T>(moving: impl Future<Output = Result<T, MoveError>>) -> Result<T, Failure> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build();
     let runtime = runtime.map_err(|error| Failure::new(EXIT_OTHER, error.to_string()))?;
@@ -262,5 +278,31 @@ fn summary(moved: &Moved) -> String {
         let expired = counted(moved.expired_keys, "key");
         text += &format!("left out {expired}, whose leases have ended meanwhile\n");
     }
-    text + "users and roles are not copied\n"
+    text
+}
+
+/// Says what was copied, and what an operator has to do before clients can log in.
+fn users_summary(
+    CopiedUsers {
+        access, left_out, ..
+    }: &CopiedUsers,
+) -> String {
+    let users = counted(access.users.len() as u64, "user");
+    let roles = counted(access.roles.len() as u64, "role");
+    let mut text = format!("copied {users} and {roles}\n");
+    for line in left_out {
+        text += &format!("left out {line}\n");
+    }
+
+    if access.closed {
+        text += "access is closed, because etcd has authentication enabled: start the nodes with --tls-dir, and with --common-name-users if clients log in by certificate\n";
+    }
+    if !access.users.is_empty() {
+        let names: Vec<&str> = access.users.keys().map(String::as_str).collect();
+        text += &format!(
+            "etcd does not reveal passwords; with the certificate of admin, run `etcdctl user passwd NAME` for those of these users who need one: {}\n",
+            names.join(", ")
+        );
+    }
+    text
 }

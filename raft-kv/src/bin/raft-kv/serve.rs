@@ -33,16 +33,26 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
     // Connections and the node loop share one thread. They wait for each other most of the time,
     // and waking another thread would take longer than its work. The log and snapshots have their
     // own threads.
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))?;
+    let runtime = runtime()?;
     let result = runtime.block_on(run(settings));
 
     // The process ends now. Dropping the runtime would drop a node that was stopped at once, and
     // its log would wait for a thread that may hang in a broken disk.
     std::mem::forget(runtime);
     result
+}
+
+/// Fails as [`serve`] would, as far as that is known without the port and the data directory.
+pub(crate) fn check(settings: &Settings) -> Result<(), Failure> {
+    let checked = runtime()?.block_on(settings.server.node.check());
+    checked.map_err(|error| not_started(&NodeStartError::Config(error).into(), &settings.given))
+}
+
+fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
+    let built = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    built.map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))
 }
 
 async fn run(settings: Settings) -> Result<(), Failure> {

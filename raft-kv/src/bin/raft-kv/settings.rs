@@ -151,6 +151,7 @@ fn server(flags: Flags) -> Result<ServerConfig, Failure> {
     node.heartbeat = flags.heartbeat.0;
     node.survey_timeout = flags.survey_timeout.map(|time| time.0);
     node.replace_after = flags.replace_after.0;
+    node.readmit_after = flags.readmit_after.map(|time| time.0);
 
     node.snapshot_every = flags.snapshot_every;
     node.snapshot_bytes = usize::try_from(flags.snapshot_bytes.0).unwrap_or(usize::MAX);
@@ -158,6 +159,7 @@ fn server(flags: Flags) -> Result<ServerConfig, Failure> {
 
     node.tls_dir = flags.tls_dir;
     node.tls_migrate = flags.tls_migrate;
+    node.common_name_users = flags.common_name_users;
     node.insecure = flags.insecure;
 
     let mut server = ServerConfig::from(node);

@@ -27,6 +27,8 @@ pub enum Need<'a> {
     /// The right to write all keys that are bound to the lease. The rights may have changed since
     /// they were bound.
     KeysOfLease(LeaseId, LeaseKeys<'a>),
+    /// To be an admin, or the user `backup` with the right to read all keys.
+    Backup,
     /// To be an admin.
     Admin,
     /// To be an admin, even while access is open.
@@ -65,7 +67,8 @@ pub fn of_request<'a>(request: &'a Request, check: Check<'_, 'a>) -> Result<(), 
             min_applied: _,
         }
         | Request::Status => check(Need::KnownUser),
-        Request::Admin(_) | Request::Backup { .. } => check(Need::Admin),
+        Request::Admin(_) => check(Need::Admin),
+        Request::Backup { .. } => check(Need::Backup),
         Request::App(request) => of_store_request(request, check),
     }
 }

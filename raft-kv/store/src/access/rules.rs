@@ -8,11 +8,11 @@ use std::time::UNIX_EPOCH;
 use bytes::Bytes;
 use raft_kv_api::access::has_limited_share;
 use raft_kv_api::access::{
-    ADMIN, Access, AccessToken, Caller, Denied, DeniedAction, KeyGrant, MONITOR, NODE, ROOT,
-    Rights, Role, User, WouldRefuse,
+    ADMIN, Access, AccessToken, BACKUP, Caller, Denied, DeniedAction, KeyGrant, MONITOR, NODE,
+    ROOT, Rights, Role, User, WouldRefuse,
 };
 use raft_kv_api::range_ends::{RangeEnds, key_ends, range_ends};
-use raft_kv_api::{LeaseId, RequestError};
+use raft_kv_api::{KeyRange, LeaseId, RequestError};
 use raft_node_machine::hash::ItemHash;
 
 use super::key_set::{KeySet, have_all, have_each};
@@ -233,6 +233,7 @@ impl Rules {
             Some(hash) => is_valid(hash),
             // The certificate may be that of the removed user with this name.
             None if self.was_removed(&caller.user) => false,
+            None if caller.by_common_name => !self.is_admin(&caller.user),
             // Without TLS, there is no user. That is enough while access is open.
             None => !(caller.user.is_empty() && self.is_closed()),
         };
@@ -314,11 +315,17 @@ impl Rules {
                 let sets = granted.iter().map(|one| &one.write);
                 have_each(sets, keys)
             }),
+            Need::Backup => {
+                let all = Need::Read(Keys::Range(&KeyRange::Prefix(Bytes::new())));
+                user == BACKUP.as_bytes() && self.allows(user, owns, all)
+            }
             Need::Admin | Need::ChangeAccess => false,
         }
     }
 
-    pub(crate) fn denied(&self, user: &[u8], need: Need<'_>) -> Denied {
+    /// The error for a user who lacks something.
+    #[must_use]
+    pub fn denied(&self, user: &[u8], need: Need<'_>) -> Denied {
         let is_known = user == ADMIN.as_bytes() || self.users.contains_key(user);
         let action = match need {
             // Before the unknown users, because `authorize` must refuse this even while access is
@@ -330,7 +337,10 @@ impl Rules {
             Need::Write(keys) => DeniedAction::Write(keys.to_range().into()),
             Need::Lease(lease) => DeniedAction::UseLease(lease),
             Need::KeysOfLease(lease, _) => DeniedAction::RevokeLease(lease),
-            Need::Admin | Need::Leader => DeniedAction::Administer,
+            Need::Backup if user == BACKUP.as_bytes() => {
+                DeniedAction::Read(KeyRange::Prefix(Bytes::new()).into())
+            }
+            Need::Backup | Need::Admin | Need::Leader => DeniedAction::Administer,
         };
 
         let user = String::from_utf8_lossy(user).into_owned();

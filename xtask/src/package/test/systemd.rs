@@ -171,8 +171,9 @@ fn only_backup(systemd: &Systemd) -> Result<String> {
 /// With a certificate that expires soon, the backup is saved, and its service fails.
 fn ends_soon(systemd: &Systemd) -> Result<()> {
     systemd.run(&format!("rm {}", only_backup(systemd)?))?;
-    systemd.run("raft-cli certs client admin --days 20 --dir /root/certs")?;
-    systemd.run("cp /root/certs/admin/tls.crt /root/certs/admin/tls.key /etc/raft-kv/admin/")?;
+    let backdate = include_str!("backdate.sh");
+    systemd.run(&format!("certs=/root/certs name=admin days=20\n{backdate}"))?;
+    systemd.run("cp /root/certs/admin/tls.crt /etc/raft-kv/admin/")?;
 
     let mut backup = systemd.command("systemctl");
     let status = backup.args(["start", "raft-kv-backup"]).output()?.status;

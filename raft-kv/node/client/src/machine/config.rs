@@ -54,6 +54,9 @@ pub struct Config {
     /// time limit, the leader is asked. A follower that has answered nothing for this whole time
     /// gets no such reads for five times as long. Default 1 s.
     pub pass_on_after: Duration,
+    /// Whether the client asks a node to forward its connection to a member that it cannot reach,
+    /// and expects that an endpoint may be a load balancer. Default true.
+    pub forwarding: bool,
     /// The first and the longest wait between two rounds of asking all nodes who leads. Default 10
     /// ms and 250 ms.
     pub seek_wait: (Duration, Duration),
@@ -118,6 +121,7 @@ impl Default for Config {
             stale_retry_after: Duration::from_millis(500),
             read_from: ReadFrom::Leader,
             pass_on_after: Duration::from_secs(1),
+            forwarding: true,
             seek_wait: (Duration::from_millis(10), Duration::from_millis(250)),
             busy_wait: (Duration::from_millis(5), Duration::from_millis(500)),
             idle_close: Duration::from_secs(10),

@@ -24,6 +24,19 @@ pub(super) enum Link {
     Up(ConnectionId),
 }
 
+/// How the client reaches an endpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Route {
+    /// There was no attempt yet, or the last one has failed or is still open.
+    Unknown,
+    /// A direct attempt and one through another node are open.
+    Racing,
+    /// The last connection was direct.
+    Direct,
+    /// Another node has forwarded the last connection.
+    Forwarded,
+}
+
 #[derive(Debug)]
 pub(super) struct Endpoint<E: AppError> {
     pub(super) address: String,
@@ -32,6 +45,10 @@ pub(super) struct Endpoint<E: AppError> {
     /// Whether it is the address of a current member.
     member: bool,
     pub(super) link: Link,
+    pub(super) route: Route,
+    /// Since when the node of the present connection has failed to show that it is connected to the
+    /// rest of the cluster. Only for an address that is no member's.
+    pub(super) cut_off_since: Option<Time>,
     /// The protocol of its last connection.
     pub(super) protocol: ProtocolVersion,
     pub(super) state: EndpointState<E>,
@@ -70,6 +87,8 @@ impl<E: AppError> Endpoint<E> {
             given: false,
             member: false,
             link: Link::Down,
+            route: Route::Unknown,
+            cut_off_since: None,
             protocol: ProtocolVersion::NEWEST,
             state: EndpointState::NotAsked,
             probe: None,
@@ -194,7 +213,7 @@ impl<E: AppError> Endpoints<E> {
         }
     }
 
-    fn find(&self, address: &str) -> Option<EndpointIndex> {
+    pub(super) fn find(&self, address: &str) -> Option<EndpointIndex> {
         self.list.iter().position(|endpoint| {
             endpoint
                 .as_ref()

@@ -122,6 +122,14 @@ pub enum Output<P: Protocol, X: Extension<P> = ()> {
         /// The expected cluster id; zeros to accept any.
         cluster: [u8; 16],
     },
+    /// Also try to open a connection through another node, unless the direct attempt succeeds soon.
+    /// Use the first that opens. Report a failure only when both have failed.
+    Forward {
+        /// The connection of an earlier [`Connect`](Output::Connect), which is not open yet.
+        connection: ConnectionId,
+        /// The address of the node that is to forward it.
+        via: String,
+    },
     /// Close a connection, or stop opening it. Do not report anything more about it.
     Disconnect {
         /// The connection.

@@ -2,7 +2,7 @@
 
 use raft_node_protocol::{LeaderHint, NodeStatus, Protocol, Request};
 
-use super::endpoint::{Endpoint, EndpointIndex, Link};
+use super::endpoint::{Endpoint, EndpointIndex, Link, Route};
 use super::session::Session;
 use super::{
     Ask, Attempt, ConnectionId, Extension, Leader, Machine, Output, Purpose, RequestKey, Time,
@@ -57,6 +57,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         endpoint.link = Link::Connecting(connection);
+        endpoint.route = Route::Unknown;
         // An earlier answer says more than that the client is connecting.
         if matches!(endpoint.state, EndpointState::NotAsked) {
             endpoint.state = EndpointState::Connecting;
@@ -102,6 +103,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // `connected` sends the request when the connection is open.
             endpoint.waiting.push(key);
             self.connect(index);
+            self.connect_somehow(index, None);
             return;
         };
 
@@ -169,7 +171,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         if self.is_seeking(now) {
-            self.follow_hint(status.leader.as_ref());
+            self.follow_hint(index, status.leader.as_ref());
             // A restarted node that cannot reach the others does not know which membership is
             // committed. But the newest one in its log is in its status.
             for member in &status.members {
@@ -178,10 +180,15 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Connects to the leader's address that a node has named, unless it is known.
-    pub(super) fn follow_hint(&mut self, leader: Option<&LeaderHint>) {
-        if let Some(leader) = leader {
-            self.try_address(&leader.address);
+    /// Connects to the leader that the node at `from` has named.
+    pub(super) fn follow_hint(&mut self, from: EndpointIndex, leader: Option<&LeaderHint>) {
+        let Some(leader) = leader else { return };
+        self.try_address(&leader.address);
+
+        // A leader names itself too, perhaps by another address.
+        let leads = self.leader.is_some_and(|leader| leader.endpoint == from);
+        if !leads && let Some(index) = self.endpoints.find(&leader.address) {
+            self.connect_somehow(index, Some(from));
         }
     }
 
@@ -253,6 +260,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             endpoint.state = state.clone();
             endpoint.used_at = now;
             endpoint.silent_since = None;
+            endpoint.cut_off_since = None;
             waiting = std::mem::take(&mut endpoint.waiting);
         }
 

@@ -13,6 +13,8 @@
 //! - Every request ends exactly once, at its deadline at the latest.
 //! - While the leader is unknown, requests wait and the machine asks all endpoints for it, at
 //!   increasing intervals. It never tries writes on nodes that do not lead.
+//! - A node that the client cannot reach is reached through another node, which forwards the
+//!   connection.
 //! - A linearizable read may go to a follower first. After any failure, it goes to the leader.
 //! - Writes have sequence numbers within a session, so that retries are applied once. A write ends
 //!   as "not applied" only if no attempt can ever be applied.
@@ -28,6 +30,7 @@ mod config;
 mod endpoint;
 mod extension;
 mod follower_reads;
+mod forwarding;
 mod interface;
 mod keep_connected;
 mod leader;
@@ -47,7 +50,7 @@ use raft_node_protocol::{Header, Protocol, Reply, RequestError, SessionReply};
 use self::backoff::Backoff;
 pub(crate) use self::config::WAIT_MAX;
 pub use self::config::{Config, ReadFrom};
-use self::endpoint::{Endpoint, EndpointIndex, Endpoints, Link};
+use self::endpoint::{Endpoint, EndpointIndex, Endpoints, Link, Route};
 pub use self::extension::{Extension, Message, Read, Stream, StreamReply};
 pub use self::interface::{Ask, ConnectionId, End, NotSent, Output, RequestKey};
 use self::keep_connected::Contact;
@@ -71,6 +74,8 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     was_connected: bool,
     /// Since when no node of this cluster has answered, but nodes of others have.
     only_others_since: Option<Time>,
+    /// Since when no node has accepted a connection, and at least one has rejected the credentials.
+    unidentified_since: Option<Time>,
     requests: BTreeMap<RequestKey, Open<P, X::Read>>,
     /// The next time to check each request. There is one entry for each.
     timers: BTreeSet<(Time, RequestKey)>,
@@ -181,6 +186,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             cluster: [0; 16],
             was_connected: false,
             only_others_since: None,
+            unidentified_since: None,
             requests: BTreeMap::new(),
             timers: BTreeSet::new(),
             fresh_writes: BTreeSet::new(),
@@ -304,6 +310,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         // Also if the cluster is another one, because the settings of TLS were right.
         self.was_connected = true;
+        self.unidentified_since = None;
         if self.is_foreign(cluster) {
             self.disconnect(now, index, connection, EndpointState::OtherCluster);
             self.advance(now);
@@ -313,8 +320,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let mut waiting = Vec::new();
         if let Some(endpoint) = self.endpoints.get_mut(index) {
             endpoint.link = Link::Up(connection);
-            // Until it answers the first request.
-            endpoint.state = EndpointState::Silent;
+            if endpoint.route != Route::Forwarded {
+                endpoint.route = Route::Direct;
+            }
+            // Until it answers the first request. But behind a load balancer, the client connects
+            // again and again while there is no leader, and that is the better report.
+            if !endpoint.state.lacks_leader() {
+                endpoint.state = EndpointState::Silent;
+            }
             endpoint.used_at = now;
             waiting = std::mem::take(&mut endpoint.waiting);
         }
@@ -323,6 +336,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         self.note_contact(now);
+        self.forward_waiting();
         // This node may know the leader.
         if self.is_seeking(now) {
             self.probe(now, index);
@@ -558,6 +572,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 };
                 Cause::Endpoint(state)
             }
+            None if self.is_unidentified() => Cause::Refused(RequestError::Unauthenticated),
             None => Cause::Deadline,
         }
     }

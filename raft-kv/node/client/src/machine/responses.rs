@@ -65,6 +65,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         match (attempt.purpose, response.body) {
             (Purpose::Probe, Ok(Reply::Status(status))) => {
                 self.on_status(now, attempt.endpoint, connection, &status);
+                self.leave_if_cut_off(now, attempt.endpoint, &status);
             }
             (Purpose::Probe, Err(error)) => self.on_refusal(attempt.endpoint, error),
             (Purpose::Register, Ok(Reply::Session(SessionReply::Registered { session }))) => {
@@ -138,6 +139,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (Ask::Status { .. }, Reply::Status(status)) => {
                 // The answer also shows who leads.
                 self.on_status(now, attempt.endpoint, attempt.connection, &status);
+                self.leave_if_cut_off(now, attempt.endpoint, &status);
                 self.complete(
                     key,
                     End::Replied {
@@ -406,7 +408,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     fn note_error(&mut self, index: EndpointIndex, error: &RequestError<P::Error>) {
         let state = match error {
             RequestError::NotLeader { leader } => {
-                self.follow_hint(leader.as_ref());
+                self.follow_hint(index, leader.as_ref());
                 EndpointState::Follows(leader.clone())
             }
             error => EndpointState::Error(error.clone()),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_node_protocol::Protocol;
+use raft_node_protocol::{Protocol, RequestError};
 
 use super::{Extension, Machine, RequestKey, Time};
 use crate::failure::{Cause, EndpointState};
@@ -10,6 +10,10 @@ use crate::failure::{Cause, EndpointState};
 /// If only nodes of another cluster answer for this time, the client's cluster was replaced. During
 /// a shorter outage, another cluster may just use one of its former addresses.
 const REPLACED_AFTER: Duration = Duration::from_secs(5);
+
+/// If the nodes reject a token for this time, it is not valid. Before that, it may only be so new
+/// that the followers do not know it.
+const INVALID_AFTER: Duration = Duration::from_secs(1);
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Why it is no use to wait for the cluster. None if it may help.
@@ -36,6 +40,29 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // Without such an answer, the nodes may just not run yet.
             && states().any(|state| matches!(state, TlsMismatch(_)))
             && states().all(|state| matches!(state, TlsMismatch(_) | Unidentified(_) | Unreachable(_)))
+    }
+
+    /// Whether the client has no connection, and a node has rejected its credentials since it last
+    /// had one.
+    pub(crate) fn is_unidentified(&self) -> bool {
+        self.unidentified_since.is_some() && !self.endpoints.any_up()
+    }
+
+    /// Records how an attempt to connect has failed. Returns the reason to end what waits, if the
+    /// credentials have been rejected for long enough.
+    fn note_rejection(
+        &mut self,
+        now: Time,
+        state: &EndpointState<P::Error>,
+    ) -> Option<Cause<P::Error>> {
+        if !matches!(state, EndpointState::Unidentified(_)) || self.endpoints.any_up() {
+            return None;
+        }
+
+        let since = *self.unidentified_since.get_or_insert(now);
+        // A running client keeps its streams, because only a node that is cut off may reject it.
+        let is_invalid = now >= since + INVALID_AFTER && !self.was_connected;
+        is_invalid.then_some(Cause::Refused(RequestError::Unauthenticated))
     }
 
     /// Whether another cluster runs at the endpoints now, such as one that was restored from a
@@ -75,7 +102,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.only_others_since.get_or_insert(now);
         }
 
-        let Some(cause) = self.reason_to_stop_at(now) else {
+        let rejection = self.note_rejection(now, state);
+        let Some(cause) = self.reason_to_stop_at(now).or(rejection) else {
             return;
         };
 

@@ -312,6 +312,11 @@ pub(super) const METRICS: &[Metric] = &[
         |all| one(all.node.certificate_expiry.unwrap_or(0)),
     ),
     gauge(
+        &["raft_kv_certificate_renewal_deadline_seconds"],
+        "Unix time at which the certificate of this node, or its CA, has a quarter of its lifetime left, but at most 30 days; 0 without TLS",
+        |all| one(all.node.renewal_deadline.unwrap_or(0)),
+    ),
+    gauge(
         &["raft_kv_certificates_failed"],
         "1 while there are new certificates that this node cannot use; the log says why",
         |all| one(u64::from(all.node.certificates_failed)),
@@ -401,6 +406,14 @@ pub(super) const METRICS: &[Metric] = &[
         &["raft_kv_version_held_back"],
         "On the leader: 1 while something holds the next cluster version back",
         |all| one(u64::from(!all.node.node.held_back.is_empty())),
+    ),
+    gauge(&["raft_kv_voters"], "Voters in the membership", |all| {
+        one(all.node.node.voter_count() as u64)
+    }),
+    gauge(
+        &["raft_kv_failure_tolerance"],
+        "On the leader: how many more voters may fail before the cluster loses its quorum",
+        |all| some(all.node.node.failure_tolerance().map(|count| count as f64)),
     ),
     gauge(
         &["raft_kv_standbys_ready"],

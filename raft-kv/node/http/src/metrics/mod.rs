@@ -186,6 +186,7 @@ mod tests {
                 connections: [("client", 1), ("peer", 2), ("bulk", 3)],
                 plain_connections: 6,
                 certificate_expiry: Some(1 << 50),
+                renewal_deadline: Some(1 << 50),
                 certificates_failed: false,
                 unusable: false,
                 repaired: false,

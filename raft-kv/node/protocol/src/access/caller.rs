@@ -4,13 +4,15 @@
 use bytes::Bytes;
 use raft_net_tcp::{Certificate, Security};
 
-use super::{NODE, Token, TokenHash};
+use super::{ADMIN, NODE, Token, TokenHash};
 use crate::wire::{DecodeError, packed};
 
 /// The longest part of a handshake in which a client names its user, in bytes.
 pub const HELLO_BYTES_MAX: usize = 256;
 
 const VERSION: u8 = 1;
+/// The first byte if a node acts for a user whom only a common name proves. The rest is the same.
+const BY_COMMON_NAME: u8 = 3;
 
 /// Who sends the requests of a connection. It does not change while the connection is open.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -22,9 +24,30 @@ pub struct Caller {
     pub token: Option<TokenHash>,
     /// Whether it is a node that acts for no user. Its commands have no name.
     pub is_node: bool,
+    /// Whether only the common name of a certificate proves the user. A company's CA may issue any
+    /// common name, so that is never enough for an administrator.
+    pub by_common_name: bool,
 }
 
 impl Caller {
+    /// The user that a certificate is for, by its DNS names or else by its common name. A node
+    /// removes the common name from the certificates of its clients, unless it is told to trust it.
+    pub fn of_certificate(certificate: &Certificate) -> Option<(&str, Self)> {
+        let by_dns_name = certificate.user();
+        let user = by_dns_name.or_else(|| {
+            let name = certificate.common_name()?;
+            let is_valid = super::check_name(name).is_ok() && name != ADMIN;
+            (is_valid && !certificate.is_any_node()).then_some(name)
+        })?;
+
+        let caller = Self {
+            user: user.to_owned().into(),
+            by_common_name: by_dns_name.is_none(),
+            ..Self::default()
+        };
+        Some((user, caller))
+    }
+
     /// Identifies a client by its part of the handshake, and by how the connection is secured. None
     /// if the client does not prove who it is.
     pub fn identify(hello: &Bytes, security: &Security) -> Option<Self> {
@@ -36,8 +59,8 @@ impl Caller {
             return if security.tls {
                 is_node.then(|| Self {
                     user: NODE.into(),
-                    token: None,
                     is_node,
+                    ..Self::default()
                 })
             } else {
                 Some(Self::default())
@@ -55,11 +78,17 @@ impl Caller {
             Some(token) => token.user() == user,
             None => is_node || certificate.is_some_and(|certificate| certificate.is_user(&user)),
         };
-        is_proven.then(|| Self {
+        if !is_proven {
+            let (certified, caller) = Self::of_certificate(certificate?)?;
+            return (token.is_none() && certified == user).then_some(caller);
+        }
+
+        // It acts for this user, even if its certificate is that of a node.
+        Some(Self {
             user: user.into(),
             token: token.as_ref().map(Token::hash),
-            // It acts for this user, even if its certificate is that of a node.
             is_node: false,
+            by_common_name: hello.first() == Some(&BY_COMMON_NAME),
         })
     }
 
@@ -73,6 +102,13 @@ impl Caller {
 #[must_use]
 pub fn encode_hello(user: &str, token: Option<&Token>) -> Bytes {
     packed::pack_whole(&(VERSION, user, token.map(Token::secret)))
+}
+
+/// Encodes what a node says in the handshake for a user whom only a common name proves. So the
+/// member that carries out a request applies the same limits.
+#[must_use]
+pub fn encode_common_name_hello(user: &str) -> Bytes {
+    packed::pack_whole(&(BY_COMMON_NAME, user, None::<&str>))
 }
 
 /// Decodes the user's name, and the token if there is one.
@@ -90,7 +126,7 @@ pub fn decode_hello(hello: &Bytes) -> Result<(String, Option<Token>), DecodeErro
 
     // The version comes first, because nothing else of a newer one can be read.
     match hello.first() {
-        Some(&VERSION) => {}
+        Some(&(VERSION | BY_COMMON_NAME)) => {}
         Some(&version) => {
             return Err(DecodeError::UnknownVersion {
                 what,
@@ -178,6 +214,33 @@ mod tests {
         );
         // A node may act for any user.
         assert_eq!(identify(&named, &node).unwrap().user, "web");
+    }
+
+    #[test]
+    fn a_common_name_proves_only_an_ordinary_user() {
+        let identify = |user, names, common_name: &str| {
+            let mut security = certified(names);
+            let with_name = |it: Certificate| it.with_common_name(Some(common_name.into()));
+            security.certificate = security.certificate.map(with_name);
+            Caller::identify(&encode_hello(user, None), &security)
+        };
+
+        let caller = identify("Web_1", &["host.example"], "Web_1").unwrap();
+        assert!(caller.user == "Web_1" && caller.by_common_name && !caller.is_node);
+        assert_eq!(identify("worker", &[], "web"), None);
+        assert_eq!(identify("admin", &[], "admin"), None);
+        assert_eq!(identify("admin", &[], "node.raft-kv.internal"), None);
+        assert_eq!(identify("admin", &[], "admin.user.raft-kv.internal"), None);
+        // A certificate with one of our names is for that name only.
+        let web = &["web.user.raft-kv.internal"];
+        assert_eq!(identify("worker", web, "worker"), None);
+        assert!(!identify("web", web, "worker").unwrap().by_common_name);
+
+        // A node passes on how the user was proven.
+        let hello = encode_common_name_hello("web");
+        assert_eq!(&hello[..], b"\x03\x03web\x00");
+        let node = certified(&["1.node.raft-kv.internal", "node.raft-kv.internal"]);
+        assert!(Caller::identify(&hello, &node).unwrap().by_common_name);
     }
 
     #[test]

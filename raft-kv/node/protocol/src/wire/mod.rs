@@ -57,6 +57,8 @@ pub mod kind {
     pub const REQUEST: u8 = 16;
     /// The [`Response`](crate::Response) to it.
     pub const RESPONSE: u8 = 17;
+    /// Confirms that a node [forwards](crate::forwarding) the connection of a client.
+    pub const FORWARDED: u8 = 18;
 }
 
 /// The request id of the responses that a node sends without a request. They contain the addresses

@@ -69,6 +69,8 @@ struct MemberLayout {
     match_index: u64,
     silent_ms: Option<u64>,
     has_full_disk: bool,
+    #[serde(skip)]
+    priority: u8,
 }
 
 #[derive(Serialize, Deserialize)]

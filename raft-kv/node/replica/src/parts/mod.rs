@@ -18,6 +18,7 @@ pub(crate) mod log_repair;
 pub(crate) mod machine_clock;
 mod outbox;
 pub(crate) mod pings;
+pub(crate) mod preferred_leader;
 pub(crate) mod readability;
 pub(crate) mod reads;
 pub(crate) mod shutdown;

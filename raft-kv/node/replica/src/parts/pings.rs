@@ -1,7 +1,7 @@
 //! Finds out which members each voter reaches, for the decisions in [`standby`](super::standby).
 //!
-//! In Raft, followers talk only to the leader. So while a cluster has a standby, each voter pings
-//! all other voters and all standbys. An answer says how long each of them has been silent for its
+//! In Raft, followers talk only to the leader. So while a cluster has a standby or readmits members,
+//! each voter pings the members concerned. An answer says how long each of them has been silent for its
 //! sender. The leader therefore knows what the other voters see, and a new leader does not have to
 //! start counting again.
 

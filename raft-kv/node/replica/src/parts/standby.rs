@@ -1,4 +1,5 @@
-//! Replaces a dead voter by a standby, which is a learner with a flag.
+//! Replaces a dead voter by a standby, which is a learner with a flag, or by its own node with a new
+//! data directory.
 //!
 //! The leader swaps their roles in one joint change. So the number of voters never falls, and the
 //! old voter is a standby when it returns. A minority replaces nobody, because it cannot commit.
@@ -12,6 +13,13 @@
 //! | The standby has kept up for *T*/3, and a majority has reached it | A bad standby would make things worse |
 //! | The last replacement was 4 *T* ago | No chain of replacements |
 //! | There is no other change, no upgrade, and no pause | Maintenance is not a failure |
+//!
+//! With [`ReplicaConfig::readmit_after_ticks`](crate::ReplicaConfig) as *T*, the leader also
+//! *readmits* a voter whose node has returned with a new data directory. One change removes the old
+//! incarnation, and adds the new one as a learner, which is promoted when it has caught up. The
+//! conditions are the same, except that the nodes may run different releases. A rolling upgrade
+//! waits for that very node, so it would never end. Only voters with this setting ping each other,
+//! so a majority needs it.
 //!
 //! The pause and the wait after a replacement are a [`Countdown`] in the membership. The leader
 //! records what is left of them after each *T*. So a new leader never shortens them, and extends
@@ -29,7 +37,7 @@ use super::pings::{Pings, silent_after_ms};
 use super::upgrade::{Upgrade, is_settled};
 use super::{LocalNode, Outbox};
 use crate::ticks::millis;
-use crate::unstarted::is_unstarted;
+use crate::unstarted::{is_unstarted, rebinding, started_members};
 use crate::wire::{Countdown, MemberContext};
 use crate::{Notice, convert};
 
@@ -100,14 +108,23 @@ impl Situation<'_> {
         millis(self.local.config.replace_after_ticks).max(3 * silent_after_ms(self.local))
     }
 
+    /// Like [`replace_after_ms`](Self::replace_after_ms), for a readmission. None if there are none.
+    fn readmit_after_ms(&self) -> Option<u64> {
+        let ticks = self.local.config.readmit_after_ticks?;
+        Some(millis(ticks).max(3 * silent_after_ms(self.local)))
+    }
+
     fn is_silent(&self, member: MemberId) -> bool {
-        let silent_ms = self.pings.silent_ms(member);
-        silent_ms.is_some_and(|silent_ms| silent_ms >= silent_after_ms(self.local))
+        self.is_silent_for(member, silent_after_ms(self.local))
     }
 
     fn is_dead(&self, member: MemberId) -> bool {
+        self.is_silent_for(member, self.replace_after_ms())
+    }
+
+    fn is_silent_for(&self, member: MemberId, time_ms: u64) -> bool {
         let silent_ms = self.pings.silent_ms(member);
-        silent_ms.is_some_and(|silent_ms| silent_ms >= self.replace_after_ms())
+        silent_ms.is_some_and(|silent_ms| silent_ms >= time_ms)
     }
 
     fn answers(&self, member: MemberId) -> bool {
@@ -126,15 +143,16 @@ impl Standbys {
     pub(crate) fn due_changes(
         &mut self,
         pinged: &[MemberId],
-        wiped: impl Iterator<Item = MemberId>,
+        wiped: &[MemberId],
         situation: &Situation<'_>,
         out: &mut impl Outbox,
     ) -> Vec<Change> {
         self.observe(pinged, situation);
 
         let changes = [
+            self.readmit_voter(wiped, situation, out),
             self.replace_dead_voter(situation, out),
-            self.add_wiped_standby(wiped, situation),
+            self.readmit_learner(wiped, situation),
             self.record_countdown(situation),
         ];
         changes.into_iter().flatten().collect()
@@ -156,7 +174,7 @@ impl Standbys {
         }
 
         self.members.retain(|member, _| pinged.contains(member));
-        self.logged.retain(|voter, _| situation.is_dead(*voter));
+        self.logged.retain(|voter, _| situation.is_silent(*voter));
 
         let limit_ms = silent_after_ms(situation.local);
         for peer in (status.peers.iter()).filter(|peer| pinged.contains(&peer.member)) {
@@ -181,11 +199,10 @@ impl Standbys {
         }
     }
 
-    /// Whether a member has answered and kept up for long enough.
-    fn is_fit(&self, member: MemberId, situation: &Situation<'_>) -> bool {
+    /// Whether a member has answered and kept up for a third of `after_ms`.
+    fn is_fit(&self, member: MemberId, after_ms: u64, situation: &Situation<'_>) -> bool {
         let since_ms = self.members.get(&member).and_then(|it| it.fit_since_ms);
-        let is_long =
-            |since_ms| situation.pings.awake_ms - since_ms >= situation.replace_after_ms() / 3;
+        let is_long = |since_ms| situation.pings.awake_ms - since_ms >= after_ms / 3;
         self.term == situation.local.term() && since_ms.is_some_and(is_long)
     }
 
@@ -206,11 +223,15 @@ impl Standbys {
         (left, counted_ms)
     }
 
-    /// The standby that may replace a silent voter now.
-    fn successor(&self, silent: MemberId, situation: &Situation<'_>) -> Result<MemberId, Obstacle> {
+    /// Checks the conditions for taking the vote from a silent voter, with `after_ms` as *T*.
+    fn may_give_up(
+        &self,
+        silent: MemberId,
+        after_ms: u64,
+        situation: &Situation<'_>,
+    ) -> Result<(), Obstacle> {
         let status = situation.status;
         let membership = &status.membership;
-        let after_ms = situation.replace_after_ms();
 
         let (left, _) = self.time_left(situation);
         if left.pause_ms > 0 {
@@ -230,7 +251,7 @@ impl Standbys {
         let others = voters(membership).filter(|it| ![silent, situation.local.me()].contains(it));
         let tolerated = usize::from(membership.voters().len() >= 5);
         if let Some(unfit) = others
-            .filter(|it| !self.is_fit(*it, situation))
+            .filter(|it| !self.is_fit(*it, after_ms, situation))
             .nth(tolerated)
         {
             return Err(Obstacle::UnfitVoter(unfit.node, after_ms / 3));
@@ -257,15 +278,26 @@ impl Standbys {
             return Err(Obstacle::Change);
         }
 
+        if situation.is_raising {
+            return Err(Obstacle::Upgrade);
+        }
+        Ok(())
+    }
+
+    /// The standby that may replace a silent voter now.
+    fn successor(&self, silent: MemberId, situation: &Situation<'_>) -> Result<MemberId, Obstacle> {
+        let membership = &situation.status.membership;
+        let after_ms = situation.replace_after_ms();
+        self.may_give_up(silent, after_ms, situation)?;
+
         // The cluster version cannot tell: it stays low for as long as a dead member is missing.
         let mut answering = (membership.members()).filter(|(it, _)| situation.answers(*it));
-        if situation.is_raising
-            || answering.any(|(member, _)| situation.upgrade.runs_other_release(member))
-        {
+        if answering.any(|(member, _)| situation.upgrade.runs_other_release(member)) {
             return Err(Obstacle::Upgrade);
         }
 
-        let standby = standbys(membership).find(|standby| self.is_fit(*standby, situation));
+        let is_fit = |standby: &MemberId| self.is_fit(*standby, after_ms, situation);
+        let standby = standbys(membership).find(is_fit);
         standby.ok_or(Obstacle::NoFitStandby(after_ms / 3))
     }
 
@@ -274,56 +306,86 @@ impl Standbys {
         situation: &Situation<'_>,
         out: &mut impl Outbox,
     ) -> Option<Change> {
-        let status = situation.status;
-        let dead = voters(&status.membership).filter(|voter| situation.is_dead(*voter));
-        for voter in dead {
+        let membership = &situation.status.membership;
+        // Voters are also pinged for readmissions.
+        standbys(membership).next()?;
+
+        for voter in voters(membership).filter(|voter| situation.is_dead(*voter)) {
             match self.successor(voter, situation) {
                 Ok(standby) => return Some(swap(voter, standby, situation)),
-                // The voter may still return, and waiting for it is no reason for a warning.
-                Err(Obstacle::TooEarly(_)) => {}
-                Err(obstacle) => {
-                    // Compare only the kind: the text may contain a time that changes with every
-                    // check.
-                    let kind = discriminant(&obstacle);
-                    if self.logged.insert(voter, kind) != Some(kind) {
-                        let why = obstacle.to_string();
-                        let notice = Notice::NotReplaced { voter, why };
-                        out.notify(notice);
-                    }
-                }
+                Err(obstacle) => self.log_obstacle(voter, &obstacle, out),
             }
         }
         None
     }
 
-    /// Lets a standby that has lost its disk join again. Unlike a voter, it has promised nothing
-    /// that it could forget. The old member must be dead, or two nodes with one id would take
-    /// turns.
-    fn add_wiped_standby(
-        &self,
-        mut wiped: impl Iterator<Item = MemberId>,
+    fn readmit_voter(
+        &mut self,
+        wiped: &[MemberId],
         situation: &Situation<'_>,
+        out: &mut impl Outbox,
     ) -> Option<Change> {
-        let status = situation.status;
-        let membership = &status.membership;
-        let found = wiped.find_map(|now| {
-            let old =
-                standbys(membership).find(|old| old.node == now.node && situation.is_dead(*old))?;
-            Some((old, now, membership.member(now.node)?))
-        });
-        let (Some((old, now, member)), 0) = (found, self.time_left(situation).0.pause_ms) else {
-            return None;
-        };
+        let after_ms = situation.readmit_after_ms()?;
+        let membership = &situation.status.membership;
 
-        let add = ChangeStep::Add {
-            member: now,
-            context: member.context.clone(),
-            role: MemberRole::Learner,
-            priority: member.priority,
-        };
-        Some(Change {
-            steps: vec![ChangeStep::Remove(old), add],
-            notice: Some(Notice::StandbyRejoins { standby: now }),
+        for old in voters(membership).filter(|voter| situation.is_silent(*voter)) {
+            let Some(&new) = wiped.iter().find(|new| new.node == old.node) else {
+                continue;
+            };
+            match self.may_give_up(old, after_ms, situation) {
+                Ok(()) => return Some(readmission(old, new, after_ms, situation.status)),
+                Err(obstacle) => self.log_obstacle(old, &obstacle, out),
+            }
+        }
+        None
+    }
+
+    fn log_obstacle(&mut self, voter: MemberId, obstacle: &Obstacle, out: &mut impl Outbox) {
+        // The voter may still return, and waiting for it is no reason for a warning.
+        if let Obstacle::TooEarly(_) = obstacle {
+            return;
+        }
+
+        // Compare only the kind: the text may contain a time that changes with every check.
+        let kind = discriminant(obstacle);
+        if self.logged.insert(voter, kind) != Some(kind) {
+            let why = obstacle.to_string();
+            out.notify(Notice::NotReplaced { voter, why });
+        }
+    }
+
+    /// Lets a standby that has lost its disk join again, and with readmissions any learner. Unlike a
+    /// voter, it has promised nothing that it could forget. The old member must be dead, or two
+    /// nodes with one id would take turns.
+    fn readmit_learner(&self, wiped: &[MemberId], situation: &Situation<'_>) -> Option<Change> {
+        let membership = &situation.status.membership;
+        if self.time_left(situation).0.pause_ms > 0 {
+            return None;
+        }
+
+        wiped.iter().find_map(|&new| {
+            let member = membership.member(new.node)?;
+            let old = MemberId {
+                incarnation: member.incarnation,
+                ..new
+            };
+
+            let (after_ms, notice) = match situation.readmit_after_ms() {
+                Some(after_ms) => (after_ms, Notice::Readmitting { old, new }),
+                None if standbys(membership).any(|standby| standby == old) => {
+                    let notice = Notice::StandbyRejoins { standby: new };
+                    (situation.replace_after_ms(), notice)
+                }
+                None => return None,
+            };
+            if membership.is_voter(old) || !situation.is_silent_for(old, after_ms) {
+                return None;
+            }
+
+            Some(Change {
+                steps: rebinding(old, new, member),
+                notice: Some(notice),
+            })
         })
     }
 
@@ -362,7 +424,9 @@ impl Standbys {
                 .with_text(format!("replacements are paused for another {time}"))
         });
 
-        let silent = voters(&status.membership).filter(|voter| situation.is_silent(*voter));
+        let has_standby = standbys(&status.membership).next().is_some();
+        let silent =
+            voters(&status.membership).filter(|it| has_standby && situation.is_silent(*it));
         let notes = silent.map(
             |voter| match (voter.node, self.successor(voter, situation)) {
                 (node, Ok(standby)) => {
@@ -391,7 +455,8 @@ impl Standbys {
             return None;
         }
 
-        let ready = standbys(&status.membership).filter(|standby| self.is_fit(*standby, situation));
+        let after_ms = situation.replace_after_ms();
+        let ready = standbys(&status.membership).filter(|it| self.is_fit(*it, after_ms, situation));
         Some(ready.count())
     }
 }
@@ -412,14 +477,45 @@ fn swap(voter: MemberId, standby: MemberId, situation: &Situation<'_>) -> Change
     Change { steps, notice }
 }
 
-/// The members that `me` pings: none, unless it is a voter and the cluster has a standby.
-pub(crate) fn to_ping(me: MemberId, membership: &Membership) -> Vec<MemberId> {
-    let mut pinged: Vec<MemberId> = standbys(membership).collect();
-    if pinged.is_empty() || !membership.is_voter(me) {
-        return Vec::new();
+/// Replaces a voter by its node with a new data directory, which gets a vote when it has caught up.
+fn readmission(old: MemberId, new: MemberId, after_ms: u64, status: &Status) -> Change {
+    let priority = status
+        .membership
+        .member(old.node)
+        .map_or(0, |it| it.priority);
+    let mut steps = vec![ChangeStep::Remove(old)];
+    for (member, context) in with_countdown(status, 0, after_ms * WAIT_FACTOR) {
+        steps.push(if member == old {
+            ChangeStep::Add {
+                member: new,
+                context: context.encode(),
+                role: MemberRole::Promotable,
+                priority,
+            }
+        } else {
+            ChangeStep::Context(member, context.encode())
+        });
     }
 
-    pinged.extend(voters(membership).filter(|voter| *voter != me));
+    let notice = Some(Notice::Readmitting { old, new });
+    Change { steps, notice }
+}
+
+/// The members that this node pings: none, unless it is a voter, and the cluster has a standby or
+/// readmits members.
+pub(crate) fn to_ping(local: &LocalNode, membership: &Membership) -> Vec<MemberId> {
+    let me = local.me();
+    if !membership.is_voter(me) {
+        return Vec::new();
+    }
+    if local.config.readmit_after_ticks.is_some() {
+        return started_members(membership).filter(|it| *it != me).collect();
+    }
+
+    let mut pinged: Vec<MemberId> = standbys(membership).collect();
+    if !pinged.is_empty() {
+        pinged.extend(voters(membership).filter(|voter| *voter != me));
+    }
     pinged
 }
 
@@ -430,6 +526,11 @@ pub fn standbys(membership: &Membership) -> impl Iterator<Item = MemberId> {
         is_learner && !membership.is_voter(*id) && convert::context(context).standby
     });
     standbys.map(|(id, _)| id)
+}
+
+/// Whether an operator has paused the automatic changes.
+pub(crate) fn is_paused(membership: &Membership) -> bool {
+    countdown(membership).pause_ms > 0
 }
 
 /// The steps that pause replacements for a time. With 0, they end a pause.
@@ -544,7 +645,7 @@ mod tests {
         /// misses node 3 too.
         fn run(&mut self, timeouts: u32, is_confirmed: bool) -> Option<Notice> {
             let upgrade = Upgrade::new(Release::default());
-            let pinged = to_ping(member(1), &self.status.membership);
+            let pinged = to_ping(&self.local, &self.status.membership);
 
             for _ in 0..timeouts * TIMEOUT {
                 self.local.ticks += 1;
@@ -562,12 +663,9 @@ mod tests {
                     upgrade: &upgrade,
                     is_raising: false,
                 };
-                let due = self.standbys.due_changes(
-                    &pinged,
-                    std::iter::empty(),
-                    &situation,
-                    &mut self.out,
-                );
+                let due = self
+                    .standbys
+                    .due_changes(&pinged, &[], &situation, &mut self.out);
                 if let Some(change) = due.into_iter().next() {
                     return change.notice;
                 }
@@ -636,9 +734,6 @@ mod tests {
 
     #[test]
     fn no_node_pings_without_a_standby() {
-        assert_eq!(
-            to_ping(member(1), &node(1).status().unwrap().membership),
-            []
-        );
+        assert_eq!(to_ping(&node(1), &node(1).status().unwrap().membership), []);
     }
 }

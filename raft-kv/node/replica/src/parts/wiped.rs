@@ -17,9 +17,28 @@ pub(crate) struct WipedMembers {
     /// Members in `new_data_directories` that have answered with their old data directory since. So
     /// two nodes run with the same id.
     duplicate_ids: BTreeSet<NodeId>,
+    /// The nodes that this node is connected to now.
+    connected: Vec<MemberId>,
 }
 
 impl WipedMembers {
+    pub(crate) fn set_connected(&mut self, connected: Vec<MemberId>) {
+        self.connected = connected;
+    }
+
+    /// The nodes that the leader may add in place of the member with their id. For readmissions,
+    /// only what runs now counts, because a report may have been missed, or be outdated.
+    pub(crate) fn candidates(&self, local: &LocalNode) -> Vec<MemberId> {
+        if local.config.readmit_after_ticks.is_none() {
+            return self.list(local).collect();
+        }
+
+        let connected = self.connected.iter().copied();
+        connected
+            .filter(|it| wiped_member(*it, local).is_some_and(|old| old.incarnation != UNSTARTED))
+            .collect()
+    }
+
     /// Members that came back with another data directory than the membership has, as they are now.
     pub(crate) fn list(&self, local: &LocalNode) -> impl Iterator<Item = MemberId> {
         let known = |node| {

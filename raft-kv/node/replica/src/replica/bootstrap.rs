@@ -10,7 +10,7 @@ use raft_node_protocol::release::Release;
 use raft_node_protocol::{Problem, ProblemKind};
 
 use super::Replica;
-use crate::bootstrap::{BootstrapMessage, Formed, Hello, Verdict};
+use crate::bootstrap::{BootstrapError, BootstrapMessage, Formed, Hello, Verdict};
 use crate::parts::Outbox;
 use crate::parts::announcer::{announce_to, answer_outdated};
 use crate::parts::local_node::{Member, Phase};
@@ -33,7 +33,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 bootstrap.on_hello(hello);
             }
             (Phase::Forming(bootstrap), BootstrapMessage::Formed(formed)) => {
-                match bootstrap.on_formed(&formed) {
+                let readmits = self.local.config.readmit_after_ticks.is_some();
+                let verdict = match bootstrap.on_formed(&formed) {
+                    Err(BootstrapError::OtherIncarnation { .. }) if readmits => Ok(Verdict::Join),
+                    verdict => verdict,
+                };
+                match verdict {
                     // The others have formed the cluster already.
                     Ok(Verdict::Bootstrap(initial_membership)) => {
                         self.bootstrap(initial_membership);

@@ -348,6 +348,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.addresses.set_moved(moved);
     }
 
+    /// Sets the nodes that this node is connected to. A leader that readmits members needs this at
+    /// least once a second.
+    pub fn set_connected(&mut self, connected: Vec<MemberId>) {
+        self.wiped.set_connected(connected);
+    }
+
     /// The node has learned of its removal, now or before its start. Its log may never show that.
     pub fn note_removal(&mut self) {
         self.progress.note_removal();

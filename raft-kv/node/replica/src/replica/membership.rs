@@ -8,7 +8,7 @@ use raft_node_protocol::Problem;
 
 use super::Replica;
 use crate::parts::Outbox;
-use crate::parts::standby::{Change, Situation, to_ping};
+use crate::parts::standby::{Change, Situation, is_paused, to_ping};
 use crate::unstarted::binding;
 use crate::{Action, Backend, NotApplied, Notice};
 
@@ -92,14 +92,22 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         })
     }
 
-    /// Sends the pings that are due. A leader then makes the change that is due, if there is one.
-    pub(super) fn tick_standbys(&mut self, elapsed_ticks: u32) {
+    /// Sends the pings that are due. A leader then makes the transfer or the change that is due.
+    pub(super) fn tick_membership(&mut self, elapsed_ticks: u32) {
         if !self.pings.tick(elapsed_ticks, &self.local) {
             return;
         }
         let Some(status) = self.status() else { return };
 
-        let pinged = to_ping(self.local.me(), &status.membership);
+        // On followers too, so that a new leader does not count the time before its election.
+        let is_paused = is_paused(&status.membership);
+        if let Some(to) = self.preferred_leader.due_transfer(is_paused, &self.local)
+            && self.transfer_leadership(Some(to)).is_ok()
+        {
+            self.actions.notify(Notice::ReturningLeadership { to });
+        }
+
+        let pinged = to_ping(&self.local, &status.membership);
         self.pings
             .send(&pinged, status.last.index, &self.local, &mut self.actions);
         if status.role != RoleName::Leader {
@@ -113,10 +121,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             upgrade: &self.upgrade,
             is_raising: self.is_raising(),
         };
-        let wiped = self.wiped.list(&self.local);
+        let wiped = self.wiped.candidates(&self.local);
         let due = self
             .standbys
-            .due_changes(&pinged, wiped, &situation, &mut self.actions);
+            .due_changes(&pinged, &wiped, &situation, &mut self.actions);
 
         // Only one change runs at a time. One that the core refuses is due again after the next
         // pings.

@@ -46,6 +46,7 @@ use crate::parts::local_node::Phase;
 use crate::parts::log_repair::LogRepair;
 use crate::parts::machine_clock::MachineClock;
 use crate::parts::pings::Pings;
+use crate::parts::preferred_leader::PreferredLeader;
 use crate::parts::readability::Progress;
 use crate::parts::reads::Reads;
 use crate::parts::shutdown::Shutdown;
@@ -91,6 +92,7 @@ pub struct Replica<B: Backend, W, R> {
     upgrade: Upgrade,
     pings: Pings,
     standbys: Standbys,
+    preferred_leader: PreferredLeader,
     comparisons: Comparisons,
 
     // Snapshots, transfers and repairs.

@@ -11,8 +11,8 @@ use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
 use super::{
     Addresses, Announcements, Announcer, ApplyLag, Backlog, CommitBroadcast, Comparisons, Damage,
-    FetchServer, LogRepair, MachineClock, OwnDelays, Pings, Progress, Reads, Receiver, Replica,
-    Snapshots, Standbys, Unapplied, Upgrade, WipedMembers, Writes,
+    FetchServer, LogRepair, MachineClock, OwnDelays, Pings, PreferredLeader, Progress, Reads,
+    Receiver, Replica, Snapshots, Standbys, Unapplied, Upgrade, WipedMembers, Writes,
 };
 use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
 use crate::fetch::{FetchConfig, Requester};
@@ -42,6 +42,10 @@ pub struct ReplicaConfig {
     /// How long a voter has to be silent before a standby replaces it, in ticks. Less than six
     /// election timeouts count as six.
     pub replace_after_ticks: u64,
+    /// How long a member has to be silent before the leader readmits its node with a new data
+    /// directory, in ticks. Less than six election timeouts count as six. None to leave that to an
+    /// operator.
+    pub readmit_after_ticks: Option<u64>,
     /// The shortest time between two entries with which a leader lets all members hash their
     /// states, in ticks. None for a backend without sessions, which could not apply them.
     pub compare_ticks: Option<u64>,
@@ -66,6 +70,7 @@ impl ReplicaConfig {
             backlog_bytes_max: 16 << 20,
             read_wait_ticks,
             replace_after_ticks: ticks_in(REPLACE_AFTER),
+            readmit_after_ticks: None,
             compare_ticks: None,
             fetch: FetchConfig::new(heartbeat_ticks),
         }
@@ -268,6 +273,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             upgrade: Upgrade::new(backend.release()),
             pings: Pings::default(),
             standbys: Standbys::default(),
+            preferred_leader: PreferredLeader::default(),
             comparisons: Comparisons::default(),
             snapshots: Snapshots::new(snapshot),
             announcements: Announcements::default(),

@@ -41,7 +41,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .tick(elapsed_ticks, &self.local, &mut self.actions);
         self.upgrade.tick(elapsed_ticks);
         self.compact_old_version();
-        self.tick_standbys(elapsed_ticks);
+        self.tick_membership(elapsed_ticks);
 
         let Self { local, actions, .. } = self;
         self.announcements.tick(local, actions);

@@ -85,6 +85,7 @@ fn audit(caller: &Caller, command: &Admin, reply: &AdminReply) {
         (Admin::RemoveMember { id, .. }, _) => ("remove member", *id, None),
         (Admin::SetStandby { id, standby: true }, _) => ("make standby", *id, None),
         (Admin::SetStandby { id, .. }, _) => ("make learner", *id, None),
+        (Admin::SetPriority { id, .. }, _) => ("set priority", *id, None),
         (Admin::PauseReplacements { pause_ms: 0 }, _) => ("resume replacements", 0, None),
         (Admin::PauseReplacements { .. }, _) => ("pause replacements", 0, None),
         (_, AdminReply::Transferring { to }) => ("move leadership", *to, None),
@@ -133,6 +134,7 @@ async fn carry_out<S: Service>(
         }
         Admin::RemoveMember { id, force } => MemberCommand::Remove { id, force },
         Admin::SetStandby { id, standby } => MemberCommand::SetStandby { id, standby },
+        Admin::SetPriority { id, priority } => MemberCommand::SetPriority { id, priority },
         Admin::PauseReplacements { pause_ms } => MemberCommand::Pause { pause_ms },
         Admin::TransferLeadership { to } => return transfer_leadership(inbox, to).await,
         Admin::HashState => return hash_state(inbox, caller).await,

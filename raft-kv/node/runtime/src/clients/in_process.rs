@@ -18,7 +18,6 @@ use tokio::time::Instant;
 
 use super::Clients;
 use super::connection::{Arrived, Connection, Source};
-use super::dial_override::WithOverrides;
 use super::metrics::Traffic;
 use super::quota::USER_REQUESTS_MAX;
 use super::requests::RequestQueue;
@@ -74,6 +73,7 @@ impl<S: Service> LocalClients<S> {
         clients: &Arc<Clients<S>>,
         inbox: &RequestQueue<S>,
         security: &Arc<NodeSecurity>,
+        transport: Arc<dyn Transport>,
         view: watch::Receiver<ClusterView>,
     ) -> Self {
         Self {
@@ -84,10 +84,7 @@ impl<S: Service> LocalClients<S> {
             },
             clients: Arc::downgrade(clients),
             inbox: inbox.clone(),
-            transport: Arc::new(WithOverrides {
-                security: security.clone(),
-                overrides: config.dial_override.clone(),
-            }),
+            transport,
             security: security.clone(),
             budgets: clients.budgets.clone(),
             view,
@@ -124,11 +121,12 @@ impl<S: Service> LocalClients<S> {
                 user,
                 token: options.token.as_ref().map(Token::hash),
                 is_node: false,
+                by_common_name: options.by_common_name,
             },
             (true, true) => Caller {
                 user: NODE.into(),
-                token: None,
                 is_node: true,
+                ..Caller::default()
             },
             (true, false) => Caller::default(),
         };

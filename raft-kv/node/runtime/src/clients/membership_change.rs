@@ -50,6 +50,10 @@ pub(crate) enum MemberCommand {
         id: u64,
         standby: bool,
     },
+    SetPriority {
+        id: u64,
+        priority: u8,
+    },
     Pause {
         pause_ms: u64,
     },
@@ -126,6 +130,11 @@ impl MemberCommand {
             }
             Self::Remove { id, force } => remove(now, *id, *force, runs),
             Self::SetStandby { id, standby } => set_standby(now, *id, *standby),
+            Self::SetPriority { id, priority } => {
+                let (member, there) = find_member(now, *id)?;
+                let step = ChangeStep::Priority(member, *priority);
+                Ok((there.priority != *priority).then(|| MembershipChange::of(step)))
+            }
             Self::Pause { pause_ms } if *pause_ms > PAUSE_MS_MAX => {
                 refuse("a pause lasts at most 24h; pause again before it ends".into())
             }

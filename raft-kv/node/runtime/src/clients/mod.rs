@@ -6,13 +6,14 @@
 //!
 //! Clients connect over the network (`socket`), or from the process of the node (`in_process`): the
 //! HTTP server, and programs that run a node. Both kinds use the same `connection`.
+//! A client that cannot reach a member asks this node to pass its connection on (`forwarding`).
 
 mod admin;
 pub(crate) mod admission;
 mod announcements;
 pub(crate) mod backup;
 mod connection;
-mod dial_override;
+pub(crate) mod forwarding;
 pub(crate) mod in_process;
 pub(crate) mod membership_change;
 pub(crate) mod metrics;

@@ -156,6 +156,11 @@ impl ConnectionQuota {
         }
     }
 
+    /// Takes the memory for responses of another member. None if the user has reached its limit.
+    pub(super) fn try_take_forwarded(&self, bytes: usize) -> Option<budget::Permit> {
+        self.replies.try_take(bytes)
+    }
+
     /// Whether no request is in progress. The connection may have `requests_max` of them.
     pub(super) fn is_idle(&self, requests_max: usize) -> bool {
         self.slots.available_permits() == requests_max

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use raft_net_tcp::{Frame, HEADER_BYTES, Link, SendError, Sender};
 use raft_node_protocol::access::Caller;
+use raft_node_protocol::forwarding::ForwardRequest;
 use raft_node_protocol::release::ProtocolVersion;
 use raft_node_protocol::{Protocol, wire};
 use tokio::sync::mpsc;
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::connection::{Arrived, Connection, End, Source};
+use super::forwarding::{self, Forwarding};
 use super::metrics::Traffic;
 use super::quota::SOCKET_REQUESTS_MAX;
 use super::requests::RequestQueue;
@@ -37,6 +39,13 @@ pub(crate) async fn serve<S: Service>(
     mut link: Link,
     inbox: RequestQueue<S>,
 ) {
+    if let Some(request) = ForwardRequest::decode(&link.hello.application) {
+        match forwarding::serve(&clients, &mut link, request).await {
+            Forwarding::Ended => return,
+            Forwarding::ServeHere => {}
+        }
+    }
+
     // Needs no limit, because the requests and the streams of a connection have limits.
     let (outgoing, responses) = mpsc::unbounded_channel();
     let traffic = clients.traffic.clone();
@@ -154,7 +163,7 @@ impl CommandBuffer {
 }
 
 /// Who uses a connection. None if the client does not prove who it is.
-fn identify(link: &Link) -> Option<Caller> {
+pub(super) fn identify(link: &Link) -> Option<Caller> {
     let caller = Caller::identify(&link.hello.application, &link.security);
     match &caller {
         // Without TLS, there are no users to log.
@@ -201,7 +210,7 @@ impl<H> AsRef<[u8]> for HeldChunk<H> {
 }
 
 /// Binds `held` to the memory of a large response. Returns it if the response is small.
-fn hold_until_sent<H: Send + 'static>(body: &mut [Bytes], held: H) -> Option<H> {
+pub(super) fn hold_until_sent<H: Send + 'static>(body: &mut [Bytes], held: H) -> Option<H> {
     let longest = body.iter_mut().max_by_key(|chunk| chunk.len());
     let Some(chunk) = longest.filter(|chunk| chunk.len() >= HOLD_FROM_BYTES) else {
         return Some(held);

@@ -108,6 +108,8 @@ pub struct NodeMetrics {
     pub plain_connections: u64,
     /// When the node's certificate expires, as Unix time in seconds. None without TLS.
     pub certificate_expiry: Option<u64>,
+    /// By when it should have been renewed, as Unix time in seconds. None without TLS.
+    pub renewal_deadline: Option<u64>,
     /// Whether there are new certificates that cannot be used.
     pub certificates_failed: bool,
     /// Whether clients cannot connect to the node.

@@ -136,10 +136,9 @@ pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
             shown.incarnation = member.incarnation.0;
             shown.address = convert::address(context).unwrap_or_default();
             shown.voter = status.membership.is_voter(member);
-            shown.promotable = status
-                .membership
-                .member(member.node)
-                .is_some_and(|member| member.promote);
+            let in_membership = status.membership.member(member.node);
+            shown.promotable = in_membership.is_some_and(|member| member.promote);
+            shown.priority = in_membership.map_or(0, |member| member.priority);
             shown.standby = standbys.contains(&member);
             shown.match_index = match_index;
             shown.silent_ms = silent_ms;

@@ -44,6 +44,16 @@ pub(super) fn notice(notice: &Notice, advisor: Advisor) {
             warn!("standby {node} has a new data directory; adding it again");
             info!(target: AUDIT, action = "add standby again", node);
         }
+        Notice::Readmitting { new, .. } => {
+            let node = new.node.0;
+            warn!("node {node} has a new data directory; readmitting it as a learner");
+            info!(target: AUDIT, action = "readmit member", node);
+        }
+        Notice::ReturningLeadership { to } => {
+            let node = to.0;
+            info!("transferring leadership to node {node}, which has a higher priority");
+            info!(target: AUDIT, action = "move leadership", node);
+        }
         Notice::MemberStarted { member } => {
             let node = member.node.0;
             info!("node {node} has started, and joins the cluster");

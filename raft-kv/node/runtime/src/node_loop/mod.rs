@@ -318,7 +318,7 @@ impl<S: Service> NodeLoop<S> {
                     let replica = &self.parts.replica;
                     // Checked against the state that is copied, because the rights may have changed
                     // since admission.
-                    let allowed = S::authorize(replica.backend(), &caller, Right::Admin);
+                    let allowed = S::authorize(replica.backend(), &caller, Right::Backup);
                     let backup = || {
                         let head = replica.backup_head()?;
                         let state = replica.backend().backup(head.snapshot.last);

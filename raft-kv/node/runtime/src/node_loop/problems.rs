@@ -37,6 +37,7 @@ pub(super) struct Problems {
     waiting: Option<Waiting>,
     has_logged_survey: bool,
     unheard: bool,
+    quorum_wiped: bool,
     unusable: bool,
     tls_mismatch: bool,
     /// What this node has lost to damage and not received again, in words.
@@ -179,6 +180,14 @@ impl Problems {
     /// Records why no other node seems to reach this one, if that is so.
     pub(super) fn unheard(&mut self, why: Option<Problem>) {
         let before = std::mem::replace(&mut self.unheard, why.is_some());
+        if let (false, Some(why)) = (before, why) {
+            self.warn(why);
+        }
+    }
+
+    /// Records whether a majority of the voters has lost its data.
+    pub(super) fn quorum_wiped(&mut self, why: Option<Problem>) {
+        let before = std::mem::replace(&mut self.quorum_wiped, why.is_some());
         if let (false, Some(why)) = (before, why) {
             self.warn(why);
         }

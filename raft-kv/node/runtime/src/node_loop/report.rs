@@ -44,6 +44,7 @@ impl<S: Service> NodeLoop<S> {
         self.problems.survey_wait(self.survey_wait(), ticks);
         let unheard = self.unheard();
         self.problems.unheard(unheard);
+        self.problems.quorum_wiped(self.quorum_wiped());
         let replica = &self.parts.replica;
         self.problems
             .lost_entries(replica.raft(), replica.not_found(), ticks);
@@ -85,6 +86,9 @@ impl<S: Service> NodeLoop<S> {
         let now = self.parts.replica.ticks();
         if self.load.is_due(now) {
             self.parts.processor.watch_this_thread();
+            self.parts
+                .replica
+                .set_connected(self.parts.peers.connected().collect());
 
             let clients = &self.parts.clients;
             let size = self
@@ -278,6 +282,7 @@ impl<S: Service> NodeLoop<S> {
             connections: self.parts.port.connections.count(),
             plain_connections: self.parts.port.connections.plain(),
             certificate_expiry: self.parts.port.security.certificate_expiry(),
+            renewal_deadline: self.parts.port.security.renewal_deadline(),
             certificates_failed: self.parts.port.security.has_unused_certificates(),
             unusable: self.parts.port.security.unusable().is_some(),
             repaired: self.damage.found() > 0,
@@ -294,6 +299,22 @@ impl<S: Service> NodeLoop<S> {
             budgets: self.parts.clients.budgets.metrics(),
             gauges: self.parts.service.metrics(replica.backend()).gauges,
         }
+    }
+
+    /// Says if so many voters have lost their data that no leader can ever be elected.
+    fn quorum_wiped(&self) -> Option<Problem> {
+        let replica = &self.parts.replica;
+        let voters = replica.raft()?.membership().voters();
+        let wiped = replica.wiped().filter(|it| voters.contains(&it.node));
+        let wiped = wiped.count();
+        if wiped == 0 || voters.len() - wiped > voters.len() / 2 || replica.leader().is_some() {
+            return None;
+        }
+
+        Some(ProblemKind::QuorumWiped.with_text(format!(
+            "{wiped} of {} voters have new data directories, so the quorum is lost unless their old ones return",
+            voters.len()
+        )))
     }
 
     /// Problems with the other members. Former members do not count.
@@ -326,6 +347,7 @@ impl<S: Service> NodeLoop<S> {
                 "no other member answers; if they have moved, start node {me} with their new addresses"
             )));
         }
+        problems.extend(self.quorum_wiped());
         problems.extend(self.survey_wait());
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
 

@@ -2,9 +2,11 @@
 //! those for its own messages, and opens them again when they end.
 
 pub(crate) mod incoming;
+pub(crate) mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raft_core::{Boot, Incarnation, MemberId, NodeId};
@@ -19,6 +21,7 @@ use raft_node_replica::{PeerMessage, convert};
 use tokio::runtime::Handle;
 use tracing::trace;
 
+use self::routes::{Destination, Routes};
 use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 
 /// More failures of the connection for bulk data are a problem of their own. Fewer may be from an
@@ -31,6 +34,7 @@ pub(crate) struct Dialer {
     pub(crate) config: raft_net_tcp::NetworkConfig,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) handshake: Arc<HandshakePolicy>,
+    pub(crate) routes: Arc<Routes>,
     /// Where the handshakes run.
     pub(crate) runtime: Handle,
 }
@@ -77,8 +81,9 @@ impl FoundNode {
 pub(crate) struct Peers {
     me: NodeId,
     dialer: Dialer,
-    overrides: BTreeMap<u64, String>,
     seed: u64,
+    /// Whether the leader readmits members with new data directories.
+    readmits: bool,
     peers: BTreeMap<NodeId, Peer>,
     /// Addresses in the membership.
     addresses: NodeAddresses,
@@ -114,15 +119,15 @@ impl Peers {
     pub(crate) fn new(
         me: NodeId,
         dialer: Dialer,
-        overrides: BTreeMap<u64, String>,
         listed: NodeAddresses,
         seed: u64,
+        readmits: bool,
     ) -> Self {
         Self {
             me,
             dialer,
-            overrides,
             seed,
+            readmits,
             peers: BTreeMap::new(),
             addresses: NodeAddresses::new(),
             announced: NodeAddresses::new(),
@@ -152,6 +157,12 @@ impl Peers {
             self.update_addresses(node);
         }
 
+        let destination = |(node, address): (&NodeId, &String)| match self.peers.get(node) {
+            Some(peer) => (address.clone(), Destination::Peer(*node, peer.status())),
+            None => (address.clone(), Destination::Here),
+        };
+        let members = nodes.iter().map(destination).collect();
+        self.dialer.routes.set_members(members);
         Ok(())
     }
 
@@ -199,7 +210,7 @@ impl Peers {
 
         let mut others: Vec<String> = Vec::new();
         // An override is used alone, so that no connection bypasses the proxy of a test.
-        if !self.overrides.contains_key(&node.0) && !self.unstarted.contains(&node) {
+        if self.dialer.routes.override_of(node).is_none() && !self.unstarted.contains(&node) {
             // An address that works is kept, even if no list contains it.
             let connected = peer.status().borrow().connected.clone();
             let answers_at = connected.map(|to| to.address.clone());
@@ -216,10 +227,8 @@ impl Peers {
 
     /// The address to try first.
     fn address(&self, node: NodeId) -> Option<&str> {
-        let address = self.overrides.get(&node.0);
-        address
-            .or_else(|| self.addresses.get(&node))
-            .map(String::as_str)
+        let in_membership = self.addresses.get(&node).map(String::as_str);
+        self.dialer.routes.override_of(node).or(in_membership)
     }
 
     fn dial(&self, node: NodeId) -> Result<Peer, raft_net_tcp::NetworkConfigError> {
@@ -359,21 +368,37 @@ impl Peers {
         let at = status.connected.as_ref()?.address.as_str();
         let address = self.address(node)?;
 
-        (at != address).then(|| {
-            let kind = ProblemKind::MemberMoved {
-                node: node.0,
-                address: at.to_owned(),
-            };
-            kind.with_text(format!(
-                "node {node} answers at {at}, but the membership has {address}"
-            ))
-        })
+        if at == address {
+            return None;
+        }
+
+        // Name servers cache the old address of a restarted pod. Its new one is temporary too, so
+        // it must not replace the name.
+        let is_ip = |address: &str| address.parse::<SocketAddr>().is_ok();
+        let is_in_dns = !is_ip(address) && !address.starts_with("localhost:");
+        if is_ip(at) && is_in_dns {
+            return Some(Problem::other(format!(
+                "node {node} answers at {at}, but {address} does not resolve to that yet; check the name if this lasts"
+            )));
+        }
+
+        let kind = ProblemKind::MemberMoved {
+            node: node.0,
+            address: at.to_owned(),
+        };
+        Some(kind.with_text(format!(
+            "node {node} answers at {at}, but the membership has {address}"
+        )))
+    }
+
+    /// The nodes that are connected, with the incarnations that they have now.
+    pub(crate) fn connected(&self) -> impl Iterator<Item = MemberId> {
+        self.peers.values().filter_map(connected_identity)
     }
 
     /// A connected member for which `of` is true.
     pub(crate) fn connected_member(&self, of: impl Fn(MemberId) -> bool) -> Option<MemberId> {
-        let mut all = self.peers.values().filter_map(connected_identity);
-        all.find(|member| of(*member))
+        self.connected().find(|member| of(*member))
     }
 
     /// What a node has said about itself, if it is connected.
@@ -385,7 +410,7 @@ impl Peers {
 
     /// The same, but only if the connection leads to this address, or to its override.
     pub(crate) fn found_at(&self, node: NodeId, address: &str) -> Option<FoundNode> {
-        let address = self.overrides.get(&node.0).map_or(address, String::as_str);
+        let address = self.dialer.routes.override_of(node).unwrap_or(address);
         let status = self.peers.get(&node)?.status();
         let status = status.borrow();
         let connected = status.connected.as_ref()?;
@@ -446,7 +471,11 @@ impl Peers {
     /// Describes a member that returned with a new data directory.
     pub(crate) fn describe_wiped(&self, node: NodeId, is_standby: bool) -> Problem {
         let address = self.addresses.get(&node).map_or("HOST:PORT", |at| at);
-        if is_standby {
+        if self.readmits {
+            Problem::other(format!(
+                "node {node} has a new data directory; a leader readmits it when the old one has been silent for long enough, unless replacements are paused"
+            ))
+        } else if is_standby {
             ProblemKind::StandbyWiped.with_text(format!(
                 "standby {node} has a new data directory; once it waits to join, the leader adds it again, unless replacements are paused"
             ))

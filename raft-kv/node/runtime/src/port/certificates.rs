@@ -16,8 +16,7 @@ const RELOAD_EVERY: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How often it logs that it cannot use the new ones.
 const LOG_EVERY: Duration = Duration::from_secs(3600);
-/// Before its certificate expires, a node warns each day for this number of days.
-const WARNING_DAYS: u64 = 30;
+/// How often a node warns that its certificate should have been renewed.
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
 
 /// The files of a node with TLS.
@@ -27,6 +26,9 @@ pub(super) trait Files: Send + Sync {
 
     /// When the certificate expires, as Unix time in seconds.
     fn certificate_expiry(&self) -> Option<u64>;
+
+    /// By when the certificate should have been renewed, as Unix time in seconds.
+    fn renewal_deadline(&self) -> Option<u64>;
 
     /// Why others refuse the certificate, if they do and the clock is right.
     fn refusal(&self) -> Option<String>;
@@ -46,6 +48,10 @@ impl Files for raft_net_tcp::tls::Tls {
 
     fn certificate_expiry(&self) -> Option<u64> {
         self.certificate_expiry()
+    }
+
+    fn renewal_deadline(&self) -> Option<u64> {
+        self.renewal_deadline()
     }
 
     fn refusal(&self) -> Option<String> {
@@ -76,6 +82,8 @@ pub(super) struct Certificates {
 struct CertificateCheck {
     /// As Unix time in seconds.
     expiry: Option<u64>,
+    /// As Unix time in seconds.
+    renewal_deadline: Option<u64>,
     /// Why others refuse the certificate, if they do.
     refusal: Option<String>,
 }
@@ -102,6 +110,7 @@ impl Certificates {
     pub(super) fn check(&self) {
         let check = CertificateCheck {
             expiry: self.files.certificate_expiry(),
+            renewal_deadline: self.files.renewal_deadline(),
             refusal: self.files.refusal(),
         };
         *self.last_check() = check;
@@ -112,6 +121,11 @@ impl Certificates {
         self.last_check().expiry
     }
 
+    /// By when the node's certificate should have been renewed, as Unix time in seconds.
+    pub(super) fn renewal_deadline(&self) -> Option<u64> {
+        self.last_check().renewal_deadline
+    }
+
     /// Why others refuse the node's certificate, if they do.
     pub(super) fn refusal(&self) -> Option<String> {
         self.last_check().refusal.clone()
@@ -119,12 +133,12 @@ impl Certificates {
 
     /// Says that the certificate expires soon, if it does.
     pub(super) fn expiry_warning(&self) -> Option<Problem> {
-        let days = days_until(self.expiry()?);
-        let warning = || {
-            let when = expires_in(days);
-            ProblemKind::CertificateExpires.with_text(format!("the certificate {when}"))
-        };
-        (days <= WARNING_DAYS).then(warning)
+        if days_until(self.renewal_deadline()?) > 0 {
+            return None;
+        }
+
+        let when = expires_in(days_until(self.expiry()?));
+        Some(ProblemKind::CertificateExpires.with_text(format!("the certificate {when}")))
     }
 
     /// Why the new certificates are not used, if there are any.

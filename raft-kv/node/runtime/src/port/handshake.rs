@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use raft_core::{Boot, ClusterId, Identity, NodeId};
 use raft_net_tcp::{Hello, Local, Policy, Refusal, Role};
 use raft_node_protocol::access::{Caller, Token, decode_hello};
+use raft_node_protocol::forwarding::ForwardRequest;
 use raft_node_protocol::release::{ProtocolVersion, Release};
 use raft_node_protocol::wire;
 use raft_node_replica::bootstrap::NodeAddresses;
@@ -131,7 +132,7 @@ impl HandshakePolicy {
         self.admits(&Caller {
             user: token.user().to_owned().into(),
             token: Some(token.hash()),
-            is_node: false,
+            ..Caller::default()
         })
     }
 
@@ -188,7 +189,11 @@ pub struct SharedHandshakePolicy(pub std::sync::Arc<HandshakePolicy>);
 impl Policy for SharedHandshakePolicy {
     fn admit_stranger(&self, remote: &Hello) -> Result<(), Refusal> {
         let may_lack_users = self.0.may_lack_users();
-        let token = decode_hello(&remote.application).ok();
+        let forwarded = ForwardRequest::decode(&remote.application);
+        let hello = forwarded
+            .as_ref()
+            .map_or(&remote.application, |it| &it.hello);
+        let token = decode_hello(hello).ok();
 
         let message = match token.and_then(|(_, token)| token) {
             Some(token) if self.0.has_token(&token) => return Ok(()),

@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::handshake::HandshakePolicy;
 use super::security::NodeSecurity;
+use crate::clients::forwarding::ForwardingCheck;
 use crate::clients::in_process::LocalClients;
 use crate::config::NodeConfig;
 use crate::monitoring::{Liveness, SendRequest};
@@ -29,6 +30,7 @@ pub struct HttpPort<S: Service> {
     /// The limit on the connections of the node's own clients.
     pub client_connections_max: usize,
     pub handshake: Arc<HandshakePolicy>,
+    pub forwarding: ForwardingCheck,
     pub security: Arc<NodeSecurity>,
     pub liveness: Arc<Liveness>,
     /// The thread of the handshakes, which neither the node loop nor clients keep busy.

@@ -4,8 +4,10 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use raft_net_tcp::{Listener, Secured};
+use raft_node_protocol::ProblemKind;
 use tokio::net::{TcpSocket, lookup_host};
 use tokio::sync::mpsc;
+use tracing::warn;
 
 use super::custom::CustomTransport;
 use super::handshake::SharedHandshakePolicy;
@@ -17,6 +19,9 @@ use crate::system;
 /// Limit on the connections that wait in the kernel.
 const BACKLOG: u32 = 1024;
 
+/// In `/etc/hosts`, Debian and Ubuntu give the name of a machine this loopback address.
+const DEBIAN_HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
+
 /// Where the connections of a node will come from.
 pub(crate) enum Source {
     /// See [`bind`].
@@ -25,10 +30,10 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    pub(crate) async fn of(config: &NodeConfig) -> Result<Self, NodeConfigError> {
+    pub(crate) fn of(config: &NodeConfig, addresses: ListenAddresses) -> Self {
         match &config.transport {
-            Some(transport) => Ok(Self::Program(transport.clone())),
-            None => bind(config).await.map(Self::Socket),
+            Some(transport) => Self::Program(transport.clone()),
+            None => Self::Socket(addresses.and_then(|addresses| bind(config, addresses))),
         }
     }
 
@@ -58,39 +63,56 @@ impl Source {
     }
 }
 
-/// Reserves the address, without accepting connections. The node may need time to load its state,
-/// and clients should try others meanwhile.
+/// The addresses on which a node may listen. An error means that its name cannot be resolved.
+/// [`listen`] reports that, after any problem with the data directory.
+pub(crate) type ListenAddresses = io::Result<Vec<SocketAddr>>;
+
+/// Resolves `listen`, and leaves out the addresses that the settings do not allow.
 ///
 /// # Errors
-/// Others can reach the address, and there is no TLS. The inner error means that the address cannot
-/// be used. [`listen`] reports it, after any problem with the data directory.
-async fn bind(config: &NodeConfig) -> Result<io::Result<TcpSocket>, NodeConfigError> {
+/// Others can reach each of the addresses, and there is no TLS.
+pub(crate) async fn listen_addresses(
+    config: &NodeConfig,
+) -> Result<ListenAddresses, NodeConfigError> {
+    if config.transport.is_some() {
+        return Ok(Ok(Vec::new()));
+    }
     let found = match lookup_host(&config.listen).await {
         Ok(found) => found,
         Err(error) => return Ok(Err(error)),
     };
 
+    let may_expose = config.tls_dir.is_some() || config.insecure;
+    // `::ffff:127.0.0.1` is a loopback address, too.
+    let is_allowed = |it: &SocketAddr| may_expose || it.ip().to_canonical().is_loopback();
+    let (allowed, exposed): (Vec<_>, Vec<_>) = found.partition(is_allowed);
+    match exposed.first() {
+        Some(&address) if allowed.is_empty() => Err(NodeConfigError::Exposed(address)),
+        _ => Ok(Ok(allowed)),
+    }
+}
+
+/// Reserves the first usable address, without accepting connections. The node may need time to
+/// load its state, and clients should try others meanwhile.
+fn bind(config: &NodeConfig, addresses: Vec<SocketAddr>) -> io::Result<TcpSocket> {
     let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
-    // A name can have several addresses, and some may not be usable here.
-    for address in found {
+    for address in addresses {
         result = reserve(address);
-        if let Ok((address, _)) = &result {
-            check_exposure(config, *address)?;
+        if result.is_ok() {
             break;
         }
     }
-    Ok(result.map(|(_, socket)| socket))
-}
+    let (address, socket) = result?;
 
-/// Refuses an address that other machines can reach, unless the settings allow it.
-fn check_exposure(config: &NodeConfig, address: SocketAddr) -> Result<(), NodeConfigError> {
-    let allowed = config.tls_dir.is_some() || config.insecure;
-    // `::ffff:127.0.0.1` is a loopback address, too.
-    if allowed || address.ip().to_canonical().is_loopback() {
-        Ok(())
-    } else {
-        Err(NodeConfigError::Exposed(address))
+    let is_name = config.listen.parse::<SocketAddr>().is_err();
+    if is_name && address.ip() == DEBIAN_HOST_ADDRESS {
+        let problem = ProblemKind::ListensOnLoopback.with_text(format!(
+            "{} resolves to {address}, so no other machine can reach this node",
+            config.listen
+        ));
+        warn!("{}", config.advisor.advise(problem));
     }
+    Ok(socket)
 }
 
 /// Binds a socket. Returns its address too, which has the real port.

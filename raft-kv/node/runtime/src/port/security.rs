@@ -4,11 +4,11 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use raft_core::{MemberId, Membership, NodeId};
-use raft_net_tcp::{OnlyTls, Plain, Security, Transport};
+use raft_net_tcp::{Certificate, OnlyTls, Plain, Security, Transport};
 use raft_node_disk::WatchedFiles;
 use raft_node_protocol::{Advisor, Problem, ProblemKind};
 use raft_node_replica::addresses;
@@ -27,6 +27,9 @@ const NEEDS_TLS: &str = "access is closed, so nobody can connect without TLS; \
 /// not know the closing yet, because its snapshot may be older.
 const CLOSED_FILE: &str = "access-closed";
 
+/// How often a node logs that it ignores the common name of a client.
+const LOG_EVERY: Duration = Duration::from_secs(600);
+
 const MIGRATES_IN_VAIN: &str = "the migration to TLS has no effect while access is closed";
 
 /// The transport of a node.
@@ -36,6 +39,10 @@ pub struct NodeSecurity {
     pub(super) certificates: Option<Arc<Certificates>>,
     /// Whether the settings allow connections without TLS.
     allows_plain: bool,
+    /// See [`NodeConfig::common_name_users`].
+    trusts_common_names: bool,
+    /// When the node has last logged that it ignores a common name.
+    common_name_logged: Mutex<Option<Instant>>,
     /// Whether access is closed. Then only health checks work without TLS.
     closed: watch::Sender<bool>,
     /// The newest membership that contains this node, once it knows one.
@@ -81,6 +88,8 @@ impl NodeSecurity {
             transport: Arc::new(OnlyTls::new(transport, closed.subscribe())),
             certificates: files.map(|files| Certificates::new(files, config.advisor)),
             allows_plain,
+            trusts_common_names: config.common_name_users,
+            common_name_logged: Mutex::default(),
             closed,
             members: watch::Sender::new(None),
             closed_file,
@@ -180,15 +189,37 @@ impl NodeSecurity {
     }
 
     /// How the connection of a client is secured. The certificate of a node that is not a member
-    /// proves nothing.
-    pub fn of_client(&self, security: Security) -> Security {
+    /// proves nothing. A common name counts only if the settings say so.
+    pub fn of_client(&self, mut security: Security) -> Security {
         if is_other_node(&self.members.borrow(), &security) {
-            Security {
-                certificate: None,
-                ..security
-            }
-        } else {
-            security
+            security.certificate = None;
+        }
+
+        if !self.trusts_common_names
+            && let Some(certificate) = security.certificate.take()
+        {
+            self.log_ignored_common_name(&certificate);
+            security.certificate = Some(certificate.with_common_name(None));
+        }
+        security
+    }
+
+    fn log_ignored_common_name(&self, certificate: &Certificate) {
+        let Some(name) = certificate.common_name() else {
+            return;
+        };
+        if certificate.user().is_some() || certificate.is_any_node() {
+            return;
+        }
+
+        let logged = self.common_name_logged.lock();
+        let mut logged = logged.unwrap_or_else(PoisonError::into_inner);
+        if logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
+            *logged = Some(Instant::now());
+            let problem = ProblemKind::CommonNameIgnored.with_text(format!(
+                "the certificate of a client names no user; its common name {name:?} is ignored"
+            ));
+            warn!("{}", self.advisor.advise(problem));
         }
     }
 
@@ -234,6 +265,11 @@ impl NodeSecurity {
     /// When the certificate of the node expires, as Unix time in seconds. None without TLS.
     pub fn certificate_expiry(&self) -> Option<u64> {
         self.certificates.as_ref()?.expiry()
+    }
+
+    /// By when the certificate should have been renewed, as Unix time in seconds. None without TLS.
+    pub fn renewal_deadline(&self) -> Option<u64> {
+        self.certificates.as_ref()?.renewal_deadline()
     }
 
     /// Why clients cannot connect, if they cannot. They may be able to use other nodes.
@@ -383,6 +419,10 @@ mod tests {
 
         fn certificate_expiry(&self) -> Option<u64> {
             Some(self.checks.fetch_add(1, Ordering::Relaxed))
+        }
+
+        fn renewal_deadline(&self) -> Option<u64> {
+            None
         }
 
         fn refusal(&self) -> Option<String> {

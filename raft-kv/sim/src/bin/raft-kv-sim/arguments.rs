@@ -45,6 +45,9 @@ pub(crate) struct Arguments {
     /// Let the clients send linearizable reads to all nodes
     #[arg(long, conflicts_with_all = ["database", "tla"])]
     pub(crate) reads_at_all_nodes: bool,
+    /// Put clients behind a load balancer, readmit wiped nodes, and give voters priorities
+    #[arg(long, conflicts_with_all = ["database", "tla"])]
+    pub(crate) orchestrated: bool,
     /// Number of nodes [default: 1, 3 or 5, chosen by the seed]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=9))]
     pub(crate) nodes: Option<u8>,
@@ -171,6 +174,7 @@ impl Arguments {
             setup.coordination = Coordination::NONE;
         }
         setup.reads_at_all_nodes = self.reads_at_all_nodes;
+        setup.is_orchestrated = self.orchestrated;
         if let Some(nodes) = self.nodes {
             setup.nodes = nodes.into();
         }

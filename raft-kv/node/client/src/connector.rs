@@ -1,0 +1,158 @@
+//! Opens the connections of a client, directly or through another node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_net_tcp::{
+    CloseReason, ConnectError, Dial, Link, Local, NetworkConfig, ProcessIdentity, Refusal, Role,
+    Transport,
+};
+use raft_node_protocol::forwarding::{ForwardRequest, decode_confirmation};
+use raft_node_protocol::wire::{self, ProtocolVersion};
+use raft_node_protocol::{AppError, Protocol};
+use tokio::time::timeout;
+
+use crate::failure::EndpointState;
+use crate::in_process::LocalNode;
+use crate::machine::WAIT_MAX;
+
+/// How often the client asks an address for something before it gives up. A load balancer may choose
+/// a node that is down or cut off.
+pub(super) const BALANCER_ATTEMPTS: usize = 3;
+
+/// How the client connects.
+pub(super) struct Connector<P: Protocol> {
+    /// The time limit for an attempt.
+    pub(super) timeout: Duration,
+    pub(super) transport: Arc<dyn Transport>,
+    /// What the client says about itself.
+    pub(super) hello: Bytes,
+    /// The node that runs in this process, if there is one.
+    pub(super) node: Option<Arc<dyn LocalNode<P>>>,
+}
+
+/// The node to connect to.
+#[derive(Clone)]
+pub(super) struct Target {
+    pub(super) address: String,
+    /// The expected cluster id; zeros to accept any.
+    pub(super) cluster: [u8; 16],
+    /// A factor for the time limit of an attempt.
+    pub(super) timeout_factor: u32,
+}
+
+/// An open connection.
+pub(super) struct Opened {
+    pub(super) link: Link,
+    pub(super) protocol: ProtocolVersion,
+    pub(super) is_forwarded: bool,
+}
+
+/// Sets how soon a client notices that its connection is dead. A firewall may forget a connection
+/// to a leader that still works. With a ping each second, that takes a few seconds.
+pub fn detect_silence(config: &mut NetworkConfig) {
+    config.client.silence_timeout = Duration::from_secs(3);
+    config.client.ping_interval = Duration::from_secs(1);
+}
+
+impl<P: Protocol> Connector<P> {
+    /// Connects to a node at its own address.
+    pub(super) fn direct(
+        &self,
+        target: Target,
+    ) -> impl Future<Output = Result<Opened, ConnectError>> + use<P> {
+        let dial = self.dial(&target, self.hello.clone());
+        async move {
+            let link = dial.connect(&target.address).await?;
+            Ok(Opened {
+                protocol: ProtocolVersion::negotiated(link.version),
+                link,
+                is_forwarded: false,
+            })
+        }
+    }
+
+    /// Connects to a node through the node at `via`. A failure has no reason, because that of the
+    /// direct attempt says more.
+    pub(super) fn forwarded(
+        &self,
+        target: Target,
+        via: Target,
+    ) -> impl Future<Output = Option<Opened>> + use<P> {
+        let limit = self.time_limit(&target);
+        let request = ForwardRequest {
+            address: target.address,
+            hello: self.hello.clone(),
+        };
+        let dial = self.dial(&via, request.encode());
+
+        async move {
+            for _ in 0..BALANCER_ATTEMPTS {
+                if let Some(opened) = try_forwarding(&dial, &via.address, limit).await {
+                    return Some(opened);
+                }
+            }
+            None
+        }
+    }
+
+    fn time_limit(&self, target: &Target) -> Duration {
+        let limit = self.timeout.saturating_mul(target.timeout_factor);
+        limit.min(WAIT_MAX)
+    }
+
+    fn dial(&self, target: &Target, hello: Bytes) -> Dial {
+        let mut config = NetworkConfig::default();
+        config.connect_timeout = self.time_limit(target);
+        config.client.frame_bytes_max = wire::CLIENT_FRAME_BYTES_MAX;
+        detect_silence(&mut config);
+
+        // With the id, a node of another cluster refuses the connection.
+        let identity = ProcessIdentity {
+            cluster: target.cluster,
+            ..ProcessIdentity::default()
+        };
+        let local = move || Local {
+            application: hello.clone(),
+            ..Local::new(wire::PROTOCOL, identity)
+        };
+        Dial::new(config, Role::Client, local).transport(self.transport.clone())
+    }
+}
+
+/// `limit` is the time that the node at `via` has to reach the member.
+async fn try_forwarding(dial: &Dial, via: &str, limit: Duration) -> Option<Opened> {
+    let mut link = dial.connect(via).await.ok()?;
+    // A load balancer may have chosen a node of 0.1.0, which cannot forward.
+    if ProtocolVersion::negotiated(link.version) < ProtocolVersion::V3 {
+        return None;
+    }
+
+    let first = timeout(limit, link.receiver.recv()).await.ok()?.ok()?;
+    Some(Opened {
+        protocol: decode_confirmation(&first)?,
+        link,
+        is_forwarded: true,
+    })
+}
+
+/// Why a connection could not be opened.
+pub(super) fn endpoint_state<E: AppError>(error: &ConnectError) -> EndpointState<E> {
+    let answer = match error {
+        ConnectError::Silent { .. } => return EndpointState::Silent,
+        ConnectError::Handshake { reason, .. } => match reason {
+            CloseReason::Tls(_) | CloseReason::Remote(Refusal::TlsOnly | Refusal::NoTls) => {
+                EndpointState::TlsMismatch
+            }
+            CloseReason::Remote(Refusal::WrongCluster { .. }) => {
+                return EndpointState::OtherCluster;
+            }
+            // Any user's certificate would do, so this client has none, and no valid token.
+            CloseReason::Remote(Refusal::WrongCertificate { .. }) => EndpointState::Unidentified,
+            _ => EndpointState::Unreachable,
+        },
+        _ => EndpointState::Unreachable,
+    };
+    answer(error.reason())
+}

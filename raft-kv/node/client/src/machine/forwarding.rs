@@ -1,0 +1,122 @@
+//! Reaches a node through another node, and leaves a node that a load balancer has chosen badly.
+//!
+//! A client may have a route to only one node, or to a load balancer. So when it needs the leader,
+//! or has a request for one endpoint, it also asks a node that it has reached to forward the
+//! connection. The direct attempt has a head start, and the first connection that opens is used.
+//! All other decisions of the machine are the same for both kinds of connections.
+//!
+//! The client does not ask for forwarding to other members. Some of them may be down, and during an
+//! election, each attempt of each client would cost the remaining nodes a TLS handshake.
+
+use raft_node_protocol::wire::ProtocolVersion;
+use raft_node_protocol::{NodeStatus, Protocol};
+
+use super::endpoint::{Endpoint, EndpointIndex, Link, Route};
+use super::{ConnectionId, Extension, Machine, Output, Time};
+
+/// After this multiple of `Config::suspect_after`, a node without a leader is probably cut off.
+const CUT_OFF_FACTOR: u32 = 2;
+
+impl<P: Protocol, X: Extension<P>> Machine<P, X> {
+    /// Reports that a connection was opened through the node of an [`Output::Forward`], before it is
+    /// [`connected`](Self::connected).
+    pub fn set_forwarded(&mut self, connection: ConnectionId) {
+        let index = self.endpoints.by_connection(connection);
+        if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
+            endpoint.route = Route::Forwarded;
+        }
+    }
+
+    /// Reports that the attempt of an [`Output::Forward`] has failed, while the direct one is open.
+    pub fn not_forwarded(&mut self, connection: ConnectionId) {
+        let index = self.endpoints.by_connection(connection);
+        if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
+            // The direct attempt may hang for seconds, so the next hint starts another one.
+            endpoint.route = Route::Unknown;
+        }
+    }
+
+    /// Connects to an endpoint unless it is connected, directly and through another endpoint.
+    /// `preferred` is an endpoint that is known to reach it.
+    pub(super) fn connect_somehow(
+        &mut self,
+        index: EndpointIndex,
+        preferred: Option<EndpointIndex>,
+    ) {
+        let via = self.forwarder(preferred);
+        let Some(via) = via.map(|via| via.address.clone()) else {
+            return;
+        };
+
+        self.connect(index);
+        if let Some(endpoint) = self.endpoints.get_mut(index)
+            && let Link::Connecting(connection) = endpoint.link
+            && endpoint.route == Route::Unknown
+        {
+            endpoint.route = Route::Racing;
+            self.outputs.push_back(Output::Forward { connection, via });
+        }
+    }
+
+    /// Lets the requests for one endpoint use a node that the client has just reached.
+    pub(super) fn forward_waiting(&mut self) {
+        for index in 0..self.endpoints.len() {
+            let endpoint = self.endpoints.get(index);
+            if endpoint.is_some_and(|endpoint| !endpoint.waiting.is_empty()) {
+                self.connect_somehow(index, None);
+            }
+        }
+    }
+
+    /// An endpoint that the client has reached directly, and that can forward. Its connection may
+    /// have been closed as idle since.
+    fn forwarder(&self, preferred: Option<EndpointIndex>) -> Option<&Endpoint<P::Error>> {
+        if !self.config.forwarding {
+            return None;
+        }
+
+        let preferred = preferred.and_then(|index| self.endpoints.get(index));
+        preferred
+            .into_iter()
+            .chain(self.endpoints.iter())
+            .filter(|it| it.route == Route::Direct && it.protocol >= ProtocolVersion::V3)
+            .min_by_key(|it| it.connection().is_none())
+    }
+
+    /// Closes the connection to a node that has been cut off for a while, if its endpoint may be a
+    /// load balancer. The next connection can then lead to another node.
+    pub(super) fn leave_if_cut_off(
+        &mut self,
+        now: Time,
+        index: EndpointIndex,
+        status: &NodeStatus,
+    ) {
+        let lacks_leader = self.leader.is_none();
+        let Some(endpoint) = self.endpoints.get_mut(index) else {
+            return;
+        };
+        let Some(connection) = endpoint.connection() else {
+            return;
+        };
+
+        let is_member = status
+            .members
+            .iter()
+            .any(|it| it.address == endpoint.address);
+        // A follower of 0.1.0 knows the leader, but cannot forward a connection to it.
+        let is_dead_end = lacks_leader && endpoint.protocol < ProtocolVersion::V3;
+        let is_useful = endpoint.proved_at == now && !is_dead_end;
+        if !self.config.forwarding || is_member || is_useful {
+            endpoint.cut_off_since = None;
+            return;
+        }
+
+        let since = *endpoint.cut_off_since.get_or_insert(now);
+        // Streams continue on the next connection, but requests for this endpoint would fail.
+        let has_requests = endpoint.in_flight > endpoint.streams;
+        if now >= since + self.config.suspect_after * CUT_OFF_FACTOR && !has_requests {
+            let state = endpoint.state.clone();
+            self.disconnect(now, index, connection, state);
+        }
+    }
+}

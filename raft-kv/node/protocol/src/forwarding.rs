@@ -1,0 +1,95 @@
+//! How a client asks a node to forward its connection to another member.
+
+use bytes::Bytes;
+use raft_net_tcp::Frame;
+
+use crate::release::ProtocolVersion;
+use crate::wire::{kind, packed};
+
+/// The first byte of a [`ForwardRequest`]. The ordinary information of a client starts with 1.
+const VERSION: u8 = 2;
+
+/// What a client sends in the handshake to reach another member than the node that answers.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ForwardRequest {
+    /// The address of that member in the membership.
+    pub address: String,
+    /// What the client would send to that member: its user and its token.
+    pub hello: Bytes,
+}
+
+impl ForwardRequest {
+    /// Encodes the request as the application blob of a handshake.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        packed::pack_whole(&(VERSION, &self.address, &self.hello[..]))
+    }
+
+    /// None if the application blob of a handshake is no valid request for forwarding.
+    #[must_use]
+    pub fn decode(blob: &Bytes) -> Option<Self> {
+        if blob.first() != Some(&VERSION) {
+            return None;
+        }
+
+        let what = "request for forwarding";
+        let (_, address, hello): (u8, String, Vec<u8>) = packed::unpack(what, blob, 0).ok()?;
+        let hello = Bytes::from(hello);
+        Some(Self { address, hello })
+    }
+}
+
+/// The body of the frame that confirms a [`ForwardRequest`]. All later frames use this protocol.
+#[must_use]
+pub fn encode_confirmation(protocol: ProtocolVersion) -> Bytes {
+    Bytes::copy_from_slice(&(protocol as u16).to_le_bytes())
+}
+
+/// The protocol that a frame confirms. None for another frame, or for an unknown protocol.
+#[must_use]
+pub fn decode_confirmation(frame: &Frame) -> Option<ProtocolVersion> {
+    let number = u16::from_le_bytes(frame.body[..].try_into().ok()?);
+    let known = ProtocolVersion::OLDEST as u16..=ProtocolVersion::NEWEST as u16;
+    let is_valid = frame.kind == kind::FORWARDED && known.contains(&number);
+    is_valid.then(|| ProtocolVersion::negotiated(number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::{decode_hello, encode_hello};
+
+    #[test]
+    fn a_request_has_golden_bytes_and_names_no_user_to_an_older_node() {
+        let request = ForwardRequest {
+            address: "b:1".to_owned(),
+            hello: encode_hello("web", None),
+        };
+        let blob = request.encode();
+        assert_eq!(&blob[..], b"\x02\x03b:1\x06\x01\x03web\x00");
+        assert!(ForwardRequest::decode(&blob) == Some(request.clone()));
+        assert!(decode_hello(&blob).is_err());
+
+        assert!(ForwardRequest::decode(&request.hello).is_none());
+        for length in 0..blob.len() {
+            assert!(ForwardRequest::decode(&blob.slice(..length)).is_none());
+        }
+    }
+
+    #[test]
+    fn a_confirmation_names_a_known_protocol() {
+        let decode = |kind, body: &'static [u8]| {
+            decode_confirmation(&Frame {
+                kind,
+                request_id: 0,
+                body: body.into(),
+            })
+        };
+
+        assert_eq!(&encode_confirmation(ProtocolVersion::V2)[..], [2, 0]);
+        assert_eq!(decode(kind::FORWARDED, &[2, 0]), Some(ProtocolVersion::V2));
+        assert_eq!(decode(kind::RESPONSE, &[2, 0]), None);
+        assert_eq!(decode(kind::FORWARDED, &[255, 0]), None);
+        assert_eq!(decode(kind::FORWARDED, &[2]), None);
+    }
+}

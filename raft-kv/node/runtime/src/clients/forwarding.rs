@@ -1,0 +1,220 @@
+//! Forwards the connection of a client to a member that the client cannot reach.
+//!
+//! This node authenticates the client, and connects to the member as the same user. Then it passes
+//! frames in both directions, without decoding them. So the member checks permissions, applies its
+//! limits, writes audit records and recognizes retries exactly as for a direct connection.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_core::NodeId;
+use raft_net_tcp::{
+    CloseReason, ConnectError, Dial, Link, Local, OnlyTls, Plain, ProcessIdentity, Receiver,
+    Refusal, Role, Sender, Transport, Versions,
+};
+use raft_node_protocol::access::encode_common_name_hello;
+use raft_node_protocol::forwarding::{ForwardRequest, encode_confirmation};
+use raft_node_protocol::release::ProtocolVersion;
+use raft_node_protocol::wire::{self, NOT_ASKED};
+use tokio::sync::watch;
+use tokio::task::yield_now;
+use tracing::debug;
+
+use super::Clients;
+use super::quota::ConnectionQuota;
+use super::socket::{hold_until_sent, identify};
+use crate::peers::Dialer;
+use crate::peers::routes::Route;
+use crate::service::Service;
+
+/// What is left to do for a connection that has asked for forwarding.
+pub(super) enum Forwarding {
+    /// It was refused, or was forwarded until it ended.
+    Ended,
+    /// This node is the member that the client wants.
+    ServeHere,
+}
+
+/// Forwards a connection until either side ends it.
+pub(super) async fn serve<S: Service>(
+    clients: &Clients<S>,
+    client: &mut Link,
+    request: ForwardRequest,
+) -> Forwarding {
+    client.hello.application = request.hello;
+    let mut closing = clients.closing.clone();
+    let remote = client.remote;
+
+    let forwarded = tokio::select! {
+        forwarded = forward(clients, client, &request.address) => forwarded,
+        _ = closing.wait_for(|closing| *closing) => Ok(Forwarding::Ended),
+    };
+    forwarded.unwrap_or_else(|why| {
+        debug!(%remote, to = ?request.address, "cannot forward a connection: {why}");
+        Forwarding::Ended
+    })
+}
+
+async fn forward<S: Service>(
+    clients: &Clients<S>,
+    client: &mut Link,
+    address: &str,
+) -> Result<Forwarding, String> {
+    // The member trusts the certificate of this node, so this node must check who the client is.
+    let caller = identify(client).filter(|caller| clients.admits(caller));
+    let caller = caller.ok_or("the client is not authenticated")?;
+
+    let dialer = clients.dialer.get().ok_or("this node is starting")?;
+    let route = dialer.routes.find(address);
+    let Route::Peer { node, address } = route.ok_or("no member is connected at this address")?
+    else {
+        confirm(client, client.version)?;
+        return Ok(Forwarding::ServeHere);
+    };
+
+    // It takes two sockets, so it counts as two connections of its user.
+    let open = || ConnectionQuota::open(clients.quota.clone(), caller.user.clone(), 0);
+    let (quota, _second) = open().zip(open()).ok_or("too many connections")?;
+
+    let hello = if caller.by_common_name {
+        encode_common_name_hello(&String::from_utf8_lossy(&caller.user))
+    } else {
+        client.hello.application.clone()
+    };
+    let dial = dial(dialer, node, hello, client.version);
+    let dial = dial.transport(same_security(dialer, client));
+    let mut member = dial.connect(&address).await.map_err(|it| it.to_string())?;
+    confirm(client, member.version)?;
+
+    tokio::select! {
+        () = pass_requests(&mut client.receiver, &member.sender) => {}
+        () = pass_responses(&mut member.receiver, &client.sender, &quota) => {}
+        // The client's connection ends in the same way, in `port`.
+        () = dialer.transport.outdated(&member.security) => {}
+    }
+    Ok(Forwarding::Ended)
+}
+
+fn confirm(client: &Link, version: u16) -> Result<(), String> {
+    let body = encode_confirmation(ProtocolVersion::negotiated(version));
+    let sent = client
+        .sender
+        .try_send(wire::kind::FORWARDED, NOT_ASKED, body);
+    sent.map_err(|error| error.to_string())
+}
+
+/// Connects to a member as a client, with no newer protocol than `version_max`.
+fn dial(dialer: &Dialer, node: NodeId, hello: Bytes, version_max: u16) -> Dial {
+    let identity = ProcessIdentity {
+        cluster: dialer.handshake.local().identity.cluster,
+        ..ProcessIdentity::default()
+    };
+    let versions = Versions {
+        max: version_max,
+        ..wire::PROTOCOL
+    };
+
+    let mut config = dialer.config.clone();
+    raft_node_client::detect_silence(&mut config);
+    let local = move || Local {
+        application: hello.clone(),
+        ..Local::new(versions, identity)
+    };
+    Dial::new(config, Role::Client, local)
+        .expect_node(node.0)
+        .transport(dialer.transport.clone())
+        .handshakes_in(dialer.runtime.clone())
+}
+
+/// The transport that is as secure as the connection of a client. During a migration to TLS, a
+/// token must not be sent in the clear, and an anonymous client must not get this node's identity.
+fn same_security(dialer: &Dialer, client: &Link) -> Arc<dyn Transport> {
+    if client.security.tls {
+        let always = watch::channel(true).1;
+        Arc::new(OnlyTls::new(dialer.transport.clone(), always))
+    } else {
+        Arc::new(Plain)
+    }
+}
+
+/// Waits while the member reads no requests, so its backpressure reaches the client.
+async fn pass_requests(client: &mut Receiver, member: &Sender) {
+    while let Ok(frames) = client.recv_many().await {
+        for frame in frames {
+            let sent = member.send(frame.kind, frame.request_id, frame.body).await;
+            if sent.is_err() {
+                return;
+            }
+        }
+        // Other connections get a turn.
+        yield_now().await;
+    }
+}
+
+/// Ends if a user who does not read its responses has used up its share of the memory.
+async fn pass_responses(member: &mut Receiver, client: &Sender, quota: &ConnectionQuota) {
+    while let Ok(frames) = member.recv_many().await {
+        let bytes = frames.iter().map(|frame| frame.body.len()).sum();
+        let Some(memory) = quota.try_take_forwarded(bytes).map(Arc::new) else {
+            return;
+        };
+
+        for frame in frames {
+            let mut body = [frame.body];
+            hold_until_sent(&mut body, memory.clone());
+            let [body] = body;
+            if client
+                .send(frame.kind, frame.request_id, body)
+                .await
+                .is_err()
+            {
+                return;
+            }
+        }
+        yield_now().await;
+    }
+}
+
+/// Tests whether this node can open the connections that it needs to forward requests.
+#[derive(Clone, Debug)]
+pub struct ForwardingCheck(Dialer);
+
+impl ForwardingCheck {
+    pub(crate) fn new(dialer: Dialer) -> Self {
+        Self(dialer)
+    }
+
+    /// Connects to the leader at this address, and sends no request. Succeeds if the leader is only
+    /// overloaded. Also succeeds without a Raft connection, which other checks report.
+    ///
+    /// # Errors
+    /// Why no connection is possible.
+    pub async fn reach(&self, leader: &str) -> Result<(), ConnectError> {
+        let Some(Route::Peer { node, address }) = self.0.routes.find(leader) else {
+            return Ok(());
+        };
+
+        let dial = dial(&self.0, node, Bytes::new(), wire::PROTOCOL.max);
+        match dial.connect(&address).await {
+            Err(error) if !is_overload(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether the other node has accepted the socket, but has no time or no capacity for it.
+fn is_overload(error: &ConnectError) -> bool {
+    matches!(
+        error,
+        ConnectError::Silent { .. }
+            | ConnectError::Handshake {
+                reason: CloseReason::HandshakeTimeout { .. }
+                    | CloseReason::Ended
+                    | CloseReason::Io(_)
+                    | CloseReason::Remote(
+                        Refusal::TooManyConnections { .. } | Refusal::HandshakeTimeout
+                    ),
+                ..
+            }
+    )
+}

@@ -1,0 +1,167 @@
+//! Readmissions of wiped members, and the return of leadership to a preferred voter.
+
+use raft_core::{ChangeStep, MemberId, MembershipChange, NodeId};
+use raft_node_replica::{Notice, pause_replacements};
+
+use crate::replica_harness::{ELECTION_TICKS, REPLACE_AFTER_TICKS as T, World};
+
+/// Enough for an election, or for a change and the next pings.
+const SOON: u32 = 3 * ELECTION_TICKS;
+/// For how long a preferred voter has to be fit at first.
+const FIT: u32 = 10 * ELECTION_TICKS;
+
+/// Starts a cluster that readmits members, and in which node 1 leads.
+fn cluster(voters: u64) -> World {
+    let mut world = World::new(voters);
+    world.config.readmit_after_ticks = Some(T.into());
+    world.start_all();
+    let leader = world.elect();
+    world.run(SOON);
+
+    if leader != 1 {
+        let replica = world.replica_mut(leader);
+        replica.transfer_leadership(Some(NodeId(1))).unwrap();
+    }
+    world.run(T);
+    world.write(1, 5);
+    world
+}
+
+/// Starts a node again with its old settings and an empty disk. Node 1 connects to it.
+fn wipe(world: &mut World, node: u64) -> MemberId {
+    world.wipe(node);
+    world.start(node);
+
+    let others = world.nodes().into_iter().skip(1);
+    let connected = others
+        .map(|it| world.replica(it).identity().member)
+        .collect();
+    world.replica_mut(1).set_connected(connected);
+    world.replica(node).identity().member
+}
+
+fn votes(world: &World, member: MemberId) -> bool {
+    let raft = world.replica(1).raft().unwrap();
+    raft.membership().is_voter(member)
+}
+
+fn count(world: &World, is: fn(&Notice) -> bool) -> usize {
+    world.notices.iter().filter(|(_, it)| is(it)).count()
+}
+
+fn readmissions(world: &World) -> usize {
+    count(world, |notice| matches!(notice, Notice::Readmitting { .. }))
+}
+
+fn prefer(world: &mut World, node: u64) {
+    let step = ChangeStep::Priority(world.replica(node).identity().member, 1);
+    let leader = world.replica_mut(1);
+    let at = leader.status().unwrap().membership_at;
+    let change = MembershipChange::of(step);
+    leader.change_membership(change, at).unwrap();
+}
+
+#[test]
+fn a_wiped_voter_is_readmitted_when_its_old_incarnation_has_been_silent() {
+    let mut world = cluster(3);
+    let new = wipe(&mut world, 3);
+    world.run(T - ELECTION_TICKS);
+    assert_eq!(readmissions(&world), 0);
+
+    world.run(2 * SOON);
+    assert!(votes(&world, new));
+    let state = |node| &world.replica(node).backend().machine;
+    assert_eq!(state(3), state(1));
+    world.check();
+}
+
+#[test]
+fn a_voter_that_is_only_down_keeps_its_vote() {
+    let mut world = cluster(3);
+    let member = world.replica(3).identity().member;
+    world.crash(3);
+
+    world.run(10 * T);
+    assert!(votes(&world, member));
+    assert_eq!(
+        count(&world, |it| matches!(it, Notice::NotReplaced { .. })),
+        0
+    );
+}
+
+#[test]
+fn wiped_voters_are_readmitted_one_at_a_time() {
+    let mut world = cluster(5);
+    let new = [4, 5].map(|node| wipe(&mut world, node));
+    world.run(4 * T);
+    assert_eq!(readmissions(&world), 1);
+
+    world.run(3 * T);
+    assert!(new.iter().all(|member| votes(&world, *member)));
+    world.check();
+}
+
+#[test]
+fn a_minority_readmits_nobody() {
+    let mut world = cluster(3);
+    wipe(&mut world, 2);
+    wipe(&mut world, 3);
+
+    world.run(10 * T);
+    assert_eq!((readmissions(&world), world.leader()), (0, None));
+}
+
+#[test]
+fn leadership_returns_to_a_preferred_voter_and_stays() {
+    let mut world = cluster(3);
+    prefer(&mut world, 2);
+    world.run(FIT - ELECTION_TICKS);
+    assert_eq!(world.leader(), Some(1));
+
+    world.run(SOON);
+    assert_eq!(world.leader(), Some(2));
+    let term = world.replica(2).view().term;
+    world.run(10 * FIT);
+    assert_eq!(world.replica(2).view().term, term);
+}
+
+#[test]
+fn a_pause_keeps_leadership_where_it_is() {
+    let mut world = cluster(3);
+    let leader = world.replica_mut(1);
+    let status = leader.status().unwrap();
+    let steps = pause_replacements(&status, u64::from(3 * FIT) * 10);
+    let pause = MembershipChange { steps };
+    leader
+        .change_membership(pause, status.membership_at)
+        .unwrap();
+    world.settle();
+
+    prefer(&mut world, 2);
+    world.run(2 * FIT);
+    assert_eq!(world.leader(), Some(1));
+    world.run(2 * FIT);
+    assert_eq!(world.leader(), Some(2));
+}
+
+#[test]
+fn a_preferred_voter_that_keeps_failing_gets_leadership_less_and_less_often() {
+    let mut world = cluster(3);
+    prefer(&mut world, 2);
+
+    // Each time, it works for long enough for a first transfer.
+    for _ in 0..12 {
+        world.run(FIT + SOON);
+        world.isolate(2);
+        world.run(2 * SOON);
+        world.heal();
+    }
+
+    // Each of the two other voters tries once.
+    let returns = count(&world, |it| {
+        matches!(it, Notice::ReturningLeadership { .. })
+    });
+    assert!((1..=2).contains(&returns), "{returns}");
+    world.run(2 * FIT + SOON);
+    assert_eq!(world.leader(), Some(2));
+}

@@ -1,0 +1,71 @@
+//! Reads the users and roles of etcd. Its API does not reveal passwords.
+
+use raft_kv_api::access::{ADMIN, Access, ROOT, Role, User, check_name};
+use raft_kv_etcd::key_grant;
+use raft_kv_etcd::proto::etcdserverpb::{
+    AuthRoleGetResponse, AuthRoleListResponse, AuthStatusRequest, AuthStatusResponse,
+    AuthUserGetResponse, AuthUserListResponse, EmptyRequest, NameRequest, RoleRequest,
+};
+
+use super::MoveError;
+use super::connection::Connection;
+
+/// The users and roles of etcd.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct CopiedUsers {
+    /// What was copied. Access is closed if etcd has authentication enabled.
+    pub access: Access,
+    /// A line for each user or role that was left out, with the reason.
+    pub left_out: Vec<String>,
+}
+
+pub(super) async fn read_users(etcd: &mut Connection) -> Result<CopiedUsers, MoveError> {
+    let mut copied = CopiedUsers::default();
+    let status: AuthStatusResponse = etcd.call("Auth/AuthStatus", &AuthStatusRequest {}).await?;
+    copied.access.closed = status.enabled;
+
+    read_roles(etcd, &mut copied).await?;
+
+    let list: AuthUserListResponse = etcd.call("Auth/UserList", &EmptyRequest {}).await?;
+    for name in list.users {
+        if let Err(why) = check_name(&name) {
+            copied.left_out.push(format!("a user: {why}"));
+            continue;
+        }
+        if name == ADMIN {
+            let why = "here, this name has all permissions, and needs a certificate of its own";
+            copied.left_out.push(format!("the user {ADMIN}: {why}"));
+            continue;
+        }
+
+        let request = NameRequest { name: name.clone() };
+        let found: AuthUserGetResponse = etcd.call("Auth/UserGet", &request).await?;
+        let is_copied = |role: &String| role == ROOT || copied.access.roles.contains_key(role);
+        let user = User {
+            roles: found.roles.into_iter().filter(is_copied).collect(),
+            ..User::default()
+        };
+        copied.access.users.insert(name, user);
+    }
+    Ok(copied)
+}
+
+async fn read_roles(etcd: &mut Connection, copied: &mut CopiedUsers) -> Result<(), MoveError> {
+    let list: AuthRoleListResponse = etcd.call("Auth/RoleList", &EmptyRequest {}).await?;
+    for name in list.roles {
+        if let Err(why) = check_name(&name) {
+            copied.left_out.push(format!("a role: {why}"));
+            continue;
+        }
+
+        let request = RoleRequest { role: name.clone() };
+        let found: AuthRoleGetResponse = etcd.call("Auth/RoleGet", &request).await?;
+        let role = Role {
+            grants: found.perm.into_iter().filter_map(key_grant).collect(),
+            ..Role::default()
+        };
+        copied.access.roles.insert(name, role);
+    }
+    Ok(())
+}

@@ -1,0 +1,82 @@
+//! Checks that must predict what the node will do: `/readyz`, and `check-config`.
+
+use std::collections::BTreeMap;
+
+use raft_kv::api::NodeRole;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{JoinSet, block_in_place};
+use xtask_fixtures::certificates::Authority;
+use xtask_fixtures::free_ports;
+use xtask_http::Http;
+
+use crate::binary;
+use crate::nodes::{soon, until};
+use crate::tls::Nodes;
+
+/// Passes connections to `target`. When this is dropped, only the open connections continue.
+async fn proxy(listener: TcpListener, target: String) {
+    while let Ok((mut near, _)) = listener.accept().await {
+        if let Ok(mut far) = TcpStream::connect(&target).await {
+            tokio::spawn(async move { copy_bidirectional(&mut near, &mut far).await });
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_follower_that_cannot_forward_is_not_ready() {
+    let mut nodes = Nodes::start(|config| config).await;
+    let admin = nodes.ca.user("admin");
+    let client = nodes.client(Some(admin.clone()));
+    soon(client.confirm()).await.unwrap();
+
+    // Node 3 restarts as a follower, and reaches the others only through proxies.
+    let mut config = nodes.config(3);
+    let mut proxies = JoinSet::new();
+    let mut routes = BTreeMap::new();
+    for (id, address) in free_ports::addresses(2) {
+        let listener = TcpListener::bind(&address).await.unwrap();
+        proxies.spawn(proxy(listener, nodes.cluster[&id].clone()));
+        routes.insert(id, address);
+    }
+    config.node.dial_override = routes;
+    nodes.stop(3).await;
+    soon(client.put("without", "3")).await.unwrap();
+    nodes.again(3, config).await;
+
+    let http = Http::mutual_tls(&nodes.cluster[&3], &admin).unwrap();
+    let check = |path| block_in_place(|| http.get(path).unwrap());
+    until(async || check("/readyz").status == 200).await;
+    let status = client.status(&nodes.cluster[&3]).await.unwrap();
+    assert_eq!(status.role, NodeRole::Follower);
+
+    // Raft still works, but new connections are refused.
+    proxies.shutdown().await;
+    until(async || check("/readyz").text().contains("cannot forward requests")).await;
+    until(async || check("/readyz?exclude=forwarding").status == 200).await;
+    assert_eq!(check("/health").status, 503);
+    assert_eq!(check("/livez").status, 200);
+}
+
+#[test]
+fn check_config_refuses_the_certificate_of_another_node() {
+    let home = tempfile::tempdir().unwrap();
+    let certificates = Authority::new(home.path()).node(2);
+    let check = |id: u64| {
+        let mut command = binary::command();
+        command.args(["check-config", "--data-dir=data", &format!("--id={id}")]);
+        command.arg(format!("--cluster={id}=127.0.0.1:1"));
+        command.arg("--tls-dir").arg(&certificates);
+        command.current_dir(home.path()).output().unwrap()
+    };
+
+    assert_eq!(check(2).status.code(), Some(0), "{:?}", check(2));
+    let refused = check(1);
+    let message = String::from_utf8_lossy(&refused.stderr);
+    assert!(
+        !refused.status.success() && message.contains("not for node 1"),
+        "{refused:?}"
+    );
+    assert!(!home.path().join("data").exists());
+}
