@@ -1,5 +1,5 @@
 //! Samples the resources of the nodes, also during faults. Aborts the run if a node ends by itself,
-//! or raises a false alarm.
+//! raises a false alarm, or stays ready while requests to it fail.
 //!
 //! Each process has its own thread, so a paused one does not delay the samples of the others.
 
@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use xtask_http::{Http, Response};
 
 use super::alarms::{Damage, Metrics, Releases};
 use super::cases::Cases;
@@ -21,6 +22,19 @@ use crate::local::Journal;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 const CHECKS: &str = "checks of alarms";
+/// Counts the requests that nodes have answered after they had said that they were ready.
+pub(super) const READY_CHECKS: &str = "checks of readiness";
+
+/// A fault can begin just after a node has said that it is ready. Within this number of requests,
+/// the node must notice it.
+const READY_FAILURES_MAX: u32 = 3;
+
+/// A JSON request that only the leader can carry out, and that changes nothing.
+#[derive(Clone, Copy)]
+pub(super) struct Probe {
+    pub(super) path: &'static str,
+    pub(super) body: &'static str,
+}
 
 /// A process that must keep running.
 #[derive(Clone)]
@@ -49,6 +63,7 @@ struct State {
     damage: BTreeMap<u8, Damage>,
     releases: Releases,
     ignored: Vec<&'static str>,
+    probe: Option<Probe>,
     /// Counts the changes of those fields. Metrics from before a change cannot be judged after it.
     changes: u64,
     samples: Vec<Sample>,
@@ -71,8 +86,16 @@ impl Monitor {
             state.targets.insert(target.id, target.clone());
         });
 
-        let shared = Arc::clone(&self.shared);
-        thread::spawn(move || abort::on_error(shared.observe(&target)));
+        for check in [Shared::observe, Shared::check_readiness] {
+            let shared = Arc::clone(&self.shared);
+            let target = target.clone();
+            thread::spawn(move || abort::on_error(check(&shared, &target)));
+        }
+    }
+
+    /// Sends this request to each node that says that it is ready.
+    pub(super) fn probe_ready_nodes(&self, probe: Probe) {
+        self.change(|state| state.probe = Some(probe));
     }
 
     /// Allows a node to end. It must show its metrics first, because its counters end with it.
@@ -147,7 +170,7 @@ impl Shared {
 
             // The lock keeps the run from ending the process during the sample.
             let mut state = lock(&self.state);
-            if !state.targets.values().any(|it| it.pid == target.pid) {
+            if !state.watches(target) {
                 return Ok(());
             }
             state.samples.push(self.sample(target)?);
@@ -168,6 +191,43 @@ impl Shared {
         }
     }
 
+    /// Returns when the process is no longer watched.
+    fn check_readiness(&self, target: &Target) -> Result<()> {
+        let address = format!("127.0.0.1:{}", target.port);
+        let mut failures = 0;
+        while lock(&self.state).watches(target) {
+            thread::sleep(INTERVAL);
+            let Some(probe) = lock(&self.state).probe else {
+                continue;
+            };
+
+            // A new client each time, because the certificates are renewed.
+            let ready = Http::mutual_tls(&address, &self.tls_dir)
+                .and_then(|node| node.get("/readyz")?.success().map(|_| node));
+            let Ok(node) = ready else {
+                failures = 0;
+                continue;
+            };
+
+            let answer = node.post(probe.path, probe.body);
+            match answer.and_then(Response::success) {
+                Ok(_) => {
+                    failures = 0;
+                    self.cases.add(READY_CHECKS, 1);
+                }
+                Err(error) => {
+                    failures += 1;
+                    ensure!(
+                        failures <= READY_FAILURES_MAX,
+                        "n{} stays ready, but {failures} requests in a row have failed: {error:#}",
+                        target.id
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn sample(&self, target: &Target) -> Result<Sample> {
         let usage = Usage::measure(target.pid, &target.data_dir).with_context(|| {
             let last = target.journal.last_line().unwrap_or_default();
@@ -183,6 +243,10 @@ impl Shared {
 }
 
 impl State {
+    fn watches(&self, target: &Target) -> bool {
+        self.targets.values().any(|it| it.pid == target.pid)
+    }
+
     fn check_alarms(&self, id: u8, metrics: &Metrics) -> Result<()> {
         let damage = self.damage.get(&id).unwrap_or(&Damage::None);
         metrics

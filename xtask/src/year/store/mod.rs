@@ -28,6 +28,7 @@ use super::cases::Cases;
 use super::cluster::{Cluster, NEVER_REPLACED, NEVER_STOPPED};
 use super::damage::{self, FileKind};
 use super::members::Replacement;
+use super::monitor::{Probe, READY_CHECKS};
 use super::{chart, faults, growth, wait_until};
 use crate::abort::{self, WAIT_TIMEOUT};
 use crate::cargo::Binaries;
@@ -42,6 +43,12 @@ const SETTINGS: [&str; 6] = [
     "--history-max=60MiB",
     "--replace-after=10s",
 ];
+
+/// Deletes the key `absent`, which no client writes.
+const DELETE_NOTHING: Probe = Probe {
+    path: "/v3/kv/deleterange",
+    body: r#"{"key": "YWJzZW50"}"#,
+};
 
 const FILE_KINDS: [FileKind; 5] = [
     damage::SEGMENTS,
@@ -91,12 +98,16 @@ pub(super) fn run(
     let settings = SETTINGS.map(str::to_owned).to_vec();
     let mut cluster = Cluster::form(binaries, settings, &users::WITH_CERTIFICATES, folder, seed)?;
     users::define(&cluster)?;
+    cluster.monitor.probe_ready_nodes(DELETE_NOTHING);
 
     let outcome = grow_old(&mut cluster, duration, chart);
     cluster.cases.print();
     outcome?;
 
     require_cases(&cluster.cases, duration)?;
+    cluster
+        .cases
+        .require(READY_CHECKS, duration.as_secs() / 2)?;
     println!("\nPassed.");
     Ok(())
 }
