@@ -1,4 +1,7 @@
 # Three nodes in Kubernetes 1.28 or newer. docs/operations/containers.md explains this file.
+# It is generated from the Helm chart in packaging/helm by xtask/src/pods/manifest.sh.
+---
+# Gives each pod its name.
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,6 +11,19 @@ spec:
   ipFamilyPolicy: PreferDualStack
   # The nodes must find each other before any of them is ready.
   publishNotReadyAddresses: true
+  selector:
+    app: raft-kv
+  ports:
+    - name: raft-kv
+      port: 7101
+---
+# Balances the connections of clients over the ready nodes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: raft-kv-client
+spec:
+  type: ClusterIP
   selector:
     app: raft-kv
   ports:
@@ -24,6 +40,26 @@ spec:
     matchLabels:
       app: raft-kv
 ---
+# These settings are not in the pod template, so that scaling restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: raft-kv-members
+data:
+  RAFT_KV_CLUSTER: 1=raft-kv-1.raft-kv:7101,2=raft-kv-2.raft-kv:7101,3=raft-kv-3.raft-kv:7101
+  RAFT_KV_JOIN: "true"
+---
+# While this ConfigMap exists, nodes with empty volumes may form a new cluster. Helm deletes it when
+# the cluster has formed. Without Helm, delete it yourself, also from your copy of this file.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: raft-kv-bootstrap
+  annotations:
+    helm.sh/hook: pre-install
+data:
+  RAFT_KV_JOIN: "false"
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -31,11 +67,13 @@ metadata:
 spec:
   serviceName: raft-kv
   replicas: 3
-  # Node ids start at 1, so the pods are raft-kv-1 to raft-kv-3.
+  # Node ids start at 1, and each pod's number is the id of its node.
   ordinals:
     start: 1
-  # By default, a pod starts only when the one before it is ready. No node is ready without a majority.
+  # By default, a pod starts only when the one before it is ready. No node is ready without a quorum.
   podManagementPolicy: Parallel
+  # A rollout must be slower than DNS caches, or clients know no current address.
+  minReadySeconds: 35
   selector:
     matchLabels:
       app: raft-kv
@@ -44,36 +82,40 @@ spec:
       labels:
         app: raft-kv
     spec:
-      terminationGracePeriodSeconds: 30
+      automountServiceAccountToken: false
+      # The variables for a Service named raft-kv would look like options of the node.
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
         fsGroup: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app: raft-kv
+      terminationGracePeriodSeconds: 30
       containers:
         - name: raft-kv
           image: raft-kv:0.1.0
+          securityContext:
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
           # `[::]` means all addresses of IPv4 and IPv6, and also works on hosts without IPv6.
           args:
             - serve
             - --listen=[::]:7101
             - --data-dir=/data/node
             - --tls-dir=/tls
-            - --cluster=1=raft-kv-1.raft-kv:7101,2=raft-kv-2.raft-kv:7101,3=raft-kv-3.raft-kv:7101
-          env:
-            - name: RAFT_KV_ID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-          ports:
-            - containerPort: 7101
-          # Enough for a million keys; see docs/operations/capacity.md. A node does not
-          # adapt to this limit. The processor has none, because a throttled leader delays everyone.
-          resources:
-            requests:
-              cpu: 500m
-              memory: 1Gi
-            limits:
-              memory: 4Gi
+            - --readmit-after=30s
           # The port opens when the state is loaded. A restart would only begin again, so wait an hour.
           startupProbe:
             httpGet:
@@ -95,11 +137,28 @@ spec:
               port: 7101
               scheme: HTTPS
             periodSeconds: 5
-          securityContext:
-            readOnlyRootFilesystem: true
-            allowPrivilegeEscalation: false
-            capabilities:
-              drop: [ALL]
+            timeoutSeconds: 3
+          env:
+            - name: RAFT_KV_ID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+          # The second ConfigMap overrides the first.
+          envFrom:
+            - configMapRef:
+                name: raft-kv-members
+            - configMapRef:
+                name: raft-kv-bootstrap
+                optional: true
+          ports:
+            - name: raft-kv
+              containerPort: 7101
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 1Gi
           volumeMounts:
             - name: data
               mountPath: /data
@@ -110,7 +169,7 @@ spec:
         - name: tls
           secret:
             secretName: raft-kv-tls
-            # A node refuses a key that everyone can read. The group is that of fsGroup.
+            # Both binaries refuse a key that everyone can read. The group is that of fsGroup.
             defaultMode: 0440
   volumeClaimTemplates:
     - metadata:

@@ -5,8 +5,8 @@ use clap::{Parser, Subcommand};
 use xtask_cluster::demo;
 
 use crate::{
-    bench, bugs, ci, fuzz, kubernetes, long, package, portability, robustness, search, sim, spec,
-    test, year,
+    bench, bugs, ci, fuzz, kubernetes, long, package, pods, portability, robustness, search, sim,
+    spec, test, year,
 };
 
 /// Development commands for this repository
@@ -30,6 +30,7 @@ enum Verb {
     Bugs(bugs::Arguments),
     Fuzz(fuzz::Arguments),
     Kubernetes(kubernetes::Arguments),
+    Pods(pods::Arguments),
     Robustness(robustness::Arguments),
     Year(year::Arguments),
     YearOf(year::programs::Arguments),
@@ -45,6 +46,7 @@ impl Verb {
             Verb::Long(_)
                 | Verb::Bench(_)
                 | Verb::Kubernetes(_)
+                | Verb::Pods(_)
                 | Verb::Robustness(_)
                 | Verb::Year(_)
                 | Verb::YearOf(_)
@@ -77,6 +79,7 @@ pub fn run() -> Result<()> {
         Verb::Bugs(arguments) => bugs::run(&arguments),
         Verb::Fuzz(arguments) => fuzz::run(&arguments),
         Verb::Kubernetes(arguments) => kubernetes::run(&arguments),
+        Verb::Pods(arguments) => pods::run(&arguments),
         Verb::Robustness(arguments) => robustness::run(&arguments),
         Verb::Year(arguments) => year::run(&arguments),
         Verb::YearOf(arguments) => year::programs::run(&arguments),

@@ -15,6 +15,7 @@ mod go;
 pub mod kubernetes;
 pub mod long;
 pub mod package;
+pub mod pods;
 pub mod portability;
 pub mod robustness;
 pub mod search;

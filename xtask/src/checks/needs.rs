@@ -19,7 +19,7 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 23] = [
+const NEEDS: [Need; 25] = [
     Need {
         name: "aarch64-gcc",
         probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
@@ -39,6 +39,11 @@ const NEEDS: [Need; 23] = [
         name: "cargo-semver-checks",
         probe: "cargo semver-checks --version",
         advice: "run `cargo install --locked cargo-semver-checks`",
+    },
+    Need {
+        name: "cgroup v1",
+        probe: "test -w /sys/fs/cgroup/memory",
+        advice: "run as root on Debian with cgroup v1, or use `cargo xtask pods --kubeconfig`",
     },
     Need {
         name: "chromedriver",
@@ -79,6 +84,11 @@ const NEEDS: [Need; 23] = [
         name: "kube-apiserver",
         probe: "command -v kube-apiserver",
         advice: "install kube-apiserver from https://dl.k8s.io",
+    },
+    Need {
+        name: "micromamba",
+        probe: "command -v micromamba",
+        advice: "install micromamba from https://mamba.readthedocs.io",
     },
     Need {
         name: "mingw",

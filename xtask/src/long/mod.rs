@@ -17,7 +17,7 @@ use self::record::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
 use crate::year::programs::Kind;
-use crate::{bench, bugs, cargo, ci, fuzz, git, kubernetes, portability, robustness, year};
+use crate::{bench, bugs, cargo, ci, fuzz, git, kubernetes, pods, portability, robustness, year};
 
 /// Run the checks that CI leaves out, which takes hours
 ///
@@ -58,7 +58,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 25] = [
+const PARTS: [LongPart; 27] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -134,6 +134,11 @@ const PARTS: [LongPart; 25] = [
         run: |seeds| seeds::simulate("reads", seeds.divided_by(8), &["--reads-at-all-nodes"]),
     },
     Part {
+        name: "sim-orchestrated",
+        what: "simulated forwarding, readmissions and priorities",
+        run: |seeds| seeds::simulate("orchestrated", seeds, &["--orchestrated"]),
+    },
+    Part {
         name: "sim-standby",
         what: "simulated replacements by standbys, under network faults",
         run: |seeds| seeds::simulate("standby", seeds.divided_by(8), &seeds::STANDBY),
@@ -162,6 +167,11 @@ const PARTS: [LongPart; 25] = [
         name: "kubernetes",
         what: "Kubernetes' storage tests",
         run: |_| needs::run_with("Kubernetes' storage tests", "go", kubernetes::storage_tests),
+    },
+    Part {
+        name: "pods",
+        what: "the Helm chart and the container image on real pods",
+        run: |_| needs::run_with("the Helm chart", "micromamba, cgroup v1", pods::long),
     },
     Part {
         name: "robustness",

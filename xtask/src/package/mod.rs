@@ -97,6 +97,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
 }
 
+/// Creates the container image for a test, and returns the path of its archive.
+pub(crate) fn image_for_test(programs: &Path) -> Result<PathBuf> {
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    image::create(&Release::prepare(Some(programs))?)
+}
+
 impl Release {
     fn prepare(programs: Option<&Path>) -> Result<Release> {
         let epoch = epoch()?;

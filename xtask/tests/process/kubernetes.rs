@@ -34,13 +34,11 @@ use_network() {
 check_probes() {
   for id in 1 2 3; do
     timeout 60 sh -c "until curl -skf -m 1 https://raft-kv-$id.raft-kv:7101$ready; do sleep 0.1; done"
-    curl -skf -m 10 "https://raft-kv-$id.raft-kv:7101$live"
+    curl -sf -m 10 --cacert certs/ca/ca.crt "https://raft-kv-$id.raft-kv:7101$live"
   done
 }
 # Every node has the same secret, with the mode that the example gives it.
-"$client" certs ca --dir "$folder/certs"
-"$client" certs node '*' --dir "$folder/certs"
-"$client" certs client admin --dir "$folder/certs"
+eval "${certificate_commands//raft-cli/\"\$client\"}"
 chmod 440 "$folder/certs/node-any/tls.key"
 use_network 10.0.1. /16
 pod() {
@@ -64,16 +62,13 @@ fi
 "$client" --timeout 60s put new 2
 check_probes
 test "$("$client" --timeout 60s get old)" = 1
-# The steps of the guide and of the error, without a change of the arguments.
+# After the installation, empty nodes only join. The leader readmits this one.
 kill $!
 wait $!
 rm -r "$folder/3/data/node"
-(pod 3) || test $? = 3
-grep -q "raft-cli member remove 3" "$folder/log3"
-"$client" --timeout 60s member remove 3
-"$client" --timeout 60s member add 3 raft-kv-3.raft-kv:7101 --voter
-pod 3 &
+RAFT_KV_JOIN=true pod 3 &
 check_probes
+test "$("$client" --endpoints raft-kv-3.raft-kv:7101 get --stale new)" = 2
 "#;
 
 #[test]
@@ -87,6 +82,17 @@ fn the_nodes_of_the_example_form_a_cluster_and_survive_new_addresses() {
         .map_while(|line| line.strip_prefix("- "))
         .collect();
     assert_eq!(arguments[0], "serve");
+    let arguments = arguments.join(" ");
+    assert!(arguments.contains("--readmit-after=30s"), "{arguments}");
+    let arguments = arguments.replace("--readmit-after=30s", "--readmit-after=1s");
+    let cluster = lines().find_map(|line| line.strip_prefix("RAFT_KV_CLUSTER: "));
+
+    let guide = workspace_root().join("docs/operations/containers.md");
+    let guide = fs::read_to_string(guide).unwrap();
+    let certificate_commands: Vec<&str> = (guide.lines())
+        .filter(|line| line.starts_with("raft-cli certs "))
+        .collect();
+
     // Kubernetes does not check the certificate.
     assert_eq!(lines().filter(|line| *line == "scheme: HTTPS").count(), 3);
     let probe = |name: &str| {
@@ -94,6 +100,7 @@ fn the_nodes_of_the_example_form_a_cluster_and_survive_new_addresses() {
         probe.find_map(|line| line.strip_prefix("path: ")).unwrap()
     };
     assert_eq!(probe("startupProbe:"), probe("livenessProbe:"));
+
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("hosts"), "").unwrap();
     let binaries = binaries();
@@ -110,7 +117,9 @@ fn the_nodes_of_the_example_form_a_cluster_and_survive_new_addresses() {
         .env("folder", folder.path())
         .env("server", &binaries.server)
         .env("client", &binaries.client)
-        .env("arguments", arguments.join(" "))
+        .env("arguments", arguments)
+        .env("RAFT_KV_CLUSTER", cluster.unwrap())
+        .env("certificate_commands", certificate_commands.join("\n"))
         .env("live", probe("livenessProbe:"))
         .env("ready", probe("readinessProbe:"))
         .output()

@@ -1,0 +1,123 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  serviceName: {{ .Release.Name }}
+  replicas: {{ .Values.replicas }}
+  # Node ids start at 1, and each pod's number is the id of its node.
+  ordinals:
+    start: 1
+  # By default, a pod starts only when the one before it is ready. No node is ready without a quorum.
+  podManagementPolicy: Parallel
+  # A rollout must be slower than DNS caches, or clients know no current address.
+  minReadySeconds: {{ .Values.minReadySeconds }}
+  selector:
+    matchLabels:
+      app: {{ .Release.Name }}
+  template:
+    metadata:
+      labels:
+        app: {{ .Release.Name }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      {{- include "raft-kv.pod" . | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          {{- if .Values.antiAffinity.required }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: {{ .Values.antiAffinity.topologyKey }}
+              labelSelector:
+                matchLabels:
+                  app: {{ .Release.Name }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: {{ .Values.antiAffinity.topologyKey }}
+                labelSelector:
+                  matchLabels:
+                    app: {{ .Release.Name }}
+          {{- end }}
+      terminationGracePeriodSeconds: {{ if .Values.maintenance }}1{{ else }}30{{ end }}
+      containers:
+        - name: raft-kv
+          {{- include "raft-kv.container" . | nindent 10 }}
+          {{- if .Values.maintenance }}
+          # The image has no `sleep`. This waits for input that never comes.
+          command: [raft-cli, shell]
+          stdin: true
+          {{- else }}
+          # `[::]` means all addresses of IPv4 and IPv6, and also works on hosts without IPv6.
+          args:
+            - serve
+            - --listen=[::]:7101
+            - --data-dir=/data/node
+            - --tls-dir=/tls
+            {{- with .Values.readmitAfter }}
+            - --readmit-after={{ . }}
+            {{- end }}
+            {{- range .Values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          # The port opens when the state is loaded. A restart would only begin again, so wait an hour.
+          startupProbe:
+            httpGet:
+              path: /livez
+              port: 7101
+              scheme: HTTPS
+            periodSeconds: 2
+            failureThreshold: 1800
+          livenessProbe:
+            httpGet:
+              path: /livez
+              port: 7101
+              scheme: HTTPS
+            periodSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet:
+              path: /readyz
+              port: 7101
+              scheme: HTTPS
+            periodSeconds: 5
+            timeoutSeconds: 3
+          {{- end }}
+          env:
+            - name: RAFT_KV_ID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
+          # The second ConfigMap overrides the first.
+          envFrom:
+            - configMapRef:
+                name: {{ .Release.Name }}-members
+            - configMapRef:
+                name: {{ .Release.Name }}-bootstrap
+                optional: true
+          ports:
+            - name: raft-kv
+              containerPort: 7101
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - name: data
+              mountPath: /data
+            - name: tls
+              mountPath: /tls
+              readOnly: true
+      volumes:
+        {{- include "raft-kv.tlsVolume" (include "raft-kv.tlsSecretName" .) | nindent 8 }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.storage.size }}

@@ -1,0 +1,70 @@
+# docs/operations/containers.md explains how to install, scale, back up and recover.
+
+# The number of voters: at least 3, and best an odd number. Change it with `helm upgrade`.
+replicas: 3
+
+image:
+  repository: raft-kv
+  # By default, the appVersion of the chart.
+  tag: ""
+imagePullSecrets: []
+
+tls:
+  # A secret with ca.crt, tls.crt and tls.key for all nodes. By default RELEASE-tls.
+  secretName: ""
+  # Set this to let cert-manager fill that secret, for example {kind: Issuer, name: raft-kv-ca}. The
+  # issuer must be a CA that no other raft-kv cluster uses.
+  issuerRef: {}
+
+# Further options of `raft-kv serve`, for example [--state-max=4GiB, --common-name-users].
+extraArgs: []
+
+# A pod that has lost its volume becomes a member again when its old node has been silent for this
+# time. With "", you have to run `raft-cli member add`.
+readmitAfter: 30s
+
+# Start the pods without their nodes, so that you can recover or restore their volumes.
+maintenance: false
+
+storage:
+  size: 10Gi
+  # By default, the default storage class of the cluster.
+  className: ""
+
+# Enough for a million keys; see docs/operations/capacity.md. A node does not adapt to its memory
+# limit. There is no CPU limit, because a throttled leader delays all clients.
+resources:
+  requests:
+    cpu: 500m
+    memory: 1Gi
+  limits:
+    memory: 4Gi
+
+antiAffinity:
+  # Whether a pod rather waits than shares a machine with another one. Use true in production.
+  required: false
+  topologyKey: kubernetes.io/hostname
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+
+# The pause between the pods of a rollout. It must be longer than DNS caches a name. Otherwise, all
+# pods may get new addresses while clients still see the old ones.
+minReadySeconds: 35
+
+# Whether the addresses of the members include the namespace. Then clients in other namespaces can
+# connect directly to the leader. Do not change this after the installation.
+qualifiedNames: true
+
+# The Service RELEASE-client, which balances connections over the ready nodes.
+service:
+  type: ClusterIP
+  annotations: {}
+
+backup:
+  # Set this to an existing PersistentVolumeClaim to get a CronJob that saves backups there.
+  claimName: ""
+  schedule: "0 3 * * *"
+  keep: 7
+  # A secret with the certificate of the user `backup`. By default, that of the nodes.
+  tlsSecretName: ""

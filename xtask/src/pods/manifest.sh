@@ -1,0 +1,13 @@
+#!/usr/bin/env bash
+# Prints docs/kubernetes.yml. After a change of the chart, run:
+#
+#   xtask/src/pods/manifest.sh > docs/kubernetes.yml
+set -euo pipefail
+cd "$(dirname "$0")/../../.."
+
+echo "# Three nodes in Kubernetes 1.28 or newer. docs/operations/containers.md explains this file."
+echo "# It is generated from the Helm chart in packaging/helm by xtask/src/pods/manifest.sh."
+# The file must work in any namespace. It has no hooks, because only Helm can run them.
+helm template raft-kv packaging/helm/raft-kv --set qualifiedNames=false \
+  --show-only=templates/{services,disruption-budget,members,bootstrap,statefulset}.yaml |
+  grep -v -e '^# Source:' -e '^$'
