@@ -10,7 +10,9 @@ use bytes::Bytes;
 use futures_channel::mpsc::UnboundedReceiver;
 use raft_net_tcp::{OnlyTls, Plain, Transport, Tunnels};
 use raft_node_protocol::Protocol;
-use raft_node_protocol::access::{ADMIN, Caller, Token, encode_common_name_hello, encode_hello};
+#[cfg(feature = "tls")]
+use raft_node_protocol::access::Caller;
+use raft_node_protocol::access::{ADMIN, Token, encode_common_name_hello, encode_hello};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 
