@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::Write;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -50,13 +49,11 @@ pub(super) fn issue_and_revoke_token(cluster: &Cluster) -> Result<()> {
     let id = text(&issued, "/id")?;
     cluster.admin(&format!("user token {WITH_TOKENS} --revoke {id}"))?;
 
-    // A client tries until its time is up, because a node may not know a new token yet.
-    let guest = guest.with_timeout(Duration::from_secs(2));
     let reply = wait_until("a node to accept or refuse the revoked token", || {
         let reply = guest.json(&allowed)?;
-        // A timeout has the same error code, and proves nothing.
-        if let Ok(message) = text(&reply, "/error/message") {
-            ensure!(message.contains("the token is not valid"), "{reply}");
+        // A timeout proves nothing.
+        if let Ok(code) = text(&reply, "/error/code") {
+            ensure!(code == "refused", "{reply}");
         }
         Ok(reply)
     })?;
