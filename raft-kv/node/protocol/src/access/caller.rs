@@ -73,6 +73,13 @@ impl Caller {
             return None;
         }
 
+        // Only a node may say this. Forwarding passes no token on for such a caller, so a client
+        // could use it to keep a connection after its token is revoked.
+        let by_common_name = hello.first() == Some(&BY_COMMON_NAME);
+        if by_common_name && (!is_node || token.is_some()) {
+            return None;
+        }
+
         let is_proven = match &token {
             // A wrong token is refused, even if the certificate is good.
             Some(token) => token.user() == user,
@@ -88,7 +95,7 @@ impl Caller {
             user: user.into(),
             token: token.as_ref().map(Token::hash),
             is_node: false,
-            by_common_name: hello.first() == Some(&BY_COMMON_NAME),
+            by_common_name,
         })
     }
 
@@ -241,6 +248,19 @@ mod tests {
         assert_eq!(&hello[..], b"\x03\x03web\x00");
         let node = certified(&["1.node.raft-kv.internal", "node.raft-kv.internal"]);
         assert!(Caller::identify(&hello, &node).unwrap().by_common_name);
+    }
+
+    #[test]
+    fn a_token_cannot_pass_for_a_common_name() {
+        let token = Token::generate("web").unwrap();
+        let mut hello = encode_hello("web", Some(&token)).to_vec();
+        hello[0] = BY_COMMON_NAME;
+        let hello = Bytes::from(hello);
+
+        let node = certified(&["1.node.raft-kv.internal", "node.raft-kv.internal"]);
+        for security in [certified(&[]), node] {
+            assert_eq!(Caller::identify(&hello, &security), None);
+        }
     }
 
     #[test]
