@@ -350,6 +350,21 @@ pub(crate) mod rights {
         format!("{}{}", response.text(), response.status)
     }
 
+    /// A company's CA also issues certificates for other purposes.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow; use cargo xtask test"]
+    async fn a_certificate_without_a_user_sees_nothing_while_access_is_open() {
+        let nodes = tls::Nodes::start(|config| config).await;
+        let admin = nodes.client(Some(nodes.ca.user("admin")));
+        admin.put("secret", "1").await.unwrap();
+
+        let printer = nodes.ca.issue("printer", &[], &[]);
+        for path in ["/keys?key=secret", "/locks", "/metrics", "/status.json"] {
+            let page = fetch(&nodes.cluster[&1], path, &printer, None);
+            assert!(page.ends_with("401"), "{path}: {page}");
+        }
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "slow; use cargo xtask test"]
     async fn each_user_sees_only_what_it_may_read() {

@@ -377,8 +377,8 @@ impl Site {
         let certificate = security.certificate.as_ref()?;
         let (user, caller) = match Caller::of_certificate(certificate) {
             Some(certified) => certified,
-            // The certificate of a node has no user. While access is open, any other one will do.
-            None if certificate.is_any_node() || !self.node_security.is_closed() => {
+            // The certificate of a node has no user.
+            None if certificate.is_any_node() => {
                 let caller = Caller {
                     user: NODE.into(),
                     ..Caller::default()
