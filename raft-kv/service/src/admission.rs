@@ -151,10 +151,22 @@ fn check_common_name(
     observed: &Observed,
     request: &Request,
 ) -> Result<(), RequestError> {
-    // A backup and the access document have the hashes of all passwords.
-    if let Request::Admin(_) | Request::Backup { .. } | Request::App(KvRequest::Access) = request {
-        return Err(rules.denied(&caller.user, Need::Admin).into());
-    }
+    // Kubernetes' API server compacts the history. While access is closed, the ordinary rules
+    // refuse that.
+    let is_compaction = matches!(
+        request,
+        Request::Write(Command {
+            operation: Some(Operation::Compact(_)),
+            ..
+        })
+    );
+    need::of_request(request, &mut |need| match need {
+        Need::Admin | Need::Backup if !is_compaction => {
+            Err(rules.denied(&caller.user, Need::Admin))
+        }
+        _ => Ok(()),
+    })?;
+
     // The rules of this node may be from before the user became an administrator.
     if !observed.has_caught_up {
         return Err(RequestError::NotNow(MAY_LACK_USERS.into()));

@@ -181,6 +181,39 @@ fn every_request_is_checked_for_every_user() {
     }
 }
 
+#[test]
+fn a_common_name_cannot_administer_while_access_is_open() {
+    let node = Node::open();
+    let web = Caller {
+        by_common_name: true,
+        ..caller("web")
+    };
+    let is_denied = |request: &Request| {
+        let admitted = node.admit(Some(&web), request, true);
+        matches!(admitted, Err(RequestError::App(KvError::Forbidden(_))))
+    };
+
+    for (name, request, needs) in requests() {
+        assert_eq!(is_denied(&request), needs == Needs::Admin, "{name}");
+    }
+
+    let raise = Operation::SetAlarm(SetAlarm {
+        alarm: Alarm {
+            member: 1,
+            kind: AlarmKind::Corrupt,
+        },
+        is_raised: true,
+    });
+    assert!(is_denied(&command("web", raise)));
+    assert!(is_denied(&Request::Write(Command {
+        principal: web.user.clone(),
+        ..Command::hash_state()
+    })));
+
+    let compact = Operation::Compact(Compact { revision: 1 });
+    assert!(!is_denied(&command("web", compact)));
+}
+
 /// A session command that is refused when it is applied gets the answer for an unknown session.
 fn is_refused(result: &Result<Option<Reply>, RequestError>) -> bool {
     let expired = Reply::Session(SessionReply::Expired);
