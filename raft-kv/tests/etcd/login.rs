@@ -581,6 +581,9 @@ async fn a_move_logs_in_over_tls() {
     soon(client.put("a", "1")).await.unwrap();
     let [admin, web] = ["admin", "web"].map(|user| nodes.ca.user(user));
     enable(&curl.certified(&admin), &curl.certified(&web));
+    let backup = with_password("backup", "b");
+    assert_eq!(send(&curl.certified(&admin), "auth/user/add", backup), "ok");
+
     let copy = |variables: &[(&str, &std::ffi::OsStr)]| {
         let mut command = crate::binary::command();
         command.args(["from-etcd", curl.url.trim_end_matches("/v3"), "--force"]);
@@ -605,6 +608,7 @@ async fn a_move_logs_in_over_tls() {
         (&certified[..], "copied 1 key"),
         (&certified[..], "access is closed"),
         (&certified[..], "who need one: root"),
+        (&certified[..], "the user backup: here, this name"),
         (&[], "set ETCDCTL_USER"),
         (&[root], "set ETCDCTL_PASSWORD"),
         (&[root, password, no_ca, system], "copied 1 key"),

@@ -1,6 +1,6 @@
 //! Reads the users and roles of etcd. Its API does not reveal passwords.
 
-use raft_kv_api::access::{ADMIN, Access, ROOT, Role, User, check_name};
+use raft_kv_api::access::{ADMIN, Access, BACKUP, MONITOR, ROOT, Role, User, check_name};
 use raft_kv_etcd::key_grant;
 use raft_kv_etcd::proto::etcdserverpb::{
     AuthRoleGetResponse, AuthRoleListResponse, AuthStatusRequest, AuthStatusResponse,
@@ -33,9 +33,9 @@ pub(super) async fn read_users(etcd: &mut Connection) -> Result<CopiedUsers, Mov
             copied.left_out.push(format!("a user: {why}"));
             continue;
         }
-        if name == ADMIN {
-            let why = "here, this name has all permissions, and needs a certificate of its own";
-            copied.left_out.push(format!("the user {ADMIN}: {why}"));
+        if let Some(privilege) = privilege_of(&name) {
+            let line = format!("the user {name}: here, this name {privilege}");
+            copied.left_out.push(line);
             continue;
         }
 
@@ -49,6 +49,16 @@ pub(super) async fn read_users(etcd: &mut Connection) -> Result<CopiedUsers, Mov
         copied.access.users.insert(name, user);
     }
     Ok(copied)
+}
+
+/// What a user would gain by its name alone. A move must give nobody more permissions than before.
+fn privilege_of(name: &str) -> Option<&'static str> {
+    match name {
+        ADMIN => Some("has all permissions, and needs a certificate of its own"),
+        BACKUP => Some("may save backups; add the user again if you want that"),
+        MONITOR => Some("may read the metrics; add the user again if you want that"),
+        _ => None,
+    }
 }
 
 async fn read_roles(etcd: &mut Connection, copied: &mut CopiedUsers) -> Result<(), MoveError> {
