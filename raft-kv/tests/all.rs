@@ -33,6 +33,7 @@ mod evicted_values;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod failing_disk;
 mod file_check;
+mod forwarding;
 mod http;
 mod killed_leader;
 mod limits;

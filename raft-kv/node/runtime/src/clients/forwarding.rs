@@ -75,6 +75,7 @@ async fn forward<S: Service>(
     // It takes two sockets, so it counts as two connections of its user.
     let open = || ConnectionQuota::open(clients.quota.clone(), caller.user.clone(), 0);
     let (quota, _second) = open().zip(open()).ok_or("too many connections")?;
+    let _slot = clients.quota.try_take_socket().ok_or("too many sockets")?;
 
     let hello = if caller.by_common_name {
         encode_common_name_hello(&String::from_utf8_lossy(&caller.user))

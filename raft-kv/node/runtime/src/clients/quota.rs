@@ -37,6 +37,8 @@ pub(super) struct Quota {
     requests: Arc<Budget>,
     replies: Arc<Budget>,
     connections_max: usize,
+    /// One for each further socket of a client, or to a member for a forwarded client.
+    sockets: Arc<Semaphore>,
     users: Mutex<Users>,
 }
 
@@ -61,8 +63,15 @@ impl Quota {
             requests: budgets.add("requests", REQUESTS_BYTES),
             replies: budgets.add("replies", REPLIES_BYTES),
             connections_max,
+            sockets: Arc::new(Semaphore::new(connections_max)),
             users: Mutex::default(),
         }
+    }
+
+    /// Takes the slot for a socket, if one is left. The listener counts only the sockets that it
+    /// accepts, so forwarding could otherwise use up the file descriptors that the log needs.
+    pub(super) fn try_take_socket(&self) -> Option<OwnedSemaphorePermit> {
+        self.sockets.clone().try_acquire_owned().ok()
     }
 
     /// Never poisoned, because no code panics while it holds the lock.

@@ -39,6 +39,10 @@ pub(crate) async fn serve<S: Service>(
     mut link: Link,
     inbox: RequestQueue<S>,
 ) {
+    let Some(_slot) = clients.quota.try_take_socket() else {
+        return link.sender.close();
+    };
+
     if let Some(request) = ForwardRequest::decode(&link.hello.application) {
         match forwarding::serve(&clients, &mut link, request).await {
             Forwarding::Ended => return,
