@@ -7,8 +7,8 @@
 //!
 //! `?exclude=NAME` leaves out a check, and `/livez/NAME` or `/readyz/NAME` runs only that one.
 //!
-//! A slow command of a database fails no check. All nodes run it at the same time, so a load
-//! balancer would take all of them out of service, although they still answer local reads.
+//! A backlog of entries fails no check while the node works through it. Overload or a slow command
+//! delays all nodes at once, so a load balancer would turn a slow cluster into an unavailable one.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,11 +28,11 @@ use super::routes::{self, HttpResponse, Site};
 const READ_MAX: Duration = Duration::from_secs(1);
 /// Why a node without a loop does not answer.
 pub(super) const STOPPING: &str = "the node is stopping";
-/// How late a ready node may apply committed entries.
+/// How late a ready node may apply committed entries, unless it is busy.
 const BEHIND_MAX: Duration = Duration::from_secs(1);
-/// How late a database applies entries while a command counts as slow. Before that, a read is worth
-/// waiting for. After that, the database may hang.
-const SLOW_COMMAND: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(60);
+/// How late a busy node applies entries. Before that, a read is worth waiting for. After that, its
+/// database may hang, or the node cannot keep up with the others.
+const BUSY: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(60);
 
 /// The checks of `/livez`, by their names. They must depend on nothing that a restart cannot fix,
 /// such as other members, a leader or the disk. So the one that etcd has only looks at the loop.
@@ -86,13 +86,13 @@ impl Check {
     }
 }
 
-/// Tries a linearizable read, unless it would only wait for a slow command.
+/// Tries a linearizable read, unless it would only wait for a backlog of entries.
 async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> Verdict {
     // The read would end in the node loop, without a sign of the state of a database.
     if state.is_blocked {
         return Err(refer_to_status(site, "this node cannot apply entries"));
     }
-    if runs_slow_command(state) {
+    if is_busy(state) {
         return Ok(());
     }
 
@@ -100,9 +100,9 @@ async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> Verdict {
         return Ok(());
     };
 
-    // The command may have begun just before the read.
+    // The backlog may have formed just before the read.
     match site.node_state().await {
-        Some(state) if runs_slow_command(&state) => Ok(()),
+        Some(state) if is_busy(&state) => Ok(()),
         _ => Err(why),
     }
 }
@@ -113,11 +113,10 @@ fn refer_to_status(site: &Site, why: &str) -> String {
     site.program.advisor.advise(problem).to_string()
 }
 
-fn runs_slow_command(state: &NodeState) -> bool {
-    let is_slow = state
-        .behind_for
-        .is_some_and(|late| SLOW_COMMAND.contains(&late));
-    is_slow && state.is_applying && state.node.leader.is_some()
+/// Whether the node is working through a backlog of committed entries.
+fn is_busy(state: &NodeState) -> bool {
+    let is_late = state.behind_for.is_some_and(|late| BUSY.contains(&late));
+    is_late && state.is_applying && state.node.leader.is_some()
 }
 
 fn is_live(liveness: &Liveness) -> Verdict {
@@ -168,7 +167,7 @@ fn follows_leader(state: &NodeState) -> Verdict {
     }
 
     match state.behind_for {
-        Some(late) if late <= BEHIND_MAX || runs_slow_command(state) => Ok(()),
+        Some(late) if late <= BEHIND_MAX || is_busy(state) => Ok(()),
         Some(late) => Err(format!("entries are applied {} late", words(late))),
         None => {
             let left = state.node.last.saturating_sub(state.node.applied);
@@ -361,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_command_is_tolerated_until_it_seems_to_hang() {
+    fn a_busy_node_is_tolerated_until_it_seems_to_hang() {
         let late_by = |seconds| NodeState {
             behind_for: Some(Duration::from_secs(seconds)),
             is_applying: true,

@@ -62,7 +62,7 @@ pub struct NodeState {
     /// How long ago the node heard of the oldest committed entry that it has not applied. None
     /// until it has applied what was committed before its start.
     pub behind_for: Option<Duration>,
-    /// Whether a database applies commands now, on its own thread.
+    /// Whether the node has applied an entry within the last second, or its database is applying one.
     pub is_applying: bool,
     /// Whether it cannot apply entries, such as with a database that is full or being replaced.
     pub is_blocked: bool,

@@ -15,6 +15,8 @@ const LEADERS_MAX: usize = 4;
 const SAMPLE_TICKS: u64 = 10;
 /// Limit on the entries of [`Health::unapplied`]. The newest entry then covers all later indexes.
 const SAMPLES_MAX: usize = 32;
+/// For how long after its last applied entry a node counts as making progress.
+const PROGRESS_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Times are in ticks since the start of the loop.
 #[derive(Debug, Default)]
@@ -25,6 +27,9 @@ pub(super) struct Health {
     leaders: VecDeque<Leadership>,
     /// The highest commit index that the node has heard of.
     committed: Index,
+    /// The last applied index, and when it was reached.
+    applied: Index,
+    applied_at: u64,
     /// Commit indexes that the node has not applied yet, each with the time when it heard of the
     /// first one that the entry covers. Oldest first.
     unapplied: VecDeque<(u64, Index)>,
@@ -87,6 +92,11 @@ impl Health {
     /// whether everything is applied, but how long ago the node heard of the oldest entry that is
     /// not.
     fn note_applied(&mut self, applied: Index, now: u64) {
+        if applied != self.applied {
+            self.applied = applied;
+            self.applied_at = now;
+        }
+
         self.unapplied.retain(|(_, index)| *index > applied);
         let full = self.unapplied.len() >= SAMPLES_MAX;
         match self.unapplied.back_mut() {
@@ -122,6 +132,11 @@ impl Health {
         let late = oldest.map_or(0, |(since, _)| now.saturating_sub(*since));
         tick_times(late)
     }
+
+    /// Whether the node has just applied an entry. This tells an overloaded node from a stuck one.
+    pub(super) fn makes_progress(&self, now: u64) -> bool {
+        tick_times(now.saturating_sub(self.applied_at)) <= PROGRESS_PAUSE_MAX
+    }
 }
 
 #[cfg(test)]
@@ -142,12 +157,23 @@ mod tests {
     }
 
     #[test]
+    fn an_overloaded_node_falls_behind_but_makes_progress() {
+        let mut health = Health::default();
+        for now in 0..1_000 {
+            health.note(LEADER, Index(now), Index(now / 2), now);
+        }
+        assert!(health.behind_for(1_000) >= tick_times(500));
+        assert!(health.makes_progress(1_000));
+    }
+
+    #[test]
     fn a_node_that_applies_nothing_falls_behind() {
         let mut health = Health::default();
         for now in 0..1_000 {
             health.note(LEADER, Index(now + 1), Index(1), now);
         }
         assert_eq!(health.behind_for(1_000), tick_times(999));
+        assert!(!health.makes_progress(1_000));
         assert!(health.unapplied.len() <= SAMPLES_MAX);
         health.note(LEADER, Index(1_000), Index(1_000), 1_001);
         assert_eq!(health.behind_for(1_001), Duration::ZERO);

@@ -235,7 +235,8 @@ impl<S: Service> NodeLoop<S> {
             leaders: self.health.leaders(replica.ticks()),
             same_leader_for: self.health.same_leader_for(replica.ticks()),
             behind_for: replica.has_caught_up().then_some(behind_for),
-            is_applying: replica.backend().status().is_applying,
+            is_applying: replica.backend().status().is_applying
+                || self.health.makes_progress(replica.ticks()),
             is_blocked: replica.backend().status().is_blocked,
             is_outvoted: replica.divergence().is_some_and(|it| it.is_outvoted),
             readability: replica.readability(),
