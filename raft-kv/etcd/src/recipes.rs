@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{
-    CommandReply, Condition, Delete, Header, KeyRange, KeyValue, LeaseId, Operation, Put, Step,
-    Transaction, TransactionReply,
+    CommandReply, Condition, Delete, Header, KeyRange, KeyValue, KvError, LeaseId, LeaseReply,
+    LeaseRequest, Operation, Put, RequestError, Revision, Step, Transaction, TransactionReply,
 };
 use raft_kv_client::raw::lock_queue::{self, Entered, Entry, Turn};
-use raft_kv_client::raw::{Contender, less_margin, read, write};
-use raft_kv_client::{Client, LeaseError, WatchError};
+use raft_kv_client::raw::{Contender, lease_request, less_margin, read, write};
+use raft_kv_client::{Client, ReadError, WatchError};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -67,26 +67,21 @@ impl QueuedKey {
     }
 
     /// Waits until all keys before this key are deleted.
-    async fn reached(&mut self, mut renewals: watch::Receiver<Renewals>) -> Result<(), Status> {
-        let mut known_lapses = 0;
+    async fn reached(&mut self, mut renewals: watch::Receiver<Renewal>) -> Result<(), Status> {
         loop {
-            let Renewals { lease_end, lapses } = *renewals.borrow_and_update();
-            // The client may have granted the lease again, with the same id and without this key.
-            if lapses > known_lapses {
-                known_lapses = lapses;
-                self.contender.forget();
-            }
-
+            let renewal = *renewals.borrow_and_update();
             let position = self.contender.position();
-            let remaining = lease_end.map_or(Duration::ZERO, |end| end - Instant::now());
-            match position.turn(remaining) {
-                Turn::Acquired => return Ok(()),
+            match position.turn(renewal.remaining()) {
+                Turn::Acquired if position.seen() >= renewal.revision => return Ok(()),
+                // The lease may have ended with this key since, and the client may have granted
+                // it again with the same id. Then the renewal says nothing about the key.
+                Turn::Acquired => self.contender.forget(),
                 Turn::Lost if position.is_gone() => return Err(NO_SUCH_LEASE),
                 // If the lease may have ended, its next renewal tells.
                 Turn::Lost | Turn::Waiting => {}
             }
 
-            let is_first = position.is_first();
+            let is_first = self.contender.position().is_first();
             tokio::select! {
                 biased;
                 advanced = self.contender.advance() => match advanced {
@@ -101,40 +96,38 @@ impl QueuedKey {
     }
 }
 
-/// What the renewals of a lease have proven.
+/// What the last renewal of a lease has proven.
 #[derive(Clone, Copy, Default)]
-struct Renewals {
+struct Renewal {
     /// Until when the lease certainly exists. None before the first renewal.
     lease_end: Option<Instant>,
-    /// How often that time had passed before the next renewal was answered.
-    lapses: u64,
+    /// The revision of the store at which the lease was renewed.
+    revision: Revision,
 }
 
-impl Renewals {
-    /// Records a renewal that was just answered. The key was in the queue at `queued_at`.
-    fn record(&mut self, queued_at: Instant, requested_at: Instant, ttl: Duration) {
-        // Until the first renewal, the client's own renewals cover at most one time to live.
-        let previous_end = self.lease_end.unwrap_or(queued_at + less_margin(ttl));
-        if previous_end <= Instant::now() {
-            self.lapses += 1;
-        }
-        self.lease_end = Some(requested_at + less_margin(ttl));
+impl Renewal {
+    fn remaining(self) -> Duration {
+        self.lease_end
+            .map_or(Duration::ZERO, |end| end - Instant::now())
     }
 }
 
 /// Renews a lease until it is gone.
-async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<Renewals>) {
-    let queued_at = Instant::now();
+async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<Renewal>) {
     loop {
         let requested_at = Instant::now();
-        match client.keep_alive(lease).await {
-            Ok(ttl) => {
-                renewals.send_modify(|renewals| renewals.record(queued_at, requested_at, ttl));
+        match lease_request(client, LeaseRequest::KeepAlive { lease }).await {
+            Ok((header, LeaseReply::KeptAlive { ttl_ms })) => {
+                let ttl = Duration::from_millis(ttl_ms);
+                renewals.send_replace(Renewal {
+                    lease_end: Some(requested_at + less_margin(ttl)),
+                    revision: header.revision,
+                });
                 // Early enough to try again if a renewal fails.
                 sleep_until(requested_at + ttl / 3).await;
             }
-            Err(LeaseError::Ended) => return,
-            Err(_) => sleep(PAUSE).await,
+            Err(ReadError::Refused(RequestError::App(KvError::NoSuchLease))) => return,
+            Ok(_) | Err(_) => sleep(PAUSE).await,
         }
     }
 }
@@ -189,7 +182,7 @@ async fn acquire(
         return Ok((queued.entered, queued));
     }
 
-    let (renewed, renewals) = watch::channel(Renewals::default());
+    let (renewed, renewals) = watch::channel(Renewal::default());
     let client = queued.client.clone();
     let lease = queued.own().lease;
 
@@ -385,32 +378,73 @@ pub(crate) async fn observe(
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::advance;
+    use futures_util::future::poll_immediate;
+    use raft_kv_api::{QueryReply, StepReply};
+    use raft_kv_client::Options;
 
     use super::*;
 
-    const LEASE_TTL: Duration = Duration::from_secs(10);
+    /// The revision at which the key was last seen.
+    const SEEN: Revision = 5;
 
-    /// The lapses after renewals that are answered at these intervals, in seconds.
-    async fn lapses_after(intervals: &[u64]) -> u64 {
-        let queued_at = Instant::now();
-        let mut renewals = Renewals::default();
-        for &seconds in intervals {
-            advance(Duration::from_secs(seconds)).await;
-            renewals.record(queued_at, Instant::now(), LEASE_TTL);
+    /// A key that was the first of its queue at [`SEEN`]. Its client reaches no node.
+    fn first_key() -> QueuedKey {
+        let entry = Entry {
+            name: "job".into(),
+            key: "job/1".into(),
+            lease: 1,
+            value: Bytes::new(),
+            only_if_free: false,
+        };
+        let own = KeyValue {
+            key: entry.key.clone(),
+            value: Bytes::new(),
+            create_revision: SEEN,
+            mod_revision: SEEN,
+            version: 1,
+            lease: entry.lease,
+        };
+        let queue = QueryReply {
+            kvs: vec![own],
+            ..QueryReply::default()
+        };
+        let reply = TransactionReply {
+            succeeded: true,
+            revision: SEEN,
+            steps: vec![StepReply::Put { previous: None }, StepReply::Got(queue)],
+        };
+        let Some(Entered::Created(position)) = entry.entered(&reply) else {
+            panic!("the reply does not fit the entry");
+        };
+
+        let client = Client::connect(["127.0.0.1:1"], Options::default()).unwrap();
+        QueuedKey {
+            contender: Contender::new(client.clone(), position),
+            client,
+            entered: Header::default(),
+            value: Bytes::new(),
+            is_kept: true,
         }
-        renewals.lapses
+    }
+
+    async fn acquires_at_once(remaining_seconds: u64, renewed_at: Revision) -> bool {
+        let (_sender, renewals) = watch::channel(Renewal {
+            lease_end: Some(Instant::now() + Duration::from_secs(remaining_seconds)),
+            revision: renewed_at,
+        });
+        let reached = poll_immediate(first_key().reached(renewals)).await;
+        matches!(reached, Some(Ok(())))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn renewals_in_time_leave_no_doubt_about_the_lease() {
-        assert_eq!(lapses_after(&[0, 3, 9, 9]).await, 0);
+    async fn the_first_key_acquires_only_while_its_lease_lasts() {
+        assert!(acquires_at_once(10, SEEN).await);
+        assert!(!acquires_at_once(0, SEEN).await);
     }
 
     /// The lease may have expired with its key, and the client may have granted it again.
     #[tokio::test(start_paused = true)]
-    async fn a_late_renewal_is_a_lapse_even_if_it_is_the_first() {
-        assert_eq!(lapses_after(&[0, 11, 3]).await, 1);
-        assert_eq!(lapses_after(&[11, 3]).await, 1);
+    async fn a_renewal_does_not_vouch_for_a_key_that_was_seen_before_it() {
+        assert!(!acquires_at_once(10, SEEN + 1).await);
     }
 }
