@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, parse_step};
 use crate::random::Rng;
 use raft_core::{Config, Delays, ProcessorWait};
 
@@ -155,6 +155,20 @@ fn each_voter_gets_one_chance_if_the_load_makes_every_leader_slow() {
     machines.run(5, 10, healthy);
     machines.run(10, 50, quota);
     assert_eq!(machines.successors.len(), 2);
+}
+
+/// The voter with the lowest priority may be a small machine, which would be slower still.
+#[test]
+fn a_load_that_makes_every_leader_slow_does_not_make_the_tiebreaker_lead() {
+    let mut machines = Machines::new();
+    let first = machines.leader;
+    let second = first % 3 + 1;
+    let priority = |node, value| parse_step("priority", &format!("{node}:{value}")).unwrap();
+    let steps = vec![priority(first, 2), priority(second, 1)];
+    machines.cluster.change(first, steps, None).unwrap();
+
+    machines.run(15, 10, quota);
+    assert_eq!(machines.successors, [second, first]);
 }
 
 #[test]

@@ -53,6 +53,17 @@ fn readmissions(world: &World) -> usize {
     count(world, |notice| matches!(notice, Notice::Readmitting { .. }))
 }
 
+fn pause(world: &mut World, ticks: u32) {
+    let leader = world.replica_mut(1);
+    let status = leader.status().unwrap();
+    let steps = pause_replacements(&status, u64::from(ticks) * 10);
+    let pause = MembershipChange { steps };
+    leader
+        .change_membership(pause, status.membership_at)
+        .unwrap();
+    world.settle();
+}
+
 fn prefer(world: &mut World, node: u64) {
     let step = ChangeStep::Priority(world.replica(node).identity().member, 1);
     let leader = world.replica_mut(1);
@@ -102,6 +113,18 @@ fn wiped_voters_are_readmitted_one_at_a_time() {
 }
 
 #[test]
+fn a_pause_delays_a_readmission() {
+    let mut world = cluster(3);
+    pause(&mut world, 3 * T);
+    let new = wipe(&mut world, 3);
+    world.run(2 * T);
+    assert_eq!(readmissions(&world), 0);
+
+    world.run(T + 2 * SOON);
+    assert!(votes(&world, new));
+}
+
+#[test]
 fn a_minority_readmits_nobody() {
     let mut world = cluster(3);
     wipe(&mut world, 2);
@@ -128,14 +151,7 @@ fn leadership_returns_to_a_preferred_voter_and_stays() {
 #[test]
 fn a_pause_keeps_leadership_where_it_is() {
     let mut world = cluster(3);
-    let leader = world.replica_mut(1);
-    let status = leader.status().unwrap();
-    let steps = pause_replacements(&status, u64::from(3 * FIT) * 10);
-    let pause = MembershipChange { steps };
-    leader
-        .change_membership(pause, status.membership_at)
-        .unwrap();
-    world.settle();
+    pause(&mut world, 3 * FIT);
 
     prefer(&mut world, 2);
     world.run(2 * FIT);
