@@ -7,7 +7,7 @@ use xtask_http::Http;
 use xtask_process::{hermetic_command, toolchain_command};
 
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, binaries, started, started_with};
-use crate::observe::put;
+use crate::observe::{LargeValue, put};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -46,9 +46,9 @@ fn three() -> TestCluster {
 
 /// Writes `count` values. Calls `look` after every 16th.
 fn write(shell: &mut Shell, count: u64, bytes: u64, mut look: impl FnMut()) {
-    let value = "v".repeat(bytes as usize);
+    let value = LargeValue::new(bytes as usize);
     for nth in 0..count {
-        let put = put(shell, &format!("again-{}", nth % KEYS), &value);
+        let put = put(shell, &format!("again-{}", nth % KEYS), &value.argument());
         if nth % 16 == 0 {
             let compacted = shell.ask(&format!("compact {}", put["revision"])).unwrap();
             assert_eq!(compacted["error"], Value::Null, "{compacted}");

@@ -8,7 +8,7 @@ use xtask::local::wait_for;
 use xtask_process::{Process, hermetic_command};
 
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, started_with};
-use crate::observe::put;
+use crate::observe::{LargeValue, put};
 
 /// Runs `etcdctl` with only this node. Its output goes to the file `name`.
 fn etcdctl(cluster: &TestCluster, node: u8, name: &str, arguments: &[&str]) -> Process {
@@ -79,9 +79,9 @@ fn quiet_watches_queued_locks_and_mirrors_go_on_after_a_snapshot() {
     cluster.node(away).unwrap().kill().unwrap();
     put(&mut shell, "quiet", "second");
     // The replicated state has 16 MiB of history.
-    let value = "v".repeat(512 << 10);
+    let value = LargeValue::new(512 << 10);
     for _ in 0..44 {
-        put(&mut shell, "busy", &value);
+        put(&mut shell, "busy", &value.argument());
     }
     cluster.start(away).unwrap();
     wait_for_output(&cluster, "watch", "second");

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
+use tempfile::NamedTempFile;
 use xtask::local::Shell;
 
 use crate::harness::{TestCluster, WAIT_TIMEOUT, eventually, wait_for_text};
@@ -131,4 +132,20 @@ pub(crate) fn put(shell: &mut Shell, key: &str, value: &str) -> Value {
     let answer = shell.ask(&format!("put {key} {value}")).unwrap();
     assert!(answer["revision"].is_u64(), "{key}: {answer}");
     answer
+}
+
+/// A large value in a file. An unoptimized shell takes seconds to parse a megabyte in a command.
+pub(crate) struct LargeValue(NamedTempFile);
+
+impl LargeValue {
+    pub(crate) fn new(bytes: usize) -> Self {
+        let file = NamedTempFile::new().unwrap();
+        fs::write(&file, "v".repeat(bytes)).unwrap();
+        Self(file)
+    }
+
+    /// The argument for [`put`].
+    pub(crate) fn argument(&self) -> String {
+        shell_words::quote(&format!("@{}", self.0.path().display())).into_owned()
+    }
 }
