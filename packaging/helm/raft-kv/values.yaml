@@ -23,6 +23,10 @@ extraArgs: []
 # time. With "", you have to run `raft-cli member add`.
 readmitAfter: 30s
 
+# Whether `helm upgrade` first waits until all members are healthy. A rollout while one is down may
+# cost the quorum.
+requireHealthy: true
+
 # Start the pods without their nodes, so that you can recover or restore their volumes.
 maintenance: false
 
@@ -37,6 +41,14 @@ resources:
   requests:
     cpu: 500m
     memory: 1Gi
+  limits:
+    memory: 4Gi
+
+# For the pods of hooks and backups. Verifying a backup takes memory for all keys.
+jobResources:
+  requests:
+    cpu: 50m
+    memory: 64Mi
   limits:
     memory: 4Gi
 

@@ -25,7 +25,7 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 ///
 /// Check that there is a leader, that a majority of voters answers it, that a read succeeds, and
 /// that no full disk prevents writes. All members must have the same data, and no node's
-/// certificate may expire within 7 days. All endpoints must belong to one cluster, and no two nodes
+/// certificate may be about to expire. All endpoints must belong to one cluster, and no two nodes
 /// may lead independently. Exit with status 10 if not.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -44,8 +44,8 @@ pub(crate) struct HealthArgs {
 /// The result of one check.
 struct Report {
     health: Health,
-    /// Problems of single members that make the cluster unhealthy: certificates that expire within a
-    /// week and, with `--all`, all other problems.
+    /// Problems of single members that make the cluster unhealthy: certificates that are about to
+    /// expire and, with `--all`, all other problems.
     problems: Vec<String>,
     /// Without `--all`: problems of single members of a cluster that works.
     warnings: Vec<String>,

@@ -64,7 +64,8 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
             "give `raft-kv restore` the same file, --revision-jump and --open-access".into()
         }
         ProblemKind::NotAMember => "use `raft-cli member add`; if the cluster is not formed yet, \
-            start this node with --cluster instead of --join"
+            start this node with --cluster instead of --join; if all nodes have lost their data, \
+            restore a backup"
             .into(),
         ProblemKind::Isolated => "they belong in --cluster; if the members are down, start them; \
             if a majority is lost for good, see docs/operations/recovery.md"

@@ -153,15 +153,16 @@ delete_volumes() {
   kubectl delete pod "${@/#/raft-kv-}" > /dev/null
 }
 
-lose_one_volume() {
-  delete_volumes 2
-  await has_voters 3
-}
-
 roll_out() {
   upgrade --set-string "podAnnotations.rollout=$RANDOM"
   kubectl rollout status statefulset raft-kv --timeout 10m > /dev/null
   await has_voters 3
+}
+
+# The rollout begins with pod 3, so it has to wait until node 1 is readmitted.
+lose_volume_and_roll_out() {
+  delete_volumes 1
+  roll_out
 }
 
 scale() {
@@ -174,12 +175,16 @@ roll_back() {
   await has_voters 3
 }
 
-back_up() {
+create_claim() {
   kubectl create -f - > /dev/null << END
 ---
-{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups},
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1},
  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
 END
+}
+
+back_up() {
+  create_claim backups
   upgrade --set backup.claimName=backups
   kubectl create job backup --from cronjob/raft-kv-backup > /dev/null
   kubectl wait job/backup --for condition=Complete --timeout 5m > /dev/null
@@ -187,30 +192,44 @@ END
   follow_guide "### Back up" > /dev/null
 }
 
-advises_recovery() {
-  kubectl logs raft-kv-1 | grep 'disaster recovery.*raft-kv recover'
+logs() {
+  kubectl logs raft-kv-1 | grep "$1"
 }
 
-lose_quorum_and_recover() {
-  echo "── lose two of three volumes, and recover"
-  delete_volumes 2 3
-  await advises_recovery
-
-  # Longer than a readmission would take.
+check_no_write_is_accepted() {
+  # Longer than a readmission or a bootstrap would take.
   sleep 60
   for id in 1 2 3; do
     ! client --endpoints "raft-kv-$id.raft-kv.$SERVERS.svc:7101" put unexpected x &> /dev/null ||
       fail "node $id accepts a write without a quorum"
   done
+}
+
+lose_quorum_and_recover() {
+  echo "── lose two of three volumes, and recover"
+  delete_volumes 2 3
+  await logs 'disaster recovery.*raft-kv recover'
+  check_no_write_is_accepted
 
   follow_guide "### Stop the nodes" > /dev/null
   follow_guide "### Recover after quorum loss" > /dev/null
   BACKUP=recovered-1.snap
   OLD=$(raft-cli -o json snapshot verify $BACKUP | grep -oP '"cluster":"\K[^"]+')
+
+  create_claim data-raft-kv-other-1
   follow_guide "### Restore a backup" > /dev/null
+  kubectl get pvc data-raft-kv-other-1 > /dev/null || fail "the restore deletes another release's volume"
+
   follow_guide "### Start the nodes again" > /dev/null
   await has_voters 3
   check_nothing_is_lost
+}
+
+lose_all_volumes() {
+  echo "── lose all volumes"
+  delete_volumes 1 2 3
+  await logs 'restore a backup'
+  check_no_write_is_accepted
 }
 
 directory=$(mktemp -d)
@@ -223,8 +242,7 @@ trap clean_up EXIT
 install
 ! upgrade --set replicas=2 2> /dev/null || fail "the chart scales below three voters"
 under_writes delete_pod_of_leader
-under_writes lose_one_volume
-under_writes roll_out
+under_writes lose_volume_and_roll_out
 # The second time, nodes 4 and 5 find the volumes of removed members.
 under_writes scale 5
 under_writes scale 3
@@ -232,4 +250,5 @@ under_writes scale 5
 under_writes roll_back
 under_writes back_up
 lose_quorum_and_recover
+lose_all_volumes
 echo "Passed."

@@ -63,3 +63,27 @@ securityContext:
     # Both binaries refuse a key that everyone can read. The group is that of fsGroup.
     defaultMode: 0440
 {{- end }}
+
+{{/*
+The spec of a Job that runs raft-cli, for a list of the root context and the arguments. The command
+must end within five minutes, which is how long Helm waits by default.
+*/}}
+{{- define "raft-kv.hook" -}}
+{{- $root := first . -}}
+backoffLimit: 0
+template:
+  spec:
+    restartPolicy: Never
+    {{- include "raft-kv.pod" $root | nindent 4 }}
+    containers:
+      - name: raft-cli
+        {{- include "raft-kv.container" $root | nindent 8 }}
+        command: [raft-cli, --tls-dir=/tls]
+        args: {{ toJson (rest .) }}
+        resources: {{ toJson $root.Values.jobResources }}
+        volumeMounts:
+          - name: tls
+            mountPath: /tls
+    volumes:
+      {{- include "raft-kv.tlsVolume" (include "raft-kv.tlsSecretName" $root) | nindent 6 }}
+{{- end }}

@@ -9,6 +9,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      # Otherwise, a pod that cannot start would prevent all later backups.
+      activeDeadlineSeconds: 21600
       template:
         spec:
           restartPolicy: Never
@@ -25,6 +27,7 @@ spec:
                 - save
                 - --keep={{ .Values.backup.keep }}
                 - /backups
+              resources: {{ toJson .Values.jobResources }}
               volumeMounts:
                 - name: backups
                   mountPath: /backups

@@ -1,3 +1,19 @@
+{{- if .Values.requireHealthy -}}
+# A rollout restarts a pod even while another one is down, and ignores the disruption budget. So an
+# upgrade waits for all members. A rollback does not, because it may have to repair a pod.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ .Release.Name }}-health
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  {{- $service := printf "--endpoints=%s-client:7101" .Release.Name }}
+  {{- include "raft-kv.hook" (list . $service "health" "--all" "--wait=4m") | nindent 2 }}
+---
+{{ end -}}
 # Makes the voters match `replicas` before the pods change. After an installation, it only waits
 # until the cluster has formed.
 apiVersion: batch/v1
@@ -8,28 +24,9 @@ metadata:
     helm.sh/hook: post-install,pre-upgrade,pre-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  backoffLimit: 0
-  template:
-    spec:
-      restartPolicy: Never
-      {{- include "raft-kv.pod" . | nindent 6 }}
-      containers:
-        - name: raft-cli
-          {{- include "raft-kv.container" . | nindent 10 }}
-          command:
-            - raft-cli
-            - --tls-dir=/tls
-            - --endpoints={{ include "raft-kv.endpoints" . }}
-            # Helm waits for five minutes by default.
-            - --timeout=4m
-            - member
-            - set-voters
-            - {{ include "raft-kv.voters" . }}
-          volumeMounts:
-            - name: tls
-              mountPath: /tls
-      volumes:
-        {{- include "raft-kv.tlsVolume" (include "raft-kv.tlsSecretName" .) | nindent 8 }}
+  {{- $voters := include "raft-kv.voters" . }}
+  {{- $pods := printf "--endpoints=%s" (include "raft-kv.endpoints" .) }}
+  {{- include "raft-kv.hook" (list . $pods "--timeout=4m" "member" "set-voters" $voters) | nindent 2 }}
 ---
 # After that Job, this hook replaces the ConfigMap of bootstrap.yaml, and is deleted at once. So
 # from then on, nodes with empty volumes only join.

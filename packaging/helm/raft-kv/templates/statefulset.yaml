@@ -84,6 +84,10 @@ spec:
               scheme: HTTPS
             periodSeconds: 5
             timeoutSeconds: 3
+            {{- if semverCompare "<1.34.0-0" .Capabilities.KubeVersion.Version }}
+            # This Kubernetes ignores minReadySeconds with the policy Parallel.
+            initialDelaySeconds: {{ .Values.minReadySeconds }}
+            {{- end }}
           {{- end }}
           env:
             - name: RAFT_KV_ID
