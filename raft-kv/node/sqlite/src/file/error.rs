@@ -21,7 +21,7 @@ pub enum FileError {
         refusals: Vec<Refusal>,
     },
     /// The database is damaged or incomplete.
-    #[error("{} is not intact: {why}; use another copy, or save what is left with `.recover` of sqlite3", path.display())]
+    #[error("{} is not intact: {why}; use another copy. Or open a copy with sqlite3: `REINDEX` repairs an index, and `.recover` saves what is left of the tables", path.display())]
     Damaged {
         /// The source.
         path: PathBuf,
