@@ -16,6 +16,9 @@ use xtask_process::Process;
 
 use crate::common::{Ran, WAIT_TIMEOUT, command, run, wait_until, words};
 
+/// The exit status for missing credentials or permissions.
+const REFUSED: i32 = 9;
+
 /// Three nodes with TLS. Nothing listens at their addresses in the membership. Only the nodes and
 /// the load balancer know where they really are.
 struct Hidden {
@@ -146,7 +149,6 @@ fn all_commands_work() {
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn each_user_keeps_its_permissions() {
-    const REFUSED: i32 = 9;
     let cluster = Hidden::start();
     cluster.ca.user("web");
     // The certificates of etcd's clients have only a common name.
@@ -180,6 +182,29 @@ fn each_user_keeps_its_permissions() {
     cluster.always_exits("web", "--token-file token put web/key 2", REFUSED);
     cluster.admin("user remove old").exits(0);
     cluster.always_exits("web", "--token-file token put old/key 3", REFUSED);
+}
+
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn a_watch_ends_when_its_token_is_revoked() {
+    let cluster = Hidden::start();
+    cluster.ca.user("web");
+    cluster.admin("user add web --allow r:key").exits(0);
+    cluster.admin("put key 1").exits(0);
+    let token = cluster.admin("user token web").exits(0).out.clone();
+    replace(&cluster.path("token"), &token);
+
+    let events = cluster.path("events");
+    let mut watch = cluster.command("web", "--token-file token watch key --rev 1");
+    let mut watch = Process::start(watch.stdout(File::create(&events).unwrap())).unwrap();
+    wait_until("the first event", || !fs::read(&events).unwrap().is_empty());
+
+    let users = cluster.admin("-o json user list").json();
+    // The first user is admin.
+    let id = users[0]["users"][1]["tokens"][0]["id"].as_str().unwrap();
+    let revoke = format!("user token web --revoke {id}");
+    cluster.admin(&revoke).exits(0);
+    assert_eq!(watch.wait(WAIT_TIMEOUT).unwrap().code(), Some(REFUSED));
 }
 
 #[test]

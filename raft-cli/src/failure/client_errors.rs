@@ -12,7 +12,7 @@ use super::{Exit, Failure};
 use crate::output::{DisplayKey, kv_json};
 
 /// What to do if a node does not know who asks.
-pub(super) const PROOF_HINT: &str = "use --tls-dir with the certificate of a user, or add --token-file with a token that is not expired or revoked; an admin can create both";
+pub(super) const PROOF_HINT: &str = "use --tls-dir with the certificate of a user, or add --token-file with a token that is not expired or revoked; an admin can create both. A certificate with only a common name needs nodes with --common-name-users";
 
 impl Failure {
     /// A node has refused the request.

@@ -15,6 +15,10 @@ const REPLACED_AFTER: Duration = Duration::from_secs(5);
 /// that the followers do not know it.
 const INVALID_AFTER: Duration = Duration::from_secs(1);
 
+/// Like [`INVALID_AFTER`], for a token that was accepted before. A node that is cut off may reject
+/// it by mistake, so the client keeps its streams for long enough to reach another node.
+const REVOKED_AFTER: Duration = Duration::from_secs(10);
+
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Why it is no use to wait for the cluster. None if it may help.
     pub fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
@@ -60,8 +64,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         let since = *self.unidentified_since.get_or_insert(now);
-        // A running client keeps its streams, because only a node that is cut off may reject it.
-        let is_invalid = now >= since + INVALID_AFTER && !self.was_connected;
+        let limit = if self.was_connected {
+            REVOKED_AFTER
+        } else {
+            INVALID_AFTER
+        };
+        let is_invalid = now >= since + limit;
         is_invalid.then_some(Cause::Refused(RequestError::Unauthenticated))
     }
 
