@@ -11,7 +11,7 @@ use raft_kv_client::raw::lock_queue as queue;
 use raft_kv_client::raw::machine::{Ask, End, Read, WatchMessage};
 
 use super::Operation;
-use super::held_leases::{Belief, HeldLease};
+use super::held_leases::{Belief, Validity};
 use super::lock_requests::LOCKS;
 use super::locker::Locker;
 use super::oracle::Oracle;
@@ -155,7 +155,11 @@ impl LockChecker<'_> {
                     continue;
                 }
 
-                hold(earlier.from <= belief.from, NAME_TOKEN, || {
+                // A fast clock may end a lease while the news of its turn is on the way to the
+                // client (the first exception above).
+                let is_in_order = earlier.from <= belief.from
+                    || self.lease_is(Validity::OutrunByNode, earlier, earlier.from);
+                hold(is_in_order, NAME_TOKEN, || {
                     format!("{earlier:?} comes after {belief:?}")
                 })?;
                 hold(!both, NAME_HOLDER, || {
@@ -223,17 +227,13 @@ impl LockChecker<'_> {
     /// Returns whether a client believed at this time that it held the lock, and its lease
     /// justified that.
     fn believes(&self, belief: &Belief, at: Time) -> bool {
-        let held = self.lockers.iter().flat_map(|locker| locker.leases());
-        let mut held = held.filter(|held| held.lease == belief.lease);
+        belief.given_up.is_none_or(|given_up| at < given_up)
+            && self.lease_is(Validity::Valid, belief, at)
+    }
 
-        let relies = |held: &HeldLease| {
-            held.promises.iter().any(|promise| {
-                let aged = self.clocks.most_between(promise.asked, at);
-                promise.answered <= at && at < promise.until && aged < held.ttl
-            })
-        };
-
-        belief.given_up.is_none_or(|given_up| at < given_up) && held.any(relies)
+    fn lease_is(&self, validity: Validity, belief: &Belief, at: Time) -> bool {
+        let mut leases = self.lockers.iter().flat_map(|locker| locker.leases());
+        leases.any(|held| held.lease == belief.lease && held.validity(at, self.clocks) == validity)
     }
 }
 
