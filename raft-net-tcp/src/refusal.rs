@@ -253,7 +253,10 @@ impl Refusal {
 }
 
 fn put_message(out: &mut BytesMut, message: &str) {
-    let end = message.floor_char_boundary(MESSAGE_BYTES_MAX);
+    let mut end = message.len().min(MESSAGE_BYTES_MAX);
+    while !message.is_char_boundary(end) {
+        end -= 1;
+    }
     out.extend(message.bytes().take(end));
 }
 

@@ -35,12 +35,15 @@ pub(crate) fn stop_listening(socket: &TcpListener) {
 }
 
 /// A number that tells a file from the one that it has replaced.
-#[cfg(feature = "tls")]
+#[cfg(all(feature = "tls", unix))]
 pub(crate) fn file_number(file: &Metadata) -> u64 {
-    cfg_select! {
-        unix => std::os::unix::fs::MetadataExt::ino(file),
-        windows => std::os::windows::fs::MetadataExt::creation_time(file),
-    }
+    std::os::unix::fs::MetadataExt::ino(file)
+}
+
+/// On Windows, the time of its creation tells a file from the one that it has replaced.
+#[cfg(all(feature = "tls", windows))]
+pub(crate) fn file_number(file: &Metadata) -> u64 {
+    std::os::windows::fs::MetadataExt::creation_time(file)
 }
 
 /// Whether all users of the machine have access to a file.

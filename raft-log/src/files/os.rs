@@ -1,8 +1,11 @@
 //! The file system of the operating system.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::Path;
+
+// The standard library has file locks only since Rust 1.89.
+use fs4::{FileExt, TryLockError};
 
 use super::{FileHandle, Files};
 use crate::system;
@@ -65,7 +68,7 @@ impl OsLock {
 
         // Some systems cannot open a directory, or cannot lock one. There, the file must do.
         if let Ok(dir) = File::open(dir) {
-            match dir.try_lock() {
+            match FileExt::try_lock(&dir) {
                 Ok(()) => lock.0.push(dir),
                 Err(TryLockError::WouldBlock) => return Ok(None),
                 Err(TryLockError::Error(_)) => {}
@@ -80,7 +83,7 @@ impl Drop for OsLock {
         // Closing a file is not enough: while another thread starts a program, the new process
         // has a copy of each descriptor, and so of the lock. After an error, closing must do.
         for file in &self.0 {
-            let _ = file.unlock();
+            let _ = FileExt::unlock(file);
         }
     }
 }
@@ -143,7 +146,7 @@ impl Files for OsFiles {
         options.read(true).write(true).create(true).truncate(false);
 
         let file = options.open(dir.join(LOCK_FILE))?;
-        OsLock::take(dir, Some(file), File::try_lock)
+        OsLock::take(dir, Some(file), FileExt::try_lock)
     }
 
     fn lock_read(&self, dir: &Path) -> io::Result<Option<OsLock>> {
@@ -152,7 +155,7 @@ impl Files for OsFiles {
             Err(error) if error.kind() == io::ErrorKind::NotFound && dir.is_dir() => None,
             Err(error) => return Err(error),
         };
-        OsLock::take(dir, file, File::try_lock_shared)
+        OsLock::take(dir, file, FileExt::try_lock_shared)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

@@ -4,6 +4,7 @@
 //! That hides a missing `#[cfg(feature)]`, and a feature that a manifest forgets to enable. So
 //! these checks call cargo once for each crate and feature.
 
+use std::collections::BTreeMap;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -32,14 +33,36 @@ pub(super) fn features() -> Result<()> {
     Ok(())
 }
 
-/// Checks that everything compiles with the Rust that the manifests name as the oldest one.
+/// Checks that each package compiles with the Rust that its manifest names as the oldest one.
 pub(super) fn oldest_rust() -> Result<()> {
-    let oldest = env!("CARGO_PKG_RUST_VERSION");
+    let of_workspace = env!("CARGO_PKG_RUST_VERSION");
+    let mut older = BTreeMap::<&str, Vec<&str>>::new();
+    let packages = cargo::packages()?;
+    for package in &packages {
+        let name = package["name"].as_str().context("a package has no name")?;
+        if let Some(version) = package["rust_version"].as_str()
+            && version != of_workspace
+        {
+            older
+                .entry(version)
+                .or_default()
+                .extend(["--package", name]);
+        }
+    }
+
+    for (version, selection) in older {
+        check_with_rust(version, &selection)?;
+    }
+    check_with_rust(of_workspace, &["--workspace"])
+}
+
+fn check_with_rust(oldest: &str, selection: &[&str]) -> Result<()> {
+    let check = [&["check", "--locked", "--all-features"], selection].concat();
 
     let current = printed(Command::new("rustc").arg("--version")).context("cannot run rustc")?;
     if current.split(' ').any(|word| is_release_of(word, oldest)) {
         // The part `doc` needs most of this too.
-        return super::cargo_passes(&["check", "--locked", "--all-features"], &[]);
+        return super::cargo_passes(&check, &[]);
     }
 
     let toolchains = printed(Command::new("rustup").args(["toolchain", "list"]));
@@ -53,8 +76,8 @@ pub(super) fn oldest_rust() -> Result<()> {
 
     println!("   cargo +{toolchain} check");
     let status = Command::new("rustup")
-        .args(["run", toolchain, "cargo", "check", "--locked"])
-        .args(["--workspace", "--all-features"])
+        .args(["run", toolchain, "cargo"])
+        .args(check)
         .args(["--target-dir", "target/oldest-rust"])
         .current_dir(cargo::workspace_root())
         .status()

@@ -1,4 +1,5 @@
-//! Checks that `cargo package` works for the crates that users can take.
+//! Checks that `cargo package` works for the crates that users can take, and that `cargo publish`
+//! refuses all.
 
 use std::fs;
 use std::path::Path;
@@ -31,12 +32,21 @@ fn package(options: &[&str]) -> Result<()> {
     // All in one call. Otherwise, cargo would look for our crates in the registry, where some of
     // their names belong to others.
     let mut arguments = [&["package", "--allow-dirty"], options].concat();
-    for package in packages.iter().filter(|it| it["publish"].is_null()) {
+    for package in &packages {
         let name = package["name"].as_str().context("a package has no name")?;
         let manifest = package["manifest_path"].as_str().unwrap_or_default();
 
-        has_licences(Path::new(manifest))?;
-        arguments.extend(["--package", name]);
+        let registries = package["publish"].as_array();
+        ensure!(
+            registries.is_some_and(Vec::is_empty),
+            "{name} could be published; add `publish.workspace = true` to {manifest}"
+        );
+
+        // Our tools and examples have no keywords.
+        if package["keywords"].get(0).is_some() {
+            has_licences(Path::new(manifest))?;
+            arguments.extend(["--package", name]);
+        }
     }
 
     cargo_passes(&arguments, &[])
