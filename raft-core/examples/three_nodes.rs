@@ -11,14 +11,6 @@ use std::time::Duration;
 
 use raft_core::*;
 
-/// What a real driver would store in files. It survives its node.
-#[derive(Clone, Default)]
-struct Disk {
-    boot: u64,
-    hard_state: HardState,
-    log: Vec<Entry>,
-}
-
 enum Input {
     Peer(Envelope),
     Propose(&'static str, Sender<LogId>),
@@ -35,38 +27,20 @@ fn member(node: u64) -> MemberId {
 }
 
 /// Starts a node: as a member of a new cluster the first time, and from its disk later.
-fn open(node: u64, disk: &mut Disk) -> Raft {
-    disk.boot += 1; // On a real disk, sync it first.
-    let identity = Identity {
-        cluster: ClusterId([1; 16]),
-        member: member(node),
-        boot: Boot(disk.boot),
-    };
+fn open(node: u64, disk: &mut MemoryStorage) -> Raft {
     let members = Membership::of_voters((1..=3).map(|n| (member(n), Default::default())))
         .expect("three voters");
-    if disk.log.is_empty() {
-        return Raft::bootstrap(Config::new(7), identity, members).expect("a good config");
-    }
-    let mut runs: Vec<(Index, Term)> = Vec::new();
-    for entry in &disk.log {
-        if runs.last().is_none_or(|&(_, term)| term != entry.id.term) {
-            runs.push((entry.id.index, entry.id.term));
-        }
-    }
-    let recovered = Recovered {
-        identity,
-        hard_state: disk.hard_state,
-        base: LogId::ZERO,
-        snapshot: None,
-        runs,
-        last: Index(disk.log.len() as u64),
-        memberships: vec![(Raft::BOOTSTRAP_ENTRY, members)],
-        applied: Index::ZERO, // The state machine is in memory, and starts empty.
-    };
-    Raft::recover(Config::new(7), recovered).expect("what this driver wrote")
+    let opened = Raft::open(
+        Config::new(7),
+        ClusterId([1; 16]),
+        member(node),
+        Some(members),
+        disk,
+    );
+    opened.expect("what this driver wrote").raft
 }
 
-fn run(node: u64, disk: &Mutex<Disk>, inbox: &Receiver<Input>, network: &Network) {
+fn run(node: u64, disk: &Mutex<MemoryStorage>, inbox: &Receiver<Input>, network: &Network) {
     let mut raft = open(node, &mut disk.lock().expect("disk"));
     let mut waiting: BTreeMap<ProposalId, Sender<LogId>> = BTreeMap::new();
     loop {
@@ -88,20 +62,12 @@ fn run(node: u64, disk: &Mutex<Disk>, inbox: &Receiver<Input>, network: &Network
                     }
                 }
                 Effect::Persist(job) => {
-                    let mut disk = disk.lock().expect("disk");
-                    disk.hard_state = job.hard_state.unwrap_or(disk.hard_state);
-                    if let Some(from) = job.truncate_from {
-                        disk.log.truncate(from.0 as usize - 1);
-                    }
-                    disk.log.extend(job.entries);
+                    disk.lock().expect("disk").persist(&job).expect("disk");
                     raft.persisted(job.id).expect("a job that was handed out");
                 }
                 Effect::FetchLog(job) => {
-                    let log = &disk.lock().expect("disk").log;
-                    let entries = log
-                        .get(job.from.0 as usize - 1..job.to.0 as usize)
-                        .unwrap_or_default();
-                    raft.fetched(job.id, entries.to_vec());
+                    let entries = disk.lock().expect("disk").fetch(&job);
+                    raft.fetched(job.id, entries.expect("disk"));
                 }
                 Effect::Apply(job) => {
                     for entry in &job.entries {
@@ -121,7 +87,7 @@ fn run(node: u64, disk: &Mutex<Disk>, inbox: &Receiver<Input>, network: &Network
     }
 }
 
-fn start(node: u64, disk: &Arc<Mutex<Disk>>, network: &Network) -> thread::JoinHandle<()> {
+fn start(node: u64, disk: &Arc<Mutex<MemoryStorage>>, network: &Network) -> thread::JoinHandle<()> {
     let (outbox, inbox) = channel();
     network
         .lock()
@@ -160,7 +126,7 @@ fn stop(node: u64, network: &Network) {
 
 pub(crate) fn main() {
     let network = Network::default();
-    let disks: Vec<Arc<Mutex<Disk>>> = (0..3).map(|_| Arc::default()).collect();
+    let disks: Vec<Arc<Mutex<MemoryStorage>>> = (0..3).map(|_| Arc::default()).collect();
     let mut threads: Vec<_> = (1..)
         .zip(&disks)
         .map(|(node, disk)| start(node, disk, &network))

@@ -7,6 +7,7 @@ use crate::config::StateMachineKind;
 use crate::effect::{ApplyJob, Effect, FetchId, FetchJob};
 use crate::entries::Entries;
 use crate::entry::Entry;
+use crate::queue::Dequeue;
 use crate::raft::Raft;
 use crate::types::{Index, NodeId};
 
@@ -58,7 +59,7 @@ impl ApplyState {
         }
 
         self.applied = index;
-        while let Some((_, bytes)) = self.pending.pop_front_if(|(last, _)| *last <= index) {
+        while let Some((_, bytes)) = self.pending.dequeue_if(|(last, _)| *last <= index) {
             self.pending_bytes -= bytes;
         }
         true

@@ -1,6 +1,7 @@
 //! The commit rule (paper §5.3, §5.4.2), and how followers learn the commit index.
 
 use crate::effect::{Effect, Outcome, ProposalId};
+use crate::queue::Dequeue;
 use crate::quorum;
 use crate::raft::Raft;
 use crate::role::Role;
@@ -66,7 +67,7 @@ impl Raft {
         // Proposals are in log order, so the committed ones come first.
         while let Some(proposal) = leadership
             .open
-            .pop_front_if(|proposal| proposal.index <= commit)
+            .dequeue_if(|proposal| proposal.index <= commit)
         {
             leadership.open_bytes -= proposal.bytes;
             let at = LogId {

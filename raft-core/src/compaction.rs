@@ -2,6 +2,7 @@
 
 use crate::effect::Effect;
 use crate::progress::{CatchUp, Mode};
+use crate::queue::Dequeue;
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, JobId};
@@ -25,8 +26,7 @@ impl Raft {
             .map_or(Index::ZERO, |snapshot| snapshot.last.index);
 
         let mut recorded = false;
-        while let Some((_, snapshot)) = self.snapshots.recording.pop_front_if(|(id, _)| *id <= job)
-        {
+        while let Some((_, snapshot)) = self.snapshots.recording.dequeue_if(|(id, _)| *id <= job) {
             // From now on, followers receive this one.
             self.snapshots.durable = Some(snapshot);
             recorded = true;

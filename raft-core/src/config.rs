@@ -24,7 +24,8 @@ pub struct Config {
     /// a single rolled-back disk can lose committed entries.
     pub survey_timeout_ticks: Option<u32>,
     /// The seed for election timeouts and request numbers. It is combined with the node's identity,
-    /// so all nodes may use the same one. Outside of tests, draw it at random for each start.
+    /// so all nodes and all groups may use the same one. Outside of tests, draw it at random for
+    /// each start.
     pub seed: u64,
     /// The most bytes of entries in one append or apply job. A single larger entry is still
     /// allowed. The default is 1 MiB.
@@ -70,8 +71,8 @@ pub enum StateMachineKind {
     /// It receives an entry as soon as a majority has committed it. So clients do not wait for the
     /// leader's disk if the disks of its followers are faster.
     InMemory,
-    /// It stores what it has applied, and continues from there after a crash
-    /// ([`Recovered::applied`](crate::Recovered::applied)).
+    /// It stores what it has applied, and continues from there after a crash. See
+    /// [`Raft::recover`](crate::Raft::recover).
     ///
     /// It receives a committed entry only when this node's log has it on disk.
     OnDisk,
@@ -96,6 +97,10 @@ pub struct SnapshotPolicy {
     /// Keep at most this many bytes of entries before the newest snapshot. Entries that were
     /// applied before the node's last start are not kept.
     pub retained_bytes: usize,
+    /// Send a follower the present state instead of the last recorded snapshot. So a state machine
+    /// on disk needs no standing copy of itself. See [Snapshots on
+    /// demand](crate#snapshots-on-demand). The default is false.
+    pub on_demand: bool,
 }
 
 impl SnapshotPolicy {
@@ -108,6 +113,7 @@ impl SnapshotPolicy {
             bytes_max: 256 << 20,
             retained_entries: 10_000,
             retained_bytes: 64 << 20,
+            on_demand: false,
         }
     }
 }

@@ -77,6 +77,9 @@ pub enum Effect {
     ///
     /// Open the file at once, because a newer snapshot may replace it. The envelope contains a
     /// [`Message::SnapshotRequest`](crate::Message::SnapshotRequest).
+    ///
+    /// With [snapshots on demand](crate#snapshots-on-demand), send the state after the last
+    /// [`Effect::Apply`] and before the next one instead.
     SendSnapshot(Envelope),
     /// Replace the state machine with this snapshot, which was received from the leader. Then call
     /// [`Raft::snapshot_installed`](crate::Raft::snapshot_installed).
@@ -87,8 +90,7 @@ pub enum Effect {
     /// The log is not needed any more up to this entry, because a durable snapshot covers it. The
     /// driver may remove all of it, a part, or nothing, at any time.
     CompactLog {
-        /// The last entry that may be removed. If it is removed, it becomes the log's
-        /// [`base`](crate::Recovered::base).
+        /// The last entry that may be removed.
         up_to: LogId,
     },
     /// Answer this read from the state machine. The result is linearizable (thesis §6.4).
@@ -118,11 +120,12 @@ pub struct PersistJob {
     /// Store this hard state.
     pub hard_state: Option<HardState>,
     /// Record this snapshot, whose file is durable, so that the next start uses it.
-    ///
-    /// If the log contains the snapshot's last entry, all entries stay. Otherwise remove all
-    /// entries. The log then starts after the snapshot.
     pub snapshot: Option<Snapshot>,
-    /// Remove the entry with this index, and all after it.
+    /// Remove all entries, because the snapshot of this job replaces the log. The next entry
+    /// follows the snapshot's last one.
+    pub replaces_log: bool,
+    /// Remove the entry with this index, and all after it. Unless the log is replaced, the job's
+    /// first entry has this index.
     pub truncate_from: Option<Index>,
     /// Append these entries. The first one follows the last one that is left.
     pub entries: Entries,

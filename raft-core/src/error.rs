@@ -4,7 +4,9 @@ use core::fmt;
 
 use crate::config::ConfigError;
 use crate::membership::MembershipError;
-use crate::types::{ClusterId, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term};
+use crate::types::{
+    Boot, ClusterId, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term,
+};
 
 /// A text is not a [`MemberId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +43,36 @@ pub enum StartError {
 pub enum RecoverError {
     /// The settings are invalid.
     Config(ConfigError),
+    /// The storage belongs to another cluster, another node, or another incarnation of this node.
+    OtherOwner {
+        /// The identity in the storage.
+        stored: Identity,
+        /// The node that should start.
+        given: Identity,
+    },
+    /// The boot number is not higher than that of the previous start, or is above [`Boot::MAX`].
+    BadBoot {
+        /// The boot number of the previous start.
+        stored: Boot,
+        /// The boot number of this start.
+        given: Boot,
+    },
+    /// An entry does not have the next index, or has a lower term than the entry before it.
+    OutOfOrder {
+        /// The entry.
+        entry: LogId,
+        /// The previous entry, or the end of the snapshot.
+        after: LogId,
+    },
+    /// The state machine is behind the snapshot. Or it is in memory, and claims to be ahead.
+    SnapshotNotLoaded {
+        /// The last entry in the state machine.
+        applied: LogId,
+        /// The last entry in the snapshot.
+        snapshot: LogId,
+    },
+    /// The state machine has applied this entry, but the log has another term at its index.
+    AppliedOtherEntry(LogId),
     /// The runs of equal terms have gaps, are not in order, or do not fit the start and the end of
     /// the log.
     BadRuns {
@@ -246,6 +278,31 @@ impl fmt::Display for RecoverError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Config(error) => error.fmt(f),
+            Self::OtherOwner { stored, given } => write!(
+                f,
+                "the storage belongs to {} of cluster {}, but was given to {} of cluster {}",
+                stored.member, stored.cluster, given.member, given.cluster
+            ),
+            Self::BadBoot { stored, given } => write!(
+                f,
+                "boot {given} cannot follow the stored boot {stored}; raise it by one for each \
+                 start, and load the storage before you store the new identity"
+            ),
+            Self::OutOfOrder { entry, after } => write!(
+                f,
+                "entry {entry} cannot follow {after}; pass the recorded snapshot, and all stored \
+                 entries in the order of their indexes"
+            ),
+            Self::SnapshotNotLoaded { applied, snapshot } => write!(
+                f,
+                "the state machine is at entry {applied}, but the snapshot ends at {snapshot}; \
+                 load the snapshot first, and pass its last entry as `applied`"
+            ),
+            Self::AppliedOtherEntry(applied) => write!(
+                f,
+                "the state machine has applied entry {applied}, which this log does not contain; \
+                 check that both belong to the same node"
+            ),
             Self::BadRuns { at, before } => write!(
                 f,
                 "the runs of equal terms are invalid at index {at}, after {before}: the first run must \

@@ -148,6 +148,7 @@ impl Raft {
             id: write.id,
             hard_state,
             snapshot: write.snapshot,
+            replaces_log: write.replaces_log,
             truncate_from: write.truncate_from,
             // The leader sends commands to a full disk only if the cluster needs them there.
             use_reserve: self.full && !entries.is_empty(),

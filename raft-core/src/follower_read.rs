@@ -13,6 +13,7 @@ use alloc::vec::Vec;
 
 use crate::effect::{Effect, ReadId};
 use crate::message::{Message, RequestId};
+use crate::queue::Dequeue;
 use crate::quorum;
 use crate::raft::Raft;
 use crate::read_index::ReadOrigin;
@@ -76,12 +77,12 @@ impl ForwardedReads {
 
     fn take_late(&mut self, now: u64) -> Vec<u64> {
         let mut late = Vec::new();
-        while let Some(asked) = self.asked.pop_front_if(|asked| asked.until <= now) {
+        while let Some(asked) = self.asked.dequeue_if(|asked| asked.until <= now) {
             late.extend(asked.reads);
         }
 
         // The state machine of this node may hang, or lag far behind.
-        while let Some(batch) = self.confirmed.pop_front_if(|batch| batch.until <= now) {
+        while let Some(batch) = self.confirmed.dequeue_if(|batch| batch.until <= now) {
             late.extend(batch.reads);
         }
         late
@@ -104,7 +105,7 @@ impl Raft {
         while let Some(batch) = self
             .forwarded
             .confirmed
-            .pop_front_if(|batch| is_applied(batch.at) && !installs)
+            .dequeue_if(|batch| is_applied(batch.at) && !installs)
         {
             let boot = self.identity.boot;
             for number in batch.reads {
@@ -185,7 +186,7 @@ impl Raft {
 
         // A response to an earlier request has an index from before these reads.
         let is_answered = |asked: &mut Asked| asked.number <= id.number;
-        while let Some(asked) = self.forwarded.asked.pop_front_if(is_answered) {
+        while let Some(asked) = self.forwarded.asked.dequeue_if(is_answered) {
             // The leader refuses. The client should not wait until the request times out.
             let Some(index) = index else {
                 self.fail_reads(asked.reads);

@@ -378,10 +378,14 @@ pub(crate) fn check_sent(raft: &Raft, envelope: &Envelope) {
     );
 
     match &envelope.message {
-        Message::SnapshotRequest { snapshot, .. } => assert!(
-            raft.snapshots.durable.as_ref() == Some(snapshot),
-            "a snapshot is sent before it is durable"
-        ),
+        Message::SnapshotRequest { snapshot, .. } => {
+            let is_present_state = raft.config.snapshots.is_some_and(|policy| policy.on_demand)
+                && snapshot.last.index == raft.apply.handed;
+            assert!(
+                is_present_state || raft.snapshots.durable.as_ref() == Some(snapshot),
+                "a snapshot is sent before it is durable"
+            );
+        }
         // A forgotten vote could be given a second time in the same term.
         Message::VoteResponse { granted: true, .. } => {
             assert!(

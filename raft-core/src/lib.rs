@@ -11,8 +11,9 @@
 //!
 //! # Driving a node
 //!
-//! A [`Raft`] is one node. Create it with [`Raft::bootstrap`] in a new cluster, with [`Raft::join`]
-//! as a new node of an existing cluster, or with [`Raft::recover`] from its disk.
+//! A [`Raft`] is one node. Start it on its [`Storage`] with [`Raft::open`]. That calls
+//! [`Raft::bootstrap`] in a new cluster, [`Raft::join`] for a new node of an existing cluster, or
+//! [`Raft::recover`] after a restart.
 //!
 //! Tell it what happens, in any order:
 //!
@@ -76,9 +77,8 @@
 //!
 //! 1. Each node creates its data directory, stores a random incarnation in it, and prints its
 //!    [`MemberId`].
-//! 2. The operator passes the list of all these ids to each node, which parses them. A node that
-//!    has never stored a [`PersistJob`] calls [`Raft::bootstrap`], and all others
-//!    [`Raft::recover`].
+//! 2. The operator passes the list of all these ids to each node, which parses them, and gives
+//!    them to [`Raft::open`] as the initial members.
 //!
 //! The list may stay in the configuration. A node that has lost its directory is not in it, so it
 //! cannot bootstrap again.
@@ -95,19 +95,28 @@
 //! Decoding refuses an invalid [`Membership`]. [`Raft::receive`] and [`Raft::recover`] check the
 //! rest. Limit the size of the input: with postcard, a decoded value can be tens of times larger.
 //!
-//! The encoding has no version, and changes with the types. Store and exchange a version of your
-//! own. A driver can also encode the types by hand, with [`Membership::to_parts`] and
+//! **The encoding is stable since 0.1.0.** The names, types and order of released fields and
+//! variants never change. So with a stable format, such as postcard or JSON, each release reads
+//! what earlier ones have stored or sent, and you can upgrade one node at a time.
+//!
+//! A release may add variants to [`Message`]. Send each envelope with its length, and drop one that
+//! you cannot decode: the cluster works without the messages that the previous release lacks. While
+//! voters of 0.1 ignore the [survey](#rollbacks), a restart waits for its timeout.
+//!
+//! A driver can also encode the types by hand, with [`Membership::to_parts`] and
 //! [`Membership::from_parts`].
 //!
 //! # Durable state
 //!
-//! Everything that must survive a crash is in [`PersistJob`]s, which are numbered in order. Each is
-//! atomic. Several jobs can share one write and one sync, and several writes can be in progress.
+//! The term, the vote and the log are stored by [`PersistJob`]s, which are numbered in order. Each
+//! is atomic. Several jobs can share one write and one sync, and several writes can be in progress.
 //! [`persisted`](Raft::persisted) covers all jobs up to the given one.
 //!
-//! After a restart, the driver reads back what the jobs have stored: the newest hard state, the
-//! terms of the log entries, the memberships, and the snapshot that was recorded last. It passes
-//! them to [`Raft::recover`] as [`Recovered`]. The core asks for entries when it needs them.
+//! Any engine with atomic, durable writes can store them. [`Storage`] lists what a driver needs, and
+//! the feature `conformance` has a test suite for it.
+//!
+//! The core derives the terms and memberships from the stored entries. It rejects a log with gaps,
+//! the storage of another node or group, and a boot number that has not risen.
 //!
 //! # Damaged disks
 //!
@@ -150,6 +159,33 @@
 //! When a job that records a snapshot is durable, all older files can be deleted. After a restart,
 //! only the last recorded one is needed.
 //!
+//! ## Snapshots on demand
+//!
+//! A state machine on disk should not keep a copy of itself for followers. Set
+//! [`SnapshotPolicy::on_demand`], and handle two effects differently:
+//!
+//! - For [`Effect::TakeSnapshot`], only sync the state machine. Pass an empty state to
+//!   [`Storage::save_snapshot`].
+//! - For [`Effect::SendSnapshot`], send the present state, for example from a read transaction. The
+//!   envelope describes the state after exactly the [`Effect::Apply`] before it.
+//!
+//! A follower still keeps a received file until it has durably installed it. If a crash comes
+//! between, [`Raft::open`] returns that state again.
+//!
+//! There is no older copy of the state. So if corruption takes entries from the log that were
+//! applied, the node cannot start. Replace it by a new incarnation.
+//!
+//! [`Raft::request_snapshot`] causes a snapshot at any time, to compact the log early.
+//!
+//! # Multi-Raft
+//!
+//! A [`Raft`] is a plain value, so one thread can drive thousands of groups. Give each its own
+//! [`ClusterId`]. Their jobs can share one sync, and their envelopes one packet. An idle group needs
+//! no ticks, because safety never depends on time. `multi-raft/` in the repository is an example.
+//!
+//! Draw an incarnation for each replica, and remember the groups that a host has deleted. Otherwise,
+//! a host that gets a group again would vote twice, or bootstrap it a second time.
+//!
 //! # Membership changes
 //!
 //! A [`MembershipChange`] can add, remove and replace nodes, and change their roles and addresses,
@@ -161,8 +197,8 @@
 //!
 //! # Rules for the driver
 //!
-//! - **Raise the boot number before [`Raft::recover`], and make it durable.** With the same number,
-//!   responses to the previous process would count for the new one.
+//! - **Store the new [`Identity`] at each start, before the first effect.** With a repeated boot
+//!   number, responses to the previous process would count for the new one. [`Raft::open`] does it.
 //! - **Draw a new [`Config::seed`] at each start.** An old copy of a disk repeats a boot number, and
 //!   only the seed tells the two boots apart.
 //! - **Draw the incarnation at random when you create a data directory.** The examples that run
@@ -198,6 +234,8 @@ mod claim;
 mod commit;
 mod compaction;
 mod config;
+#[cfg(feature = "conformance")]
+pub mod conformance;
 mod disk_full;
 mod disk_stall;
 mod effect;
@@ -218,12 +256,15 @@ mod membership;
 mod membership_change;
 mod membership_log;
 mod message;
+mod open;
 mod pending_writes;
 mod progress;
 mod promote;
+mod queue;
 mod quorum;
 mod raft;
 mod read_index;
+mod recover;
 mod removed_members;
 mod replication;
 mod rng;
@@ -236,6 +277,7 @@ mod snapshot;
 mod start;
 mod status;
 mod step;
+mod storage;
 mod succession;
 mod survey;
 #[cfg(feature = "test-hooks")]
@@ -261,12 +303,14 @@ pub use fork::Fork;
 pub use membership::{Member, Membership, MembershipError, MembershipParts};
 pub use membership_change::{ChangeStep, MemberRole, MembershipChange};
 pub use message::{AppendResult, Envelope, LogReport, Message, RequestId, Sender};
+pub use open::{OpenError, Opened};
 pub use raft::Raft;
+pub use recover::{DiskSummary, Recovered};
 pub use role::RoleName;
 pub use slow_members::{Delays, ProcessorWait, Slowness};
 pub use snapshot::Snapshot;
-pub use start::Recovered;
 pub use status::{PeerState, PeerStatus, Status};
+pub use storage::{MemoryStorage, Storage};
 pub use succession::SlowLeader;
 pub use types::{
     Boot, ClusterId, HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term,

@@ -292,8 +292,11 @@ impl LogCache {
         self.close();
 
         // First, the chunks that lie completely after the index.
-        while let Some(chunk) = self.chunks.pop_back_if(|chunk| chunk.first >= from) {
+        while let Some(chunk) = self.chunks.back()
+            && chunk.first >= from
+        {
             self.bytes -= chunk.bytes;
+            self.chunks.pop_back();
         }
 
         // The index may be in the middle of the last remaining chunk.

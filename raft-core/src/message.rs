@@ -62,7 +62,7 @@ pub struct Envelope {
 /// The content of an [`Envelope`].
 ///
 /// The enum is exhaustive, so the compiler tells a driver with its own encoding about new messages.
-// Add a new variant at the end, because formats such as postcard number the variants.
+// The encoding is stable. Never change a released variant, and add a new one at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Message {

@@ -6,6 +6,7 @@
 
 use alloc::collections::VecDeque;
 
+use crate::queue::Dequeue;
 use crate::snapshot::Snapshot;
 use crate::types::{Index, JobId, MemberId, Term};
 
@@ -55,6 +56,7 @@ pub(crate) struct SealedWrite {
     /// Whether it contains the term and the vote.
     pub(crate) state: bool,
     pub(crate) snapshot: Option<Snapshot>,
+    pub(crate) replaces_log: bool,
     pub(crate) truncate_from: Option<Index>,
     /// Its first entry.
     pub(crate) from: Option<Index>,
@@ -162,6 +164,7 @@ impl PendingWrites {
             id: self.issued,
             state: has_state,
             snapshot,
+            replaces_log: log_start.is_some(),
             truncate_from,
             // Entries that the snapshot covers are not written.
             from: match log_start {
@@ -191,7 +194,7 @@ impl PendingWrites {
         }
 
         // The newest of the completed writes decides.
-        while let Some((_, state)) = self.pending_states.pop_front_if(|(job, _)| *job <= id) {
+        while let Some((_, state)) = self.pending_states.dequeue_if(|(job, _)| *job <= id) {
             self.durable_state = state;
         }
         true

@@ -7,6 +7,7 @@ use alloc::collections::VecDeque;
 
 use crate::config::Config;
 use crate::disk_stall::Stalls;
+use crate::queue::Dequeue;
 use crate::slow_members::Delays;
 use crate::types::{Index, LogId, MemberId};
 
@@ -209,7 +210,7 @@ impl Progress {
     /// newest request is `newest`. Returns whether this raised `match_index`.
     pub(crate) fn note_matched(&mut self, index: Index, last: Index, newest: u64) -> bool {
         // One response acknowledges all earlier appends too. Their own responses may be lost.
-        while let Some(oldest) = self.in_flight.pop_front_if(|oldest| oldest.last <= index) {
+        while let Some(oldest) = self.in_flight.dequeue_if(|oldest| oldest.last <= index) {
             self.in_flight_bytes -= oldest.bytes;
         }
 

@@ -13,6 +13,7 @@ use alloc::vec::Vec;
 
 use crate::effect::{Effect, ReadId};
 use crate::message::{Message, RequestId};
+use crate::queue::Dequeue;
 use crate::quorum;
 use crate::raft::Raft;
 use crate::role::{Leadership, Role};
@@ -116,7 +117,7 @@ impl Reads {
     /// Ends the oldest round if a majority has answered round `number`, which may be a later one.
     /// Returns its index and the remote reads, which are complete now.
     pub(crate) fn confirm(&mut self, number: u64) -> Option<(Index, Vec<(MemberId, RequestId)>)> {
-        let round = self.rounds.pop_front_if(|round| round.number <= number)?;
+        let round = self.rounds.dequeue_if(|round| round.number <= number)?;
 
         let mut local = Vec::new();
         let mut remote = Vec::new();
@@ -139,9 +140,7 @@ impl Reads {
 
     /// Removes the next reads whose index has been applied.
     pub(crate) fn take_ready(&mut self, applied: Index) -> Option<Vec<u64>> {
-        let (_, reads) = self
-            .confirmed
-            .pop_front_if(|(index, _)| *index <= applied)?;
+        let (_, reads) = self.confirmed.dequeue_if(|(index, _)| *index <= applied)?;
         self.count -= reads.len();
         Some(reads)
     }

@@ -440,10 +440,21 @@ impl Raft {
 
     // ---- sending ----
 
-    /// Starts to send the newest snapshot to a peer that needs compacted entries.
+    /// The snapshot for a peer that needs compacted entries. None while the first one is on its way
+    /// to the disk, or while the state machine is being replaced.
+    fn snapshot_to_send(&self) -> Option<Snapshot> {
+        if !self.config.snapshots.is_some_and(|policy| policy.on_demand) {
+            return self.snapshots.durable.clone();
+        }
+        if self.snapshots.replaces_state() {
+            return None;
+        }
+        self.snapshot_at(self.apply.handed)
+    }
+
+    /// Starts to send a snapshot to a peer that needs compacted entries.
     pub(crate) fn send_snapshot(&mut self, node: NodeId) {
-        // The first snapshot may still be on its way to the disk.
-        let Some(snapshot) = self.snapshots.durable.clone() else {
+        let Some(snapshot) = self.snapshot_to_send() else {
             return;
         };
 
@@ -461,7 +472,7 @@ impl Raft {
         let id = self.request_id(number);
         let envelope = self.envelope(member, Message::SnapshotRequest { id, snapshot });
         crate::invariants::check_sent(self, &envelope);
-        // Not held for the disk: only durable snapshots are sent, and a leader's term is durable.
+        // Not held for the disk: the snapshot is committed, and a leader's term is durable.
         self.outbox.push(Effect::SendSnapshot(envelope));
     }
 

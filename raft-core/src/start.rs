@@ -1,4 +1,4 @@
-//! Starts a node: as a member of a new cluster, as a new node of an existing one, or from its disk.
+//! Starts a node: as a member of a new cluster, or as a new node of an existing one.
 
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -8,7 +8,7 @@ use crate::apply::ApplyState;
 use crate::config::Config;
 use crate::disk_stall::DiskStall;
 use crate::entry::{Entry, Payload};
-use crate::error::{RecoverError, StartError};
+use crate::error::StartError;
 use crate::follower_read::ForwardedReads;
 use crate::fork::History;
 use crate::invariants::Checked;
@@ -25,33 +25,6 @@ use crate::snapshot::{Snapshot, Snapshots};
 use crate::survey::Survey;
 use crate::types::{ClusterId, HardState, Identity, Index, LogId, Term};
 use crate::wait_for_disk::Outbox;
-
-/// What a driver has read from its disk, for [`Raft::recover`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Recovered {
-    /// The identity of this node, with a new boot number.
-    pub identity: Identity,
-    /// The newest hard state.
-    pub hard_state: HardState,
-    /// The last compacted entry, right before the first one of the log. [`LogId::ZERO`] if the log
-    /// starts at index 1.
-    pub base: LogId,
-    /// The snapshot that was recorded last. It ends between `base` and `last`. None if there never
-    /// was one; then the log starts at index 1 and contains a membership.
-    ///
-    /// A snapshot that ends at [`LogId::ZERO`] only provides the membership for an empty log.
-    pub snapshot: Option<Snapshot>,
-    /// The first index and the term of each run of entries with equal terms, in ascending order.
-    pub runs: Vec<(Index, Term)>,
-    /// The last index of the log, or `base.index` if it is empty.
-    pub last: Index,
-    /// All memberships in the log, in ascending order. Those that the snapshot covers may be
-    /// omitted.
-    pub memberships: Vec<(LogId, Membership)>,
-    /// The last entry that the driver's state machine has applied. After loading a snapshot, this
-    /// is the snapshot's last entry.
-    pub applied: Index,
-}
 
 impl Raft {
     /// The log entry of a new cluster's first membership.
@@ -166,65 +139,7 @@ impl Raft {
         ))
     }
 
-    /// Starts a node from the content of its disk. It begins with a [survey](crate#rollbacks).
-    ///
-    /// # Errors
-    /// If the settings are invalid, or if no node could have written this content.
-    pub fn recover(config: Config, disk: Recovered) -> Result<Self, RecoverError> {
-        config.validate().map_err(RecoverError::Config)?;
-        // It could not tell its own cluster's messages from others.
-        if disk.identity.cluster == ClusterId::UNKNOWN {
-            return Err(RecoverError::NoCluster);
-        }
-
-        let log = Log::from_runs(disk.base, disk.runs, disk.last)
-            .map_err(|(at, before)| RecoverError::BadRuns { at, before })?;
-        let last = log.last();
-
-        // The term is always stored before or with the first entry of that term.
-        let claimed = last.max(disk.hard_state.claim.unwrap_or_default());
-        if claimed.term > disk.hard_state.term {
-            return Err(RecoverError::TermBehindLog {
-                stored: disk.hard_state.term,
-                last: claimed,
-            });
-        }
-
-        // Only entries in the log can be committed or applied.
-        for index in [disk.hard_state.commit, disk.applied] {
-            if index > last.index {
-                return Err(RecoverError::BeyondLog { index, last });
-            }
-        }
-
-        check_snapshot(&log, disk.snapshot.as_ref(), disk.applied)?;
-        let memberships = collect_memberships(&log, disk.snapshot.as_ref(), disk.memberships)?;
-        let covered = disk.snapshot.as_ref().map(|snapshot| snapshot.last.index);
-
-        let mut raft = Self::start(
-            config,
-            disk.identity,
-            disk.hard_state,
-            log,
-            memberships,
-            disk.applied,
-        );
-
-        // A snapshot of the empty state only carries the membership. It cannot be sent to others.
-        raft.snapshots = Snapshots::new(
-            disk.snapshot
-                .filter(|snapshot| snapshot.last != LogId::ZERO),
-            disk.applied,
-        );
-
-        // The stored commit index is only a hint. Snapshots cover only committed entries.
-        raft.commit_to(covered.unwrap_or_default());
-        raft.begin_survey();
-        raft.checked = Checked::of(&raft);
-        Ok(raft)
-    }
-
-    fn start(
+    pub(crate) fn start(
         config: Config,
         identity: Identity,
         hard_state: HardState,
@@ -235,12 +150,16 @@ impl Raft {
         // Only committed entries are compacted or applied.
         let commit = hard_state.commit.max(log.base().index).max(applied);
 
-        // All nodes may use the same seed, and must still draw different timeouts.
+        // All nodes may use the same seed, and must still draw different timeouts. So must all
+        // groups on the same hosts, or one host would win all their elections.
+        let cluster = u128::from_le_bytes(identity.cluster.0);
         let seed = [
             config.seed,
             identity.member.node.0,
             identity.member.incarnation.0,
             identity.boot.0,
+            cluster as u64,
+            (cluster >> 64) as u64,
         ];
 
         let mut raft = Self {
@@ -318,67 +237,6 @@ fn check_bootstrap(
     // A node outside of the membership has to join later. See `join`.
     if !membership.contains(identity.member) {
         return Err(StartError::NotAMember(identity.member));
-    }
-    Ok(())
-}
-
-/// The snapshot's membership, followed by those in the log after it.
-fn collect_memberships(
-    log: &Log,
-    snapshot: Option<&Snapshot>,
-    in_log: Vec<(LogId, Membership)>,
-) -> Result<Vec<(LogId, Membership)>, RecoverError> {
-    // The log after a snapshot may contain no membership, so the snapshot's one comes first.
-    let mut memberships = Vec::new();
-    if let Some(snapshot) = snapshot {
-        let at = snapshot.membership_at;
-        if at.index > log.base().index && !log.contains(at) {
-            return Err(RecoverError::BadMembership(at));
-        }
-        memberships.push((at, snapshot.membership.clone()));
-    }
-
-    // The newest membership in the log is in force, committed or not (thesis §4.1).
-    for (at, membership) in in_log {
-        // The snapshot contains the newest membership that it covers.
-        if snapshot.is_some_and(|snapshot| at.index <= snapshot.last.index) {
-            continue;
-        }
-
-        // A wrong membership would mean wrong majorities.
-        let in_order = memberships
-            .last()
-            .is_none_or(|(before, _)| before.index < at.index);
-        if !in_order || at.index <= log.base().index || !log.contains(at) {
-            return Err(RecoverError::BadMembership(at));
-        }
-        memberships.push((at, membership));
-    }
-
-    // Only a node that never received anything has no membership. See `join`.
-    if memberships.is_empty() && log.last() != LogId::ZERO {
-        return Err(RecoverError::NoMembership);
-    }
-    Ok(memberships)
-}
-
-/// Checks that no entry is missing between the snapshot, the log and the state machine.
-fn check_snapshot(
-    log: &Log,
-    snapshot: Option<&Snapshot>,
-    applied: Index,
-) -> Result<(), RecoverError> {
-    let base = log.base();
-    let end = snapshot.map_or(LogId::ZERO, |snapshot| snapshot.last);
-    let valid = snapshot.is_none_or(Snapshot::is_valid);
-    // The snapshot must cover all compacted entries, and end with an entry of this log.
-    if end.index < base.index || !log.contains(end) || !valid {
-        return Err(RecoverError::BadSnapshot(end));
-    }
-
-    // These entries cannot be applied any more.
-    if applied < base.index {
-        return Err(RecoverError::AppliedBehindLog { applied, base });
     }
     Ok(())
 }

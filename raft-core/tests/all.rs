@@ -12,6 +12,7 @@ mod attack;
 mod harness;
 
 mod bootstrap_from;
+mod conformance;
 mod contradictions;
 mod encoding;
 mod examples;
@@ -21,6 +22,7 @@ mod hostile;
 mod partial_partitions;
 mod properties;
 mod random;
+mod recover;
 mod slow_leaders;
 mod slow_links;
 mod tables;

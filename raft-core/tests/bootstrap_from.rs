@@ -88,22 +88,16 @@ fn what_the_first_job_leaves_on_the_disk_can_be_recovered_from() {
     let mut raft = founder(2, &[1, 2, 3]);
     let (jobs, _) = drain(&mut raft);
     assert_eq!(jobs[0].id, JobId(1));
-    let recovered = Raft::recover(
-        short_timeouts(1),
-        Recovered {
-            identity: Identity {
-                boot: Boot(2),
-                ..identity(2)
-            },
-            hard_state: jobs[0].hard_state.unwrap(),
-            base: BEGINNING,
-            snapshot: jobs[0].snapshot.clone(),
-            runs: vec![],
-            last: BEGINNING.index,
-            memberships: vec![],
-            applied: BEGINNING.index,
-        },
+    let stored = Recovered::new(
+        identity(2),
+        jobs[0].hard_state.unwrap(),
+        jobs[0].snapshot.clone(),
     );
+    let restarted = Identity {
+        boot: Boot(2),
+        ..identity(2)
+    };
+    let recovered = Raft::recover(short_timeouts(1), restarted, stored, BEGINNING);
     let recovered = recovered.unwrap();
     assert_eq!(recovered.commit(), BEGINNING.index);
     assert_eq!(recovered.status().membership, membership(1..=3));

@@ -56,36 +56,123 @@ fn a_membership_returns_its_parts() {
     assert_eq!(Membership::from_parts(parts()).unwrap().to_parts(), parts());
 }
 
-/// Programs store these bytes, so a change of the types must be deliberate.
-#[test]
-fn golden_bytes() {
-    let bytes = [
-        &[7; 16][..],
-        // Sender, receiver and term.
-        &[2, 2, 1, 1, 1, 1],
-        // The variant, its id, the previous entry, and the number of entries.
-        &[4, 1, 0xac, 2, 1, 1, 3],
-        &[2, 1, 0],
-        &[3, 1, 1, 3, b's', b'e', b't'],
-        &[4, 1, 2, 3],
-        &[
-            1, 1, 1, b'x', 0, 0, 2, 2, 1, b'x', 0, 0, 3, 3, 1, b'x', 0, 0,
-        ],
-        &[2, 1, 3, 2, 1, 2, 1, 2, 1, 3, 7, 2, 9, 8],
-        // The commit index.
-        &[1],
-    ]
-    .concat();
-    assert_eq!(to_stdvec(&append()).unwrap(), bytes);
-    assert_eq!(from_bytes::<Envelope>(&bytes).unwrap(), append());
+/// Every variant of a message, with a different value in each field.
+fn messages() -> Vec<Message> {
+    let id = RequestId {
+        boot: Boot(1),
+        number: 300,
+    };
+    let last = LogId::new(9, 4);
+    let earlier = LogId::new(7, 3);
+    let index = Index(5);
 
+    let snapshot = Snapshot {
+        last,
+        membership: Membership::from_parts(parts()).unwrap(),
+        membership_at: earlier,
+    };
+    let processor = ProcessorWait {
+        time_percent: 14,
+        slowdown_percent: 15,
+    };
+    let heartbeat_response = Message::HeartbeatResponse {
+        id,
+        match_index: index,
+        full: true,
+        unusable: false,
+        stalls: Stalls {
+            log_ticks: 11,
+            driver_ticks: 12,
+        },
+        delays: Delays {
+            sync_micros: Some(13),
+            processor,
+        },
+    };
+    let slow = Some(SlowLeader {
+        commit_rate: 11,
+        transfers: 12,
+    });
+    let report = Box::new(LogReport {
+        last,
+        committed: earlier,
+        acknowledged: index,
+        leader: Some(NodeId(2)),
+    });
+    let append_response = |result| Message::AppendResponse { id, result };
+    let granted = true;
+    let transfer = true;
+
+    vec![
+        Message::PreVoteRequest { id, last },
+        Message::PreVoteResponse { id, granted },
+        Message::VoteRequest { id, last, transfer },
+        Message::VoteResponse { id, granted },
+        append().message,
+        Message::SnapshotRequest { id, snapshot },
+        append_response(AppendResult::Matched(index)),
+        append_response(AppendResult::Full(index)),
+        append_response(AppendResult::Conflict {
+            prev: index,
+            hint: last,
+            has_claim: true,
+        }),
+        Message::ReadRequest { id },
+        Message::ReadResponse {
+            id,
+            index: Some(index),
+        },
+        Message::NotAMember { id, at: last },
+        Message::HeartbeatRequest { id, commit: index },
+        heartbeat_response,
+        Message::TimeoutNow { id, slow },
+        Message::SurveyRequest { id },
+        Message::SurveyResponse { id, report },
+    ]
+}
+
+/// postcard pins the order and the types of the fields, and JSON pins their names.
+fn encodings(value: &impl serde::Serialize) -> String {
+    let json = serde_json::to_string(value).unwrap();
+    format!("{json}\n{:?}\n", to_stdvec(value).unwrap())
+}
+
+/// Applications store and send these bytes. Only append to `encodings.txt`, and change no line.
+#[test]
+fn the_encoding_is_stable() {
     let hard_state = HardState {
         term: Term(5),
         voted_for: Some(member(2, 3)),
         commit: Index(9),
         claim: Some(LogId::new(11, 4)),
     };
-    assert_eq!(to_stdvec(&hard_state).unwrap(), [5, 1, 2, 3, 9, 1, 11, 4]);
+    let identity = Identity {
+        cluster: attack::CLUSTER,
+        member: member(2, 3),
+        boot: Boot(4),
+    };
+
+    let mut all = [
+        encodings(&hard_state),
+        encodings(&identity),
+        encodings(&append()),
+    ]
+    .concat();
+    all.extend(messages().iter().map(encodings));
+
+    assert!(
+        all.lines().eq(include_str!("encodings.txt").lines()),
+        "the encodings are now:\n{all}"
+    );
+}
+
+#[test]
+fn the_newest_message_is_among_the_pinned_ones() {
+    let newest = to_stdvec(messages().last().unwrap()).unwrap()[0];
+    let mut next = [0; 64];
+    next[0] = newest + 1;
+
+    assert!(from_bytes::<Message>(&next).is_err());
 }
 
 #[test]

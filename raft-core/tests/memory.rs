@@ -28,7 +28,7 @@ fn recovered(entries: u64) -> Raft {
         member: me(),
         boot: Boot(2),
     };
-    let disk = Recovered {
+    let disk = DiskSummary {
         identity,
         hard_state: HardState {
             term: Term(2),
@@ -43,7 +43,7 @@ fn recovered(entries: u64) -> Raft {
         memberships: vec![(Raft::BOOTSTRAP_ENTRY, membership)],
         applied: Index(entries),
     };
-    Raft::recover(config(), disk).unwrap()
+    Raft::recover_from_summary(config(), disk).unwrap()
 }
 
 /// Handles all effects, and stores nothing.

@@ -66,6 +66,7 @@ fn run(seed: u64) -> [u64; 6] {
         policy.bytes_max = [1, 300, 1 << 20][rng.below(3) as usize];
         policy.retained_entries = rng.below(6);
         policy.retained_bytes = [0, 100, 1 << 20][rng.below(3) as usize];
+        policy.on_demand = rng.chance(50);
         config.snapshots = Some(policy);
     }
     let nodes = [1, 2, 3, 3, 3, 5][rng.below(6) as usize];

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use crate::harness::{Cluster, envelope, identity, membership, request};
 use bytes::Bytes;
 use raft_core::{
-    Boot, Config, Effect, Entry, Envelope, HardState, Identity, Index, JobId, LogId, Message,
-    Payload, ProposeError, Raft, Recovered, RoleName, Snapshot, Term,
+    Boot, Config, DiskSummary, Effect, Entry, Envelope, HardState, Identity, Index, JobId, LogId,
+    Message, Payload, ProposeError, Raft, RoleName, Snapshot, Term,
 };
 
 /// A cluster in which each message takes `delay` ticks, and up to `jitter` more. So messages can
@@ -257,7 +257,7 @@ fn the_tail_is_bounded_while_a_node_replays() {
     let mut config = Config::new(7);
     config.log_cache_bytes_max = 1 << 16;
     config.apply_bytes_max = 1 << 10;
-    let disk = Recovered {
+    let disk = DiskSummary {
         identity: Identity {
             boot: Boot(2),
             ..identity(1)
@@ -279,7 +279,7 @@ fn the_tail_is_bounded_while_a_node_replays() {
         memberships: Vec::new(),
         applied: Index::ZERO,
     };
-    let mut raft = Raft::recover(config, disk).unwrap();
+    let mut raft = Raft::recover_from_summary(config, disk).unwrap();
     let payload = Payload::Command(Bytes::from(vec![0; 1000]));
     let held_back = |raft: &Raft| raft.status().log_cache_bytes;
     for index in 101..2000u64 {

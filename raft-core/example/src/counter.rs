@@ -1,5 +1,7 @@
 //! A node of a replicated counter. README.md says how to run it.
 
+mod storage;
+
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -7,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use postcard::{from_bytes, to_stdvec};
 use raft_core::*;
-use raft_log::writer::{OwnedBatch, SnapshotMark};
-use raft_log::{Log, Options, OwnedRecord, Recovery, SnapshotWriteError};
 use raft_net_tcp::{
     AdmitAll, Dial, Inbox, Incoming, Listener, Local, NetworkConfig, Overflow, Peer,
     ProcessIdentity, Role, Versions,
 };
 use tokio::time::timeout;
+
+use storage::LogStorage;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 /// The members of the cluster, with their addresses.
@@ -30,7 +32,7 @@ const ENVELOPE: u8 = 2;
 
 struct Node {
     raft: Raft,
-    log: Log,
+    storage: LogStorage,
     /// This file exists if the node has stopped because of a second history.
     fork_file: PathBuf,
     peers: HashMap<NodeId, Peer>,
@@ -57,10 +59,7 @@ async fn main() -> Result<()> {
         return Err(std::fs::read_to_string(fork_file)?.into());
     }
 
-    let mut options = Options::new(format!("counter {node}"));
-    options.segment_bytes = 1 << 20;
-    let (log, found, incarnation) = Log::open_with_incarnation(dir, options)?;
-    let incarnation = Incarnation(incarnation);
+    let (mut storage, incarnation) = LogStorage::open(Path::new(&dir))?;
     let member = MemberId { node, incarnation };
     println!("{member}");
     if members.is_empty() {
@@ -68,10 +67,12 @@ async fn main() -> Result<()> {
     }
 
     let (peers, mut inbox) = connect(member, &members).await?;
+    let voters = Membership::of_voters(members.keys().map(|&id| (id, Default::default())))?;
+    let Opened { raft, state } = Raft::open(config(), CLUSTER, member, Some(voters), &mut storage)?;
     let mut node = Node {
-        raft: start(member, &members, &log, found)?,
-        total: load_total(&log)?,
-        log,
+        raft,
+        total: state.map_or(Ok(0), |state| from_bytes(&state))?,
+        storage,
         fork_file,
         peers,
         proposed: HashMap::new(),
@@ -118,51 +119,14 @@ async fn connect(me: MemberId, members: &Members) -> Result<(HashMap<NodeId, Pee
     Ok((peers, Inbox::new(listener)))
 }
 
-/// Bootstraps the cluster, or continues from the log.
-fn start(member: MemberId, members: &Members, log: &Log, found: Recovery) -> Result<Raft> {
-    let identity = Identity {
-        cluster: CLUSTER,
-        member,
-        boot: Boot(found.boot),
-    };
+fn config() -> Config {
     let mut config = Config::new(RandomState::new().hash_one("seed"));
     // Far less than the defaults, so that you see snapshots soon.
     let mut policy = SnapshotPolicy::new();
     policy.entries_max = 100;
     policy.retained_entries = 10;
     config.snapshots = Some(policy);
-
-    if found.is_empty() {
-        let voters = Membership::of_voters(members.keys().map(|&id| (id, Default::default())))?;
-        return Ok(Raft::bootstrap(config, identity, voters)?);
-    }
-
-    // `persist` gives only memberships a kind.
-    let mut memberships = Vec::new();
-    for (index, _) in found.kinds {
-        for entry in read_entries(log, Index(index), 0)? {
-            if let Payload::Membership(membership) = entry.payload {
-                memberships.push((entry.id, membership));
-            }
-        }
-    }
-
-    let snapshot = match found.snapshot {
-        Some(file) => Some(from_bytes(&log.snapshots().metadata(&file)?)?),
-        None => None,
-    };
-    let runs = found.term_starts.iter();
-    let recovered = Recovered {
-        identity,
-        hard_state: from_bytes(&found.metadata.ok_or("the log has no hard state")?)?,
-        base: LogId::new(found.first_index - 1, found.term_before),
-        applied: Index(found.snapshot.map_or(0, |file| file.index)),
-        snapshot,
-        runs: runs.map(|&(at, term)| (Index(at), Term(term))).collect(),
-        last: Index(found.last_index),
-        memberships,
-    };
-    Ok(Raft::recover(config, recovered)?)
+    config
 }
 
 impl Node {
@@ -195,11 +159,8 @@ impl Node {
             eprintln!("rejected an envelope: {error}");
         } else if let Message::SnapshotRequest { snapshot, .. } = envelope.message {
             // The file must be durable before the next effect, which may record it.
-            save_snapshot(
-                &self.log,
-                &snapshot,
-                total.ok_or("a snapshot has no state")?,
-            )?;
+            let total = total.ok_or("a snapshot has no state")?;
+            self.storage.save_snapshot(&snapshot, &to_stdvec(&total)?)?;
         }
         Ok(())
     }
@@ -215,18 +176,19 @@ impl Node {
         Ok(queued.is_ok())
     }
 
+    fn load_total(&mut self, snapshot: &Snapshot) -> Result<Option<u64>> {
+        let state = self.storage.load_snapshot(snapshot.last)?;
+        Ok(state.map(|state| from_bytes(&state)).transpose()?)
+    }
+
     fn run(&mut self, effect: Effect) -> Result<()> {
         match effect {
             Effect::Send(envelope) => drop(self.send(&envelope, None)?),
             Effect::Persist(job) => {
-                persist(&mut self.log, &job)?;
+                self.storage.persist(&job)?;
                 self.raft.persisted(job.id)?;
             }
-            Effect::FetchLog(job) => {
-                let mut entries = read_entries(&self.log, job.from, job.bytes_max)?;
-                entries.retain(|entry| entry.id.index <= job.to);
-                self.raft.fetched(job.id, entries);
-            }
+            Effect::FetchLog(job) => self.raft.fetched(job.id, self.storage.fetch(&job)?),
             Effect::Apply(job) => {
                 for entry in job.entries {
                     if let Payload::Command(amount) = entry.payload {
@@ -237,20 +199,22 @@ impl Node {
                 }
             }
             Effect::TakeSnapshot(snapshot) => {
-                save_snapshot(&self.log, &snapshot, self.total)?;
+                self.storage
+                    .save_snapshot(&snapshot, &to_stdvec(&self.total)?)?;
                 self.raft.snapshot_taken(snapshot.last)?;
             }
             Effect::SendSnapshot(envelope) => {
-                if let Message::SnapshotRequest { id, .. } = envelope.message {
-                    let sent = self.send(&envelope, Some(load_total(&self.log)?))?;
+                if let Message::SnapshotRequest { id, ref snapshot } = envelope.message {
+                    let total = self.load_total(snapshot)?;
+                    let sent = total.is_some() && self.send(&envelope, total)?;
                     self.raft.snapshot_transfer_ended(id, sent);
                 }
             }
             Effect::InstallSnapshot(snapshot) => {
-                self.total = load_total(&self.log)?;
+                self.total = self.load_total(&snapshot)?.ok_or("a snapshot is missing")?;
                 self.raft.snapshot_installed(snapshot.last)?;
             }
-            Effect::CompactLog { up_to } => self.log.compact(up_to.index.0)?,
+            Effect::CompactLog { up_to } => self.storage.compact(up_to)?,
             Effect::Outcome(id, Outcome::Committed(at)) => {
                 // The reply needs the result, so it waits until the entry is applied.
                 if let Some(request) = self.proposed.remove(&id) {
@@ -274,56 +238,5 @@ impl Node {
 fn reply(request: Option<Incoming>, text: impl ToString) {
     if let Some(request) = request {
         let _ = request.reply(TEXT, text.to_string());
-    }
-}
-
-/// Makes a job durable, with one write and one sync.
-fn persist(log: &mut Log, job: &PersistJob) -> Result<()> {
-    let mut batch = OwnedBatch::default();
-    if let Some(hard_state) = &job.hard_state {
-        batch.metadata = Some(to_stdvec(hard_state)?.into());
-    }
-    if let Some(Snapshot { last, .. }) = job.snapshot {
-        let file = log.snapshots().find(last.index.0, last.term.0);
-        let file = file.ok_or("a snapshot is missing")?;
-        batch.snapshot = Some(SnapshotMark::Installed(file));
-    }
-
-    batch.truncate_from = job.truncate_from.map(|index| index.0);
-    for entry in &job.entries {
-        batch.records.push(OwnedRecord {
-            index: entry.id.index.0,
-            term: entry.id.term.0,
-            kind: matches!(entry.payload, Payload::Membership(_)).into(),
-            payload: to_stdvec(entry)?.into(),
-        });
-    }
-    Ok(log.commit(&batch.as_batch())?)
-}
-
-fn read_entries(log: &Log, from: Index, bytes_max: usize) -> Result<Vec<Entry>> {
-    let records = log.reader().read(from.0, bytes_max)?;
-    records
-        .iter()
-        .map(|record| Ok(from_bytes(&record.payload)?))
-        .collect()
-}
-
-fn save_snapshot(log: &Log, snapshot: &Snapshot, total: u64) -> Result<()> {
-    let LogId { index, term } = snapshot.last;
-    let metadata = to_stdvec(snapshot)?;
-    let payload = to_stdvec(&total)?;
-    match log.snapshots().save(index.0, term.0, &metadata, &payload) {
-        // A snapshot of the leader may arrive after a newer one.
-        Ok(_) | Err(SnapshotWriteError::Superseded { .. }) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// The state in the snapshot that the log has recorded last, or else the initial state.
-fn load_total(log: &Log) -> Result<u64> {
-    match log.snapshot() {
-        Some(file) => Ok(from_bytes(&log.snapshots().load(&file)?)?),
-        None => Ok(0),
     }
 }

@@ -8,7 +8,7 @@ use raft_core::test_hooks::{Permutation, RequestNumbers};
 use raft_core::{
     AppendResult, Boot, ClusterId, Config, Effect, Entry, Envelope, HardState, Identity,
     Incarnation, Index, JobId, LogId, MemberId, Membership, MembershipChange, Message, NodeId,
-    Payload, PersistJob, Raft, Recovered, RoleName, Snapshot, Term,
+    PersistJob, Raft, Recovered, RoleName, Snapshot, Term,
 };
 
 /// The election timeout in ticks. It is as short as possible, because the search only needs that it
@@ -471,34 +471,21 @@ fn identity(member: MemberId) -> Identity {
 }
 
 fn recover(config: Config, id: MemberId, base: Option<&Membership>, disk: &Disk) -> Raft {
-    let mut runs: Vec<(Index, Term)> = Vec::new();
-    for entry in &disk.log {
-        if runs.last().is_none_or(|&(_, term)| term != entry.id.term) {
-            runs.push((entry.id.index, entry.id.term));
-        }
-    }
-
-    let memberships = disk.log.iter().filter_map(|entry| match &entry.payload {
-        Payload::Membership(membership) => Some((entry.id, membership.clone())),
-        _ => None,
-    });
     let snapshot = base.map(|base| Snapshot {
         last: LogId::ZERO,
         membership: base.clone(),
         membership_at: LogId::ZERO,
     });
 
-    let recovered = Recovered {
-        identity: identity(id),
-        hard_state: disk.hard_state,
-        base: LogId::ZERO,
-        snapshot,
-        memberships: memberships.collect(),
-        runs,
-        last: Index(disk.log.len() as u64),
-        applied: Index::ZERO,
+    let stored = Identity {
+        boot: Boot::ZERO,
+        ..identity(id)
     };
-    Raft::recover(config, recovered).expect("a disk that a core wrote")
+    let mut recovered = Recovered::new(stored, disk.hard_state, snapshot);
+    for entry in &disk.log {
+        recovered.push(entry).expect("a log that a core wrote");
+    }
+    Raft::recover(config, identity(id), recovered, LogId::ZERO).expect("a disk that a core wrote")
 }
 
 /// The effects of one step.

@@ -76,26 +76,18 @@ impl Disk {
         self.log.iter().filter(wanted).cloned().collect()
     }
 
-    pub fn recovered(&self, identity: Identity, applied: Index) -> Recovered {
-        let mut runs: Vec<(Index, Term)> = Vec::new();
-        let mut memberships = Vec::new();
+    /// Restarts the node from its snapshot.
+    pub fn recover(&self, config: Config, identity: Identity) -> Result<Raft, RecoverError> {
+        let stored = Identity {
+            boot: Boot::ZERO,
+            ..identity
+        };
+        let mut recovered = Recovered::new(stored, self.hard_state, self.snapshot.clone());
         for entry in &self.log {
-            if runs.last().is_none_or(|&(_, term)| term != entry.id.term) {
-                runs.push((entry.id.index, entry.id.term));
-            }
-            if let Payload::Membership(membership) = &entry.payload {
-                memberships.push((entry.id, membership.clone()));
-            }
+            recovered.push(entry)?;
         }
-        Recovered {
-            identity,
-            hard_state: self.hard_state,
-            base: self.base,
-            snapshot: self.snapshot.clone(),
-            runs,
-            last: self.last().index,
-            memberships,
-            applied,
-        }
+
+        let applied = recovered.snapshot_end();
+        Raft::recover(config, identity, recovered, applied)
     }
 }

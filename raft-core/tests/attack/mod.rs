@@ -532,8 +532,10 @@ impl Victim {
         self.boot += 1;
         self.disk.last_job = JobId(0);
         self.handed = self.disk.covered();
-        let recovered = self.disk.recovered(identity(self.boot), self.handed);
-        self.raft = Raft::recover(config(), recovered).expect("what a core wrote");
+        self.raft = self
+            .disk
+            .recover(config(), identity(self.boot))
+            .expect("what a core wrote");
         self.jobs.clear();
         self.applying.clear();
         self.fetches.clear();

@@ -28,9 +28,13 @@ impl Disk {
             self.hard_state = hard_state;
         }
         if let Some(snapshot) = &job.snapshot {
-            self.mark(snapshot);
+            self.mark(snapshot, job.replaces_log);
         }
         if let Some(from) = job.truncate_from {
+            assert!(
+                job.replaces_log || !job.entries.is_empty(),
+                "a job only truncates"
+            );
             let keep = from.0.checked_sub(self.base.index.0 + 1);
             self.log
                 .truncate(keep.expect("a cut into what is gone") as usize);
@@ -45,7 +49,7 @@ impl Disk {
         }
     }
 
-    fn mark(&mut self, snapshot: &Snapshot) {
+    fn mark(&mut self, snapshot: &Snapshot, replaces_log: bool) {
         let last = snapshot.last;
         assert!(
             self.files.contains_key(&last),
@@ -53,11 +57,11 @@ impl Disk {
         );
         let newest = self.snapshot.as_ref().map_or(LogId::ZERO, |old| old.last);
         assert!(last.index > newest.index, "{last} is marked after {newest}");
-        if self.base != last
-            && self
-                .entry(last.index.0)
-                .is_none_or(|entry| entry.id != last)
-        {
+        assert!(
+            replaces_log || self.holds(last),
+            "the log stays, but lacks {last}"
+        );
+        if replaces_log {
             self.log.clear();
             self.base = last;
         }

@@ -16,8 +16,8 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use raft_core::{
     Boot, ChangeStep, ClusterId, Config, Effect, Entry, Envelope, Event, HardState, Identity,
-    Incarnation, Index, LogId, MemberId, Membership, MembershipChange, Message, NodeId, Outcome,
-    Payload, PersistJob, Raft, Recovered, RequestId, RoleName, Sender, Snapshot, Term,
+    Incarnation, LogId, MemberId, Membership, MembershipChange, Message, NodeId, Outcome, Payload,
+    PersistJob, Raft, Recovered, RequestId, RoleName, Sender, Snapshot, Term,
 };
 
 pub use checker::Checker;
@@ -263,6 +263,7 @@ impl Cluster {
         let base = self.base.clone().filter(|base| base.contains(member(id)));
         let node = self.node(id);
         assert!(node.raft.is_none(), "n{id} is up");
+        let stored = node.identity();
         node.boot += 1;
         node.applied = node
             .disk
@@ -273,33 +274,20 @@ impl Cluster {
         node.events.clear();
         node.refused = None;
         node.is_forked = false;
-        let mut runs: Vec<(Index, Term)> = Vec::new();
-        let mut memberships = Vec::new();
+
+        let snapshot = node.disk.snapshot.clone().or_else(|| {
+            Some(Snapshot {
+                last: LogId::ZERO,
+                membership: base?,
+                membership_at: LogId::ZERO,
+            })
+        });
+        let mut recovered = Recovered::new(stored, node.disk.hard_state, snapshot);
         for entry in &node.disk.log {
-            if runs.last().is_none_or(|&(_, term)| term != entry.id.term) {
-                runs.push((entry.id.index, entry.id.term));
-            }
-            if let Payload::Membership(membership) = &entry.payload {
-                memberships.push((entry.id, membership.clone()));
-            }
+            recovered.push(entry).unwrap();
         }
-        let recovered = Recovered {
-            identity: node.identity(),
-            hard_state: node.disk.hard_state,
-            base: node.disk.base,
-            snapshot: node.disk.snapshot.clone().or_else(|| {
-                Some(Snapshot {
-                    last: LogId::ZERO,
-                    membership: base?,
-                    membership_at: LogId::ZERO,
-                })
-            }),
-            runs,
-            last: Index(node.disk.last()),
-            memberships,
-            applied: Index(node.applied.len() as u64),
-        };
-        node.raft = Some(Raft::recover(config, recovered).unwrap());
+        let applied = recovered.snapshot_end();
+        node.raft = Some(Raft::recover(config, node.identity(), recovered, applied).unwrap());
         self.drain(id);
     }
 
@@ -664,7 +652,13 @@ impl Cluster {
         else {
             panic!("n{id} sends {envelope:?} as a snapshot");
         };
-        let content = self.nodes[&id].disk.files[&snapshot.last].clone();
+        let node = &self.nodes[&id];
+        let content = if self.config.snapshots.is_some_and(|policy| policy.on_demand) {
+            Content::new(node.applied.clone())
+        } else {
+            node.disk.files[&snapshot.last].clone()
+        };
+        Checker::check_snapshot(id, snapshot, &content, self.base.as_ref());
         self.cargo.insert((id, *transfer), content);
         self.checker.check_send(&self.nodes[&id], &envelope);
         self.net.push_back(envelope);

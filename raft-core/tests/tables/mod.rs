@@ -12,7 +12,7 @@ mod votes;
 use crate::harness::{self, Cluster, identity, short_timeouts};
 use bytes::Bytes;
 use raft_core::{
-    Boot, Config, Envelope, LogId, Message, Raft, Recovered, RequestId, Sender, Status, Term,
+    Boot, Config, DiskSummary, Envelope, LogId, Message, Raft, RequestId, Sender, Status, Term,
 };
 
 /// Settings with short timeouts.
@@ -107,8 +107,8 @@ pub(crate) fn terms_on_disk(cluster: &Cluster, id: u64) -> Vec<u64> {
 }
 
 /// Recovers a node from valid data, after `change` has changed it.
-fn recovered(change: impl FnOnce(&mut Recovered)) -> Result<Raft, raft_core::RecoverError> {
-    let mut disk = Recovered {
+fn recovered(change: impl FnOnce(&mut DiskSummary)) -> Result<Raft, raft_core::RecoverError> {
+    let mut disk = DiskSummary {
         identity: raft_core::Identity {
             boot: Boot(2),
             ..identity(1)
@@ -122,7 +122,7 @@ fn recovered(change: impl FnOnce(&mut Recovered)) -> Result<Raft, raft_core::Rec
         applied: raft_core::Index::ZERO,
     };
     change(&mut disk);
-    Raft::recover(config(), disk)
+    Raft::recover_from_summary(config(), disk)
 }
 
 fn command(text: &'static str) -> Bytes {

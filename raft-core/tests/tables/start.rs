@@ -3,13 +3,13 @@
 
 use crate::harness::{identity, member, membership};
 use raft_core::{
-    Boot, ClusterId, Config, ConfigError, Effect, HardState, Identity, Index, LogId, Raft,
-    RecoverError, Recovered, RoleName, Snapshot, SnapshotPolicy, StartError, Term,
+    Boot, ClusterId, Config, ConfigError, DiskSummary, Effect, HardState, Identity, Index, LogId,
+    Raft, RecoverError, RoleName, Snapshot, SnapshotPolicy, StartError, Term,
 };
 
 use super::{command, config, recovered};
 
-fn log(disk: &mut Recovered, runs: &[(u64, u64)], last: u64) {
+fn log(disk: &mut DiskSummary, runs: &[(u64, u64)], last: u64) {
     disk.runs = runs.iter().map(|&(i, t)| (Index(i), Term(t))).collect();
     disk.last = Index(last);
     disk.memberships = vec![(LogId::new(1, 1), membership(1..=3))];
@@ -97,7 +97,7 @@ fn entries_that_are_not_found_are_asked_for_again() {
 /// F-S1: content that no node could have written is refused, with a reason.
 #[test]
 fn a_disk_that_cannot_be() {
-    type Spoil = fn(&mut Recovered);
+    type Spoil = fn(&mut DiskSummary);
     let spoils: [(Spoil, RecoverError); 9] = [
         (
             |disk| disk.identity.cluster = ClusterId::UNKNOWN,
@@ -216,6 +216,34 @@ fn a_snapshot_whose_membership_contradicts_the_log_is_refused() {
     });
 
     assert_eq!(raft.err(), Some(RecoverError::BadMembership(membership_at)));
+}
+
+/// Otherwise, one host would lead all groups.
+#[test]
+fn groups_on_the_same_hosts_draw_different_timeouts() {
+    let ticks_until_campaign = |group: u128, node| {
+        let identity = Identity {
+            cluster: ClusterId(group.to_le_bytes()),
+            ..identity(node)
+        };
+        let mut raft = Raft::bootstrap(Config::new(1), identity, membership(1..=3)).unwrap();
+        while let Some(effect) = raft.next_effect() {
+            if let Effect::Persist(job) = effect {
+                raft.persisted(job.id).unwrap();
+            }
+        }
+        (1..1000).find(|_| {
+            raft.tick(1);
+            raft.role() != RoleName::Follower
+        })
+    };
+
+    for shift in [0, 64] {
+        let first_to_campaign =
+            |group: u128| (1..=3).min_by_key(|node| ticks_until_campaign(group << shift, *node));
+        let hosts: std::collections::BTreeSet<_> = (1..=30).map(first_to_campaign).collect();
+        assert_eq!(hosts.len(), 3);
+    }
 }
 
 /// A node without a cluster id could accept no message, so it does not start.

@@ -150,6 +150,7 @@ mod tests {
                 id: JobId(1),
                 hard_state: None,
                 snapshot: None,
+                replaces_log: false,
                 truncate_from: None,
                 entries: entries.collect(),
                 use_reserve: full,

@@ -5,8 +5,8 @@ use std::io;
 
 use bytes::Bytes;
 use raft_core::{
-    Boot, ChangeStep, Config, Effect, HardState, Identity, Incarnation, Index, LogId, MemberId,
-    Membership, MembershipChange, NodeId, Raft, Recovered, RoleName, Term,
+    Boot, ChangeStep, Config, DiskSummary, Effect, HardState, Identity, Incarnation, Index, LogId,
+    MemberId, Membership, MembershipChange, NodeId, Raft, RoleName, Term,
 };
 use raft_node_machine::wire::{SnapshotFile, cluster_id};
 use raft_node_machine::{ApplyError, StateMachine, StateSnapshot};
@@ -101,7 +101,7 @@ pub(crate) fn damaged_node(claim: LogId) -> LocalNode {
             claim: Some(claim),
             ..HardState::default()
         };
-        let disk = Recovered {
+        let disk = DiskSummary {
             identity,
             hard_state,
             base: LogId::ZERO,
@@ -111,7 +111,7 @@ pub(crate) fn damaged_node(claim: LogId) -> LocalNode {
             memberships: vec![(first, voters(&[1, 2, 3]))],
             applied: Index::ZERO,
         };
-        Raft::recover(config, disk).unwrap()
+        Raft::recover_from_summary(config, disk).unwrap()
     })
 }
 

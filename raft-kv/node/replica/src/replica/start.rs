@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use raft_core::{
-    Boot, ClusterId, Config, ConfigError, HardState, Identity, Index, LogId, MemberId, Membership,
-    Raft, RecoverError, Recovered, Snapshot, StateMachineKind, Term,
+    Boot, ClusterId, Config, ConfigError, DiskSummary, HardState, Identity, Index, LogId, MemberId,
+    Membership, Raft, RecoverError, Snapshot, StateMachineKind, Term,
 };
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
@@ -311,9 +311,9 @@ fn recover(config: Config, identity: Identity, disk: FormedDisk) -> Result<Membe
 
     // If there is a leader, it has connected by then.
     let soon = 2 * config.heartbeat_ticks;
-    let mut core = Raft::recover(
+    let mut core = Raft::recover_from_summary(
         config,
-        Recovered {
+        DiskSummary {
             identity,
             hard_state: disk.hard_state,
             base: disk.base,
