@@ -254,7 +254,7 @@ impl Raft {
     }
 
     /// Tells a candidate whether this node would vote for it in the term after `term`. Changes
-    /// neither the term, nor the vote, nor the election timeout (thesis §9.6).
+    /// neither the term nor the vote, and postpones no election (thesis §9.6).
     pub(crate) fn on_pre_vote_request(
         &mut self,
         from: MemberId,
@@ -271,6 +271,23 @@ impl Raft {
 
         self.send(from, Message::PreVoteResponse { id, granted }, None);
         self.repeat_pre_vote_request(from, last);
+        self.campaign_soon_if_ahead_of(from, last);
+    }
+
+    /// Shortens the election timeout, if a voter whose log ends at `last` looks for a leader, and
+    /// this node has a better log.
+    ///
+    /// After a rollback, this may be the only log with all committed entries. The survey waits only
+    /// so long for its election, and a low priority or an old term could use up that time.
+    fn campaign_soon_if_ahead_of(&mut self, voter: MemberId, last: LogId) {
+        if matches!(self.role, Role::Follower)
+            && last < self.log.last()
+            && self.membership().is_voter(voter)
+            && !self.hears_leader_other_than(voter)
+            && !self.has_just_voted
+        {
+            self.on_leader_presumed_dead(0);
+        }
     }
 
     /// Repeats this node's pre-vote request to `voter`, which has just sent its own. `last` is the
