@@ -58,7 +58,7 @@ const INTERFACES: &str = "interfaces";
 
 type LongPart = Part<fn(Seeds) -> Result<()>>;
 
-const PARTS: [LongPart; 27] = [
+const PARTS: [LongPart; 28] = [
     Part {
         name: ADVISORIES,
         what: "no dependency has a security advisory, or was yanked",
@@ -142,6 +142,11 @@ const PARTS: [LongPart; 27] = [
         name: "sim-standby",
         what: "simulated replacements by standbys, under network faults",
         run: |seeds| seeds::simulate("standby", seeds.divided_by(8), &seeds::STANDBY),
+    },
+    Part {
+        name: "multi-raft",
+        what: "the example with 1,000 groups survives kills, partitions and moves",
+        run: seeds::multi_raft,
     },
     Part {
         name: "sql",

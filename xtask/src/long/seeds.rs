@@ -98,3 +98,16 @@ fn has_random_tests(package: &Value) -> bool {
     let mut names = dependencies.filter_map(|dependency| dependency["name"].as_str());
     names.any(|name| SEED_SOURCES.contains(&name))
 }
+
+/// Runs the tests of the Multi-Raft example, which is outside of the workspace.
+pub(super) fn multi_raft(seeds: Seeds) -> Result<()> {
+    let test = [
+        "test",
+        "--locked",
+        "--manifest-path=raft-core/multi-raft/Cargo.toml",
+        "--target-dir=target/multi-raft",
+        "--",
+        "--nocapture",
+    ];
+    crate::ci::cargo_passes(&test, &[("RAFT_SEED", &seeds.first.to_string())])
+}
