@@ -22,7 +22,7 @@ impl StateMachine for Successor {
 
     fn release(&self) -> Release {
         let mut release = Release::default();
-        release.toolkit_version_max += 1;
+        release.toolkit_version_max = raft_kv_api::release::TOOLKIT_VERSION_MAX + 1;
         release
     }
 

@@ -9,7 +9,7 @@ use raft_kv::backup::{RestoreOptions, restore};
 use raft_kv::client::{AdminError, Client, Options, raw};
 use raft_kv::{Exit, NodeConfig, Server, ServerConfig};
 use raft_kv_api::Admin;
-use raft_kv_api::release::TOOLKIT_VERSION_MAX;
+use raft_kv_api::release::Release;
 use raft_kv_api::{CLUSTER_VERSION_MAX, NodeStatus, ProblemKind, RequestError};
 use raft_kv_command_line::advice;
 use raft_node::NodeControl;
@@ -221,7 +221,7 @@ impl Nodes {
             let status = client.status(leader).await;
             status.is_ok_and(|it| {
                 it.cluster_version == CLUSTER_VERSION_MAX
-                    && it.toolkit_version == TOOLKIT_VERSION_MAX
+                    && it.toolkit_version == Release::default().toolkit_version_max
             })
         })
         .await;

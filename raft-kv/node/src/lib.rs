@@ -28,7 +28,7 @@
 //! # }
 //! ```
 //!
-//! `GUIDE.md` leads from a first program through tests and upgrades to recovery. For your own
+//! The [guide] leads from a first program through tests and upgrades to recovery. For your own
 //! encoding, implement [`StateMachine`], and start it with [`NodeHandle::start`].
 //!
 //! The handle of a node also changes the members ([`NodeControl`]) and saves backups
@@ -126,7 +126,10 @@ raft_node_protocol::debug_like_display!(RestoreError);
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-/// Compiles the examples of the guide.
-#[cfg(doctest)]
+/// From a first program through tests and upgrades to recovery.
+///
+/// This is `raft-kv/node/GUIDE.md` in the repository. Its links to other files work only there.
+///
+#[cfg(any(doc, doctest))]
 #[doc = include_str!("../GUIDE.md")]
-struct Guide;
+pub mod guide {}

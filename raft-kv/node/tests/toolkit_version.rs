@@ -43,7 +43,7 @@ pub(crate) async fn check_upgrade<H, F>(
     cluster.start(2, old).await.unwrap();
     let first = cluster.restart(1, old).await.unwrap();
     cluster.check().await.unwrap();
-    reaches(&first, TOOLKIT_VERSION_MAX).await;
+    assert!(first.as_ref().status().await.unwrap().toolkit_version < NEXT);
 
     let first = cluster.restart(1, new).await.unwrap();
     let second = cluster.restart(2, new).await.unwrap();

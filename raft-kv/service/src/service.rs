@@ -68,6 +68,8 @@ impl KvService {
                 HistoryConfig::new(config.history_max),
                 data,
             ),
+            // The rules of the store change only with its cluster version.
+            build: None,
             open_files: config.open_files(),
             http,
             http2: false,

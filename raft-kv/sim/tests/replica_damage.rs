@@ -157,6 +157,7 @@ fn disk(voters: u64) -> FormedDisk {
         last: OWN.index,
         memberships: Vec::new(),
         recorded_members: None,
+        recorded_outputs: None,
     }
 }
 

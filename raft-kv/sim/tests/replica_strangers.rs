@@ -440,6 +440,7 @@ fn a_node_without_a_log_still_knows_who_may_lead_and_get_copies() {
             last: Index::ZERO,
             memberships: Vec::new(),
             recorded_members: Some((status.membership_at.index, status.membership)),
+            recorded_outputs: None,
         }),
     };
     let config = ReplicaConfig::new(Config::new(1));

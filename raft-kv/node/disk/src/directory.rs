@@ -20,7 +20,7 @@ use tracing::{info, warn};
 use crate::repair::{self, Found};
 use crate::{
     BackendFiles, DirectoryError, LoadError, LoadedState, WatchedFiles, check, halt_file,
-    members_file, recovered, restored_state, snapshot, space, system, verify,
+    members_file, outputs_file, recovered, restored_state, snapshot, space, system, verify,
 };
 
 /// An open data directory.
@@ -249,6 +249,7 @@ fn open_as<D: BackendFiles<F>, F: Files>(
 ) -> Result<Directory<D, F>, DirectoryError> {
     let (log, recovery) = open_log(files.clone(), dir, identity, options)?;
     let recorded_members = members_file::read(&files, dir);
+    let recorded_outputs = outputs_file::read(&files, dir);
     let data = D::open(files, dir, identity.incarnation, backend);
     let data = data.map_err(|failure| DirectoryError::Open {
         dir: dir.to_path_buf(),
@@ -271,6 +272,7 @@ fn open_as<D: BackendFiles<F>, F: Files>(
 
     let disk = disk.map(|disk| FormedDisk {
         recorded_members,
+        recorded_outputs,
         ..disk
     });
 

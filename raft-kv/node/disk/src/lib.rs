@@ -26,6 +26,7 @@ pub mod members_file;
 mod memory;
 mod names;
 mod object_reader;
+pub mod outputs_file;
 mod predecessors;
 mod recovered;
 mod repair;

@@ -45,9 +45,11 @@ impl<M: StateMachine, F: Files> BackendFiles<F> for MemoryFiles<M> {
 
     fn attach(
         &self,
-        _: &mut MemoryBackend<M>,
+        backend: &mut MemoryBackend<M>,
         _: Option<&FormedDisk>,
     ) -> Result<(), DirectoryError> {
+        // Without a snapshot, no state machine was installed.
+        backend.machine.activate();
         Ok(())
     }
 

@@ -128,6 +128,7 @@ pub fn recovered<F: raft_log::Files>(
         last: Index(recovery.last_index),
         memberships,
         recorded_members: None,
+        recorded_outputs: None,
     }))
 }
 

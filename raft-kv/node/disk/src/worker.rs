@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raft_log::{Files, SnapshotReader, SnapshotWriteError, Snapshots};
 use raft_node_machine::wire::SnapshotFile;
+use raft_node_replica::wire::RecordedOutputs;
 use raft_node_replica::{
     Backend, Fatal, SnapshotRequest, WorkerJob, WorkerResult, Written, convert,
 };
@@ -15,7 +16,7 @@ use tracing::{debug, info, warn};
 
 use crate::object_reader::{ObjectReader, ReadBlocks};
 use crate::snapshot::{self, Receiver};
-use crate::{BackendFiles, BackendWorker, LoadError, TakeError, members_file};
+use crate::{BackendFiles, BackendWorker, LoadError, TakeError, members_file, outputs_file};
 
 /// Does the jobs of one thread, in their order.
 pub struct Worker<D: BackendFiles<F>, F: Files> {
@@ -29,6 +30,8 @@ pub struct Worker<D: BackendFiles<F>, F: Files> {
     held: BTreeSet<SnapshotFile>,
     disk: F,
     dir: PathBuf,
+    /// Whether the last write of the file `outputs` has failed.
+    has_unrecorded_outputs: bool,
 }
 
 impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
@@ -43,6 +46,7 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
             data,
             disk,
             dir: dir.to_path_buf(),
+            has_unrecorded_outputs: false,
         }
     }
 
@@ -103,6 +107,10 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
                 self.receiver.discard();
                 return None;
             }
+            WorkerJob::RecordOutputs(outputs) => {
+                self.record_outputs(&outputs);
+                return None;
+            }
             WorkerJob::RecordMembers { at, membership } => {
                 // Only a failure needs a result, which makes the replica try again.
                 let error = members_file::write(&self.disk, &self.dir, at, &membership).err()?;
@@ -114,6 +122,17 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
                 }
             }
         })
+    }
+
+    /// A failure needs no retry, because the next record replaces this one.
+    fn record_outputs(&mut self, outputs: &RecordedOutputs) {
+        let written = outputs_file::write(&self.disk, &self.dir, outputs);
+        if let Err(error) = &written
+            && !self.has_unrecorded_outputs
+        {
+            warn!(%error, "cannot write the file `outputs`, so the next start cannot check the latest outputs");
+        }
+        self.has_unrecorded_outputs = written.is_err();
     }
 
     fn take(

@@ -10,6 +10,8 @@ use raft_node_protocol::StateKind;
 use raft_node_protocol::release::{FormatVersions, Release};
 use raft_node_protocol::wire::Encoded;
 
+use crate::emptiness::EmptinessCheck;
+use crate::hash::{Build, hash_identity};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
 /// A state machine as [`Sessions`](crate::Sessions) runs it. Programs do not implement this:
@@ -44,21 +46,43 @@ pub type Validator = Arc<dyn Fn(&[u8]) -> Result<(), String> + Send + Sync>;
 /// A state machine of any type. A node runs this, so that its code is compiled only once.
 pub struct AnyMachine<O = Encoded> {
     machine: Box<dyn StateMachine<Output = O>>,
-    // A trait object lacks these two functions.
+    // A trait object lacks these three functions.
     empty: fn(&Self) -> Self,
+    build_id: fn() -> u64,
     validator: Validator,
+    emptiness: Arc<EmptinessCheck>,
+    commands_applied: u64,
+    is_live: bool,
 }
 
 impl<O: Send + 'static> AnyMachine<O> {
-    /// Hides the type of a state machine.
+    /// Hides the type of a state machine that has applied nothing.
     pub fn new<M: StateMachine<Output = O>>(machine: M) -> Self {
+        let emptiness = Arc::new(EmptinessCheck::new(&machine));
+        Self::with_check(machine, emptiness)
+    }
+
+    fn with_check<M: StateMachine<Output = O>>(machine: M, emptiness: Arc<EmptinessCheck>) -> Self {
         Self {
             machine: Box::new(machine),
             empty: |any| {
                 let machine: &M = any.downcast_ref().expect("the type never changes");
-                Self::new(machine.empty())
+                Self::with_check(machine.empty(), any.emptiness.clone())
             },
+            build_id: hash_identity::<M>,
             validator: Arc::new(M::validate),
+            emptiness,
+            commands_applied: 0,
+            is_live: false,
+        }
+    }
+
+    /// Identifies the code of the state machine.
+    #[must_use]
+    pub fn build(&self) -> Build {
+        Build {
+            id: (self.build_id)() ^ u64::from(self.release().version_max),
+            output_shape: self.machine.output_shape(),
         }
     }
 
@@ -88,6 +112,12 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
     type Output = O;
 
     fn apply(&mut self, at: LogId, command: &Bytes) -> Result<O, ApplyError> {
+        // A shared state may happen to be empty at each restore, so look at other times too.
+        if self.commands_applied.is_power_of_two() {
+            self.emptiness.inspect(&self.empty());
+        }
+        self.commands_applied += 1;
+
         self.machine.apply(at, command)
     }
 
@@ -135,6 +165,17 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
         self.machine.hash_format()
     }
 
+    fn set_toolkit_version(&mut self, version: u8) {
+        self.machine.set_toolkit_version(version);
+    }
+
+    fn activate(&mut self) {
+        if !self.is_live {
+            self.is_live = true;
+            self.machine.activate();
+        }
+    }
+
     fn snapshot(&self) -> StateSnapshot {
         self.machine.snapshot()
     }
@@ -144,6 +185,8 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
     }
 
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
+        self.emptiness.inspect(self);
+        self.emptiness.verdict()?;
         self.machine.restore(at, from)
     }
 }

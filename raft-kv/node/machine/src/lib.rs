@@ -10,6 +10,7 @@
 
 pub mod backup_file;
 pub mod creation_time;
+mod emptiness;
 pub mod hash;
 mod hosted;
 mod read_back;

@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use raft_core::{LogId, Term};
-use raft_node_protocol::release::{FormatVersions, Release, TOOLKIT_VERSION_MAX};
+use raft_node_protocol::release::{FormatVersions, Release};
 
 /// A deterministic state machine. All nodes apply the same commands in the same order, and must
 /// reach the same state. So [`apply`](Self::apply) may depend only on the command and the state. It
@@ -75,13 +75,13 @@ pub trait StateMachine: Any + Send {
         1
     }
 
-    /// Both versions in force. Only [`Sessions`](crate::Sessions) has formats of the toolkit, so
+    /// Both versions in force. Only [`Sessions`](crate::Sessions) keeps the toolkit version, so
     /// any other state machine has no toolkit version to raise.
     #[doc(hidden)]
     fn format_versions(&self) -> FormatVersions {
         FormatVersions {
             cluster: self.version(),
-            toolkit: TOOLKIT_VERSION_MAX,
+            toolkit: FormatVersions::FIRST.toolkit,
         }
     }
 
@@ -119,7 +119,9 @@ pub trait StateMachine: Any + Send {
         None
     }
 
-    /// A hash of the output of the last command. With the default, members compare its bytes.
+    /// A hash of the output of the last command. With the default, members compare its bytes, and
+    /// so does a node that replays its log after a restart.
+    ///
     /// Implement it if equal outputs can have different bytes, also between versions. Snapshots
     /// contain recent outputs, so implement one of the two hashes of the state as well.
     fn output_hash(&self) -> Option<u64> {
@@ -130,6 +132,19 @@ pub trait StateMachine: Any + Send {
     /// newest version that the program supports.
     fn hash_format(&self) -> u64 {
         self.release().version_max.into()
+    }
+
+    /// A hash for each part of the output's type. A replay compares its outputs with those of the
+    /// previous build only if no part is gone. By default, it always compares them.
+    #[doc(hidden)]
+    fn output_shape(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    /// Passes the toolkit version in force, on which the encoding of a `State` depends.
+    #[doc(hidden)]
+    fn set_toolkit_version(&mut self, version: u8) {
+        let _ = version;
     }
 
     /// Whether the node should take no snapshot before the next version is in force, because
@@ -152,9 +167,21 @@ pub trait StateMachine: Any + Send {
 
     /// Returns a new state machine with the same settings, which has applied nothing. The node
     /// [restores](Self::restore) a snapshot into it while the current one still answers reads.
+    ///
+    /// It must share no state with `self`, because the node also restores copies that it only
+    /// checks. The node refuses to restore into a state machine that is not empty. To share the
+    /// state with your application, use [`activate`](Self::activate).
     fn empty(&self) -> Self
     where
         Self: Sized;
+
+    /// Called once when this state machine becomes the live one, before it applies a command: at
+    /// the start of the node, and whenever a restored snapshot replaces the state. It is never
+    /// called on a copy that the node only checks.
+    ///
+    /// Publish the state to the rest of your application here. The node does nothing else until
+    /// this returns. The default does nothing.
+    fn activate(&mut self) {}
 
     /// Reads the state that a [`StateSnapshot`] wrote after the entry `at`. Only called on a state
     /// machine that has applied nothing. It must read exactly the bytes that were written.

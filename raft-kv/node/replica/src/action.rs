@@ -14,7 +14,7 @@ use raft_node_protocol::{MemberAddresses, Problem};
 
 use crate::bootstrap::{BootstrapError, NodeAddresses};
 use crate::fetch::Block;
-use crate::wire::{FetchRequest, PeerMessage};
+use crate::wire::{FetchRequest, PeerMessage, RecordedOutputs};
 use crate::{Backend, ObjectToRead, SnapshotRequest};
 
 /// The members of a committed membership whose nodes have started.
@@ -182,6 +182,8 @@ pub enum WorkerJob<B: Backend> {
         /// The membership.
         membership: Membership,
     },
+    /// Write the file `outputs`, even if the node is stopping.
+    RecordOutputs(Box<RecordedOutputs>),
     /// Work on the files that the state keeps beside its snapshot.
     Backend {
         /// The thread.
@@ -202,7 +204,8 @@ impl<B: Backend> WorkerJob<B> {
             | Self::Discard
             | Self::Restore { .. }
             | Self::Forget(_)
-            | Self::RecordMembers { .. } => Lane::Receive,
+            | Self::RecordMembers { .. }
+            | Self::RecordOutputs(_) => Lane::Receive,
             Self::Backend { lane, .. } => *lane,
         }
     }
@@ -226,6 +229,7 @@ impl<B: Backend> fmt::Debug for WorkerJob<B> {
             Self::Finish { file, transfer } => write!(f, "Finish({}, {transfer})", file.last),
             Self::Discard => f.write_str("Discard"),
             Self::RecordMembers { at, .. } => write!(f, "RecordMembers({at})"),
+            Self::RecordOutputs(_) => f.write_str("RecordOutputs"),
             Self::Backend { job, .. } => job.fmt(f),
         }
     }

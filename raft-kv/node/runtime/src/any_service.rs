@@ -9,6 +9,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use raft_node_disk::{BackendFiles, MemoryFiles};
+use raft_node_machine::hash::Build;
 use raft_node_machine::{AnyMachine, SessionSettings, Sessions, Validator};
 use raft_node_protocol::access::{ADMIN, Caller};
 use raft_node_protocol::{
@@ -39,8 +40,12 @@ impl AnyService {
     /// A state machine in memory as the application of a node, without HTTP.
     pub fn application(machine: AnyMachine) -> Application<Self> {
         let validator = machine.validator();
+        let build = Some(machine.build());
         let machine = Sessions::new(machine, SessionSettings::default());
-        Self::with_backend(MemoryBackend { machine }, validator)
+        Application {
+            build,
+            ..Self::with_backend(MemoryBackend { machine }, validator)
+        }
     }
 }
 
@@ -57,6 +62,9 @@ where
         Application {
             service,
             backend,
+            // A replay changes the files of a database, so a refusal would come too late. All builds
+            // count as one, and a difference raises the alarm.
+            build: Some(Build::default()),
             open_files: 0,
             http: None,
             http2: false,

@@ -3,18 +3,23 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{Identity, Index, Membership, NodeId, Raft};
 use raft_net_tcp::{BindError, Listener, Secured};
-use raft_node_disk::{BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles};
+use raft_node_disk::{
+    BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles, fetch, outputs_file,
+};
 use raft_node_machine::StateError;
+use raft_node_machine::hash::Build;
 use raft_node_protocol::{ProblemKind, StateKind};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
 use raft_node_replica::{
-    Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses, panic_message,
+    DiskEvent, Divergence, Exit, Origin, Replica, ReplicaConfig, ReplicaError, Start, addresses,
+    panic_message,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -55,6 +60,8 @@ pub struct Application<S: Service> {
     pub service: S,
     /// It must not have applied anything, because the node applies the whole log to it.
     pub backend: S::Backend,
+    /// The code that computes the outputs. With it, each start checks its replay of the log.
+    pub build: Option<Build>,
     /// The most files that the backend keeps open. Connections leave them to it.
     pub open_files: u64,
     /// Without it, the node refuses HTTP connections.
@@ -93,6 +100,7 @@ pub(crate) async fn launch<S: Service>(
     let Application {
         service,
         backend,
+        build,
         open_files,
         http,
         http2,
@@ -111,7 +119,8 @@ pub(crate) async fn launch<S: Service>(
     let (clients, closer) = Clients::new(&config, &backend, connections_max);
 
     let source = Source::of(&config, addresses);
-    let loaded = load(&config, backend).await?;
+    let loaded = load(&config, backend, build).await?;
+    let loaded = check_replay(&config, loaded).await?;
 
     let endpoint = Endpoint {
         source,
@@ -144,8 +153,9 @@ pub(crate) async fn check_settings(
 async fn load<S: Service>(
     config: &NodeConfig,
     backend: S::Backend,
+    build: Option<Build>,
 ) -> Result<Loaded<S>, StartError> {
-    let replica_config = replica_config(config, config.core(random())?);
+    let replica_config = replica_config(config, config.core(random())?, build);
     if replica_config.core.survey_timeout_ticks == Some(0) {
         warn!("the survey timeout is 0, so a rollback of this node can lose acknowledged writes");
     }
@@ -168,6 +178,28 @@ async fn load<S: Service>(
         files,
         is_restored,
     })
+}
+
+/// Refuses a new build that would change the results of old commands. No other node has heard of
+/// this build yet, so the cluster version cannot rise, and the previous build can return.
+async fn check_replay<S: Service>(
+    config: &NodeConfig,
+    mut loaded: Loaded<S>,
+) -> Result<Loaded<S>, StartError> {
+    let file = outputs_file::path(&config.data_dir);
+    let checked = tokio::task::spawn_blocking(move || {
+        let reader = &loaded.directory.reader;
+        let read = |job| fetch(reader, job).unwrap_or_else(DiskEvent::Failed);
+        loaded.replica.replay_after_upgrade(read)?;
+
+        match loaded.replica.divergence().cloned() {
+            Some(divergence) => Err(StartError::ChangedOutputs { divergence, file }),
+            None => Ok(loaded),
+        }
+    });
+    checked
+        .await
+        .map_err(|error| StartError::Thread(io::Error::other(error)))?
 }
 
 /// What a node needs to open its port.
@@ -378,12 +410,17 @@ fn recall_removal<S: Service>(config: &NodeConfig, replica: &mut ReplicaOf<S>) -
     removed
 }
 
-fn replica_config(config: &NodeConfig, core: raft_core::Config) -> ReplicaConfig {
+fn replica_config(
+    config: &NodeConfig,
+    core: raft_core::Config,
+    build: Option<Build>,
+) -> ReplicaConfig {
     let ticks = |time: Duration| time.div_duration_f64(TICK).round() as u64;
     ReplicaConfig {
         replace_after_ticks: ticks(config.replace_after),
         readmit_after_ticks: config.readmit_after.map(ticks),
         compare_ticks: Some(config.compare_interval.div_duration_f64(TICK) as u64),
+        build,
         ..ReplicaConfig::new(core)
     }
 }
@@ -560,6 +597,20 @@ pub enum StartError {
     /// The program's types could not read a snapshot of their initial state.
     #[error(transparent)]
     State(#[from] StateError),
+    /// With this build, commands in the log have other outputs than with the previous one. The
+    /// previous build can still use the data directory.
+    #[error(
+        "this build would change results that clients have seen: {divergence}. Nothing was changed. \
+         Start the previous build again, keep what `apply` does for old commands, and give the new rule a new command. \
+         If this build has the right results, as after a rollback, delete {} and start it again. Run `raft-cli check` when all nodes have the same build",
+        file.display()
+    )]
+    ChangedOutputs {
+        /// Where the outputs began to differ.
+        divergence: Divergence,
+        /// The file with the hashes of the earlier outputs. Without it, the node starts.
+        file: PathBuf,
+    },
     /// A thread cannot be started.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),

@@ -1,4 +1,4 @@
-//! A cluster for the tests of a program. `GUIDE.md` has an example.
+//! A cluster for the tests of a program. The [guide](crate::guide#test-it) has an example.
 //!
 //! Its nodes are real ones. They run in the process of the test, with temporary directories, and
 //! with connections in memory instead of ports. They use threads and files, so do not pause tokio's

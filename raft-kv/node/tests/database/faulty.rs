@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::{fs, io};
 
 use raft_node::database::{Batch, Command, Database, Fault, FileHandle, Image, Scan};
@@ -33,6 +33,8 @@ pub(super) struct Faults {
     pub(super) apply: Mutex<Option<Apply>>,
     /// No database can be opened, because the disk is full.
     pub(super) is_too_full_to_open: AtomicBool,
+    /// With it, the engine is async, and the database waits for this runtime.
+    pub(super) runtime: OnceLock<tokio::runtime::Handle>,
     /// The next scan fails so.
     pub(super) scan: Mutex<Option<Fault>>,
     /// All scans find damage, also those of copies.
@@ -68,6 +70,12 @@ impl Faults {
         key
     }
 
+    fn await_engine(&self) {
+        if let Some(runtime) = self.runtime.get() {
+            runtime.block_on(runtime.spawn(async {})).unwrap();
+        }
+    }
+
     fn next_apply(&self) -> Option<Apply> {
         let mut apply = self.apply.lock().unwrap();
         match *apply {
@@ -86,6 +94,7 @@ pub(super) struct Faulty<const VERSION: u16 = 1> {
 
 impl<const VERSION: u16> Faulty<VERSION> {
     pub(super) fn open(dir: &Path, faults: &Arc<Faults>) -> Result<Self, redb::Error> {
+        faults.await_engine();
         if faults.is_too_full_to_open.load(Ordering::Relaxed) {
             return Err(error_of(Fault::Full));
         }
@@ -120,6 +129,7 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
     }
 
     fn apply(&mut self, batch: Batch<'_>) -> Result<(), redb::Error> {
+        self.faults.await_engine();
         let gate = self.faults.gate.lock().unwrap().take();
         if let Some(gate) = gate {
             gate.recv().unwrap_err();
@@ -140,16 +150,19 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
     }
 
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
+        self.faults.await_engine();
         self.counters.records()
     }
 
     fn sync(&mut self) -> Result<(), redb::Error> {
+        self.faults.await_engine();
         self.counters.sync()?;
         *self.faults.synced.lock().unwrap() = fs::read(&self.file)?;
         Ok(())
     }
 
     fn image(&mut self) -> Result<Image, redb::Error> {
+        self.faults.await_engine();
         self.faults.images_made.fetch_add(1, Ordering::Relaxed);
         if let Some(content) = self.faults.image.lock().unwrap().take() {
             let bytes = content.len() as u64;
@@ -174,6 +187,7 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
     }
 
     fn scan(&mut self) -> Result<Scan<redb::Error>, redb::Error> {
+        self.faults.await_engine();
         if self.faults.stays_damaged.load(Ordering::Relaxed) {
             return Ok(Scan::new(|_| Err(error_of(Fault::Damaged))));
         }
@@ -196,6 +210,7 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
     }
 
     fn reader(&mut self) -> Result<Self::Reader, redb::Error> {
+        self.faults.await_engine();
         self.counters.reader()
     }
 

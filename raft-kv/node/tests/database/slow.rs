@@ -165,3 +165,24 @@ async fn a_comparison_behind_a_slow_command_does_not_pass_on_old_hashes() {
 
     comparison_fails(node.control(), "could not be compared").await;
 }
+
+#[tokio::test]
+#[ignore = "slow; use cargo xtask test"]
+async fn a_database_may_await_its_engine() {
+    let cluster = Cluster::new(3);
+    for faults in &cluster.faults {
+        faults
+            .runtime
+            .set(tokio::runtime::Handle::current())
+            .unwrap();
+    }
+    let mut cluster = cluster.started().await;
+
+    cluster.stop(2).await;
+    cluster.compact(0).await;
+    cluster.start(2).await;
+
+    cluster.increment(2).await;
+    cluster.assert_equal().await;
+    cluster.stop_all().await;
+}

@@ -1,6 +1,7 @@
 //! The types of a `State` over the years: their shapes, edits and versions.
 
 mod edits;
+mod order;
 mod read_back;
 mod shapes;
 mod table;

@@ -347,6 +347,9 @@ impl<A: App> World<A> {
                 .then_some(ticks_in(tuning.election_timeout * REPLACE_AFTER_TIMEOUTS)),
             compare_ticks: A::HAS_SESSIONS
                 .then_some(ticks_in(tuning.election_timeout * COMPARE_TIMEOUTS)),
+            // A real store does not check its replay. Here it does in half of the starts, so that
+            // all kinds of faults can show a false alarm.
+            build: (self.setup.has_database || seed.is_multiple_of(2)).then(Default::default),
             ..ReplicaConfig::new(self.core_config(seed))
         }
     }

@@ -124,6 +124,10 @@ impl<S: StateMachine> StateMachine for Observed<S> {
         Self::new(self.inner.empty(), self.hash)
     }
 
+    fn activate(&mut self) {
+        self.inner.activate();
+    }
+
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
         self.inner.restore(at, from)
     }

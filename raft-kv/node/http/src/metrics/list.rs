@@ -369,7 +369,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_diverged_members"],
-        "Members whose outputs or state differ from those of this node",
+        "Members whose outputs or state differ from those of this node; 1 if only its own replay differs",
         |all| one(all.node.diverged_members as u64),
     ),
     gauge(

@@ -11,8 +11,26 @@ mod tests;
 mod value;
 
 pub use scan::{Scanned, StateScan, hash_of_snapshot};
-pub(crate) use shape::Shape;
-pub(crate) use value::hash_value;
+pub(crate) use shape::{Shape, hash_identity, part_hashes};
+pub(crate) use value::{hash_value, is_unordered};
+
+/// The code that computes the outputs of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Build {
+    /// Identifies the executable, and the state machine in it.
+    pub id: u64,
+    /// See [`StateMachine::output_shape`](crate::StateMachine::output_shape).
+    pub output_shape: Vec<u64>,
+}
+
+impl Build {
+    /// Whether each output of an earlier build would have the same hash in this one.
+    #[must_use]
+    pub fn has_output_shape_of(&self, earlier: &Self) -> bool {
+        let mut parts = earlier.output_shape.iter();
+        parts.all(|part| self.output_shape.contains(part))
+    }
+}
 
 /// Numbers with well-mixed bits. A change of them would change every state hash, also those in
 /// snapshots.

@@ -7,7 +7,7 @@
 //! Any edit could hide there, so such a type has a shape of its own in each build of the program.
 
 use std::any::{TypeId, type_name};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::fs::File;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -20,7 +20,7 @@ use serde::de::value::{MapDeserializer, StrDeserializer, U32Deserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
 use serde::forward_to_deserialize_any;
 
-use super::value::{is_unordered, pair, text};
+use super::value::{is_index_map, is_unordered, pair, text};
 
 /// What the `Deserialize` of a type reveals about it.
 #[derive(Clone, Debug)]
@@ -60,6 +60,63 @@ impl Shape {
     }
 }
 
+/// Hashes each part of a type, together with the names and positions that lead to it.
+///
+/// If a later type has all these hashes too, the old values keep their hashes. So an enum may get
+/// variants. A part that cannot be traced counts as unchanged.
+pub(crate) fn part_hashes<T: DeserializeOwned>() -> Vec<u64> {
+    /// Types that contain each other have very many paths.
+    const PARTS_MAX: usize = 1024;
+
+    let mut hashes = BTreeSet::new();
+    // Each path has the parts along it, with their hashes.
+    let mut paths = VecDeque::from([(Vec::new(), Vec::<(Part, u64)>::new())]);
+
+    while hashes.len() < PARTS_MAX
+        && let Some((path, mut ancestors)) = paths.pop_front()
+    {
+        let parent_hash = ancestors.last().map_or(0, |(_, hash)| *hash);
+        let Some(part) = trace_part::<T>(&path) else {
+            hashes.insert(pair(parent_hash, 0));
+            continue;
+        };
+
+        let step = match ancestors.last().map(|(parent, _)| parent.kind) {
+            Some(PartKind::Struct | PartKind::Enum) => text(part.name),
+            _ => path.last().map_or(0, |position| *position as u64),
+        };
+        let hash = pair(
+            pair(parent_hash, step),
+            pair(part.kind as u64, part.fixed_children),
+        );
+        hashes.insert(hash);
+
+        let is_same =
+            |(other, _): &(Part, u64)| (other.field, other.visitor) == (part.field, part.visitor);
+        if !ancestors.iter().any(is_same) {
+            ancestors.push((part, hash));
+            for child in 0..part.children {
+                paths.push_back(([&path[..], &[child]].concat(), ancestors.clone()));
+            }
+        }
+    }
+    hashes.into_iter().collect()
+}
+
+/// The part at the end of a path. None if it cannot be traced.
+fn trace_part<T: DeserializeOwned>(path: &[usize]) -> Option<Part> {
+    let tracer = Tracer {
+        path,
+        field: 0,
+        name: "",
+    };
+    // The program's code may not expect a sample.
+    match catch_unwind(|| T::deserialize(tracer).err()) {
+        Ok(Some(Stop::At(part))) => Some(part),
+        _ => None,
+    }
+}
+
 /// All parts of a type. None for each that cannot be traced.
 fn trace<T: DeserializeOwned>() -> Vec<Option<Part>> {
     let mut parts = Vec::new();
@@ -67,13 +124,7 @@ fn trace<T: DeserializeOwned>() -> Vec<Option<Part>> {
     let mut paths = vec![Vec::new()];
 
     while let Some(path) = paths.pop() {
-        let tracer = Tracer {
-            path: &path,
-            field: 0,
-            name: "",
-        };
-        // The program's code may not expect a sample.
-        let Ok(Some(Stop::At(part))) = catch_unwind(|| T::deserialize(tracer).err()) else {
+        let Some(part) = trace_part::<T>(&path) else {
             parts.push(None);
             continue;
         };
@@ -88,20 +139,20 @@ fn trace<T: DeserializeOwned>() -> Vec<Option<Part>> {
 }
 
 /// Identifies a type in this build of the program.
-fn hash_identity<T: 'static>() -> u64 {
+pub(crate) fn hash_identity<T: 'static>() -> u64 {
     static EXECUTABLE: LazyLock<u64> = LazyLock::new(|| hash_executable().unwrap_or_default());
 
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     hasher.hash_one((*EXECUTABLE, TypeId::of::<T>()))
 }
 
-/// The start of the file has the linker's id of the build, and the sizes of all segments.
+/// The start of the file has the code, and often the linker's id of the build. The debug
+/// information after it can be much larger.
 fn hash_executable() -> io::Result<u64> {
-    let mut start = Vec::new();
-    File::open(env::current_exe()?)?
-        .take(64 << 10)
-        .read_to_end(&mut start)?;
-    Ok(text(start))
+    let mut start = File::open(env::current_exe()?)?.take(32 << 20);
+    let mut checksum = crc32c::Crc32cWriter::new(io::sink());
+    io::copy(&mut start, &mut checksum)?;
+    Ok(checksum.crc32c().into())
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -109,20 +160,28 @@ fn hash_executable() -> io::Result<u64> {
 enum Stop {
     At(Part),
     Refused,
+    /// The type has no such value, such as a variant with this number.
+    InvalidValue,
 }
 
 impl de::Error for Stop {
     fn custom<T: Display>(_: T) -> Self {
         Self::Refused
     }
+
+    fn invalid_value(_: de::Unexpected<'_>, _: &dyn de::Expected) -> Self {
+        Self::InvalidValue
+    }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct Part {
     field: u64,
     name: Name,
     kind: PartKind,
     children: usize,
+    /// Identifies the children, unless a new child would leave all old values as they are.
+    fixed_children: u64,
     visitor: Name,
 }
 
@@ -144,6 +203,7 @@ enum PartKind {
     Map,
     Struct,
     Enum,
+    IndexMap,
 }
 
 type Name = &'static str;
@@ -159,14 +219,19 @@ struct Tracer<'a> {
 }
 
 impl<'a> Tracer<'a> {
-    fn stop<V>(self, kind: PartKind, children: usize) -> Stop {
-        Stop::At(Part {
+    fn part<V>(self, kind: PartKind, children: usize) -> Part {
+        Part {
             field: self.field,
             name: self.name,
             kind,
             children,
+            fixed_children: children as u64,
             visitor: type_name::<V>(),
-        })
+        }
+    }
+
+    fn stop<V>(self, kind: PartKind, children: usize) -> Stop {
+        Stop::At(self.part::<V>(kind, children))
     }
 
     /// Enters the next child on the path, or stops at this part. `V` is its visitor.
@@ -182,10 +247,16 @@ impl<'a> Tracer<'a> {
     }
 
     fn enter_named<V>(self, kind: PartKind, names: Names) -> Result<Child<'a>, Stop> {
+        let siblings = names.iter().map(text).fold(0, u64::wrapping_add);
+        if self.path.is_empty() {
+            return Err(Stop::At(Part {
+                fixed_children: siblings,
+                ..self.part::<V>(kind, names.len())
+            }));
+        }
+
         let mut child = self.enter::<V>(kind, names.len())?;
         child.name = names.get(child.position).ok_or(Stop::Refused)?;
-
-        let siblings = names.iter().map(text).fold(0, u64::wrapping_add);
         child.tracer.field = pair(siblings, text(child.name));
         child.tracer.name = child.name;
         Ok(child)
@@ -268,7 +339,12 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
-        visitor.visit_map(self.enter::<V>(PartKind::Map, 2)?)
+        let kind = if is_index_map::<V::Value>() {
+            PartKind::IndexMap
+        } else {
+            PartKind::Map
+        };
+        visitor.visit_map(self.enter::<V>(kind, 2)?)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -286,8 +362,24 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         variants: Names,
         visitor: V,
     ) -> Result<V::Value, Stop> {
-        visitor.visit_enum(self.enter_named::<V>(PartKind::Enum, variants)?)
+        match self.enter_named::<V>(PartKind::Enum, variants) {
+            Ok(variant) => visitor.visit_enum(variant),
+            Err(Stop::At(mut part)) => {
+                // A new name with an alias is a renamed variant, whose values have other hashes.
+                if !has_aliases(variants, visitor) {
+                    part.fixed_children = 0;
+                }
+                Err(Stop::At(part))
+            }
+            Err(stop) => Err(stop),
+        }
     }
+}
+
+/// serde lists aliases like names, so such an enum has more names than variants.
+fn has_aliases<'de>(names: Names, visitor: impl Visitor<'de>) -> bool {
+    let last = U32Deserializer::new(names.len().saturating_sub(1) as u32);
+    matches!(visitor.visit_enum(last), Err(Stop::InvalidValue))
 }
 
 impl<'de> de::VariantAccess<'de> for Tracer<'_> {

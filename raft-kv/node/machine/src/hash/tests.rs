@@ -235,3 +235,77 @@ fn a_state_that_begins_to_leave_out_a_default_has_another_format() {
     assert_ne!(old.content_hash(), new.content_hash());
     assert_ne!(old.hash_format(), new.hash_format());
 }
+
+#[allow(dead_code, reason = "the types are only traced")]
+mod outputs {
+    use serde::Deserialize;
+    use serde::de::DeserializeOwned;
+
+    use crate::hash::{Build, part_hashes};
+
+    #[derive(Deserialize)]
+    enum Reply {
+        Done(u8),
+        Moved { to: String },
+    }
+
+    #[derive(Deserialize)]
+    enum Extended {
+        Refused,
+        Copied { to: u8 },
+        All(Vec<Self>),
+        Done(u64),
+        Moved { to: String },
+    }
+
+    #[derive(Deserialize)]
+    enum Renamed {
+        #[serde(alias = "Done")]
+        Finished(u8),
+        Moved {
+            to: String,
+        },
+    }
+
+    #[derive(Deserialize)]
+    enum WithField {
+        Done(u8),
+        Moved { to: String, since: u8 },
+    }
+
+    #[derive(Deserialize)]
+    #[serde(tag = "kind")]
+    enum Tagged {
+        Done,
+    }
+
+    fn are_compared<Old: DeserializeOwned, New: DeserializeOwned>() -> bool {
+        let build = |output_shape| Build {
+            id: 0,
+            output_shape,
+        };
+        build(part_hashes::<New>()).has_output_shape_of(&build(part_hashes::<Old>()))
+    }
+
+    #[test]
+    fn a_replay_is_compared_while_old_values_keep_their_hashes() {
+        assert!(are_compared::<Reply, Extended>());
+        assert!(are_compared::<Result<u8, Reply>, Result<u8, Extended>>());
+        assert!(are_compared::<Renamed, Renamed>());
+        assert!(are_compared::<Tagged, Tagged>());
+
+        assert!(!are_compared::<Reply, Result<Reply, u8>>());
+        assert!(!are_compared::<(u8, String), (String, u8)>());
+        assert!(!are_compared::<Reply, Renamed>());
+        assert!(!are_compared::<Reply, WithField>());
+        assert!(!are_compared::<Tagged, Reply>());
+        assert!(!are_compared::<u8, Option<u8>>());
+        assert!(!are_compared::<(u8, u8), (u8, u8, u8)>());
+    }
+
+    /// Otherwise, an upgrade of the toolkit would leave its replay unchecked.
+    #[test]
+    fn the_hashes_of_a_shape_do_not_change() {
+        assert_eq!(part_hashes::<Reply>(), [0]);
+    }
+}

@@ -1,8 +1,8 @@
 //! Hashes a value by its meaning, whatever its encoding is.
 //!
-//! The order of a list counts. That of fields, of a map and of a set does not, and neither does the
-//! width of a number. A field that is zero, empty or `None` counts as absent, so a type can get such
-//! a field without a change of its hashes. Of a JSON value, only `null` does.
+//! The order of a list or an `IndexMap` counts. That of fields, of other maps and of a set does not,
+//! and neither does the width of a number. A field that is zero, empty or `None` counts as absent,
+//! so a type can get such a field without a change of its hashes. Of a JSON value, only `null` does.
 
 use std::any::type_name;
 use std::fmt::Error;
@@ -30,7 +30,7 @@ pub(crate) fn hash_value(value: &impl Serialize, shape: &Shape) -> Option<u64> {
 ///
 /// serde writes a set like a list, so only the name of the type tells them apart. A
 /// [`StateScan`](super::StateScan) notices the sets that this misses.
-pub(super) fn is_unordered<T>() -> bool {
+pub(crate) fn is_unordered<T>() -> bool {
     const TYPES: [&str; 4] = ["::HashSet", "::HashMap", "::BTreeSet", "::BinaryHeap"];
     const MODULES: [&str; 2] = ["std::collections::hash::", "hashbrown::"];
 
@@ -47,6 +47,18 @@ pub(super) fn is_unordered<T>() -> bool {
         TYPES.iter().any(|name| path.ends_with(name))
             || MODULES.iter().any(|module| path.starts_with(module))
     })
+}
+
+/// Whether this is a map that keeps the order in which its keys were inserted.
+pub(super) fn is_index_map<T>() -> bool {
+    let name = type_name::<T>();
+    // The compiler decides the usual cases.
+    if name.starts_with("&alloc::") || name.starts_with("&std::") {
+        return false;
+    }
+    name.split('<')
+        .next()
+        .is_some_and(|path| path.ends_with("::IndexMap"))
 }
 
 #[inline]
@@ -237,6 +249,22 @@ impl<'a> Serializer for Hasher<'a> {
         _: usize,
     ) -> Result<Parts<'a>, Error> {
         Ok(Self::of_field(self.shape, variant).parts(text(variant)))
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self,
+        entries: I,
+    ) -> Hashed {
+        let has_order = is_index_map::<I>();
+        let mut parts = self.parts(MAP);
+        for (key, value) in entries {
+            let mut key = key.serialize(self)?;
+            if has_order {
+                key = pair(parts.hash, key);
+            }
+            parts.insert(key, value.serialize(self)?);
+        }
+        Ok(parts.hash)
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Hashed {

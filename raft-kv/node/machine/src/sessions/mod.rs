@@ -20,9 +20,9 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use raft_core::{Index, LogId, Term};
-use raft_node_protocol::SessionReply;
-use raft_node_protocol::release::{FormatVersions, Release};
+use raft_node_protocol::release::{FormatVersions, Release, TOOLKIT_VERSION_MAX};
 use raft_node_protocol::wire::{self, Encoded, Sender};
+use raft_node_protocol::{SessionReply, StateKind};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
@@ -297,7 +297,10 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
             }
             EntryContent::ToolkitVersion(version) => {
                 let version_max = self.release().toolkit_version_max;
-                self.table.raise_toolkit_version(at, version, version_max)
+                let reply = self.table.raise_toolkit_version(at, version, version_max)?;
+                self.machine
+                    .set_toolkit_version(self.table.toolkit_version());
+                Ok(reply)
             }
         }
     }
@@ -308,7 +311,11 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
     }
 
     fn release(&self) -> Release {
-        self.machine.release()
+        let mut release = self.machine.release();
+        if S::KIND == StateKind::Machine {
+            release.toolkit_version_max = release.toolkit_version_max.max(TOOLKIT_VERSION_MAX);
+        }
+        release
     }
 
     fn version(&self) -> u16 {
@@ -365,9 +372,15 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
         Self::new(self.machine.empty(), self.table.settings())
     }
 
+    fn activate(&mut self) {
+        self.machine.activate();
+    }
+
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()> {
         self.restore_sessions(at, from)?;
         self.machine.restore(at, from)?;
+        self.machine
+            .set_toolkit_version(self.table.toolkit_version());
 
         // The snapshot replaces the command that raised the version, at which this node would stop.
         let version = self.machine.version();

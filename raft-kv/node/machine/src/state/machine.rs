@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::State;
 use super::encoding::{Subject, decode, encode, skipped_bytes, verify};
-use crate::hash::{ItemHash, Kind, Shape, hash_value};
+use crate::hash::{ItemHash, Kind, Shape, hash_value, part_hashes};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
 /// The last byte of a command for the state.
@@ -32,12 +32,19 @@ const KEEP_COMMANDS: &str = "A new command needs a new `VERSION`. Old commands a
 /// shortest election timeout is a second by default.
 const ENCODE_MAX: Duration = Duration::from_millis(250);
 
+/// A conversion is repeated until it has read this much. A map with two keys needs many repeats to
+/// show that its order is random.
+const CONVERTED_BYTES: usize = 1 << 20;
+const REPEATS_MAX: usize = 24;
+
 /// The state machine of a [`State`]. `raft-kv-sim` can test it in simulated clusters.
 #[derive(Debug)]
 pub struct Machine<T> {
     state: T,
     /// The version in force. It rises when all members support the next one.
     version: u16,
+    /// How snapshots are encoded, by the toolkit version in force.
+    snapshot_subject: Subject,
     /// The hash of the last output.
     output_hash: u64,
     hash_format: u64,
@@ -71,7 +78,30 @@ impl OldState<'_> {
     /// # Errors
     /// This type would lose or change a part of the state.
     pub fn decode<Old: Serialize + DeserializeOwned>(&self) -> Result<Old, StateError> {
-        decode(Subject::State, self.encoded)
+        decode(Subject::of_stored_state::<Old>(self.encoded), self.encoded)
+    }
+
+    /// Calls [`State::convert`] several times. Each decoded `HashMap` has another order, so this
+    /// finds a conversion that keeps that order.
+    pub(super) fn convert<T: State>(&self, shape: &Shape) -> Result<T, StateError> {
+        let state = T::convert(self)?;
+        let hash = hash_value(&state, shape);
+        let is_equal = |copy: Result<T, _>| copy.is_ok_and(|copy| hash_value(&copy, shape) == hash);
+
+        let repeats = (CONVERTED_BYTES / self.encoded.len().max(1)).clamp(1, REPEATS_MAX);
+        if (0..repeats).all(|_| is_equal(T::convert(self))) {
+            return Ok(state);
+        }
+
+        // If even copies of one state differ, the conversion is not to blame.
+        let encoded = encode(Subject::State, &state)?;
+        if !(0..REPEATS_MAX).all(|_| is_equal(decode(Subject::State, &encoded))) {
+            return Ok(state);
+        }
+        Err(StateError::new(
+            "`convert` returns another state each time, so nodes would differ; \
+             sort what comes from a HashMap or a HashSet, and use no clock or random numbers",
+        ))
     }
 
     /// The error for a version that [`State::convert`] does not know.
@@ -157,6 +187,7 @@ impl<T: State> Default for Machine<T> {
         Self {
             state,
             version: 1,
+            snapshot_subject: Subject::UnmarkedState,
             output_hash: 0,
             hash_format: format.finish(),
             state_shape,
@@ -207,6 +238,16 @@ impl<T: State> StateMachine for Machine<T> {
         Release::new(RELEASE, T::VERSION)
     }
 
+    fn set_toolkit_version(&mut self, version: u8) {
+        if version >= 2 {
+            self.snapshot_subject = Subject::State;
+        }
+    }
+
+    fn output_shape(&self) -> Vec<u64> {
+        part_hashes::<T::Output>()
+    }
+
     fn version(&self) -> u16 {
         self.version
     }
@@ -235,8 +276,9 @@ impl<T: State> StateMachine for Machine<T> {
 
     fn snapshot(&self) -> StateSnapshot {
         let begun = Instant::now();
+        let subject = self.snapshot_subject;
         // Encoded now, because the state changes while the snapshot is written.
-        let state = encode(Subject::State, &self.state);
+        let state = encode(subject, &self.state);
         let took = begun.elapsed();
         if took > ENCODE_MAX {
             tracing::warn!(
@@ -251,7 +293,7 @@ impl<T: State> StateMachine for Machine<T> {
             out.write_all(&in_force.to_le_bytes())?;
             out.write_all(&T::VERSION.to_le_bytes())?;
             out.write_all(&state)?;
-            verify::<T>(Subject::State, &state).map_err(io::Error::other)
+            verify::<T>(subject, &state).map_err(io::Error::other)
         });
         snapshot.verifies_itself = true;
         snapshot
@@ -261,6 +303,7 @@ impl<T: State> StateMachine for Machine<T> {
         Self {
             state: T::default(),
             version: 1,
+            snapshot_subject: Subject::UnmarkedState,
             output_hash: 0,
             hash_format: self.hash_format,
             state_shape: self.state_shape.clone(),
@@ -279,7 +322,7 @@ impl<T: State> StateMachine for Machine<T> {
             encoded: &encoded,
         };
         let state = match version.cmp(&T::VERSION) {
-            Ordering::Less => T::convert(&old).map_err(|error| {
+            Ordering::Less => old.convert(&self.state_shape).map_err(|error| {
                 format!("the state of version {version} was not converted: {error}. {CONVERT}")
             }),
             Ordering::Equal => old

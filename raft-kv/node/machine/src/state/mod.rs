@@ -43,7 +43,9 @@ pub use machine::{Machine, OldState, StateError};
 /// | rename a field or a variant | read with `#[serde(alias = "old")]`, but not inside `flatten`, `tag` or `untagged` |
 /// | remove a field or a variant | refused if it occurs, unless the field is `None` |
 /// | wrap a type in an `Option` or a newtype | read |
-/// | change the width of a number, or the kind of a map or set | read if every value fits |
+/// | change the width of a number | read if every value fits |
+/// | `HashMap` to `BTreeMap`, `HashSet` to `BTreeSet`, or back | read |
+/// | one of those to a `Vec`, an `IndexMap` or another collection | refused in the state, unless [`convert`](Self::convert) chooses the order |
 /// | any other type, such as a set for a list, or a float for an integer | refused |
 ///
 /// No encoding can notice a new meaning of the same data:
@@ -64,6 +66,8 @@ pub use machine::{Machine, OldState, StateError};
 ///    at different times, and a node without a snapshot begins with the new default. So the
 ///    converted state must always be the one that the new program reaches with the same commands.
 ///    [`assert_convertible`] tests this, with the old type in a module of its own.
+///    That holds for bug fixes too, so give a changed rule a new command. A new build refuses to
+///    start if a command in its log has another output than before.
 ///
 /// Then restart one node after the other with the new program. New commands wait until all members
 /// run it, also learners and members that are down. If one takes longer than its timeout, it fails
@@ -71,7 +75,7 @@ pub use machine::{Machine, OldState, StateError};
 /// old programs could not read them. Afterwards each node takes one. So a version has to convert
 /// only the one before it, and those of the backups that you keep.
 ///
-/// `GUIDE.md` of `raft-node` shows a second version of a program, and a test of the upgrade.
+/// The guide of `raft-node` shows a second version of a program, and a test of the upgrade.
 pub trait State: Default + Serialize + DeserializeOwned + Send + 'static {
     /// What can be done with the state. Make it an enum, even with one variant: no other type can
     /// get new commands later.
@@ -100,6 +104,9 @@ pub trait State: Default + Serialize + DeserializeOwned + Send + 'static {
     }
 
     /// Converts the state of an older version. The default decodes it as the present type.
+    ///
+    /// The node calls it several times, and refuses results that differ. So sort what you take
+    /// from a `HashMap` or a `HashSet`.
     ///
     /// # Errors
     /// The node does not start, and changes nothing.

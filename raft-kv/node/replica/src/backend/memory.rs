@@ -118,7 +118,8 @@ impl<M: StateMachine> Backend for MemoryBackend<M> {
         self.machine.empty()
     }
 
-    fn install(&mut self, state: M) -> M {
+    fn install(&mut self, mut state: M) -> M {
+        state.activate();
         mem::replace(&mut self.machine, state)
     }
 

@@ -1,17 +1,49 @@
 //! Applies committed entries, and answers the requests that wait for them.
 
+use std::collections::VecDeque;
 use std::task::Poll;
 use std::time::Duration;
 
-use raft_core::{Entry, Payload};
+use raft_core::{Entry, FetchJob, Payload};
 use raft_node_protocol::release::FormatVersions;
 
 use super::Replica;
 use crate::parts::announcer::announce_members;
 use crate::parts::unapplied::Task;
-use crate::{Action, Applied, Backend};
+use crate::{Action, Applied, Backend, DiskEvent, Exit};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
+    /// Replays the log if another build has applied it before. Call this before the node connects
+    /// to others, and drop the replica if it has a [`divergence`](Self::divergence) afterwards. It
+    /// has changed nothing by then, because all actions wait for the node loop.
+    ///
+    /// # Errors
+    /// An entry cannot be read or applied.
+    pub fn replay_after_upgrade(
+        &mut self,
+        mut fetch: impl FnMut(FetchJob) -> DiskEvent<B>,
+    ) -> Result<(), Exit> {
+        let mut waiting = VecDeque::new();
+        while self.comparisons.replay.delays_start() {
+            match self.next_action() {
+                Some(Action::Fetch(job)) => fetch(job).pass_to(self)?,
+                Some(Action::Fatal(why)) => return Err(why.into()),
+                Some(action) => waiting.push_back(action),
+                None => {
+                    // Nothing else needs the time, so the clock does not advance.
+                    if !self.apply_next(&|| Duration::ZERO) {
+                        break;
+                    }
+                }
+            }
+        }
+
+        self.unapplied.end_round();
+        waiting.append(&mut self.actions);
+        self.actions = waiting;
+        Ok(())
+    }
+
     /// Does the next task for the state machine, or a part of it. Returns false if there is none,
     /// if it waits for the disk, or if this round has no more time. `now` is the clock of
     /// [`Replica::advance`].
@@ -82,6 +114,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.local.applied = at.index;
         self.local.applied_term = at.term;
         self.local.hashes.add_entry(entry, &applied, &self.backend);
+        self.comparisons
+            .replay
+            .compare(&self.local, &mut self.actions);
 
         match (&entry.payload, applied) {
             (Payload::Command(_), Applied::Output { output, .. }) => {

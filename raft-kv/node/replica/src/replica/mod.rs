@@ -121,6 +121,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     pub fn stop(&mut self) {
         if !self.local.stopped {
             self.fail_requests();
+            self.comparisons
+                .replay
+                .record(&self.local, &mut self.actions);
             self.local.stopped = true;
         }
     }

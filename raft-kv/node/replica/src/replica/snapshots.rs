@@ -46,6 +46,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return self.end_snapshot(head.snapshot.last, None);
         }
 
+        let recorded = self.local.core().status().snapshot;
+        self.local.hashes.begin_snapshot(recorded.index);
         self.take_snapshot(head, garbage);
     }
 

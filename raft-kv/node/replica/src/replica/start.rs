@@ -7,6 +7,7 @@ use raft_core::{
     Boot, ClusterId, Config, ConfigError, DiskSummary, HardState, Identity, Index, LogId, MemberId,
     Membership, Raft, RecoverError, Snapshot, StateMachineKind, Term,
 };
+use raft_node_machine::hash::Build;
 use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
 
 use super::{
@@ -17,8 +18,10 @@ use super::{
 use crate::bootstrap::{Bootstrap, InitialMembersError, NodeAddresses};
 use crate::fetch::{FetchConfig, Requester};
 use crate::parts::announcer::announce_members;
+use crate::parts::comparison::replay::ReplayCheck;
 use crate::parts::local_node::{LocalNode, Member, Phase};
 use crate::ticks::ticks_in;
+use crate::wire::RecordedOutputs;
 use crate::{Backend, Defragmentation};
 
 /// How long a voter has to be silent by default, before a standby replaces it.
@@ -49,6 +52,8 @@ pub struct ReplicaConfig {
     /// The shortest time between two entries with which a leader lets all members hash their
     /// states, in ticks. None for a backend without sessions, which could not apply them.
     pub compare_ticks: Option<u64>,
+    /// The code of the application. With it, the node compares a replay with its earlier outputs.
+    pub build: Option<Build>,
     /// The limits of fetching data from other members.
     pub fetch: FetchConfig,
 }
@@ -72,6 +77,7 @@ impl ReplicaConfig {
             replace_after_ticks: ticks_in(REPLACE_AFTER),
             readmit_after_ticks: None,
             compare_ticks: None,
+            build: None,
             fetch: FetchConfig::new(heartbeat_ticks),
         }
     }
@@ -129,9 +135,20 @@ pub struct FormedDisk {
     /// The newest membership that was known to be committed, with its index. After damage, the log
     /// may lack it.
     pub recorded_members: Option<(Index, Membership)>,
+    /// The hashes of the outputs before this start.
+    pub recorded_outputs: Option<RecordedOutputs>,
 }
 
 impl FormedDisk {
+    /// Whether the log contains this entry.
+    pub(crate) fn has_entry(&self, id: LogId) -> bool {
+        let start = self
+            .term_starts
+            .iter()
+            .rfind(|(first, _)| *first <= id.index);
+        id.index <= self.last && start.is_some_and(|&(_, term)| term == id.term)
+    }
+
     /// Whether the newest membership has only one voter.
     #[must_use]
     pub fn has_one_voter(&self) -> bool {
@@ -183,8 +200,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             member,
             boot,
             origin,
-            disk,
+            mut disk,
         } = start;
+        let replay = match (&config.build, &mut disk) {
+            (Some(build), Some(disk)) => ReplayCheck::new(build, disk),
+            _ => ReplayCheck::default(),
+        };
 
         let mut identity = Identity {
             cluster: ClusterId::UNKNOWN,
@@ -233,21 +254,27 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         local.hashes.restart(local.applied);
 
         let mut replica = Self::new(local, backend, file);
+        replica.comparisons.replay = replay;
+        replica
+            .comparisons
+            .replay
+            .compare(&replica.local, &mut replica.actions);
         replica
             .addresses
             .start(addresses, &replica.local, &mut replica.actions);
 
         if let Some((file, snapshot)) = found {
-            replica.set_snapshot_interval_factor(file);
-            // The log no longer has the entry of this membership, so applying it will not announce
-            // the members.
-            announce_members(
-                snapshot.membership_at.index,
-                &snapshot.membership,
-                &mut replica.actions,
-            );
+            replica.start_from_snapshot(file, &snapshot);
         }
         Ok(replica)
+    }
+
+    fn start_from_snapshot(&mut self, file: SnapshotFile, snapshot: &Snapshot) {
+        self.set_snapshot_interval_factor(file);
+        // The log no longer has the entry of this membership, so applying it will not announce the
+        // members.
+        let at = snapshot.membership_at.index;
+        announce_members(at, &snapshot.membership, &mut self.actions);
     }
 
     /// `backend` has the state of `snapshot`.

@@ -1,6 +1,8 @@
-//! The message with which members compare their outputs and states.
+//! The message with which members compare their outputs and states, and the record with which a
+//! node compares its outputs after a restart.
 
 use bytes::Bytes;
+use raft_node_machine::hash::Build;
 use raft_node_protocol::wire::packed::{self, append, unpack};
 use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 use serde::{Deserialize, Serialize};
@@ -61,4 +63,32 @@ pub fn encode_hash_report(report: &HashReport) -> Bytes {
 pub fn decode_hash_report(body: Bytes) -> Result<HashReport, DecodeError> {
     let what = "hash report";
     unpack(what, &Reader::new(what, body)?.rest_taken(), HASHES_MAX)
+}
+
+/// The hashes of a node's own outputs, as it keeps them for its next start.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RecordedOutputs {
+    pub cluster: [u8; 16],
+    /// The code that has computed the outputs.
+    pub build: Build,
+    /// The term of the entry of the last sum.
+    pub last_term: u64,
+    /// Like [`HashReport::outputs`], and also with the sums at recent snapshots.
+    #[serde(deserialize_with = "packed::list")]
+    pub sums: Vec<(u64, u64)>,
+}
+
+/// Encodes the content of the file `outputs`.
+#[must_use]
+pub fn encode_recorded_outputs(outputs: &RecordedOutputs) -> Vec<u8> {
+    append(vec![VERSION], outputs)
+}
+
+/// Decodes the content of the file `outputs`.
+///
+/// # Errors
+/// What is wrong with the bytes.
+pub fn decode_recorded_outputs(bytes: Bytes) -> Result<RecordedOutputs, DecodeError> {
+    let what = "record of outputs";
+    unpack(what, &Reader::new(what, bytes)?.rest_taken(), HASHES_MAX)
 }

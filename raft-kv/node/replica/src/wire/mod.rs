@@ -29,7 +29,10 @@ pub use envelope::{decode_envelope, encode_envelope};
 pub use fetch::{
     BlockId, FetchMessage, FetchRequest, FetchRequestId, FetchResponse, decode_fetch, encode_fetch,
 };
-pub use hashes::{Difference, HashReport, decode_hash_report, encode_hash_report};
+pub use hashes::{
+    Difference, HashReport, RecordedOutputs, decode_hash_report, decode_recorded_outputs,
+    encode_hash_report, encode_recorded_outputs,
+};
 pub use inventory::{
     EntryRun, INVENTORY_MAX, Inventory, ListedSnapshot, decode_inventory, encode_inventory,
 };

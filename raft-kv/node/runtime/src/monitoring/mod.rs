@@ -125,7 +125,7 @@ pub struct NodeMetrics {
     pub tasks: Vec<TaskMetrics>,
     /// Whether the node still lacks entries that it has lost to damage.
     pub lacks_entries: bool,
-    /// The number of members that differ from this node.
+    /// The number of members that differ from this node, or 1 if only its replay differs.
     pub diverged_members: usize,
     /// The newest entry after which its state was compared with that of another member.
     pub compared_index: u64,

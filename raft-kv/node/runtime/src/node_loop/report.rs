@@ -291,7 +291,7 @@ impl<S: Service> NodeLoop<S> {
             damaged_files: self.damage.unrepaired(),
             hanging_seconds: self.watchdog.hanging_seconds(),
             tasks: self.failures.metrics(&self.damage),
-            diverged_members: replica.divergence().map_or(0, |it| it.members.len()),
+            diverged_members: replica.divergence().map_or(0, |it| it.members.len().max(1)),
             compared_index: replica.states_compared().0,
             is_comparable: replica.is_comparable(),
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),

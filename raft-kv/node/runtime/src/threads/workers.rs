@@ -92,7 +92,8 @@ fn run_job<T: Backend>(
     stopping: &AtomicBool,
 ) {
     let is_cancelled = || stopping.load(Ordering::Relaxed);
-    if is_cancelled() {
+    // A stopping node records its last outputs.
+    if is_cancelled() && !matches!(job, WorkerJob::RecordOutputs(_)) {
         return;
     }
 

@@ -163,7 +163,7 @@ impl<'a> Upgrade<'a> {
             session.run(transcript::BACKUPS)?;
         } else {
             self.cluster
-                .announce("  no backup: raft-cli 0.1.0 cannot verify this cluster version");
+                .announce("  no backup: raft-cli 0.1.0 cannot verify this format");
         }
 
         self.cluster.local.insert(JOINING)?;
@@ -175,16 +175,18 @@ impl<'a> Upgrade<'a> {
     }
 
     /// Whether this raft-cli can back up the cluster. Release 0.1.0 rejects the backup of a store
-    /// whose cluster version is above 1.
+    /// whose cluster version is above 1, and any backup whose toolkit version is above 1.
     fn can_back_up(&self, cli: Release) -> Result<bool> {
-        let (Old, Load::Store(_)) = (cli, self.load) else {
-            return Ok(true);
-        };
-
         let client = Client::new(&self.old.client, self.cluster.local.endpoints());
-        let release = client.run(&["--version"])?.success()?;
-        let version = number(&self.cluster.admin("status")?, "/cluster_version")?;
-        Ok(release.trim() != "raft-cli 0.1.0" || version == 1)
+        if matches!(cli, New) || client.run(&["--version"])?.success()?.trim() != "raft-cli 0.1.0" {
+            return Ok(true);
+        }
+
+        let mut versions = self.status_field("toolkit_version")?;
+        if let Load::Store(_) = self.load {
+            versions.extend(self.status_field("cluster_version")?);
+        }
+        Ok(versions.iter().all(|version| *version == 1))
     }
 
     /// Fails if a node could not take a snapshot. Release 0.1.0 also reports a failure if it has

@@ -8,21 +8,36 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cbor4ii::core::marker;
 
-use super::Error;
 use super::reader::{Names, Reader, Token};
+use super::{Error, MAP, Subject};
 
 /// The bytes of a key and of its value.
 type Entry<'a> = [&'a [u8]; 2];
 
-pub(super) enum Comparer {
-    /// All stored fields and names must be there again.
-    Strict,
-    /// A field that is `None` may be gone, and an alias may have become another name of the same
-    /// struct or enum. Contains the names that the decoder has met.
-    AfterEdit(BTreeSet<Names>),
+pub(super) struct Comparer {
+    subject: Subject,
+    /// After an edit, the names that the decoder has met.
+    names: Option<BTreeSet<Names>>,
 }
 
 impl Comparer {
+    /// All stored fields and names must be there again.
+    pub(super) fn strict(subject: Subject) -> Self {
+        Self {
+            subject,
+            names: None,
+        }
+    }
+
+    /// A field that is `None` may be gone, and an alias may have become another of the `names` of
+    /// the same struct or enum.
+    pub(super) fn after_edit(subject: Subject, names: BTreeSet<Names>) -> Self {
+        Self {
+            subject,
+            names: Some(names),
+        }
+    }
+
     /// Returns the first loss or change as an error.
     pub(super) fn compare(&self, stored: &[u8], read: &[u8]) -> Result<(), Error> {
         if stored == read {
@@ -35,10 +50,20 @@ impl Comparer {
             (_, Token::Skipped) => Ok(()),
             (Token::Some, Token::Some) => self.compare(stored.0, read.0),
             (Token::List, Token::List) => self.compare_lists(&stored.values()?, &read.values()?),
+            // Each node has written its own snapshot. A command has the same order on all nodes.
+            (Token::Set, Token::List) | (Token::UnorderedMap, Token::Map)
+                if matches!(self.subject, Subject::State | Subject::UnmarkedState)
+                    && !stored.starts_with(marker::BREAK) =>
+            {
+                Err(Error::new(
+                    "the stored order of this set or map is accidental, and its new type may keep \
+                     it, so nodes would differ; decode the old type, and sort its elements",
+                ))
+            }
             (Token::Set, Token::Set | Token::List) => {
                 self.compare_sets(&stored.values()?, &read.values()?)
             }
-            (Token::Map, Token::Map) => {
+            (Token::Map | Token::UnorderedMap, Token::Map | Token::UnorderedMap) => {
                 self.compare_maps(stored.values()?.as_chunks().0, read.values()?.as_chunks().0)
             }
             (Token::Float(old), Token::Float(new)) if old.is_nan() && new.is_nan() => Ok(()),
@@ -51,7 +76,7 @@ impl Comparer {
     /// Whether one struct or enum has both names.
     fn may_be_alias(&self, stored: &str, read: &str) -> bool {
         let has_both = |names: &Names| names.contains(&stored) && names.contains(&read);
-        matches!(self, Self::AfterEdit(types) if types.iter().any(has_both))
+        self.names.iter().flatten().any(has_both)
     }
 
     fn compare_lists(&self, stored: &[&[u8]], read: &[&[u8]]) -> Result<(), Error> {
@@ -118,10 +143,10 @@ impl Comparer {
                 self.compare(name, new_name).is_ok() && self.compare(value, new_value).is_ok()
             });
 
-            match (renamed, self) {
-                (Some(position), _) => _ = added.remove(position),
-                (None, Self::AfterEdit(_)) if value == [marker::NULL] => {}
-                (None, _) => return Err(Error::would_be_lost().at(Reader(name).name())),
+            match renamed {
+                Some(position) => _ = added.remove(position),
+                None if self.names.is_some() && value == [marker::NULL] => {}
+                None => return Err(Error::would_be_lost().at(Reader(name).name())),
             }
         }
         Ok(())
@@ -151,8 +176,11 @@ fn sorted_tokens<'a>(values: &[&'a [u8]]) -> Result<Vec<&'a [u8]>, Error> {
         while !reader.0.is_empty() {
             let start = reader;
             if !reader.consume(marker::BREAK) {
-                reader.token()?;
-                tokens.push(reader.since(start));
+                tokens.push(match reader.token()? {
+                    // A snapshot of toolkit version 1 lacks the tag.
+                    Token::UnorderedMap => &[MAP],
+                    _ => reader.since(start),
+                });
             }
         }
     }

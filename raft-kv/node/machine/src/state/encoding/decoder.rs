@@ -99,7 +99,7 @@ impl<'de> Decoder<'de> {
             Token::Text(text) => visitor.visit_borrowed_str(text),
             Token::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
             Token::Skipped => Err(Error::malformed()),
-            Token::Some | Token::List | Token::Set | Token::Map => {
+            Token::Some | Token::List | Token::Set | Token::Map | Token::UnorderedMap => {
                 unreachable!("the caller reads these")
             }
         }
@@ -110,7 +110,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.reader.consume(MAP) {
+        if self.reader.consume(MAP) || self.reader.consume_unordered_map() {
             self.elements(&[], |entries| visitor.visit_map(entries))
         } else if self.reader.consume(LIST) || self.reader.consume_set() {
             self.elements(&[], |elements| visitor.visit_seq(elements))

@@ -7,29 +7,32 @@ use cbor4ii::core::enc::{Encode, Write};
 use cbor4ii::core::{marker, types};
 use serde::{Serialize, ser};
 
-use super::{Depth, Error, LIST, MAP, SET, SKIPPED, SOME};
+use super::{Depth, Error, LIST, MAP, SET, SKIPPED, SOME, Subject, UNORDERED};
+use crate::hash::is_unordered;
 
 type Result<T = ()> = std::result::Result<T, Error>;
 
 pub(super) struct Encoder {
     out: Vec<u8>,
     depth: Depth,
+    marks_maps: bool,
     marks_skipped: bool,
 }
 
 impl Encoder {
     #[inline]
-    pub(super) fn new(capacity: usize, depth: Depth) -> Self {
-        Self::reusing(Vec::with_capacity(capacity), depth)
+    pub(super) fn new(capacity: usize, subject: Subject) -> Self {
+        Self::reusing(Vec::with_capacity(capacity), subject)
     }
 
     /// Overwrites a buffer.
     #[inline]
-    pub(super) fn reusing(mut out: Vec<u8>, depth: Depth) -> Self {
+    pub(super) fn reusing(mut out: Vec<u8>, subject: Subject) -> Self {
         out.clear();
         Self {
             out,
-            depth,
+            depth: subject.depth_max(),
+            marks_maps: subject == Subject::State,
             marks_skipped: false,
         }
     }
@@ -113,6 +116,15 @@ fn is_set<T>() -> bool {
     name.starts_with("&std::collections::hash::set::")
         || name.starts_with("&alloc::collections::btree::set::")
         || name.starts_with("&alloc::collections::binary_heap::")
+}
+
+/// Whether this map forgets the order in which its keys were inserted.
+fn is_unordered_map<T>() -> bool {
+    let name = type_name::<T>();
+    // The compiler decides the usual cases.
+    name.starts_with("&alloc::collections::btree::map::")
+        || name.starts_with("&std::collections::hash::map::")
+        || is_unordered::<T>()
 }
 
 /// Defines the methods for the types that CBOR has too.
@@ -222,6 +234,22 @@ impl ser::Serializer for &mut Encoder {
 
     fn serialize_map(self, _: Option<usize>) -> Result<Self> {
         self.open(MAP)
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self,
+        entries: I,
+    ) -> Result {
+        if self.marks_maps && is_unordered_map::<I>() {
+            self.out.extend_from_slice(&UNORDERED);
+        }
+
+        self.open(MAP)?;
+        for (key, value) in entries {
+            key.serialize(&mut *self)?;
+            value.serialize(&mut *self)?;
+        }
+        self.close(1)
     }
 
     fn serialize_struct(self, _: &str, _: usize) -> Result<Self> {

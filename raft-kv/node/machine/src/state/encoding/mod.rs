@@ -36,6 +36,8 @@ const LIST: u8 = 0x9f;
 const MAP: u8 = 0xbf;
 /// The CBOR tag 258, before the list of a set's elements.
 const SET: [u8; 3] = [0xd9, 0x01, 0x02];
+/// The CBOR tag 259, before a map whose type forgets the order in which keys were inserted.
+const UNORDERED: [u8; 3] = [0xd9, 0x01, 0x03];
 /// The value of a field that a type has, but does not write. It is never stored.
 const SKIPPED: u8 = 0xe0;
 
@@ -50,20 +52,35 @@ thread_local! {
 }
 
 /// What is encoded.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
     Command,
     Output,
     State,
+    /// A state as toolkit version 1 writes it, without the tag [`UNORDERED`].
+    UnmarkedState,
+    /// A state that a conversion reads as JSON, which has neither sets nor unordered maps.
+    UntypedState,
 }
 
 impl Subject {
+    /// How to decode these bytes of a state as `V`, so that it would be encoded in the same way.
+    pub(super) fn of_stored_state<V>(stored: &[u8]) -> Self {
+        if std::any::type_name::<V>().starts_with("serde_json::") {
+            Self::UntypedState
+        } else if stored.array_windows().any(|bytes| *bytes == UNORDERED) {
+            Self::State
+        } else {
+            Self::UnmarkedState
+        }
+    }
+
     /// How deeply values may be nested. Each level takes space on the stack.
     const fn depth_max(self) -> Depth {
         match self {
             Self::Command => Depth(128),
             // These may contain what the deepest command has brought.
-            Self::Output | Self::State => Depth(256),
+            Self::Output | Self::State | Self::UnmarkedState | Self::UntypedState => Depth(256),
         }
     }
 }
@@ -73,7 +90,7 @@ impl fmt::Display for Subject {
         f.write_str(match self {
             Self::Command => "command",
             Self::Output => "output",
-            Self::State => "state",
+            Self::State | Self::UnmarkedState | Self::UntypedState => "state",
         })
     }
 }
@@ -97,7 +114,7 @@ impl Depth {
 }
 
 pub(super) fn encode<V: Serialize>(subject: Subject, value: &V) -> Result<Vec<u8>, StateError> {
-    Encoder::new(INITIAL_BYTES, subject.depth_max())
+    Encoder::new(INITIAL_BYTES, subject)
         .encode(value)
         .map_err(|error| StateError::new(format!("the {subject} cannot be encoded: {error}")))
 }
@@ -105,7 +122,7 @@ pub(super) fn encode<V: Serialize>(subject: Subject, value: &V) -> Result<Vec<u8
 /// The size of the names that `skip_serializing_if` leaves out of a state. The shape of a type does
 /// not show that attribute.
 pub(super) fn skipped_bytes(state: &impl Serialize) -> usize {
-    let encoder = || Encoder::new(INITIAL_BYTES, Subject::State.depth_max());
+    let encoder = || Encoder::new(INITIAL_BYTES, Subject::State);
     let size = |encoder: Encoder| encoder.encode(state).map_or(0, |bytes| bytes.len());
     size(encoder().marking_skipped()).abs_diff(size(encoder()))
 }
@@ -115,28 +132,28 @@ pub(super) fn decode<V>(subject: Subject, stored: &[u8]) -> Result<V, StateError
 where
     V: Serialize + DeserializeOwned,
 {
-    decode_without_loss(stored, subject.depth_max())
+    decode_without_loss(stored, subject)
         .map_err(|error| StateError::new(format!("the {subject} cannot be decoded: {error}")))
 }
 
-fn decode_without_loss<V>(stored: &[u8], depth: Depth) -> Result<V, Error>
+fn decode_without_loss<V>(stored: &[u8], subject: Subject) -> Result<V, Error>
 where
     V: Serialize + DeserializeOwned,
 {
-    let value: V = Decoder::new(stored, depth).decode()?;
-    let Some(read) = encode_if_different(&value, stored, depth)? else {
+    let value: V = Decoder::new(stored, subject.depth_max()).decode()?;
+    let Some(read) = encode_if_different(&value, stored, subject)? else {
         return Ok(value);
     };
-    if Comparer::Strict.compare(stored, &read).is_ok() {
+    if Comparer::strict(subject).compare(stored, &read).is_ok() {
         return Ok(value);
     }
 
     // Some edits only look like a loss. Telling them apart takes a second pass.
-    let names = Decoder::new(stored, depth).names_in::<V>()?;
-    let read = Encoder::new(stored.len(), depth)
+    let names = Decoder::new(stored, subject.depth_max()).names_in::<V>()?;
+    let read = Encoder::new(stored.len(), subject)
         .marking_skipped()
         .encode(&value)?;
-    Comparer::AfterEdit(names).compare(stored, &read)?;
+    Comparer::after_edit(subject, names).compare(stored, &read)?;
     Ok(value)
 }
 
@@ -144,12 +161,12 @@ where
 fn encode_if_different(
     value: &impl Serialize,
     expected: &[u8],
-    depth: Depth,
+    subject: Subject,
 ) -> Result<Option<Vec<u8>>, Error> {
     let encoder = if expected.len() <= SPARE_BYTES_MAX {
-        Encoder::reusing(SPARE.take(), depth)
+        Encoder::reusing(SPARE.take(), subject)
     } else {
-        Encoder::new(expected.len(), depth)
+        Encoder::new(expected.len(), subject)
     };
 
     let encoded = encoder.encode(value)?;
@@ -168,15 +185,14 @@ pub(super) fn verify<V>(subject: Subject, written: &[u8]) -> Result<(), StateErr
 where
     V: Serialize + DeserializeOwned,
 {
-    let depth = subject.depth_max();
     let compare = || {
-        let value: V = Decoder::new(written, depth).decode()?;
-        let Some(read) = encode_if_different(&value, written, depth)? else {
+        let value: V = Decoder::new(written, subject.depth_max()).decode()?;
+        let Some(read) = encode_if_different(&value, written, subject)? else {
             return Ok(());
         };
 
-        Comparer::Strict.compare(written, &read)?;
-        let backwards = Comparer::Strict.compare(&read, written);
+        Comparer::strict(subject).compare(written, &read)?;
+        let backwards = Comparer::strict(subject).compare(&read, written);
         backwards.map_err(|error| error.with_reason("a value would appear that was not written"))
     };
 

@@ -6,7 +6,7 @@ use std::fmt;
 use cbor4ii::core::dec::{Decode, Read, Reference};
 use cbor4ii::core::{major, marker, types};
 
-use super::{Error, LIST, MAP, SET, SKIPPED, SOME};
+use super::{Error, LIST, MAP, SET, SKIPPED, SOME, UNORDERED};
 
 /// The CBOR tags 2 and 3, for integers of more than 64 bits.
 const BIG_UNSIGNED: u8 = 0xc2;
@@ -30,6 +30,7 @@ pub(super) enum Token<'a> {
     List,
     Set,
     Map,
+    UnorderedMap,
     Skipped,
 }
 
@@ -48,6 +49,7 @@ impl<'a> Reader<'a> {
             (_, marker::F32) => Token::Float(f32::decode(self)?.into()),
             (_, marker::F64) => Token::Float(f64::decode(self)?),
             _ if self.consume_set() => Token::Set,
+            _ if self.consume_unordered_map() => Token::UnorderedMap,
             _ => {
                 self.advance(1);
                 Token::of_byte(first)?
@@ -90,6 +92,16 @@ impl<'a> Reader<'a> {
         true
     }
 
+    /// Reads the start of a map with the tag [`UNORDERED`], if that is next.
+    #[inline]
+    pub(super) fn consume_unordered_map(&mut self) -> bool {
+        let Some([MAP, rest @ ..]) = self.0.strip_prefix(&UNORDERED) else {
+            return false;
+        };
+        self.0 = rest;
+        true
+    }
+
     /// The bytes that were read after an earlier position.
     pub(super) fn since(self, start: Self) -> &'a [u8] {
         start.0.split_at(start.0.len() - self.0.len()).0
@@ -110,7 +122,7 @@ impl<'a> Reader<'a> {
     fn skip_value(&mut self) -> Result<(), Error> {
         match self.token()? {
             Token::Some => self.skip_value()?,
-            Token::List | Token::Set | Token::Map => {
+            Token::List | Token::Set | Token::Map | Token::UnorderedMap => {
                 while !self.consume(marker::BREAK) {
                     self.skip_value()?;
                 }
@@ -175,6 +187,7 @@ impl fmt::Display for Token<'_> {
             Self::List => f.write_str("a list"),
             Self::Set => f.write_str("a set"),
             Self::Skipped => f.write_str("nothing"),
+            Self::UnorderedMap => f.write_str("a map"),
             Self::Map => f.write_str("a struct or map"),
         }
     }

@@ -9,7 +9,8 @@ use raft_core::NodeId;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Divergence {
-    /// The members that differ from this node.
+    /// The members that differ from this node. Empty if this node differs from itself: after a
+    /// restart, its log has given other outputs than before.
     pub members: Vec<NodeId>,
     /// The log entries between which the first difference began.
     pub entries: RangeInclusive<u64>,
@@ -30,7 +31,11 @@ impl fmt::Display for Divergence {
             "the state differs from that"
         };
         let members: Vec<_> = self.members.iter().map(|id| format!("node {id}")).collect();
-        write!(f, "{what} of {}; this began ", members.join(" and "))?;
+        if members.is_empty() {
+            write!(f, "{what} before the restart of this node; this began ")?;
+        } else {
+            write!(f, "{what} of {}; this began ", members.join(" and "))?;
+        }
 
         let (first, last) = self.entries.clone().into_inner();
         if first == last {

@@ -12,6 +12,8 @@ use crate::{Applied, Backend};
 /// for the same entry even if one is far ahead, and for each entry if they are close.
 const SUM_STEPS: [u64; 5] = [1, 1 << 4, 1 << 8, 1 << 12, 1 << 16];
 const SUMS_MAX: usize = 32;
+/// The most sums for snapshots that have begun, but that the log has not recorded.
+const NEW_SNAPSHOTS_MAX: usize = 4;
 
 /// The interval at which a cheap hash of the state is kept, in entries.
 const STATE_STEP: u64 = 256;
@@ -46,6 +48,9 @@ struct Run {
     last: Index,
     sum: HashSum,
     sums: [Recent; SUM_STEPS.len()],
+    /// The sum at the snapshot that the log has recorded, and those at later snapshots.
+    recorded_snapshot: Option<(u64, u64)>,
+    new_snapshots: Recent,
     regular_states: Recent,
     requested_states: Recent,
     /// The entry of the last scan, even if that has failed.
@@ -167,6 +172,44 @@ impl OwnHashes {
 
     pub(super) fn scanned(&self) -> Index {
         self.run.scanned
+    }
+
+    pub(super) fn run_number(&self) -> u64 {
+        self.run.number
+    }
+
+    /// The sum of all outputs of this run.
+    pub(super) fn sum(&self) -> u64 {
+        self.run.sum.value()
+    }
+
+    /// Keeps the sum for a snapshot of the present state, because a replay may begin there.
+    /// `recorded` is the end of the snapshot that the log has recorded last.
+    pub(crate) fn begin_snapshot(&mut self, recorded: Index) {
+        let run = &mut self.run;
+        while let Some(sum) = run.new_snapshots.pop_front_if(|(at, _)| *at <= recorded.0) {
+            run.recorded_snapshot = Some(sum);
+        }
+        keep(
+            &mut run.new_snapshots,
+            NEW_SNAPSHOTS_MAX,
+            run.last,
+            run.sum.value(),
+        );
+    }
+
+    /// The sums of the outputs, also at the snapshots from which a replay may begin. They ascend.
+    pub(super) fn outputs_for_replay(&self) -> Vec<(u64, u64)> {
+        let mut sums = self.outputs();
+        sums.extend(
+            self.run
+                .recorded_snapshot
+                .iter()
+                .chain(&self.run.new_snapshots),
+        );
+        sums.sort_unstable();
+        sums.dedup();
+        sums
     }
 
     /// The sums of the outputs, ascending.

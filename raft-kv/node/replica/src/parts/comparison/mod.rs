@@ -2,7 +2,8 @@
 //!
 //! The backend hashes each output. Once in an election timeout, each member sends its recent
 //! [hashes] to all others, until they have confirmed them. So an idle cluster sends nothing. Each
-//! member compares itself with each other one, as a [pair]. The leader has no say in this.
+//! member compares itself with each other one, as a [pair]. The leader has no say in this. After
+//! a restart, a node also compares its [replay] with its own earlier outputs.
 //!
 //! A member is *outvoted* by a majority of independent witnesses. A copy of a database has all the
 //! faults of its source, so it is a witness only of differences that have begun after the copy.
@@ -13,6 +14,7 @@
 mod divergence;
 pub(crate) mod hashes;
 mod pair;
+pub(crate) mod replay;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +32,7 @@ use crate::ticks::ticks_in;
 use crate::wire::{Difference, HashReport, PeerMessage};
 pub use divergence::Divergence;
 use pair::Pair;
+use replay::ReplayCheck;
 
 /// Limits the time between reports, if the election timeout is long.
 const REPORT_PAUSE_MAX: Duration = Duration::from_secs(3);
@@ -41,6 +44,7 @@ const SCAN_PAUSE_AFTER_RESTART: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Comparisons {
+    pub(crate) replay: ReplayCheck,
     peers: BTreeMap<MemberId, Peer>,
     divergence: Option<Divergence>,
     report_at_ticks: u64,
@@ -66,7 +70,7 @@ struct Peer {
 
 impl Comparisons {
     pub(crate) fn divergence(&self) -> Option<&Divergence> {
-        self.divergence.as_ref()
+        self.divergence.as_ref().or(self.replay.divergence())
     }
 
     /// The newest entry after which the whole state was compared with that of another member.
@@ -88,7 +92,7 @@ impl Comparisons {
 
     pub(crate) fn problems(&self, local: &LocalNode) -> Vec<Problem> {
         let mut problems = Vec::new();
-        if let Some(divergence) = &self.divergence {
+        if let Some(divergence) = self.divergence() {
             problems.push(ProblemKind::DifferentData.with_text(divergence.to_string()));
         }
         if let Some(why) = local.hashes.why_no_hash() {
@@ -104,6 +108,8 @@ impl Comparisons {
         local: &mut LocalNode,
         out: &mut impl Outbox,
     ) {
+        self.replay.tick(local, out);
+
         // An operator may wait for the result of a scan.
         if self.scans_ended != local.hashes.scans_ended {
             self.scans_ended = local.hashes.scans_ended;

@@ -1,0 +1,92 @@
+//! Checks that [`StateMachine::empty`] returns a state machine without state.
+//!
+//! The usual mistake is to clone the `Arc` that holds the live state. A restore into such a copy
+//! would roll back acknowledged commands.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::StateMachine;
+use crate::hash::{HashSum, ItemHash, Kind};
+
+const NOT_EMPTY: &str = "`StateMachine::empty` has returned a state machine that is not empty. \
+    If it shares the live state, a restore would undo acknowledged commands. \
+    Create a new state in `empty`, the same each time, and share it in `StateMachine::activate`";
+
+/// What all copies of one state machine know about its `empty`.
+#[derive(Debug)]
+pub(crate) struct EmptinessCheck {
+    /// The hash of an empty state machine, from before any command was applied.
+    expected: Option<u64>,
+    /// A shared state may look empty again later, as a queue does.
+    has_failed: AtomicBool,
+}
+
+impl EmptinessCheck {
+    /// `machine` has applied nothing.
+    pub(crate) fn new(machine: &impl StateMachine) -> Self {
+        // A snapshot may contain a nonce, and then its hash says nothing.
+        let [first, second] = [(); 2].map(|()| hash(&machine.empty()));
+        Self {
+            expected: if first == second { first } else { None },
+            has_failed: AtomicBool::new(false),
+        }
+    }
+
+    /// Looks at a result of `empty`.
+    pub(crate) fn inspect(&self, empty: &impl StateMachine) {
+        if !self.has_failed.load(Ordering::Relaxed)
+            && let Some(expected) = self.expected
+            && hash(empty).is_some_and(|found| found != expected)
+        {
+            self.has_failed.store(true, Ordering::Relaxed);
+            tracing::error!("this node cannot take or load snapshots: {NOT_EMPTY}");
+        }
+    }
+
+    /// Fails if any result of `empty` was not empty.
+    pub(crate) fn verdict(&self) -> io::Result<()> {
+        if self.has_failed.load(Ordering::Relaxed) {
+            // With this kind of error, the node blames the application and not the disk.
+            return Err(io::Error::new(io::ErrorKind::Unsupported, NOT_EMPTY));
+        }
+        Ok(())
+    }
+}
+
+/// None if the state machine fails or panics, which the node reports when it needs a snapshot.
+/// Also none for a `State`, whose restore creates a new value and so cannot change a shared one.
+fn hash(machine: &impl StateMachine) -> Option<u64> {
+    let hash = || {
+        let snapshot = machine.snapshot();
+        if snapshot.verifies_itself {
+            return None;
+        }
+
+        machine.content_hash().or_else(|| {
+            let mut bytes = ByteSum::default();
+            snapshot.write_to(&mut bytes).ok()?;
+            Some(bytes.0.value())
+        })
+    };
+    catch_unwind(AssertUnwindSafe(hash)).ok()?
+}
+
+/// Hashes bytes without their order, because an initial state may have items in a `HashMap`.
+#[derive(Default)]
+struct ByteSum(HashSum);
+
+impl io::Write for ByteSum {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        for &byte in bytes {
+            self.0
+                .add(ItemHash::new(Kind::WHOLE).word(byte.into()).finish());
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,179 @@
+//! Notices a replay whose outputs differ from those that this node has computed before.
+//!
+//! After a restart, a node applies the entries after its snapshot again. If `apply` has changed,
+//! that rewrites acknowledged results, on all members alike. So the node records the sums of its
+//! [output hashes](super::hashes), and compares the replay with them as it would with a member.
+//!
+//! The record is never synced. After a crash, the last entries are therefore not compared.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use raft_core::{Index, LogId};
+use raft_node_machine::hash::Build;
+use raft_node_protocol::ProblemKind;
+
+use super::Divergence;
+use crate::parts::{LocalNode, Outbox};
+use crate::ticks::ticks_in;
+use crate::wire::RecordedOutputs;
+use crate::{FormedDisk, Notice, WorkerJob};
+
+/// The shortest time between two records.
+const RECORD_PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Default)]
+pub(crate) struct ReplayCheck {
+    change: Change,
+    /// The recorded sums that the replay has not reached yet.
+    expected: VecDeque<(u64, u64)>,
+    /// The term of the last recorded entry.
+    last_term: u64,
+    last_equal: Option<Equal>,
+    divergence: Option<Divergence>,
+    /// The last entry that this process has recorded.
+    recorded: Index,
+    record_at_ticks: u64,
+}
+
+/// What has changed since the outputs were recorded. This decides what a difference means.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Change {
+    /// `apply` is not deterministic. The node raises an alarm and goes on, because there is no
+    /// other build to return to.
+    #[default]
+    Nothing,
+    /// A rule has changed. The node does not start. For entries that its own log lacks, it is too
+    /// late for that, and it raises the alarm.
+    Build,
+    /// Equal results may have other hashes now. The node only logs a warning.
+    OutputShape,
+}
+
+/// An entry up to which the outputs were equal. Both sums began at different entries, so equal
+/// outputs keep the offset between them.
+#[derive(Clone, Copy, Debug)]
+struct Equal {
+    run: u64,
+    index: u64,
+    offset: u64,
+}
+
+impl ReplayCheck {
+    /// Takes the record from the content of a disk, and raises its commit index to the last
+    /// recorded entry. So the replay needs no leader.
+    pub(crate) fn new(build: &Build, disk: &mut FormedDisk) -> Self {
+        let recorded = match disk.recorded_outputs.take() {
+            Some(recorded) if recorded.cluster == disk.cluster.0 => recorded,
+            _ => return Self::default(),
+        };
+
+        // Only committed entries are applied, but perhaps before they are in this node's log.
+        let expected = VecDeque::from(recorded.sums);
+        if let Some(&(index, _)) = expected.back()
+            && disk.has_entry(LogId::new(index, recorded.last_term))
+        {
+            disk.hard_state.commit = disk.hard_state.commit.max(Index(index));
+        }
+
+        let change = if build.id == recorded.build.id {
+            Change::Nothing
+        } else if build.has_output_shape_of(&recorded.build) {
+            Change::Build
+        } else {
+            Change::OutputShape
+        };
+        Self {
+            change,
+            expected,
+            last_term: recorded.last_term,
+            ..Self::default()
+        }
+    }
+
+    /// Whether the replay has to go on before the node may connect to others.
+    pub(crate) fn delays_start(&self) -> bool {
+        self.change == Change::Build && !self.expected.is_empty()
+    }
+
+    pub(crate) fn divergence(&self) -> Option<&Divergence> {
+        self.divergence.as_ref()
+    }
+
+    /// Compares the outputs up to the last applied entry, if the record has a sum for it.
+    #[inline]
+    pub(crate) fn compare(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        let applied = local.applied.0;
+        while let Some((index, sum)) = self.expected.pop_front_if(|(index, _)| *index <= applied) {
+            // A snapshot may have skipped the entry. With a later term, it is another entry: a sole
+            // voter can lose its last write to corruption.
+            if index == applied && local.applied_term.0 <= self.last_term {
+                self.compare_sum(sum, local, out);
+            }
+        }
+    }
+
+    fn compare_sum(&mut self, recorded: u64, local: &LocalNode, out: &mut impl Outbox) {
+        let now = Equal {
+            run: local.hashes.run_number(),
+            index: local.applied.0,
+            offset: recorded.wrapping_sub(local.hashes.sum()),
+        };
+
+        match self.last_equal {
+            Some(before) if before.run == now.run && before.offset != now.offset => {
+                self.on_difference(before.index + 1..=now.index, out);
+            }
+            _ => self.last_equal = Some(now),
+        }
+    }
+
+    fn on_difference(&mut self, entries: RangeInclusive<u64>, out: &mut impl Outbox) {
+        self.expected.clear();
+        let divergence = Divergence {
+            members: Vec::new(),
+            entries,
+            has_different_outputs: true,
+            is_outvoted: false,
+            copied_at: None,
+        };
+
+        if self.change == Change::OutputShape {
+            let text = format!(
+                "{divergence}. Their type was edited, so this node cannot tell whether the results have changed too"
+            );
+            out.notify(Notice::Warning(Box::new(
+                ProblemKind::NotComparable.with_text(text),
+            )));
+        } else {
+            self.divergence = Some(divergence);
+        }
+    }
+
+    pub(crate) fn tick(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        self.compare(local, out);
+        if local.ticks >= self.record_at_ticks {
+            self.record(local, out);
+        }
+    }
+
+    /// Records the outputs so far, unless the old record is still needed.
+    pub(crate) fn record(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        let Some(build) = &local.config.build else {
+            return;
+        };
+        if local.raft().is_none() || local.applied <= self.recorded || !self.expected.is_empty() {
+            return;
+        }
+
+        self.recorded = local.applied;
+        self.record_at_ticks = local.ticks + ticks_in(RECORD_PAUSE);
+        out.start_job(WorkerJob::RecordOutputs(Box::new(RecordedOutputs {
+            cluster: local.identity.cluster.0,
+            build: build.clone(),
+            last_term: local.applied_term.0,
+            sums: local.hashes.outputs_for_replay(),
+        })));
+    }
+}
