@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::Value;
 
 use crate::cargo;
 
@@ -31,9 +32,10 @@ pub(super) fn check() -> Result<()> {
     let folder = root.join("target/examples");
     // An example may have been removed.
     let _ = fs::remove_dir_all(&folder);
+    let packages = cargo::packages()?;
     for name in DOCUMENTS {
         let text = read(&root.join(name))?;
-        let project = Project::of_readme(&text, &root).context(name)?;
+        let project = Project::of_readme(&text, &packages).context(name)?;
         project.write(&folder, &package_name(name))?;
     }
 
@@ -75,7 +77,7 @@ struct Project {
 }
 
 impl Project {
-    fn of_readme(readme: &str, root: &Path) -> Result<Project> {
+    fn of_readme(readme: &str, packages: &[Value]) -> Result<Project> {
         let dependencies = blocks(readme, |kind| kind == "toml");
         let programs = blocks(readme, |kind| ["rust", "rust,no_run"].contains(&kind));
         ensure!(
@@ -92,9 +94,7 @@ impl Project {
             }
         };
         Ok(Project {
-            dependencies: dependencies
-                .concat()
-                .replace('…', &root.display().to_string()),
+            dependencies: with_paths(dependencies.concat(), packages)?,
             programs: programs.iter().map(with_main).collect(),
         })
     }
@@ -115,6 +115,21 @@ impl Project {
         }
         Ok(())
     }
+}
+
+/// Replaces the Git dependencies on our packages by paths, so that uncommitted changes count.
+fn with_paths(mut dependencies: String, packages: &[Value]) -> Result<String> {
+    for package in packages {
+        let name = package["name"].as_str().context("a package has no name")?;
+        let manifest = package["manifest_path"].as_str().map(Path::new);
+        let folder = manifest
+            .and_then(Path::parent)
+            .context("a package has no folder")?;
+
+        let by_git = format!("{name} = {{ git = \"URL\"");
+        dependencies = dependencies.replace(&by_git, &format!("{name} = {{ path = {folder:?}"));
+    }
+    Ok(dependencies)
 }
 
 /// The code blocks of certain kinds.
@@ -139,9 +154,10 @@ mod tests {
 
     #[test]
     fn a_readme_becomes_a_project() {
-        let readme = "```rust\nfn main() {}\n```\nx\n```toml\na = { path = \"…/a\" }\n```\n```rust,no_run\nstruct A;\n```\n```rust,ignore\n!\n```\n";
+        let packages = [serde_json::json!({"name": "a", "manifest_path": "/w/a/Cargo.toml"})];
+        let readme = "```rust\nfn main() {}\n```\nx\n```toml\na = { git = \"URL\" }\n```\n```rust,no_run\nstruct A;\n```\n```rust,ignore\n!\n```\n";
         assert_eq!(
-            Project::of_readme(readme, Path::new("/w")).unwrap(),
+            Project::of_readme(readme, &packages).unwrap(),
             Project {
                 dependencies: "a = { path = \"/w/a\" }\n".into(),
                 programs: vec![
@@ -150,6 +166,6 @@ mod tests {
                 ],
             }
         );
-        assert!(Project::of_readme("```rust\nfn main() {}\n```\n", Path::new("/w")).is_err());
+        assert!(Project::of_readme("```rust\nfn main() {}\n```\n", &packages).is_err());
     }
 }
