@@ -167,7 +167,8 @@
 //! - For [`Effect::TakeSnapshot`], only sync the state machine. Pass an empty state to
 //!   [`Storage::save_snapshot`].
 //! - For [`Effect::SendSnapshot`], send the present state, for example from a read transaction. The
-//!   envelope describes the state after exactly the [`Effect::Apply`] before it.
+//!   envelope describes the state after exactly the [`Effect::Apply`] before it. Its encoding must
+//!   have at least one byte.
 //!
 //! A follower still keeps a received file until it has durably installed it. If a crash comes
 //! between, [`Raft::open`] returns that state again.

@@ -30,6 +30,8 @@ pub enum OpenError<E> {
     Recover(RecoverError),
     /// A job has recorded the snapshot that ends at this entry, but the storage lacks its state.
     MissingSnapshot(LogId),
+    /// With snapshots on demand, the state machine was synced after this entry, but is behind it.
+    StateLost(LogId),
 }
 
 impl Raft {
@@ -61,10 +63,10 @@ impl Raft {
 
         let raft = match (storage.load().map_err(OpenError::Storage)?, initial_members) {
             (Some(recovered), _) => {
-                if applied.index < recovered.snapshot_end().index {
-                    applied = recovered.snapshot_end();
-                    let loaded = storage.load_snapshot(applied).map_err(OpenError::Storage)?;
-                    state = Some(loaded.ok_or(OpenError::MissingSnapshot(applied))?);
+                let snapshot = recovered.snapshot_end();
+                if applied.index < snapshot.index {
+                    state = Some(load_state(storage, snapshot, &config)?);
+                    applied = snapshot;
                 }
                 identity.boot = Boot(recovered.identity().boot.0.saturating_add(1));
                 Self::recover(config, identity, recovered, applied).map_err(OpenError::Recover)?
@@ -86,12 +88,35 @@ impl Raft {
     }
 }
 
+/// Loads the state of the recorded snapshot, for a state machine that is behind it.
+fn load_state<S: Storage>(
+    storage: &mut S,
+    snapshot: LogId,
+    config: &Config,
+) -> Result<Vec<u8>, OpenError<S::Error>> {
+    let is_on_demand = config.snapshots.is_some_and(|policy| policy.on_demand);
+    match storage
+        .load_snapshot(snapshot)
+        .map_err(OpenError::Storage)?
+    {
+        None => Err(OpenError::MissingSnapshot(snapshot)),
+        // The state machine itself was that snapshot.
+        Some(state) if state.is_empty() && is_on_demand => Err(OpenError::StateLost(snapshot)),
+        Some(state) => Ok(state),
+    }
+}
+
 impl<E: fmt::Display> fmt::Display for OpenError<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Storage(error) => write!(f, "the storage has failed: {error}"),
             Self::Start(error) => error.fmt(f),
             Self::Recover(error) => error.fmt(f),
+            Self::StateLost(last) => write!(
+                f,
+                "the state machine is behind its snapshot at {last}, of which there is no copy; \
+                 check `Storage::applied`, or replace this node if it has lost its state"
+            ),
             Self::MissingSnapshot(last) => write!(
                 f,
                 "the storage lacks the state of its snapshot at {last}; call `save_snapshot` for \

@@ -58,7 +58,8 @@ pub trait Storage {
     fn load_snapshot(&mut self, last: LogId) -> Result<Option<Vec<u8>>, Self::Error>;
 
     /// The last entry that a state machine on disk has applied. Store it in the same transaction as
-    /// the effect of each entry. For a state machine in memory, return `None`.
+    /// the effect of each entry, also for no-ops and memberships. For a state machine in memory,
+    /// return `None`.
     fn applied(&mut self) -> Result<Option<LogId>, Self::Error>;
 }
 

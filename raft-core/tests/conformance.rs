@@ -246,16 +246,20 @@ fn open_raises_the_boot_and_returns_the_state_that_the_state_machine_lacks() {
         }),
         ..Tables::default()
     });
+    let mut config = Config::new(1);
+    config.snapshots.insert(SnapshotPolicy::new()).on_demand = true;
     let open = || {
         let mut engine = Engine {
             tables: tables.borrow_mut(),
             mistake: None,
         };
-        let opened = Raft::open(Config::new(1), CLUSTER, member(1), None, &mut engine);
+        let opened = Raft::open(config.clone(), CLUSTER, member(1), None, &mut engine);
         opened.map(|Opened { raft, state }| (raft.status().identity.boot, state))
     };
 
     assert_eq!(open(), Err(OpenError::MissingSnapshot(last)));
+    tables.borrow_mut().states.insert(last.index, Vec::new());
+    assert_eq!(open(), Err(OpenError::StateLost(last)));
     tables.borrow_mut().states.insert(last.index, vec![7]);
     assert_eq!(open(), Ok((Boot(2), Some(vec![7]))));
 

@@ -43,7 +43,7 @@ impl Client {
     }
 
     /// Creates the groups 1 to `count`, with replicas on the hosts 1, 2 and 3. A group that exists
-    /// keeps its data, and gets a replica on each of these hosts again.
+    /// keeps its data, but may get a replica back that was moved away.
     pub async fn create_groups(&self, count: u64) -> Result<()> {
         let creations = stream::iter(1..=count).map(|group| self.create(group));
         creations
@@ -81,8 +81,9 @@ impl Client {
         self.get(group).await?;
 
         self.add_replica(group, to).await?;
+        self.ask_group(group, GroupRequest::RemoveHost(from))
+            .await?;
         if let Response::Member(Some(old)) = self.ask_host(from, Request::Find(group)).await? {
-            self.ask_group(group, GroupRequest::Remove(old)).await?;
             self.ask_host(from, Request::Delete(group, old)).await?;
         }
         Ok(())

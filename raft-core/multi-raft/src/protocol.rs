@@ -55,7 +55,7 @@ pub(crate) enum GroupRequest {
     Increment,
     Get,
     AddVoter(MemberId),
-    Remove(MemberId),
+    RemoveHost(NodeId),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -104,10 +104,18 @@ impl Replica {
                 let step = ChangeStep::add(member, Default::default(), MemberRole::Promotable);
                 Err(self.change_membership(step))
             }
-            GroupRequest::Remove(member) if self.raft.membership().contains(member) => {
-                Err(self.change_membership(ChangeStep::Remove(member)))
+            GroupRequest::AddVoter(_) => self.confirm_membership(),
+            GroupRequest::RemoveHost(host) => {
+                let found = self
+                    .raft
+                    .membership()
+                    .members()
+                    .find(|(id, _)| id.node == host);
+                match found {
+                    Some((member, _)) => Err(self.change_membership(ChangeStep::Remove(member))),
+                    None => self.confirm_membership(),
+                }
             }
-            GroupRequest::AddVoter(_) | GroupRequest::Remove(_) => self.confirm_membership(),
         };
 
         match awaited {

@@ -43,7 +43,7 @@ const CHANGES_PER_GROUP: usize = 100;
 ///
 /// # Panics
 /// If the storage fails, or returns something else than it was given. The message names the call,
-/// the difference, and the last step before it.
+/// the difference, and the last step before it. It shows an entry as `index@term`.
 pub fn check<S: Storage>(mut open: impl FnMut(u64) -> Result<S, S::Error>) {
     let mut checkers = Vec::new();
     for group in GROUPS {
@@ -162,7 +162,11 @@ impl Checker {
             found.clone(),
             found.snapshot_end(),
         );
-        self.expect_ok("`Raft::recover`", raft);
+        if let Err(error) = raft {
+            self.fail(&format!(
+                "`Raft::recover` rejects the result of `load`: {error}"
+            ));
+        }
     }
 
     /// Checks that `load` has passed the entries that `fetch` returns. The log may begin earlier

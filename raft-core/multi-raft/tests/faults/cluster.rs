@@ -14,6 +14,7 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
+use xtask_process::hermetic_command;
 
 const HOSTS: u64 = 4;
 
@@ -77,7 +78,7 @@ impl Cluster {
     }
 
     pub fn start(&mut self, host: u64) {
-        let process = Command::new(env!("CARGO_BIN_EXE_multi-raft"))
+        let process = Command::from(hermetic_command(env!("CARGO_BIN_EXE_multi-raft")))
             .env("HOSTS", self.routes[&host].join(","))
             .args(["serve", &host.to_string()])
             .arg(self.dir.path().join(host.to_string()))
