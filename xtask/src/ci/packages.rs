@@ -5,9 +5,10 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use tempfile::TempDir;
 
 use super::cargo_passes;
-use crate::cargo;
+use crate::{bugs, cargo};
 
 /// A package contains only the files in its own folder, so each has a copy of these.
 const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
@@ -28,10 +29,15 @@ pub(crate) fn verify() -> Result<()> {
 
 fn package(options: &[&str]) -> Result<()> {
     let packages = cargo::packages()?;
+    let copy = publishable_copy()?;
+    let manifest = format!(
+        "--manifest-path={}",
+        copy.path().join("Cargo.toml").display()
+    );
 
     // All in one call. Otherwise, cargo would look for our crates in the registry, where some of
     // their names belong to others.
-    let mut arguments = [&["package", "--allow-dirty"], options].concat();
+    let mut arguments = [&["package", "--allow-dirty", &manifest], options].concat();
     for package in &packages {
         let name = package["name"].as_str().context("a package has no name")?;
         let manifest = package["manifest_path"].as_str().unwrap_or_default();
@@ -50,6 +56,17 @@ fn package(options: &[&str]) -> Result<()> {
     }
 
     cargo_passes(&arguments, &[])
+}
+
+/// Cargo packages a crate only if its dependencies may be published.
+fn publishable_copy() -> Result<TempDir> {
+    let root = cargo::workspace_root();
+    let manifest = fs::read_to_string(root.join("Cargo.toml"))?;
+    let manifest = manifest.replace("publish = false", "publish = true");
+
+    let copy = tempfile::tempdir().context("cannot create a temporary folder")?;
+    bugs::copy_source(&root, copy.path(), [("Cargo.toml".into(), manifest)].into())?;
+    Ok(copy)
 }
 
 fn has_licences(manifest: &Path) -> Result<()> {
