@@ -8,7 +8,7 @@ use raft_node::testing::{Cluster, ClusterError};
 use raft_node::{ProblemKind, Replicated, StartError, State};
 use serde::{Deserialize, Serialize};
 
-use crate::nodes::{found, soon};
+use crate::nodes::{found, of, soon};
 
 /// With `IS_FIXED`, it refuses overdrafts.
 #[derive(Default, Serialize, Deserialize)]
@@ -77,6 +77,25 @@ async fn all_nodes_can_return_after_they_have_upgraded_at_once() {
         assert_eq!(node.read(|it| it.0).await, Ok(-30));
     }
     cluster.check().await.unwrap();
+}
+
+/// The followers learn of the last commit only while they stop.
+#[tokio::test]
+#[ignore = "runs alone; use cargo xtask test"]
+async fn a_majority_refuses_after_all_nodes_have_stopped_right_after_a_command() {
+    let mut cluster = Cluster::new(3).without_snapshots();
+    let nodes = cluster.start_all(Old::start).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    of(&nodes, leader).apply(-30).await.unwrap();
+    cluster.stop_all().await;
+
+    let mut refusals = 0;
+    for id in 1..=3 {
+        let started = cluster.start(id, Fixed::<2>::start_without_waiting).await;
+        refusals += u32::from(started.is_err());
+        cluster.stop(id).await;
+    }
+    assert!(refusals >= 2, "only {refusals} refused");
 }
 
 #[tokio::test]

@@ -201,7 +201,12 @@ fn a_restarted_voter_confirms_only_what_it_has_seen() {
     world.crash(3);
     world.run(T / 2);
     restart(&mut world, &[2]);
-    stays(&mut world, T - ELECTION_TICKS, "no majority");
+    // Either voter may win the election after the survey.
+    let recovery = 8 * ELECTION_TICKS;
+    world.run(recovery);
+    move_leadership(&mut world, 1);
+
+    stays(&mut world, T - recovery - ELECTION_TICKS, "no majority");
     becomes(&mut world, SOON, &[1, 2, 4]);
 }
 

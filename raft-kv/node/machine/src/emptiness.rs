@@ -15,7 +15,7 @@ const NOT_EMPTY: &str = "`StateMachine::empty` has returned a state machine that
     Create a new state in `empty`, the same each time, and share it in `StateMachine::activate`";
 
 /// What all copies of one state machine know about its `empty`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct EmptinessCheck {
     /// The hash of an empty state machine, from before any command was applied.
     expected: Option<u64>,
@@ -26,11 +26,20 @@ pub(crate) struct EmptinessCheck {
 impl EmptinessCheck {
     /// `machine` has applied nothing.
     pub(crate) fn new(machine: &impl StateMachine) -> Self {
-        // A snapshot may contain a nonce, and then its hash says nothing.
-        let [first, second] = [(); 2].map(|()| hash(&machine.empty()));
+        if !machine.may_share_state() {
+            return Self::default();
+        }
+
+        let expected = hash(&machine.empty());
+        if hash(&machine.empty()) != expected {
+            tracing::warn!(
+                "cannot check `StateMachine::empty`, because two empty state machines differ; if snapshots contain a nonce or a time, implement `content_hash`"
+            );
+            return Self::default();
+        }
         Self {
-            expected: if first == second { first } else { None },
-            has_failed: AtomicBool::new(false),
+            expected,
+            ..Self::default()
         }
     }
 
@@ -56,17 +65,11 @@ impl EmptinessCheck {
 }
 
 /// None if the state machine fails or panics, which the node reports when it needs a snapshot.
-/// Also none for a `State`, whose restore creates a new value and so cannot change a shared one.
 fn hash(machine: &impl StateMachine) -> Option<u64> {
     let hash = || {
-        let snapshot = machine.snapshot();
-        if snapshot.verifies_itself {
-            return None;
-        }
-
         machine.content_hash().or_else(|| {
             let mut bytes = ByteSum::default();
-            snapshot.write_to(&mut bytes).ok()?;
+            machine.snapshot().write_to(&mut bytes).ok()?;
             Some(bytes.0.value())
         })
     };

@@ -141,6 +141,12 @@ pub trait StateMachine: Any + Send {
         Vec::new()
     }
 
+    /// Whether a restore could change what this state machine shares with another one.
+    #[doc(hidden)]
+    fn may_share_state(&self) -> bool {
+        true
+    }
+
     /// Passes the toolkit version in force, on which the encoding of a `State` depends.
     #[doc(hidden)]
     fn set_toolkit_version(&mut self, version: u8) {

@@ -601,8 +601,8 @@ pub enum StartError {
     /// previous build can still use the data directory.
     #[error(
         "this build would change results that clients have seen: {divergence}. Nothing was changed. \
-         Start the previous build again, keep what `apply` does for old commands, and give the new rule a new command. \
-         If this build has the right results, as after a rollback, delete {} and start it again. Run `raft-cli check` when all nodes have the same build",
+         If you are upgrading, start the previous build again, keep what `apply` does for old commands, and give the new rule a new command. \
+         If you are undoing such an upgrade, or accept that the past changes, delete {} and start again; then compare the members' states",
         file.display()
     )]
     ChangedOutputs {

@@ -306,6 +306,14 @@ mod outputs {
     /// Otherwise, an upgrade of the toolkit would leave its replay unchecked.
     #[test]
     fn the_hashes_of_a_shape_do_not_change() {
-        assert_eq!(part_hashes::<Reply>(), [0]);
+        assert_eq!(
+            part_hashes::<Reply>(),
+            [
+                3_920_752_045_555_366_974,
+                12_730_500_927_384_621_118,
+                15_044_742_854_036_942_968,
+                16_749_469_206_614_698_080
+            ]
+        );
     }
 }

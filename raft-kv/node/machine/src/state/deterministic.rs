@@ -30,6 +30,7 @@ use crate::hash::{Shape, hash_value};
 ///
 /// # Panics
 /// If the copies differ. The message has the number of the command, from 1.
+#[track_caller]
 pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Command>) {
     let mut running = T::default();
     let mut restarted = T::default();
@@ -73,6 +74,7 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
 ///
 /// # Panics
 /// If the outputs or the states differ. The message has the number of the command, from 1.
+#[track_caller]
 pub fn assert_convertible<Old: State, New: State>(
     commands: impl IntoIterator<Item = Old::Command>,
 ) {
@@ -104,7 +106,7 @@ pub fn assert_convertible<Old: State, New: State>(
         let after = hash_new_output(&new.apply(from_bytes(Subject::Command, &command)));
         assert!(
             before == after,
-            "command {number} has another output in the new version"
+            "command {number} has another output in the new version: keep what old commands do, and give a new rule a new command"
         );
         check(&old, &new, number);
     }

@@ -244,6 +244,11 @@ impl<T: State> StateMachine for Machine<T> {
         }
     }
 
+    /// A restore creates a new value.
+    fn may_share_state(&self) -> bool {
+        false
+    }
+
     fn output_shape(&self) -> Vec<u64> {
         part_hashes::<T::Output>()
     }

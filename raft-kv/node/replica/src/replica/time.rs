@@ -7,6 +7,7 @@ use raft_node_protocol::Readability;
 
 use super::Replica;
 use crate::Backend;
+use crate::parts::comparison::replay::awaits_last_outputs;
 use crate::parts::shutdown::{SNAPSHOT_GRACE, Shutdown};
 use crate::ticks::{tick_times, ticks_in};
 
@@ -128,7 +129,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     pub fn can_stop(&self, now: Duration) -> bool {
         self.shutdown.is_some_and(|shutdown| {
             // The next release may be unable to read anything older than this snapshot.
-            let has_work = self.awaits_upgrade_snapshot() || self.open_requests() > 0;
+            let has_work = self.awaits_upgrade_snapshot()
+                || self.open_requests() > 0
+                || awaits_last_outputs(&self.local);
             shutdown.can_stop(now, has_work, &self.local)
         })
     }

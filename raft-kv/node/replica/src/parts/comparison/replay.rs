@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use raft_core::{Index, LogId};
+use raft_core::{Index, LogId, Raft};
 use raft_node_machine::hash::Build;
 use raft_node_protocol::ProblemKind;
 
@@ -104,11 +104,15 @@ impl ReplayCheck {
     /// Compares the outputs up to the last applied entry, if the record has a sum for it.
     #[inline]
     pub(crate) fn compare(&mut self, local: &LocalNode, out: &mut impl Outbox) {
+        // The remaining sums are for lost entries: a sole voter can lose its last write.
+        if local.applied_term.0 > self.last_term {
+            self.expected.clear();
+        }
+
         let applied = local.applied.0;
         while let Some((index, sum)) = self.expected.pop_front_if(|(index, _)| *index <= applied) {
-            // A snapshot may have skipped the entry. With a later term, it is another entry: a sole
-            // voter can lose its last write to corruption.
-            if index == applied && local.applied_term.0 <= self.last_term {
+            // A snapshot may have skipped the entry.
+            if index == applied {
                 self.compare_sum(sum, local, out);
             }
         }
@@ -176,4 +180,13 @@ impl ReplayCheck {
             sums: local.hashes.outputs_for_replay(),
         })));
     }
+}
+
+/// Whether a node that stops should wait a moment, until all members have applied the whole log.
+/// If all stop at once, only the leader would otherwise record the last acknowledged outputs, and
+/// the followers could form a quorum with a new build.
+pub(crate) fn awaits_last_outputs(local: &LocalNode) -> bool {
+    let is_unfinished =
+        |core: &Raft| local.applied < core.last().index || core.needs_commit_broadcast();
+    local.config.build.is_some() && local.raft().is_some_and(is_unfinished)
 }
