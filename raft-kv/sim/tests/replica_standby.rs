@@ -198,15 +198,14 @@ fn the_time_in_which_voters_were_suspended_does_not_count() {
 #[test]
 fn a_restarted_voter_confirms_only_what_it_has_seen() {
     let mut world = cluster(3, 1);
+    // The restart causes an election, which the other voter has to win.
+    let leader = world.replica(1).identity().member;
+    change(&mut world, vec![ChangeStep::Priority(leader, 1)]);
+
     world.crash(3);
     world.run(T / 2);
     restart(&mut world, &[2]);
-    // Either voter may win the election after the survey.
-    let recovery = 8 * ELECTION_TICKS;
-    world.run(recovery);
-    move_leadership(&mut world, 1);
-
-    stays(&mut world, T - recovery - ELECTION_TICKS, "no majority");
+    stays(&mut world, T - ELECTION_TICKS, "no majority");
     becomes(&mut world, SOON, &[1, 2, 4]);
 }
 
