@@ -261,3 +261,26 @@ fn leadership_moves_to_a_preferred_voter_and_the_voters_follow_a_list() {
     cluster.admin(&list).exits(0);
     assert_eq!(voters(), [1, 2]);
 }
+
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn a_node_forwards_its_own_removal() {
+    let mut cluster = Hidden::start();
+    let removed = cluster.leader() % 3 + 1;
+    let other = removed % 3 + 1;
+
+    // The first connection asks for the leader, and the second one is forwarded to it.
+    let turns = [removed, removed, other].map(|id| cluster.real[&id].clone());
+    let listener = cluster
+        .runtime
+        .block_on(TcpListener::bind("127.0.0.1:0"))
+        .unwrap();
+    cluster.balancer = listener.local_addr().unwrap().to_string();
+    cluster.runtime.spawn(balance(listener, turns.to_vec()));
+
+    let left = cluster.admin(&format!("-o json member remove {removed}"));
+    assert_eq!(
+        left.exits(0).json()[0]["members"].as_array().unwrap().len(),
+        2
+    );
+}

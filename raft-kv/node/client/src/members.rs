@@ -4,6 +4,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use raft_node_protocol::{Admin, AdminReply, Protocol, RequestError};
+use tokio::time::Instant;
 
 use crate::machine::Extension;
 use crate::{AdminError, Cause, Client, MemberInfo, member_infos};
@@ -120,7 +121,26 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         &self,
         change: MemberChange<Id>,
     ) -> Result<Members<Id>, AdminError<P::Error>> {
-        match self.admin(change.0).await? {
+        let is_removal = matches!(change.0, Admin::RemoveMember { .. });
+        let deadline = self.deadline();
+        let reply = match self.admin(change.0.clone()).await {
+            // The removed node may have forwarded this request, and the leader has disconnected it.
+            Err(AdminError::Unknown(failure))
+                if is_removal && matches!(failure.cause, Cause::Endpoint(_)) =>
+            {
+                let client = self.timeout(deadline.saturating_duration_since(Instant::now()));
+                match client.admin(change.0).await {
+                    Ok(AdminReply::Members { members, .. }) => AdminReply::Members {
+                        changed: true,
+                        members,
+                    },
+                    _ => return Err(AdminError::Unknown(failure)),
+                }
+            }
+            result => result?,
+        };
+
+        match reply {
             AdminReply::Members { changed, members } => Ok(Members {
                 changed,
                 members: member_infos(&members),
