@@ -49,11 +49,13 @@ fn a_failure_or_a_crash_stops_no_other_part() {
 
 #[test]
 fn a_check_that_cannot_run_is_never_ok() {
-    let by_hand = ci("oldest-rust", "true", &[]);
+    let cargo = r#"echo '{"packages": []}'"#;
+
+    let by_hand = ci("oldest-rust", cargo, &[]);
     assert_eq!(by_hand.result("oldest-rust"), "incomplete");
     assert!(by_hand.printed.contains("rustup toolchain install"));
 
-    let unattended = ci("oldest-rust", "true", &[("CI", "true")]);
+    let unattended = ci("oldest-rust", cargo, &[("CI", "true")]);
     assert_eq!(unattended.result("oldest-rust"), "FAILED");
     assert!(!unattended.has_passed);
 }
