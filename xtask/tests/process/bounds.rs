@@ -30,10 +30,10 @@ const LOG_BYTES_MAX: u64 = 3 * SNAPSHOT_BYTES + SNAPSHOT_BYTES / 4 + 4 * SEGMENT
 const _: () = assert!(STATE_BYTES + HISTORY_BYTES < 4 * SNAPSHOT_BYTES);
 const SNAPSHOTS_BYTES_MAX: u64 = 3 * (STATE_BYTES + HISTORY_BYTES);
 
-/// The memory of a node whose values have this size: an empty node, the cached end of the log, data
-/// on its way, four times the state, and its history.
+/// The memory of a node whose values have this size: the least that `docs/operations/capacity.md`
+/// reserves for the process and new writes, four times the state, and its history.
 const fn memory_bytes_max(value_bytes: u64) -> u64 {
-    12 * MIB + 4 * KEYS * value_bytes + 17 * (value_bytes + KIB)
+    16 * MIB + 4 * KEYS * value_bytes + 17 * (value_bytes + KIB)
 }
 
 fn three() -> TestCluster {
