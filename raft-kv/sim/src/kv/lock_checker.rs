@@ -157,8 +157,11 @@ impl LockChecker<'_> {
 
                 // A fast clock may end a lease while the news of its turn is on the way to the
                 // client (the first exception above).
-                let is_in_order = earlier.from <= belief.from
-                    || self.lease_is(Validity::OutrunByNode, earlier, earlier.from);
+                let is_in_order = earlier.from <= belief.from;
+                if !is_in_order && self.lease_is(Validity::OutrunByNode, earlier, earlier.from) {
+                    continue;
+                }
+
                 hold(is_in_order, NAME_TOKEN, || {
                     format!("{earlier:?} comes after {belief:?}")
                 })?;
