@@ -76,7 +76,7 @@ impl<A: App> World<A> {
         self.start_in(host, time / 2);
     }
 
-    fn note_damage(&mut self, host: usize, files: &[PathBuf]) {
+    pub(crate) fn note_damage(&mut self, host: usize, files: &[PathBuf]) {
         let left = self.hosts[host].disk.files();
         let may_refuse = files.contains(&dir().join(SUPERBLOCK))
             || files.iter().any(|file| !left.contains(file))

@@ -160,8 +160,27 @@ impl<A: App> World<A> {
         let backend = self.new_backend(host);
         match raft_node_disk::open_with(files, dir(), id, options, &backend, || fresh) {
             Ok(directory) => self.start_process(host, directory, backend),
+            Err(error) if self.is_caused_by_garbage(host, &error) => {
+                // A real node repairs its log in this case.
+                self.note_damage(host, &[]);
+                self.start(host)
+            }
             Err(error) => self.on_open_error(host, &error),
         }
+    }
+
+    /// Whether garbage that was injected after the end of the log explains this error. A node
+    /// trims such garbage, unless another of its files was torn too.
+    fn is_caused_by_garbage(&self, host: usize, error: &DirectoryError) -> bool {
+        let host = &self.hosts[host];
+        let is_corruption = matches!(
+            error,
+            DirectoryError::Open {
+                source: OpenError::Corrupt { .. },
+                ..
+            }
+        );
+        is_corruption && host.has_garbage_after_log && host.data == Data::Whole
     }
 
     pub(crate) fn new_backend(&self, host: usize) -> A::Backend {
