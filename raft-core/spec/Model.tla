@@ -124,7 +124,8 @@ Remains(n) ==
 
 Fault(n) ==
     \/ With("restarts") /\ Restart(n) /\ UNCHANGED claim
-    \/ With("adoptions") /\ \E i \in DOMAIN committed : RestartAndAdopt(n, i) /\ UNCHANGED claim
+    \/ /\ With("adoptions")
+       /\ \E i, j \in 0..Len(committed) : RestartAndAdopt(n, i, j) /\ UNCHANGED claim
     \/ \E log \in Remains(n) :
         \/ With("lost entries") /\ LoseEntries(n, log)
         \/ \E term \in 1..MaxTerm :

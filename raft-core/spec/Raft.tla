@@ -259,15 +259,16 @@ Restart(n) ==
     /\ LoseWrites(n)
     /\ UNCHANGED disk
 
-WithSnapshot(d, index) == [d EXCEPT !.snapshot = Max(@, index), !.commit = Max(@, index)]
+Adopted(d, snapshot, commit) == [d EXCEPT !.snapshot = Max(@, snapshot), !.commit = commit]
 
-(* The file of a snapshot is durable before the write that records it. After a crash between them, a
-   node adopts the file if its log has the last entry. Any node may have taken that snapshot, so it
-   may end at any committed entry. *)
-RestartAndAdopt(n, index) ==
-    /\ index \in disk[n].snapshot + 1..Len(committed)
-    /\ Holds(disk[n].log, [index |-> index, term |-> committed[index].entry.term])
-    /\ disk' = [disk EXCEPT ![n] = WithSnapshot(@, index)]
+(* At a restart, other files can show that an entry of the log is committed. The file of a snapshot
+   is durable before the write that records it, and any node may have taken that snapshot. A node
+   also records which entries it has applied, but may lose that record again. So its snapshot and
+   its commit index may end at any committed entry that its log has. *)
+RestartAndAdopt(n, snapshot, commit) ==
+    /\ commit \in Max(disk[n].snapshot, snapshot)..Len(committed)
+    /\ commit > 0 => Holds(disk[n].log, [index |-> commit, term |-> committed[commit].entry.term])
+    /\ disk' = [disk EXCEPT ![n] = Adopted(@, snapshot, commit)]
     /\ node' = [node EXCEPT ![n] = Started(disk'[n])]
     /\ LoseWrites(n)
 
@@ -279,7 +280,8 @@ Next ==
         \/ Step(n) /\ RecordHistory(n) /\ UNCHANGED <<disk, writes, messages>>
         \/ (StartWrite(n, node[n]) \/ FinishWrite(n)) /\ UNCHANGED <<node, messages, history>>
         \/ Restart(n) /\ UNCHANGED <<messages, history>>
-        \/ \E i \in DOMAIN committed : RestartAndAdopt(n, i) /\ UNCHANGED <<messages, history>>
+        \/ \E i, j \in 0..Len(committed) :
+            RestartAndAdopt(n, i, j) /\ UNCHANGED <<messages, history>>
         \/ Network(n) /\ UNCHANGED <<node, disk, writes, history>>
 
 ---------------------------------------------------------------------------------------------------

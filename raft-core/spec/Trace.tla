@@ -187,10 +187,11 @@ Explain(l) ==
       \* Writes may have reached the disk although the process did not live to hear it.
       [] l.kind = "restart" ->
             IF \E i \in DOMAIN writes[n] :
-                Shown(Started(WithSnapshot(writes[n][i], l.snapshot))) = l.state
+                /\ writes[n][i].snapshot <= l.snapshot
+                /\ Shown(Started(Adopted(writes[n][i], l.snapshot, l.state.commit))) = l.state
             THEN Sync(n) /\ Continue
-            ELSE /\ IF l.snapshot > disk[n].snapshot
-                    THEN RestartAndAdopt(n, l.snapshot)
+            ELSE /\ IF l.snapshot > disk[n].snapshot \/ l.state.commit # disk[n].commit
+                    THEN RestartAndAdopt(n, l.snapshot, l.state.commit)
                     ELSE Restart(n)
                  /\ Shown(node'[n]) = l.state /\ Uses("Restart")
                  /\ UNCHANGED <<messages, history>> /\ Advance
