@@ -1,4 +1,5 @@
-//! Checks that each link between documents leads to a file, and to one of its headings.
+//! Checks that each link in a document leads to a file, and to the heading or function that it
+//! names.
 
 use std::fs;
 use std::path::Path;
@@ -6,12 +7,42 @@ use std::path::Path;
 /// The broken links of the document `name`, one line each. Links to other sites are not checked.
 pub(super) fn broken(root: &Path, name: &str, text: &str) -> Vec<String> {
     let document = root.join(name);
-    prose(text)
-        .flat_map(|line| line.split("](").skip(1))
-        .filter_map(|rest| rest.split(')').next())
-        .filter(|link| !link.contains("://") && !has_target(&document, link))
-        .map(|link| format!("{name}: the link to {link} is broken"))
-        .collect()
+    let mut wrong = Vec::new();
+
+    for (label, link) in prose(text).flat_map(links) {
+        if link.contains("://") {
+            continue;
+        }
+
+        if !has_target(&document, link) {
+            wrong.push(format!("{name}: the link to {link} is broken"));
+        } else if let Some(function) = function_in(label)
+            && !defines(&document.with_file_name(link), function)
+        {
+            wrong.push(format!("{name}: {link} has no function `{function}`"));
+        }
+    }
+    wrong
+}
+
+/// Returns the label and the target of each link in a line.
+fn links(line: &str) -> impl Iterator<Item = (&str, &str)> {
+    line.match_indices("](").filter_map(|(at, separator)| {
+        let label = line[..at].rsplit('[').next()?;
+        let link = line[at + separator.len()..].split(')').next()?;
+        Some((label, link))
+    })
+}
+
+/// Returns the name of the function in a label such as `tick()` or `Raft::tick()`.
+fn function_in(label: &str) -> Option<&str> {
+    let path = label.strip_prefix('`')?.strip_suffix("()`")?;
+    path.rsplit("::").next()
+}
+
+fn defines(file: &Path, function: &str) -> bool {
+    let source = fs::read_to_string(file).unwrap_or_default();
+    source.contains(&format!("fn {function}(")) || source.contains(&format!("fn {function}<"))
 }
 
 fn has_target(document: &Path, link: &str) -> bool {
@@ -40,6 +71,21 @@ fn anchor(heading: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_link_to_a_function_needs_its_definition() {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        fs::write(root.join("a.rs"), "fn tick() { step() } fn open<S>() {}").unwrap();
+        let faults = |label| broken(root, "a.md", &format!("[a](a.rs), [`{label}`](a.rs)")).len();
+
+        for label in ["tick()", "Raft::open()", "Raft"] {
+            assert_eq!(faults(label), 0, "{label}");
+        }
+        for label in ["step()", "tic()"] {
+            assert_eq!(faults(label), 1, "{label}");
+        }
+    }
 
     #[test]
     fn a_link_needs_its_file_and_its_heading() {
