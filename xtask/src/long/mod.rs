@@ -10,6 +10,8 @@ mod record;
 mod seeds;
 mod sqlite;
 
+use std::io::{self, Write};
+
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
@@ -300,9 +302,14 @@ fn source_of(part: &LongPart) -> Result<String> {
 
 fn print_table(parts: &[&LongPart], record: &Record) -> Result<()> {
     let names: Vec<&str> = parts.iter().map(|part| part.name).collect();
-    println!("\n{}", record.table(&names));
-    println!("The source is now at {}.", git::commit()?);
-    Ok(())
+    let table = record.table(&names);
+    let commit = git::commit()?;
+
+    match writeln!(io::stdout(), "\n{table}\nThe source is now at {commit}.") {
+        // A reader such as `head` has seen enough.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => Ok(written?),
+    }
 }
 
 /// The folder for results and progress.
