@@ -10,16 +10,16 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader"
-          description: "Start the nodes that are down: a majority of the voters must run and reach each other. `raft-cli status` shows them."
+          summary: "{{ $labels.instance }} has no leader"
+          description: "Start the nodes that are down, which `raft-cli status` lists. To elect a leader, a quorum of voters must be running and able to reach each other."
 
       - alert: RaftKvMemberDown
         expr: up{job="etcd-raft-kv"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "The cluster can lose fewer further nodes now. Start the node, or replace it with `raft-cli member add`."
+          summary: "{{ $labels.instance }} is down or unreachable"
+          description: "The cluster now tolerates fewer failures. Start the node, or replace it with `raft-cli member add`."
 
       - alert: RaftKvVoterMissing
         # Unlike `up`, this also notices a voter whose target has left the service discovery.
@@ -27,7 +27,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a voter does not answer {{ $labels.instance }}; {{ $value }} more may fail before the quorum is lost"
+          summary: "a voter is not responding to {{ $labels.instance }}; {{ $value }} more may fail before the quorum is lost"
           description: "`raft-cli status` names the voter. Start it or replace it, and stop no other node meanwhile."
 
       - alert: RaftKvUnstableLeader
@@ -42,8 +42,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "log syncs of {{ $labels.instance }} take up to {{ $value | humanizeDuration }}"
-          description: "Every write waits for the disks of a majority. Move the data directory to a faster disk."
+          summary: "the p99 log fsync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "Every write waits for the disks of a quorum. Move the data directory to a faster disk."
 
       - alert: RaftKvSlowMember
         expr: raft_kv_slow_member_seconds{job="etcd-raft-kv"} > 0
@@ -51,14 +51,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "node {{ $labels.member }} waits for its {{ $labels.cause }} much longer than most members"
-          description: "If another node fails, all writes wait for this one. Give it a faster disk, or more processor time."
+          description: "If another node fails, all writes wait for this one. Give it a faster disk, or more CPU time."
 
       - alert: RaftKvSlowNetwork
         expr: histogram_quantile(0.99, rate(raft_kv_peer_round_trip_seconds_bucket{job="etcd-raft-kv"}[5m])) > 0.15
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "node {{ $labels.To }} answers {{ $labels.instance }} only after {{ $value | humanizeDuration }}"
+          summary: "the p99 round-trip time from {{ $labels.instance }} to node {{ $labels.To }} is {{ $value | humanizeDuration }}"
           description: "The network between the two nodes is slow, or the node is overloaded."
 
       - alert: RaftKvDiskFullSoon
@@ -70,7 +70,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "the disk of {{ $labels.instance }} is almost full"
-          description: "A node whose disk is full takes no writes. Make room on the disk; nothing in the data directory may be deleted."
+          description: "A node whose disk is full rejects writes. Free some disk space, but never delete files in the data directory."
 
       - alert: RaftKvCertificateExpires
         # Without TLS, the metrics are 0.
@@ -81,7 +81,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Then no other node and no client can connect to it. Renew it with `raft-cli certs node`."
+          description: "Once it expires, no peer or client can connect to the node. Renew the certificate with `raft-cli certs node`."
 
       - alert: RaftKvCertificatesFailed
         expr: raft_kv_certificates_failed{job="etcd-raft-kv"} == 1
@@ -89,45 +89,45 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot use its new certificates"
-          description: "It continues with the old ones until they end. `raft-cli status` says what is wrong with the files."
+          description: "The node keeps using its old certificates until they expire. `raft-cli status` says what is wrong with the files."
 
       - alert: RaftKvStateFullSoon
         expr: raft_kv_state_bytes{job="etcd-raft-kv"} > 0.8 * raft_kv_state_limit_bytes{job="etcd-raft-kv"}
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the data of {{ $labels.instance }} takes over 80 % of --state-max"
-          description: "At the limit, the leader refuses new keys and longer values. Delete keys, or restart every node with a higher --state-max."
+          summary: "the data of {{ $labels.instance }} takes over 80 % of the storage quota (--state-max)"
+          description: "At the limit, the leader rejects writes that add a key or make a value longer. Delete keys, or restart every node with a higher --state-max."
 
       - alert: RaftKvStateFull
         expr: raft_kv_state_bytes{job="etcd-raft-kv"} >= raft_kv_state_limit_bytes{job="etcd-raft-kv"}
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "the data of {{ $labels.instance }} has reached --state-max"
-          description: "The leader refuses new keys and longer values. Delete keys, or restart every node with a higher --state-max."
+          summary: "the data of {{ $labels.instance }} has reached the storage quota (--state-max)"
+          description: "The leader rejects writes that add a key or make a value longer. Delete keys, or restart every node with a higher --state-max."
 
       - alert: RaftKvDamageFound
         expr: raft_kv_repaired{job="etcd-raft-kv"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has found damaged files"
-          description: "The node repairs them by itself. Its log names the damage, and raft_kv_repairs_total counts the repairs. Check the disk. When `raft-cli check --files` passes, restart the node to end this alert."
+          summary: "{{ $labels.instance }} has detected data corruption"
+          description: "The node repairs corrupt files automatically. Its log describes the corruption, and raft_kv_repairs_total counts the repairs. Check the disk. When `raft-cli check --files` passes, restart the node to clear this alert."
 
       - alert: RaftKvDamageNotRepaired
         expr: raft_kv_damaged_files{job="etcd-raft-kv"} > 0
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has not repaired a damaged file"
+          summary: "{{ $labels.instance }} has not repaired a corrupt file"
           description: "`raft-cli status` names the file, and says what the repair needs. Do not restart the node before that."
 
       - alert: RaftKvMembersDiffer
         expr: raft_kv_diverged_members{job="etcd-raft-kv"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has other results than another member"
-          description: "`raft-cli status` names the members and the log entries. Keep all data directories, and follow 'When members differ' in docs/operations/troubleshooting.md."
+          summary: "replica divergence between {{ $labels.instance }} and another member"
+          description: "`raft-cli status` names the members and the log entries. Keep all data directories, and follow 'Replica divergence' in docs/operations/troubleshooting.md."
 
       - alert: RaftKvStateNotComparable
         # The value may be 0 during each new attempt, and is 1 during a rolling upgrade.
@@ -136,14 +136,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot compare its state with other members"
-          description: "A difference between the states would go unnoticed. `raft-cli check` says why."
+          description: "Replica divergence would go unnoticed. `raft-cli check` says why."
 
       - alert: RaftKvDiskHangs
         expr: raft_kv_disk_hanging_seconds{job="etcd-raft-kv"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "a disk operation of {{ $labels.instance }} has not returned for {{ $value | humanizeDuration }}"
+          summary: "a disk operation of {{ $labels.instance }} has been stalled for {{ $value | humanizeDuration }}"
           description: "`raft-cli status` names the file. Check the disk, or replace the node."
 
       - alert: RaftKvTaskFailing
@@ -157,7 +157,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the background task {{ $labels.task }} fails on {{ $labels.instance }}"
-          description: "Its log may grow, a node may stay behind, or audit records may be lost. `raft-cli status` and the log say why."
+          description: "The Raft log may grow, a follower may stay behind, or audit records may be lost. `raft-cli status` and the node's log say why."
 
       - alert: RaftKvHistoryFullSoon
         expr: raft_kv_history_bytes{job="etcd-raft-kv"} > 0.8 * raft_kv_history_limit_bytes{job="etcd-raft-kv"}
@@ -172,16 +172,16 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a user has used over 80 % of its share of the data on {{ $labels.instance }}"
-          description: "At 100 %, the leader refuses new keys and longer values of this user. `raft-cli user list` shows the data of each user, and `raft-cli user limit` sets another limit."
+          summary: "a user has used over 80 % of its share of the storage quota on {{ $labels.instance }}"
+          description: "At 100 %, the leader rejects this user's writes that add a key or make a value longer. `raft-cli user list` shows the data of each user, and `raft-cli user limit` sets another limit."
 
       - alert: RaftKvMemoryShareUsed
         expr: increase(raft_kv_budget_shortages_total{job="etcd-raft-kv"}[10m]) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A client of {{ $labels.instance }} keeps using up its share of {{ $labels.budget }}"
-          description: "Its requests wait or are refused. The log of the node names its user."
+          summary: "a client of {{ $labels.instance }} keeps using up its share of the memory budget for {{ $labels.budget }}"
+          description: "The client's requests are delayed or rejected. The node's log names the user."
 
       - alert: RaftKvNoBackup
         # One backup from any node is enough. A restarted node reports 0, so older samples count too.

@@ -19,7 +19,7 @@ Exit status (0 is success):
   1  other error                     6  cluster unavailable; nothing was changed
   2  wrong usage                     7  outcome unknown; may have been applied
   3  not found                       8  revision no longer available
-  4  condition does not hold         9  refused (limits, rights, membership)
+  4  condition does not hold         9  refused (limit, permission, membership)
   5  timed out waiting for a lock   10  unhealthy
 
 Examples:
@@ -41,16 +41,16 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     #[command(flatten)]
     Shared(ShellCommand),
-    /// Run commands from a prompt or a pipe
+    /// Run commands in an interactive shell, or from a pipe
     ///
     /// Type one command per line, without `raft-cli`. Quotes work as in a Unix shell, but a JSON
     /// object or array is one word, and keeps its quotes. Lines that start with # are ignored. An
     /// error does not end the shell, except for an unclosed quote in a pipe.
     /// --timeout applies to each line.
     ///
-    /// With a pipe, the exit status is that of the first command that failed, or 0. At a prompt
-    /// there is a history, and Tab completes commands and keys. Ctrl-C stops a command; `exit` or
-    /// Ctrl-D leaves.
+    /// With a pipe, exit with the status of the first command that failed, or with 0. The
+    /// interactive shell keeps a history, and Tab completes commands and keys. Ctrl-C stops a
+    /// command; `exit` or Ctrl-D leaves the shell.
     #[command(after_help = "Example:\n  printf 'put a 1\\nget a\\n' | raft-cli shell")]
     Shell,
     // List `lock` before `elect`, whose help refers to it.

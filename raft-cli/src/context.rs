@@ -61,7 +61,7 @@ pub(crate) struct Global {
     #[arg(long, global = true, env = "RAFT_TLS_DIR", value_name = "DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
 
-    /// Prove who you are with the token in this file, not with a certificate
+    /// Authenticate with the token in this file instead of a client certificate
     #[arg(long, global = true, env = "RAFT_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
 

@@ -50,7 +50,8 @@ pub(crate) fn revision(text: &str) -> Result<Revision, &'static str> {
 /// The option that protects a write with a lock.
 #[derive(Args, Debug)]
 pub(crate) struct LockCondition {
-    /// Fail unless KEY still has create revision TOKEN; use $RAFT_LOCK_KEY:$RAFT_LOCK_TOKEN
+    /// Fail unless the lock is still held with this fencing token; use
+    /// $RAFT_LOCK_KEY:$RAFT_LOCK_TOKEN
     #[arg(long, value_name = "KEY:TOKEN", value_parser = lock_token())]
     pub(crate) if_lock: Option<(Bytes, Token)>,
 }

@@ -23,8 +23,8 @@ use crate::types::{HardState, Index, LogId, Term};
 const FALLBACK_TERMS: u64 = 1000;
 
 impl HardState {
-    /// The state to start with if the end of the log is damaged, but it is known that `last` was
-    /// its last entry, and that this was the newest hard state.
+    /// Returns the hard state to restart with after corruption at the end of the log. Use it only
+    /// if you know that `last` was the log's last entry, and that `self` is the newest hard state.
     ///
     /// The remaining log can be any earlier part of the node's log, even an empty one.
     #[must_use]
@@ -38,14 +38,18 @@ impl HardState {
         }
     }
 
-    /// The state to start with if the last entry or the newest hard state cannot be read.
+    /// Returns the hard state to restart with if the last entry or the newest hard state cannot be
+    /// read.
     ///
-    /// Store it apart from the log, before this state. It changes only once in 1000 terms. Its term
-    /// is one that the node has never entered, so it cannot vote twice. Its claim is above all
-    /// entries of earlier terms. The new term causes an election, whose no-op ends the claim.
+    /// Store the fallback separately from the log, before you store `self`. It changes only once in
+    /// 1000 terms.
     ///
-    /// If only the hard state is lost, take this term, the claim of the newest readable hard state,
-    /// and then [`after_damage`](Self::after_damage).
+    /// The fallback has a term that the node has never entered, so the node cannot vote twice. Its
+    /// [claim](Self::claim) is more up-to-date than all entries of earlier terms. The new term
+    /// causes an election, and the claim ends when the node receives the new leader's no-op.
+    ///
+    /// If only the hard state is lost, combine the fallback's term with the claim of the newest
+    /// readable hard state, and then call [`after_damage`](Self::after_damage).
     #[must_use]
     pub fn fallback(self) -> Self {
         let term = Term((self.term.0 / FALLBACK_TERMS + 1).saturating_mul(FALLBACK_TERMS));
@@ -68,14 +72,15 @@ impl Raft {
         self.claim
     }
 
-    /// Appends lost entries, on a node that has a claim and no leader. Returns whether it did.
+    /// Repairs the log by appending lost entries, on a node that has a [claim](HardState::claim)
+    /// and no leader. Returns whether the entries were appended.
     ///
-    /// The entries may come from any node, also from damaged files. They need not be those that
-    /// this node had: every log that is as up-to-date ends the claim. But the caller must know that
-    /// they followed `prev` in some node's log.
+    /// The entries may come from any node, even from partly corrupt files. They need not be the
+    /// entries that this node had, because any log that is at least as up-to-date ends the claim.
+    /// But the caller must know that they followed `prev` in some node's log.
     ///
-    /// Nothing changes if this log lacks `prev`, if the entries contradict committed ones or have a
-    /// later term than this node, or if the disk is full.
+    /// Nothing changes if this log lacks `prev`, if the entries contradict committed entries or
+    /// have a later term than this node, or if the disk is full.
     pub fn repair_entries(&mut self, prev: LogId, entries: Entries) -> bool {
         self.step(|raft| {
             let is_possible = |id: LogId| id.term > Term::ZERO && id.term <= raft.term;

@@ -9,16 +9,17 @@ use core::fmt;
 pub struct Config {
     /// The election timeout T, in ticks. The default is 100, which is 1 s with ticks of 10 ms.
     ///
-    /// A follower that hears no leader starts an election after a random time from [T, 2T). A
-    /// leader that no majority answers for T steps down. A short timeout causes unnecessary
-    /// elections, and a long one delays failover.
+    /// A follower that does not hear from a leader starts an election after a random time in [T,
+    /// 2T). A leader steps down if no quorum responds for T (`CheckQuorum`). A short timeout causes
+    /// unnecessary elections, and a long timeout delays failover.
     pub election_timeout_ticks: u32,
     /// The interval between heartbeats, in ticks. The default is 10. At most a third of the
     /// election timeout.
     pub heartbeat_ticks: u32,
-    /// How long a restarted node waits for silent voters in its [survey](crate#rollbacks), in ticks.
-    /// It waits as long again for the election of the voter with the best log. The default is none,
-    /// which means five election timeouts.
+    /// How long a restarted node waits for the other voters to respond to its
+    /// [survey](crate#rollbacks), in ticks. It then waits up to the same time for the voter with
+    /// the most up-to-date log to be elected. The default is `None`, which means five election
+    /// timeouts.
     ///
     /// While a voter is down, each restart takes this much longer. 0 turns the survey off, so that
     /// a single rolled-back disk can lose committed entries.
@@ -27,28 +28,29 @@ pub struct Config {
     /// so all nodes and all groups may use the same one. Outside of tests, draw it at random for
     /// each start.
     pub seed: u64,
-    /// The most bytes of entries in one append or apply job. A single larger entry is still
-    /// allowed. The default is 1 MiB.
+    /// The maximum size of the entries in one `AppendEntries` request or apply job, in bytes. A
+    /// single larger entry is still allowed. The default is 1 MiB.
     pub batch_bytes_max: usize,
-    /// The most unanswered appends to a follower. The default is 512.
+    /// The maximum number of in-flight `AppendEntries` requests per follower, which limits
+    /// pipelining. The default is 512.
     pub inflight_appends_max: usize,
-    /// The most bytes of entries in unanswered appends to a follower. The default is 8 MiB.
+    /// The maximum size of the in-flight entries per follower, in bytes. The default is 8 MiB.
     pub inflight_bytes_max: usize,
-    /// The most bytes of entries that are handed out to apply before the driver reports progress.
-    /// The default is 8 MiB.
+    /// The maximum size of the entries that the driver has been asked to apply and has not yet
+    /// reported as applied, in bytes. The default is 8 MiB.
     pub apply_bytes_max: usize,
-    /// The most bytes of proposals that wait to be committed, and of entries that wait for the
-    /// leader's own disk. Then the leader refuses proposals with
+    /// The maximum size of uncommitted proposals, and of entries that wait for the leader's own
+    /// disk, in bytes. At this limit, the leader applies backpressure: it rejects proposals with
     /// [`ProposeError::Busy`](crate::ProposeError::Busy). The default is 64 MiB.
     pub uncommitted_bytes_max: usize,
     /// The largest command, in bytes. The default is 2 MiB. The network and the log must be able to
     /// handle an entry of this size.
     pub command_bytes_max: usize,
-    /// The most bytes of durable entries that stay in memory for followers. Entries that were not
-    /// applied yet may need the same space again. The cache frees whole appends, so it may exceed
-    /// the limit by one. The default is 16 MiB.
+    /// The maximum size of the durable entries that are cached in memory for followers, in bytes.
+    /// Entries that are not yet applied may need the same space again. The cache evicts whole
+    /// batches, so it may exceed the limit by one batch. The default is 16 MiB.
     pub log_cache_bytes_max: usize,
-    /// The most open reads. Then further ones are refused with
+    /// The maximum number of pending reads. Further reads are rejected with
     /// [`ReadError::Busy`](crate::ReadError::Busy). The default is 65,536.
     pub reads_max: usize,
     /// A leader steps down if its disk makes no progress for this many ticks, unless no other voter
@@ -66,12 +68,12 @@ pub struct Config {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StateMachineKind {
-    /// After a crash, it starts again from the last snapshot that the log has recorded.
+    /// After a crash, the state machine restarts from the last snapshot that the log has recorded.
     ///
-    /// It receives an entry as soon as a majority has committed it. So clients do not wait for the
-    /// leader's disk if the disks of its followers are faster.
+    /// It receives an entry as soon as the entry is committed, so clients do not wait for the
+    /// leader's disk if the followers' disks are faster.
     InMemory,
-    /// It stores what it has applied, and continues from there after a crash. See
+    /// The state machine persists what it has applied, and continues from there after a crash. See
     /// [`Raft::recover`](crate::Raft::recover).
     ///
     /// It receives a committed entry only when this node's log has it on disk.
@@ -80,16 +82,17 @@ pub enum StateMachineKind {
 
 /// When to take a snapshot, and how much of the log to keep.
 ///
-/// Nodes with the same policy take their snapshots at the same entries. A node that is still busy
-/// with the last snapshot leaves one out. So the interval may reach twice the limits.
+/// Nodes with the same policy take their snapshots at the same entries. A node skips a snapshot if
+/// it is still writing the previous one, so the interval may reach twice the limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct SnapshotPolicy {
     /// Take a snapshot at each index that is a multiple of this. With a low value, the state
     /// machine is written often. With a high one, the log gets long, and so do restarts.
     pub entries_max: u64,
-    /// Take a snapshot after about this many bytes of entries, if that comes first. With entries of
-    /// equal sizes, the interval is within a third of it.
+    /// Take a snapshot after about this many bytes of entries, unless
+    /// [`entries_max`](Self::entries_max) is reached first. If all entries have the same size, the
+    /// actual interval differs from this value by at most a third.
     pub bytes_max: usize,
     /// Keep at most this many entries before the newest snapshot, for followers that are slightly
     /// behind. Sending entries is cheaper than sending a snapshot.
@@ -97,9 +100,9 @@ pub struct SnapshotPolicy {
     /// Keep at most this many bytes of entries before the newest snapshot. Entries that were
     /// applied before the node's last start are not kept.
     pub retained_bytes: usize,
-    /// Send a follower the present state instead of the last recorded snapshot. So a state machine
-    /// on disk needs no standing copy of itself. See [Snapshots on
-    /// demand](crate#snapshots-on-demand). The default is false.
+    /// Send a follower the current state instead of the last recorded snapshot, so that a state
+    /// machine on disk need not keep a second copy of its data. See
+    /// [Snapshots on demand](crate#snapshots-on-demand). The default is false.
     pub on_demand: bool,
 }
 

@@ -24,14 +24,14 @@ const MEMORY_TIMEOUTS: u64 = 300;
 /// fault.
 const REMEMBERED_LIMITS_MAX: u64 = 5;
 
-/// The longest times in which the disk of a node has recently made no progress, in ticks. Short
-/// times count as 0.
+/// The longest recent disk stalls of a node, in ticks. Short stalls count as 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Stalls {
-    /// For writes to the log.
+    /// The longest stall of a write to the log.
     pub log_ticks: u32,
-    /// For all other operations. See [`Raft::set_disk_wait`].
+    /// The longest stall of a disk operation other than a write to the log. See
+    /// [`Raft::set_disk_wait`].
     pub driver_ticks: u32,
 }
 
@@ -60,12 +60,13 @@ struct RecentStall {
 }
 
 impl Raft {
-    /// Tells the node for how many ticks a disk operation has held up requests without any
-    /// progress; 0 for none. The node watches the writes to the log itself, so this is for all
-    /// other operations, such as reads of the state machine.
+    /// Reports for how many ticks a stalled disk operation has blocked requests. Pass 0 if there is
+    /// no stall. The node monitors log writes itself, so report only other operations, such as
+    /// reads by the state machine.
     ///
-    /// From [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks) on, a leader steps down.
-    /// Any other node refuses a leadership transfer, and starts an election only after the others.
+    /// When the stall reaches [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks), a
+    /// leader steps down, unless no other voter is healthier. Any other node rejects a leadership
+    /// transfer, and lets the other voters start an election first.
     pub fn set_disk_wait(&mut self, ticks: u32) {
         self.disk_stall.driver_wait = ticks.into();
     }

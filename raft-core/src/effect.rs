@@ -10,9 +10,9 @@ use crate::types::{Boot, HardState, Index, JobId, LogId, MemberId, NodeId, Term}
 /// Identifies a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProposalId {
-    /// The boot of the node that accepted it.
+    /// The boot number of the node that accepted the proposal.
     pub boot: Boot,
-    /// Unique within that boot.
+    /// A number that is unique until the node restarts.
     pub number: u64,
 }
 
@@ -39,16 +39,17 @@ impl ProposalIds {
 /// Identifies a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadId {
-    /// The boot of the node that accepted it.
+    /// The boot number of the node that accepted the read.
     pub boot: Boot,
-    /// Unique within that boot.
+    /// A number that is unique until the node restarts.
     pub number: u64,
 }
 
-/// Something for the driver to do.
+/// A task for the driver, the code that does the I/O for a [`Raft`](crate::Raft) node.
 ///
-/// Some effects need an answer, which names the effect's job or id. The enum is exhaustive, so the
-/// compiler tells drivers about new effects.
+/// For some effects, the driver must report completion with the effect's id. The enum is
+/// exhaustive, so the compiler tells drivers about new effects.
+#[doc(alias = "Ready")]
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use = "the node stops working if effects are dropped"]
 pub enum Effect {
@@ -57,7 +58,7 @@ pub enum Effect {
     /// The receiver may not be in this node's membership. See [rules for the
     /// driver](crate#rules-for-the-driver).
     Send(Envelope),
-    /// Write this job and sync it, completely or not at all. Then call
+    /// Write this job atomically and fsync it. Then call
     /// [`Raft::persisted`](crate::Raft::persisted).
     Persist(PersistJob),
     /// Apply these entries in order. Then call [`Raft::applied`](crate::Raft::applied).
@@ -84,24 +85,25 @@ pub enum Effect {
     /// Replace the state machine with this snapshot, which was received from the leader. Then call
     /// [`Raft::snapshot_installed`](crate::Raft::snapshot_installed).
     ///
-    /// Do this after all earlier [`Effect::Apply`]. Until the answer, nothing is applied and no
-    /// read becomes ready. Open the file at once, because a newer snapshot may replace it.
+    /// Finish every earlier [`Effect::Apply`] first. Until you report completion, no entry is
+    /// applied and no read becomes ready. Open the file at once, because a newer snapshot may
+    /// replace it.
     InstallSnapshot(Snapshot),
-    /// The log is not needed any more up to this entry, because a durable snapshot covers it. The
-    /// driver may remove all of it, a part, or nothing, at any time.
+    /// Compact the log up to this entry, which a durable snapshot covers. The driver may remove
+    /// all, some or none of these entries, at any time.
     CompactLog {
         /// The last entry that may be removed.
         up_to: LogId,
     },
     /// Answer this read from the state machine. The result is linearizable (thesis §6.4).
     ReadReady(ReadId),
-    /// This read has failed. The client should repeat it, on the current leader.
+    /// This read has failed. The client should retry it on the current leader.
     ReadFailed(ReadId),
-    /// The result of a proposal. Each proposal has exactly one, which comes before its
-    /// [`Effect::Apply`].
+    /// The outcome of a proposal. Each proposal gets exactly one outcome, before the
+    /// [`Effect::Apply`] that contains its entry.
     Outcome(ProposalId, Outcome),
-    /// The node has proof of a second history, and has stopped: it rejects all envelopes, proposals
-    /// and reads. See [Rollbacks](crate#rollbacks).
+    /// The node has proof of split brain (two different committed histories) and has stopped. It
+    /// rejects all envelopes, proposals and reads. See [Rollbacks](crate#rollbacks).
     ///
     /// Serve nothing more from the state machine. Record the fork durably, and do not start from
     /// this disk again. Keep its data, which may be the only copy of committed entries.
@@ -110,12 +112,12 @@ pub enum Effect {
     Event(Event),
 }
 
-/// Data that must become durable together: all of it, or nothing. Apply the fields in their order.
+/// One atomic write to stable storage. Carry out the fields in the order of their declaration.
 ///
 /// Several jobs in a row may be merged into one write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PersistJob {
-    /// The number of the job. It is one higher than that of the job before.
+    /// The sequence number of the job, which is one higher than the previous job's.
     pub id: JobId,
     /// Store this hard state.
     pub hard_state: Option<HardState>,
@@ -127,7 +129,7 @@ pub struct PersistJob {
     /// Remove the entry with this index, and all after it. Unless the log is replaced, the job's
     /// first entry has this index.
     pub truncate_from: Option<Index>,
-    /// Append these entries. The first one follows the last one that is left.
+    /// Append these entries. They directly follow what remains of the log after any truncation.
     pub entries: Entries,
     /// Store the entries even though the disk is full, in the space that is reserved for elections.
     /// The cluster needs them to elect a leader.
@@ -142,14 +144,14 @@ pub struct ApplyJob {
     pub entries: Entries,
 }
 
-/// Entries that the core no longer has in memory.
+/// A request to read log entries that the core no longer has in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FetchJob {
-    /// The id for the answer.
+    /// The id to pass to [`Raft::fetched`](crate::Raft::fetched).
     pub id: FetchId,
     /// The first index to read.
     pub from: Index,
-    /// The last index to read. The answer may end earlier, after at least one entry.
+    /// The last index to read. The driver may stop earlier, after at least one entry.
     pub to: Index,
     /// Stop after about this many bytes of payload, but not before the first entry.
     pub bytes_max: usize,
@@ -164,7 +166,8 @@ pub struct FetchId(pub u64);
 pub enum Outcome {
     /// The proposal is committed in this log entry.
     Committed(LogId),
-    /// The node lost its leadership first. The proposal may still be committed, or never.
+    /// The node lost its leadership before it could commit the proposal. A later leader may or may
+    /// not commit it.
     Unknown,
 }
 
@@ -181,29 +184,31 @@ pub enum Event {
         /// The leader, if the node knows one.
         leader: Option<NodeId>,
     },
-    /// The leader has stepped down, because no majority answered for an election timeout (thesis
-    /// §6.2).
+    /// The leader has stepped down, because no quorum responded for an election timeout
+    /// (`CheckQuorum`, thesis §6.2).
+    #[doc(alias = "CheckQuorum")]
     QuorumLost {
-        /// The term that it led.
+        /// The term in which this node was the leader.
         term: Term,
     },
     /// The leader's disk holds up requests, and makes no progress.
     DiskStalled {
-        /// For how long.
+        /// The duration of the stall, in ticks.
         ticks: u64,
-        /// Whether the leader has stepped down. It continues if no other voter is better off.
+        /// Whether the leader has stepped down. It remains the leader if no other voter is
+        /// healthier.
         stepped_down: bool,
     },
-    /// The leader has found that a member is much slower than a majority. If that is the leader
-    /// itself, a leadership transfer usually follows. See
+    /// The leader has found that a member is much slower than a quorum of the voters. If that
+    /// member is the leader itself, a leadership transfer usually follows. See
     /// [`Raft::set_delays`](crate::Raft::set_delays).
     MemberSlow {
         /// The slow member.
         node: NodeId,
-        /// What it waits for.
+        /// Whether the member's CPU or its disk is the cause.
         why: crate::Slowness,
     },
-    /// A member of an [`Event::MemberSlow`] is no longer slow, or no longer answers.
+    /// A member that [`Event::MemberSlow`] reported is no longer slow, or no longer responds.
     MemberNoLongerSlow {
         /// The member.
         node: NodeId,
@@ -222,8 +227,9 @@ pub enum Event {
         /// The member.
         member: MemberId,
     },
-    /// The leader has proved that this node's disk has forgotten entries. The node repairs its log
-    /// as after corruption, until [`Event::ClaimEnded`].
+    /// The leader's response proves that this node's disk has lost entries that it had
+    /// acknowledged. The node repairs its log as it would after corruption, and then reports
+    /// [`Event::ClaimEnded`].
     EntriesForgotten {
         /// The new [claim](HardState::claim) of this node.
         claim: LogId,
@@ -234,33 +240,33 @@ pub enum Event {
         /// The voter.
         member: MemberId,
     },
-    /// The voter with the best log in the [survey](crate#rollbacks) was not elected in time. This
-    /// node now helps to elect other logs too.
+    /// The voter with the most up-to-date log in the [survey](crate#rollbacks) was not elected in
+    /// time. This node may now also vote for candidates with older logs.
     BestLogAbandoned {
-        /// The last entry of that log.
+        /// The last entry of the most up-to-date log.
         last: LogId,
     },
-    /// This node has received what its disk had lost, and may campaign again. The next
-    /// [`PersistJob`] stores that.
+    /// This node has recovered the entries that its disk had lost, and may campaign again. The next
+    /// [`PersistJob`] clears the stored [claim](HardState::claim).
     ClaimEnded {
-        /// The last entry of its log.
+        /// The last entry of the repaired log.
         last: LogId,
     },
-    /// A peer has contradicted the protocol. Its message was ignored.
+    /// A peer has violated the protocol. Its message was ignored.
     ProtocolViolation {
         /// The peer.
         member: MemberId,
         /// What was wrong.
         why: crate::error::Rejected,
     },
-    /// The process was paused: more than two heartbeat intervals have passed at once. Only one
-    /// counts towards an election.
+    /// The process was paused: a single tick reported more than two heartbeat intervals. Only one
+    /// interval counts towards the election timeout.
     Paused {
         /// The length of the pause.
         elapsed_ticks: u32,
     },
-    /// A membership is committed. This includes steps that the leader takes by itself: it leaves a
-    /// joint membership, or promotes a learner.
+    /// A membership is committed. This includes the changes that the leader makes automatically:
+    /// leaving joint consensus, and promoting a learner.
     MembershipCommitted {
         /// The log entry of the membership.
         at: LogId,
@@ -272,21 +278,21 @@ pub enum Event {
     /// transfers leadership first.
     ///
     /// If the node's own log contains that membership, its role is [`RoleName::Learner`] from now
-    /// on. Otherwise other members have told it, and its log may still give it a vote. It then
-    /// stays [`RoleName::Follower`], and asks again after a restart. In both cases,
-    /// [`Status::member_role`](crate::Status::member_role) is none.
+    /// on. Otherwise it has learned of its removal from other members, and its log may still list
+    /// it as a voter. It then stays a [`RoleName::Follower`], and asks them again after a restart.
+    /// In both cases, [`Status::member_role`](crate::Status::member_role) is `None`.
     Removed {
         /// The log entry of the membership.
         at: LogId,
     },
-    /// The leader has started a leadership transfer. It refuses proposals until the transfer ends.
+    /// The leader has started a leadership transfer. It rejects proposals until the transfer ends.
     TransferStarted {
-        /// The target.
+        /// The target of the transfer.
         to: MemberId,
     },
     /// A leadership transfer has failed.
     TransferAborted {
-        /// The target.
+        /// The target of the transfer.
         to: MemberId,
         /// The reason.
         why: AbortReason,

@@ -10,17 +10,17 @@ use crate::types::LogId;
 #[derive(Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Payload {
-    /// No content. A new leader appends it to commit the entries of earlier terms (paper §8, thesis
-    /// §6.4).
+    /// A no-op. A new leader appends it to commit the entries of earlier terms (paper §8,
+    /// thesis §6.4).
     Noop,
-    /// A command for the state machine. The core does not look into it.
+    /// A command for the state machine. It is opaque to the core.
     Command(Bytes),
-    /// A membership, which is in force as soon as it is appended (thesis §4.1).
+    /// A cluster configuration, which takes effect as soon as it is appended (thesis §4.1).
     Membership(Membership),
 }
 
 impl Payload {
-    /// Its approximate size in bytes, for flow control.
+    /// The approximate size of the payload in bytes, for flow control.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         match self {
@@ -46,9 +46,9 @@ impl fmt::Debug for Payload {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Entry {
-    /// Its index and term.
+    /// The index and term of the entry.
     pub id: LogId,
-    /// Its content.
+    /// The content of the entry.
     pub payload: Payload,
 }
 
@@ -57,7 +57,7 @@ impl Entry {
     /// payload, in memory and in messages.
     pub const OVERHEAD_BYTES: usize = 32;
 
-    /// Its approximate size in bytes, for flow control.
+    /// The approximate size of the entry in bytes, for flow control.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.payload.len_bytes() + Self::OVERHEAD_BYTES

@@ -8,7 +8,7 @@ use crate::types::{
     Boot, ClusterId, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term,
 };
 
-/// A text is not a [`MemberId`].
+/// The string is not a valid [`MemberId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ParseMemberIdError;
 
@@ -50,7 +50,7 @@ pub enum RecoverError {
         /// The node that should start.
         given: Identity,
     },
-    /// The boot number is not higher than that of the previous start, or is above [`Boot::MAX`].
+    /// The boot number has not increased since the previous start, or is above [`Boot::MAX`].
     BadBoot {
         /// The boot number of the previous start.
         stored: Boot,
@@ -64,7 +64,8 @@ pub enum RecoverError {
         /// The previous entry, or the end of the snapshot.
         after: LogId,
     },
-    /// The state machine is behind the snapshot. Or it is in memory, and claims to be ahead.
+    /// The state machine is behind the snapshot, or an in-memory state machine claims to be ahead
+    /// of it.
     SnapshotNotLoaded {
         /// The last entry in the state machine.
         applied: LogId,
@@ -118,27 +119,28 @@ pub enum RecoverError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Rejected {
-    /// It comes from this cluster, or from a node without one.
+    /// The envelope comes from another cluster, which has this id, or from a node without a cluster
+    /// id.
     OtherCluster(ClusterId),
-    /// It is for the node with this id.
+    /// The envelope is addressed to another node, which has this id.
     OtherNode(NodeId),
-    /// It is for this node with another data directory.
+    /// The envelope is addressed to another incarnation (data directory) of this node.
     OtherIncarnation(Incarnation),
-    /// Its sender has the id of this node.
+    /// The sender has the same node id as this node.
     FromSelf,
-    /// Its fields contradict each other, or a number is out of range.
+    /// The envelope's fields contradict each other, or a number is out of range.
     Malformed,
     /// The sender claims to be the leader of this term, but another node is.
     TwoLeadersSameTerm(Term),
-    /// It acknowledges an entry that this leader does not have.
+    /// The message acknowledges an entry that this leader does not have.
     AckBeyondLog(Index),
-    /// It contradicts a committed entry.
+    /// The message contradicts a committed entry.
     CommittedConflict(Index),
     /// This node has stopped after [`Effect::Forked`](crate::Effect::Forked).
     Forked,
 }
 
-/// Why a proposal was refused. It was not appended.
+/// Why a proposal was rejected. It was not appended to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProposeError {
@@ -149,8 +151,8 @@ pub enum ProposeError {
     },
     /// Too much data waits to be committed, or for the leader's disk. Try again soon.
     Busy,
-    /// The leader's disk is full, or those of too many voters to commit anything. In the first
-    /// case, another node may soon lead.
+    /// The leader's disk is full, or the voters with free space are not a quorum. In the first
+    /// case, another node may soon become the leader.
     Full,
     /// The batch is empty, or a command is larger than
     /// [`Config::command_bytes_max`](crate::Config::command_bytes_max), or all together are larger
@@ -161,12 +163,12 @@ pub enum ProposeError {
     Transferring,
 }
 
-/// Why a membership change was refused. It was not appended.
+/// Why a membership change was rejected. It was not appended to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ChangeError {
-    /// The change replaces too many voters by new incarnations: the others are no majority. It
-    /// could never be committed. Replace them one after another.
+    /// The change replaces so many voters with new incarnations that the remaining voters are not a
+    /// quorum, so it could never be committed. Replace the voters one at a time.
     ReplacesMajority,
     /// This node is not the leader.
     NotLeader {
@@ -179,12 +181,12 @@ pub enum ChangeError {
     NotReady,
     /// Another change is in progress.
     UnderWay {
-        /// Its log entry.
+        /// The log entry of the change in progress.
         at: LogId,
     },
     /// The membership has changed since the caller read it.
     Stale {
-        /// The log entry of the membership in force.
+        /// The log entry of the current membership.
         actual: LogId,
     },
     /// The membership is already as requested.
@@ -193,8 +195,8 @@ pub enum ChangeError {
     NodeTaken(MemberId),
     /// This member does not exist.
     UnknownMember(MemberId),
-    /// This node cannot vote yet, because its log may not contain the membership in force. Add it
-    /// as a learner first.
+    /// This node cannot become a voter yet, because its log may not contain the current membership.
+    /// Add it as a learner first.
     NotCaughtUp(MemberId),
     /// The change replaces the leader by a new incarnation, although the leader still has its disk.
     ReplacesLeader,
@@ -221,26 +223,26 @@ pub enum TransferError {
     NoTarget,
     /// A transfer to another node is in progress.
     UnderWay {
-        /// Its target.
+        /// The target of the transfer in progress.
         to: MemberId,
     },
 }
 
-/// Why a read was refused.
+/// Why a read was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// This node is not the leader.
+    /// This node is not the leader, and knows no leader to ask for a read index.
     NotLeader {
         /// The leader, if this node knows one.
         leader: Option<NodeId>,
     },
-    /// Too many reads are open. Try again soon.
+    /// Too many reads are pending. Try again soon.
     Busy,
 }
 
-/// Why an answer of the driver is impossible. This is a bug in the driver, which must end the
-/// process.
+/// The driver has reported the completion of work that was not pending. This is a bug in the
+/// driver, which must exit the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CompletionError {

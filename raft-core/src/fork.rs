@@ -20,12 +20,13 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, LogId, MemberId, NodeId, Term};
 
-/// Proof that the cluster has two histories. See [`Effect::Forked`].
+/// Proof of split brain: the cluster has two different committed histories. See [`Effect::Forked`].
+#[doc(alias = "split_brain")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Fork {
     /// The leader of the other history.
     pub leader: MemberId,
-    /// The term of that leader.
+    /// The term of the other history's leader.
     pub term: Term,
     /// The last entry that this node has committed.
     pub committed: LogId,
@@ -61,11 +62,12 @@ pub(crate) enum History {
 }
 
 impl Raft {
-    /// Looks for proof of a [fork](crate#rollbacks) in an envelope that the driver does not pass to
-    /// [`receive`](Self::receive), because its sender is no member.
+    /// Looks for proof of [split brain](crate#rollbacks) in an envelope from a non-member, which
+    /// the driver does not pass to [`receive`](Self::receive).
     ///
-    /// This affects only a sole voter. It may be an old copy from before the cluster grew, which
-    /// knows none of the present members. The driver must have authenticated the sender as a node.
+    /// This affects only a node that is the sole voter in its membership. Such a node may have
+    /// started from a copy of its disk from before the cluster grew, and then knows none of the
+    /// current members. The driver must have authenticated the sender as a node.
     pub fn overhear(&mut self, envelope: &Envelope) {
         self.step(|raft| {
             if raft.check_envelope(envelope).is_ok() {

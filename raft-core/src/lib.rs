@@ -1,10 +1,11 @@
-//! Raft as a pure state machine, for programs that bring their own network and disk.
+//! The Raft consensus algorithm as a pure state machine (sans-I/O), for applications that bring
+//! their own network and storage.
 //!
-//! The crate decides what to do, and the program around it, the *driver*, does it. There are no
-//! threads, clocks, sockets or files here, and the only randomness comes from a seed. The crate is
-//! `no_std` with `alloc`. It follows the Raft paper (Ongaro and Ousterhout, *In Search of an
-//! Understandable Consensus Algorithm*, extended version) and Ongaro's thesis. Comments in the code
-//! cite their sections.
+//! The crate decides what to do, and your code around it, the *driver*, does the I/O. The crate has
+//! no threads, clocks, sockets or files, and its only randomness comes from a seed. It is `no_std`
+//! with `alloc`. It follows the Raft paper (Ongaro and Ousterhout, *In Search of an Understandable
+//! Consensus Algorithm*, extended version) and Ongaro's thesis. `docs/paper.md` in the repository
+//! leads from each rule of the paper to its function and its test.
 //!
 //! `README.md` and `examples/` have drivers that run in memory. The package in `example/` is a
 //! durable service, with files and sockets.
@@ -15,24 +16,25 @@
 //! [`Raft::bootstrap`] in a new cluster, [`Raft::join`] for a new node of an existing cluster, or
 //! [`Raft::recover`] after a restart.
 //!
-//! Tell it what happens, in any order:
+//! Pass these inputs to the node, in any order:
 //!
 //! | input | meaning |
 //! | --- | --- |
 //! | [`tick`] | time has passed; a tick is 10 ms with the default settings |
-//! | [`receive`] | an envelope has arrived from another node |
+//! | [`receive`] | a message has arrived from another node, in an [`Envelope`] |
 //! | [`propose`] | clients want to replicate commands |
 //! | [`read`] | a client wants a linearizable read |
 //! | [`change_membership`], [`transfer_leadership`] | an operator wants a change |
 //! | [`storage_full`] | the disk is full, or has space again |
 //! | [`set_unusable`] | clients cannot connect to this node, or can again |
 //! | [`set_disk_wait`] | a disk operation other than a write to the log holds up requests (optional) |
-//! | [`set_delays`] | how long this node waits for its disk and its processor (optional) |
+//! | [`set_delays`] | the fsync latency and CPU wait time of this node (optional) |
 //!
-//! After each input, or better after each batch of inputs, call [`next_effect`] until it returns
-//! none. Each [`Effect`] is something to do. Some need an answer:
+//! After each input, or preferably after each batch of inputs, call [`next_effect`] until it
+//! returns `None`. Each [`Effect`] is a task for the driver. For some effects, the driver must
+//! report completion:
 //!
-//! | effect | what the driver does | answer |
+//! | effect | what the driver does | how it reports completion |
 //! | --- | --- | --- |
 //! | [`Effect::Send`] | sends an envelope, which may be lost | |
 //! | [`Effect::Persist`] | writes a job atomically and syncs it | [`persisted`] |
@@ -44,12 +46,13 @@
 //! | [`Effect::CompactLog`] | may remove the start of the log | |
 //! | [`Effect::ReadReady`], [`Effect::ReadFailed`] | answers a read | |
 //! | [`Effect::Outcome`] | tells a client the result of its proposal | |
-//! | [`Effect::Forked`] | stops the node for good, and keeps its data | |
+//! | [`Effect::Forked`] | stops the node permanently after split brain, and keeps its data | |
 //! | [`Effect::Event`] | logs it, or ignores it | |
 //!
-//! A synchronous driver answers at once, between two effects. An asynchronous one answers later,
-//! and continues with other inputs meanwhile. An effect can always be carried out immediately: the
-//! node holds each message until the state that it reports is durable.
+//! A synchronous driver reports completion before it takes the next effect. An asynchronous driver
+//! reports it later, and passes in other inputs meanwhile. It is always safe to carry out an effect
+//! immediately, because the node holds back each message until the state that it reports is
+//! durable.
 //!
 //! [`applied`]: Raft::applied
 //! [`change_membership`]: Raft::change_membership
@@ -72,16 +75,17 @@
 //!
 //! # Bootstrap
 //!
-//! All nodes of a new cluster must start with the same membership, which names the incarnation of
-//! each. So a new cluster takes two steps:
+//! All nodes of a new cluster must start with the same membership. It includes each node's
+//! [`Incarnation`], a random number that identifies the node's data directory. Bootstrapping
+//! therefore takes two steps:
 //!
 //! 1. Each node creates its data directory, stores a random incarnation in it, and prints its
 //!    [`MemberId`].
 //! 2. The operator passes the list of all these ids to each node, which parses them, and gives
 //!    them to [`Raft::open`] as the initial members.
 //!
-//! The list may stay in the configuration. A node that has lost its directory is not in it, so it
-//! cannot bootstrap again.
+//! The list may stay in the configuration. A node that has lost its data directory gets a new
+//! incarnation, which is not in the list, so it cannot bootstrap again.
 //!
 //! Do not let each node just ask the others for their incarnations. If one loses its directory
 //! meanwhile, they start with different memberships, and can lose committed entries.
@@ -92,16 +96,18 @@
 //! `Deserialize`: [`Envelope`], [`Entry`], [`HardState`], [`Snapshot`], [`Identity`] and their
 //! parts. The crate stays `no_std`. Commands are encoded as byte strings.
 //!
-//! Decoding refuses an invalid [`Membership`]. [`Raft::receive`] and [`Raft::recover`] check the
-//! rest. Limit the size of the input: with postcard, a decoded value can be tens of times larger.
+//! Decoding rejects an invalid [`Membership`]. [`Raft::receive`] and [`Raft::recover`] validate the
+//! rest. Limit the size of the input: with postcard, a decoded value can be tens of times larger
+//! than its encoding.
 //!
 //! **The encoding is stable since 0.1.0.** The names, types and order of released fields and
 //! variants never change. So with a stable format, such as postcard or JSON, each release reads
 //! what earlier ones have stored or sent, and you can upgrade one node at a time.
 //!
-//! A release may add variants to [`Message`]. Send each envelope with its length, and drop one that
-//! you cannot decode: the cluster works without the messages that the previous release lacks. While
-//! voters of 0.1 ignore the [survey](#rollbacks), a restart waits for its timeout.
+//! A release may add variants to [`Message`]. Prefix each envelope with its length, and drop any
+//! envelope that you cannot decode: the cluster works without the messages that the previous
+//! release lacks. Voters that run version 0.1 ignore the [survey](#rollbacks), so a restarted node
+//! waits for the survey timeout until they are upgraded.
 //!
 //! A driver can also encode the types by hand, with [`Membership::to_parts`] and
 //! [`Membership::from_parts`].
@@ -116,19 +122,21 @@
 //! the feature `conformance` has a test suite for it.
 //!
 //! The core derives the terms and memberships from the stored entries. It rejects a log with gaps,
-//! the storage of another node or group, and a boot number that has not risen.
+//! the storage of another node or group, and a [`Boot`] number that has not increased since the
+//! last start.
 //!
-//! # Damaged disks
+//! # Disk corruption
 //!
 //! A node that has lost entries must not simply start with a shorter log: it could elect a leader
 //! that lacks a committed entry. Keep any readable start of the log, even none, and store one of
 //! these with it:
 //!
 //! - [`HardState::after_damage`], if the last entry and the newest hard state are known;
-//! - else the newest [`HardState::fallback`], which the driver keeps apart from the log.
+//! - otherwise the newest [`HardState::fallback`], which the driver stores separately from the log.
 //!
-//! The leader then sends the node what it has lost. Until [`Event::ClaimEnded`], the node votes but
-//! cannot lead. So the cluster needs an undamaged voter whose log a majority accepts.
+//! The leader then sends the node the lost entries. Until [`Event::ClaimEnded`] reports that the
+//! log is repaired, the node votes but cannot become the leader. The cluster therefore needs a
+//! voter with an intact log that a quorum will vote for.
 //!
 //! # Rollbacks
 //!
@@ -138,8 +146,9 @@
 //! entries but knows the current membership, and the others answer within
 //! [`Config::survey_timeout_ticks`], nothing committed is lost. The driver has nothing to do.
 //!
-//! Beyond that, the history can *fork*. A node with proof of that stops with [`Effect::Forked`].
-//! `docs/rollbacks.md` in the repository has the rules and their limits.
+//! If these conditions do not hold, nodes can commit different entries at the same index. This is
+//! split brain, which the API calls a *fork*. A node with proof of a fork stops with
+//! [`Effect::Forked`]. `docs/rollbacks.md` in the repository has the rules and their limits.
 //!
 //! # Snapshots
 //!
@@ -170,11 +179,12 @@
 //!   envelope describes the state after exactly the [`Effect::Apply`] before it. Its encoding must
 //!   have at least one byte.
 //!
-//! A follower still keeps a received file until it has durably installed it. If a crash comes
-//! between, [`Raft::open`] returns that state again.
+//! A follower still keeps a received file until it has durably installed the snapshot. If it
+//! crashes before that, [`Raft::open`] returns the snapshot's state again.
 //!
-//! There is no older copy of the state. So if corruption takes entries from the log that were
-//! applied, the node cannot start. Replace it by a new incarnation.
+//! In this mode, the node has no older copy of its state to fall back on. If corruption destroys
+//! log entries that were already applied, the node cannot start. Replace it with a new member that
+//! has an empty data directory.
 //!
 //! [`Raft::request_snapshot`] causes a snapshot at any time, to compact the log early.
 //!
@@ -184,13 +194,14 @@
 //! [`ClusterId`]. Their jobs can share one sync, and their envelopes one packet. An idle group needs
 //! no ticks, because safety never depends on time. `multi-raft/` in the repository is an example.
 //!
-//! Draw an incarnation for each replica, and remember the groups that a host has deleted. Otherwise,
-//! a host that gets a group again would vote twice, or bootstrap it a second time.
+//! Generate an incarnation for each replica, and remember the groups that a host has deleted.
+//! Otherwise, a host that rejoins a group could vote twice in a term, or bootstrap the group a
+//! second time.
 //!
 //! # Membership changes
 //!
 //! A [`MembershipChange`] can add, remove and replace nodes, and change their roles and addresses,
-//! all at once. If the voters change, the cluster goes through a joint membership (paper §6).
+//! all at once. If the voters change, the cluster uses joint consensus (paper §6).
 //!
 //! Start a new node with [`Raft::join`], and add it as [`MemberRole::Promotable`]. It becomes a
 //! voter when it has caught up. A removed node is told so ([`Event::Removed`]) and stops
@@ -200,18 +211,19 @@
 //!
 //! - **Store the new [`Identity`] at each start, before the first effect.** With a repeated boot
 //!   number, responses to the previous process would count for the new one. [`Raft::open`] does it.
-//! - **Draw a new [`Config::seed`] at each start.** An old copy of a disk repeats a boot number, and
-//!   only the seed tells the two boots apart.
-//! - **Draw the incarnation at random when you create a data directory.** The examples that run
-//!   in memory derive it from the node id, which gives no protection against lost disks.
-//! - **Answer nodes that are not in the membership.** A new node does not know the leader yet, and
-//!   a removed node asks whether it was removed. So respond on the connection of the request, or
-//!   keep all addresses. New addresses are in the entries and snapshots of a [`PersistJob`], and
-//!   apply before they are committed.
+//! - **Generate a random [`Config::seed`] at each start.** A node that starts from an old copy of
+//!   its disk reuses a boot number, and only the seed tells the two starts apart.
+//! - **Generate a random incarnation when you create a data directory.** The examples that run in
+//!   memory derive it from the node id, which gives no protection against lost disks.
+//! - **Respond to non-members too.** A new node does not know the leader yet, and a removed node
+//!   asks whether it was removed. Either respond on the connection of the request, or remember all
+//!   addresses. New addresses are in the entries and snapshots of a [`PersistJob`], and take effect
+//!   before they are committed.
 //! - **Call [`receive`](Raft::receive) for all waiting envelopes before [`tick`](Raft::tick).**
 //!   After a pause of the process, the node then hears its leader first.
-//! - **End the process after an I/O error.** If a write or a sync fails, the content of the disk is
-//!   unknown. Drop the [`Raft`] without an answer. Do the same if the log cannot be read.
+//! - **Exit the process after an I/O error.** If a write or an fsync fails, the content of the disk
+//!   is unknown. Drop the [`Raft`] without reporting completion. Do the same if the log cannot be
+//!   read.
 //!
 //! # Guarantees
 //!

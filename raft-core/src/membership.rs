@@ -11,11 +11,11 @@ use core::fmt;
 use crate::small_map::SmallMap;
 use crate::types::{Incarnation, MemberId, NodeId};
 
-/// A member without its node id.
+/// The attributes of a member. A [`Membership`] stores them under the member's node id.
 #[derive(Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Member {
-    /// Identifies its data directory.
+    /// Identifies the member's data directory.
     pub incarnation: Incarnation,
     /// Data for the driver, such as an address. The core ignores it. At most
     /// [`Membership::CONTEXT_BYTES_MAX`] bytes.
@@ -52,12 +52,13 @@ impl fmt::Debug for Member {
     }
 }
 
-/// A configuration of the cluster (paper §6). Its members are voters and learners.
+/// A cluster configuration: the voters and learners (paper §6).
 ///
-/// A joint membership is the step between two sets of voters. Every decision then needs a majority
-/// of both.
+/// A joint configuration is the transition between two sets of voters. During this joint consensus,
+/// every decision needs a majority of both sets.
 ///
-/// Cloning it is cheap, because clones share their data.
+/// Cloning is cheap, because clones share their data.
+#[doc(alias = "configuration", alias = "ConfState")]
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Membership(Arc<Lists>);
 
@@ -95,13 +96,13 @@ pub struct MembershipParts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MembershipError {
-    /// It has no voter, so it could never decide anything.
+    /// The membership has no voter, so it could never decide anything.
     NoVoter,
     /// A node id is 0, or occurs twice.
     BadNode(NodeId),
     /// This voter is not a member.
     UnknownVoter(NodeId),
-    /// It has more than [`Membership::MEMBERS_MAX`] members.
+    /// The membership has more than [`Membership::MEMBERS_MAX`] members.
     TooMany(usize),
     /// The context of this member has more than [`Membership::CONTEXT_BYTES_MAX`] bytes.
     ContextTooLong(NodeId),
@@ -142,11 +143,11 @@ impl fmt::Display for MembershipError {
 impl core::error::Error for MembershipError {}
 
 impl Membership {
-    /// The most members that a membership can have, including learners.
+    /// The maximum number of members, including learners.
     pub const MEMBERS_MAX: usize = 64;
     /// The number of removed nodes that a membership remembers.
     pub const REMOVED_MAX: usize = 64;
-    /// The most bytes that the context of a member can have.
+    /// The maximum size of a member's context, in bytes.
     pub const CONTEXT_BYTES_MAX: usize = 1024;
 
     /// The membership of a node that does not know any.
@@ -322,7 +323,7 @@ impl Membership {
             .is_some_and(|member| member.incarnation == id.incarnation)
     }
 
-    /// Whether `id` votes. In a joint membership, old and new voters do.
+    /// Whether `id` is a voter. During joint consensus, this includes both old and new voters.
     #[must_use]
     pub fn is_voter(&self, id: MemberId) -> bool {
         self.contains(id)
@@ -335,14 +336,14 @@ impl Membership {
         self.is_voter(id) && self.0.voters.len() == 1 && self.0.outgoing.is_empty()
     }
 
-    /// The voters in ascending order. In a joint membership, the new ones.
+    /// The voters in ascending order. During joint consensus, these are the new voters.
     #[must_use]
     pub fn voters(&self) -> &[NodeId] {
         &self.0.voters
     }
 
-    /// The old voters of a joint membership, without those in [`Membership::replaced`]. Otherwise
-    /// empty.
+    /// The old voters during joint consensus, except for [`Membership::replaced`]. Empty at other
+    /// times.
     #[must_use]
     pub fn outgoing(&self) -> &[NodeId] {
         &self.0.outgoing
@@ -362,16 +363,18 @@ impl Membership {
         &self.0.replaced
     }
 
-    /// The nodes that were removed last and not added again, the latest one at the end.
+    /// The most recently removed nodes that were not added again, in the order of their removal.
     ///
-    /// The core ignores them. With this list, a driver can refuse a removed node even if it does
+    /// The core ignores this list. It lets a driver reject a removed node even if the driver does
     /// not know the newest members.
     #[must_use]
     pub fn removed(&self) -> &[NodeId] {
         &self.0.removed
     }
 
-    /// Whether decisions need a majority of the old and of the new voters (paper §6).
+    /// Whether this is a joint configuration, in which decisions need a majority of both the old
+    /// and the new voters (joint consensus, paper §6).
+    #[doc(alias = "joint_consensus")]
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.0.outgoing.is_empty() || !self.0.replaced.is_empty()

@@ -23,17 +23,17 @@ use crate::types::{Index, LogId, MemberId};
 /// The role of a node in the membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MemberRole {
-    /// Votes, and counts for majorities.
+    /// A member that votes and counts towards a quorum.
     ///
-    /// Only a learner whose log contains the membership in force can become a voter. Add a new node
+    /// Only a learner whose log contains the current membership can become a voter. Add a new node
     /// as [`MemberRole::Promotable`].
     Voter,
-    /// Receives the log, but does not vote.
+    /// A non-voting member, which only receives the log.
     Learner,
     /// A learner that becomes a voter when it has caught up (thesis §4.2.1).
     ///
-    /// The change that adds it is complete before that. A later [`Event::MembershipCommitted`]
-    /// reports the membership in which it votes.
+    /// The change that adds the learner completes before the promotion. A later
+    /// [`Event::MembershipCommitted`] reports the membership in which it is a voter.
     Promotable,
 }
 
@@ -47,12 +47,12 @@ pub enum ChangeStep {
         member: MemberId,
         /// See [`Member::context`].
         context: Bytes,
-        /// Its first role.
+        /// The initial role of the new member.
         role: MemberRole,
         /// See [`Member::priority`].
         priority: u8,
     },
-    /// Removes this member, if it is one.
+    /// Removes this member. Has no effect if it is not a member.
     Remove(MemberId),
     /// Gives this member another role.
     Role(MemberId, MemberRole),
@@ -62,10 +62,11 @@ pub enum ChangeStep {
     Priority(MemberId, u8),
 }
 
-/// A change of the membership.
+/// A membership change, which the paper also calls a configuration change (§6).
 ///
 /// The steps apply in order, but only their result takes effect, all at once. So one change can
 /// replace a node that lost its disk: remove its old incarnation, and add the new one.
+#[doc(alias = "ConfChange", alias = "reconfiguration")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct MembershipChange {
     /// The steps, in order.
@@ -203,12 +204,13 @@ impl Raft {
     /// Changes the membership. Only the leader can do this.
     ///
     /// `expect` is the log entry of the membership that the change is based on
-    /// ([`Status::membership_at`](crate::Status::membership_at)). If another change came first,
-    /// this one is refused.
+    /// ([`Status::membership_at`](crate::Status::membership_at)). The change is rejected if the
+    /// membership has changed since then.
     ///
-    /// If the set of voters changes, the cluster goes through a joint membership. The current
-    /// leader completes the change, even after an election. Exactly one [`Effect::Outcome`]
-    /// follows, and [`Outcome::Committed`] names the entry of the final membership.
+    /// If the set of voters changes, the cluster uses joint consensus. If leadership changes
+    /// meanwhile, a new leader that has the joint configuration completes the change. Exactly one
+    /// [`Effect::Outcome`] follows, and [`Outcome::Committed`] names the entry of the final
+    /// membership.
     ///
     /// # Errors
     /// If the change was not appended. [`ChangeError::NoChange`] means that the membership is

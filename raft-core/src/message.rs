@@ -26,14 +26,14 @@ impl fmt::Debug for Sender {
     }
 }
 
-/// Identifies a request. The response repeats it, so that a response to an earlier boot, campaign
-/// or heartbeat round does not count for the current one.
+/// Identifies a request. The response echoes the id, so that a node can recognize stale responses
+/// from an earlier boot, election or heartbeat round.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestId {
     /// The boot of the node that sent the request.
     pub boot: Boot,
-    /// Unique within that boot, and rising.
+    /// A number that increases within a boot. The requests of one election or round share it.
     pub number: u64,
 }
 
@@ -53,24 +53,26 @@ pub struct Envelope {
     pub from: Sender,
     /// The receiver.
     pub to: MemberId,
-    /// The current term of the sender. It is durable there.
+    /// The sender's current term, which the sender has already persisted.
     pub term: Term,
     /// The content.
     pub message: Message,
 }
 
-/// The content of an [`Envelope`].
+/// A request or response of a Raft RPC. It travels in an [`Envelope`].
 ///
 /// The enum is exhaustive, so the compiler tells a driver with its own encoding about new messages.
 // The encoding is stable. Never change a released variant, and add a new one at the end.
+#[doc(alias = "RPC")]
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Message {
-    /// Asks whether the receiver would vote for the sender in the next term. This changes nothing
-    /// on the receiver (thesis §9.6).
+    /// The `PreVote` request: asks whether the receiver would vote for the sender in the next term.
+    /// It changes neither the receiver's term nor its vote (thesis §9.6).
     ///
-    /// A learner that hears no leader sends it too. It only wants to know whether it was removed
-    /// ([`Message::NotAMember`]).
+    /// A learner that does not hear from a leader also sends this request, but only to find out
+    /// whether it was removed ([`Message::NotAMember`]).
+    #[doc(alias = "PreVote")]
     PreVoteRequest {
         /// Identifies the campaign.
         id: RequestId,
@@ -79,45 +81,53 @@ pub enum Message {
     },
     /// The response to a [`Message::PreVoteRequest`].
     PreVoteResponse {
-        /// The request.
+        /// The id of the request.
         id: RequestId,
         /// Whether the receiver of the request would vote for its sender.
         granted: bool,
     },
-    /// Asks for a vote in the envelope's term (RequestVote, paper §5.2).
+    /// The `RequestVote` RPC: asks for a vote in the envelope's term (paper §5.2).
+    #[doc(alias = "RequestVote")]
     VoteRequest {
         /// Identifies the campaign.
         id: RequestId,
-        /// The last entry of the sender's log.
+        /// The last entry of the candidate's log (`lastLogIndex` and `lastLogTerm`).
+        #[doc(alias = "lastLogIndex", alias = "lastLogTerm")]
         last: LogId,
-        /// Whether the leader has asked for this election. Voters then grant it even if they still
-        /// hear that leader (thesis §3.10, §4.2.3).
+        /// Whether the election is part of a leadership transfer. If so, voters may grant their
+        /// vote even though they still hear from the leader (thesis §3.10, §4.2.3).
         transfer: bool,
     },
     /// The response to a [`Message::VoteRequest`].
     VoteResponse {
-        /// The request.
+        /// The id of the request.
         id: RequestId,
         /// Whether the sender has voted for the candidate.
+        #[doc(alias = "voteGranted")]
         granted: bool,
     },
-    /// Appends entries to the log. Without entries, it only compares the logs (AppendEntries, paper
-    /// §5.3).
+    /// The `AppendEntries` RPC: replicates log entries to a follower (paper §5.3). Without entries,
+    /// it only runs the consistency check. Heartbeats use [`Message::HeartbeatRequest`].
+    #[doc(alias = "AppendEntries")]
     AppendRequest {
-        /// Identifies this append.
+        /// Identifies this request.
         id: RequestId,
-        /// The entry before the new ones.
+        /// The entry that precedes the new entries (`prevLogIndex` and `prevLogTerm`).
+        #[doc(alias = "prevLogIndex", alias = "prevLogTerm")]
         prev: LogId,
         /// The new entries, without gaps.
         entries: Entries,
         /// The leader's commit index.
+        #[doc(alias = "leaderCommit")]
         commit: Index,
     },
-    /// Describes a snapshot that was sent as a file (InstallSnapshot, paper §7).
+    /// The `InstallSnapshot` RPC: describes a snapshot whose file the driver transfers separately
+    /// (paper §7).
     ///
     /// Pass this message to the core only when the complete file is checked and durable. If the
     /// following effects contain no [`PersistJob`](crate::PersistJob) that records the snapshot,
     /// the node did not need it, and the file can be deleted.
+    #[doc(alias = "InstallSnapshot")]
     SnapshotRequest {
         /// Identifies the transfer.
         id: RequestId,
@@ -126,33 +136,35 @@ pub enum Message {
     },
     /// The response to a [`Message::AppendRequest`] or a [`Message::SnapshotRequest`].
     AppendResponse {
-        /// The request.
+        /// The id of the request.
         id: RequestId,
         /// Whether the entries were stored.
         result: AppendResult,
     },
-    /// Asks the leader for the index at which the sender can serve its waiting reads (thesis §6.4).
+    /// Asks the leader for a read index, so that the sender can serve follower reads (thesis §6.4).
     ReadRequest {
         /// Identifies this attempt.
         id: RequestId,
     },
     /// The response to a [`Message::ReadRequest`].
     ReadResponse {
-        /// The request.
+        /// The id of the request.
         id: RequestId,
-        /// A commit index from after the request arrived. A majority has been in this term since
-        /// the request was sent. None if the sender does not lead, or has too many reads.
+        /// The read index: the leader's commit index at some time after the request arrived. Each
+        /// node of a quorum was in this term at some time since the request was sent. `None` if the
+        /// responding node is not the leader, or has too many pending reads.
         index: Option<Index>,
     },
-    /// Tells a candidate that a committed membership no longer contains it. This is true in every
-    /// term.
+    /// Tells a candidate that a committed membership no longer contains it. The message is valid
+    /// regardless of its term.
     NotAMember {
         /// The vote or pre-vote request.
         id: RequestId,
         /// The log entry of the membership.
         at: LogId,
     },
-    /// Confirms the leadership (paper §5.2). For reads, the response confirms it too (thesis §6.4).
+    /// The leader's heartbeat, which prevents elections (paper §5.2). Responses from a quorum also
+    /// confirm the leadership for linearizable reads (thesis §6.4).
     HeartbeatRequest {
         /// Identifies the round. All heartbeats of a round have the same id.
         id: RequestId,
@@ -161,7 +173,7 @@ pub enum Message {
     },
     /// The response to a [`Message::HeartbeatRequest`].
     HeartbeatResponse {
-        /// The round.
+        /// The id of the heartbeat round.
         id: RequestId,
         /// The highest entry that is on the follower's disk and known to match the leader's log.
         match_index: Index,
@@ -171,7 +183,7 @@ pub enum Message {
         unusable: bool,
         /// For how long the follower's disk has recently made no progress.
         stalls: Stalls,
-        /// How long the follower waits for its machine.
+        /// The follower's fsync latency and CPU wait time.
         delays: Delays,
     },
     /// Asks the target of a leadership transfer to start an election at once (thesis §3.10).
@@ -179,23 +191,24 @@ pub enum Message {
         /// Identifies this request. It is valid until the target receives a later request of the
         /// leader.
         id: RequestId,
-        /// Set if the leader is much slower than a majority.
+        /// Set if the leader is much slower than a quorum of the voters.
         slow: Option<SlowLeader>,
     },
-    /// Asks a voter about its log, after a restart or after proof of a fork. See
-    /// [Rollbacks](crate#rollbacks).
+    /// Asks a voter for its term and the state of its log. A node sends this after a restart, or
+    /// when it has proof of split brain. See [Rollbacks](crate#rollbacks).
     ///
-    /// Version 0.1 lacks this message. Send such a node a [`Message::PreVoteRequest`] with the same
-    /// id instead. Its response counts as an answer that tells only the term.
+    /// Version 0.1 lacks this message. Send a node of that version a [`Message::PreVoteRequest`]
+    /// with the same id instead. Its response counts as a survey response that reports only the
+    /// term.
     SurveyRequest {
         /// Identifies the round.
         id: RequestId,
     },
     /// The response to a [`Message::SurveyRequest`].
     SurveyResponse {
-        /// The request.
+        /// The id of the request.
         id: RequestId,
-        /// What the sender knows. It is boxed to keep all envelopes small.
+        /// The state of the sender's log. It is boxed to keep all envelopes small.
         report: Box<LogReport>,
     },
 }
@@ -208,17 +221,17 @@ pub struct LogReport {
     pub last: LogId,
     /// The last entry that the voter knows to be committed.
     pub committed: LogId,
-    /// The last committed entry that the asking node has acknowledged to this voter. 0 unless the
-    /// voter leads.
+    /// The last committed entry that the requesting node has acknowledged to this voter. It is 0
+    /// unless the voter is the leader.
     pub acknowledged: Index,
     /// The leader, if the voter knows one.
     pub leader: Option<NodeId>,
 }
 
 impl Message {
-    /// Whether it belongs on a connection for bulk data, so that heartbeats and votes do not wait
-    /// behind it. This holds for empty appends too, because an append that overtakes another one is
-    /// refused.
+    /// Whether to send this message on a separate connection for bulk data, so that it does not
+    /// delay heartbeats and votes. This includes empty `AppendEntries` requests, because a follower
+    /// rejects a request that overtakes an earlier one.
     #[must_use]
     pub fn is_bulk(&self) -> bool {
         matches!(
@@ -228,22 +241,25 @@ impl Message {
     }
 }
 
-/// The result of an append.
+/// A follower's result for an `AppendEntries` or `InstallSnapshot` request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum AppendResult {
     /// The follower's log is on disk and matches the leader's log up to this index.
     Matched(Index),
-    /// The same, but the follower's disk is full. It has rejected the entries after this index.
+    /// Like [`Matched`](Self::Matched), but the follower's disk is full. The follower has rejected
+    /// the entries after this index.
     Full(Index),
-    /// The follower's log does not contain `prev`.
+    /// The consistency check failed: the follower's log does not contain the request's `prev`
+    /// entry.
     Conflict {
         /// The index of `prev`.
         prev: Index,
         /// The last entry of the follower that the leader's log may contain (paper §5.3).
         hint: LogId,
-        /// Whether the follower has a [claim](crate::HardState::claim). Only then does a leader
-        /// of version 0.1 send acknowledged entries again. Later leaders always do.
+        /// Whether the follower has lost entries and holds a [claim](crate::HardState::claim) for
+        /// them. A leader of version 0.1 resends acknowledged entries only if this is set. Later
+        /// versions always resend them.
         has_claim: bool,
     },
 }

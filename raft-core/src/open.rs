@@ -30,7 +30,8 @@ pub enum OpenError<E> {
     Recover(RecoverError),
     /// A job has recorded the snapshot that ends at this entry, but the storage lacks its state.
     MissingSnapshot(LogId),
-    /// With snapshots on demand, the state machine was synced after this entry, but is behind it.
+    /// With snapshots on demand, the state machine has lost data: it was synced up to this entry,
+    /// but now reports an earlier entry as its last.
     StateLost(LogId),
 }
 

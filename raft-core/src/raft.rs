@@ -33,6 +33,7 @@ use crate::wait_for_disk::Outbox;
 /// A Raft node without I/O. The [crate documentation](crate) explains how to drive it.
 ///
 /// Two equal nodes behave the same for all inputs.
+#[doc(alias = "RawNode")]
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Raft {
     pub(crate) config: Config,
@@ -113,8 +114,9 @@ impl Raft {
     ///
     /// A tick has no fixed length. With the default settings, use 10 ms.
     ///
-    /// At most one heartbeat interval counts towards an election. So after a pause of the process,
-    /// the node first listens. Pass all waiting envelopes to [`Raft::receive`] before this call.
+    /// In each call, at most one heartbeat interval counts towards the election timeout. After a
+    /// process pause, the node therefore has time to hear from its leader. Pass all waiting
+    /// envelopes to [`Raft::receive`] before this call.
     pub fn tick(&mut self, elapsed_ticks: u32) {
         self.step(|raft| {
             // A driver that sleeps for a heartbeat interval always wakes up slightly late. Twice
@@ -133,8 +135,8 @@ impl Raft {
     /// How many ticks a driver may sleep if no input arrives: from 1 to
     /// [`Config::heartbeat_ticks`].
     ///
-    /// The next heartbeat, round for reads or election is then on time. Each tick also checks all
-    /// other deadlines. They are late by less than a heartbeat interval.
+    /// A tick after that time lets the next heartbeat, `ReadIndex` round or election start on time.
+    /// Other deadlines are checked at each tick, and are late by less than a heartbeat interval.
     #[must_use]
     pub fn ticks_until_deadline(&self) -> u32 {
         if self.has_reads_for_next_tick() {
@@ -159,8 +161,8 @@ impl Raft {
     /// later. Choose `least_ticks` so that a live leader can reconnect and send a heartbeat first.
     /// That cancels the election.
     ///
-    /// A wrong guess does little harm. The election starts with pre-votes, which nodes refuse while
-    /// they hear the leader (thesis §9.6).
+    /// A wrong guess does little harm. The election starts with `PreVote` requests, which nodes
+    /// reject while they hear from the leader (thesis §9.6).
     pub fn leader_presumed_dead(&mut self, least_ticks: u32) {
         self.step(|raft| raft.on_leader_presumed_dead(least_ticks));
     }
@@ -170,6 +172,7 @@ impl Raft {
     /// # Errors
     /// If the envelope is not for this node, or contradicts itself or the protocol. Then nothing
     /// has changed, and the driver may close the connection. No envelope causes a panic.
+    #[doc(alias = "step")]
     pub fn receive(&mut self, mut envelope: Envelope) -> Result<(), Rejected> {
         self.step(|raft| raft.on_envelope(&mut envelope))
     }
@@ -256,14 +259,15 @@ impl Raft {
 
     /// Requests a linearizable read (ReadIndex, thesis §6.4).
     ///
-    /// [`Effect::ReadReady`] follows when the state machine can answer it, or
-    /// [`Effect::ReadFailed`]. A follower asks the leader for the index to read at, and fails the
-    /// read after at most two election timeouts. On the leader, a read fails if no majority
-    /// confirms it within two election timeouts, or if the state machine then applies nothing for
-    /// an election timeout.
+    /// [`Effect::ReadReady`] follows when the state machine can serve the read, and
+    /// [`Effect::ReadFailed`] otherwise. A follower asks the leader for the read index, and fails
+    /// the read after at most two election timeouts. On the leader, a read fails if no quorum
+    /// confirms the leadership within two election timeouts, or if the state machine then applies
+    /// nothing for an election timeout.
     ///
     /// # Errors
-    /// If this node knows no leader, or if too many reads are open.
+    /// If this node knows no leader, or if too many reads are pending.
+    #[doc(alias = "ReadIndex", alias = "read_index")]
     pub fn read(&mut self) -> Result<ReadId, ReadError> {
         self.step(|raft| {
             let leader = raft.leader_node();
@@ -293,14 +297,14 @@ impl Raft {
 
     /// Tells the node whether the log's disk is too full for more commands.
     ///
-    /// While it is, a leader refuses proposals ([`ProposeError::Full`]) and transfers leadership to
-    /// a voter with free space. A follower rejects commands. Terms, votes, no-ops, memberships and
-    /// snapshots are still written, so the driver must keep space in reserve for them.
+    /// While the disk is full, a leader rejects proposals ([`ProposeError::Full`]) and transfers
+    /// leadership to a voter with free space. A follower rejects commands. Terms, votes, no-ops,
+    /// memberships and snapshots are still written, so the driver must reserve space for them.
     ///
-    /// If too few voters have free space for a majority, a full follower also receives the commands
-    /// that its leader had already accepted. These are at most 32 KiB, and their job has
-    /// [`use_reserve`](crate::PersistJob::use_reserve) set. So report a full disk while there is
-    /// still space for them, and for votes after them.
+    /// If the voters with free space are not a quorum, a follower with a full disk still receives
+    /// the commands that its leader had already accepted. These are at most 32 KiB, and their job
+    /// has [`use_reserve`](crate::PersistJob::use_reserve) set. Report a full disk while there is
+    /// still space for these commands and for later votes.
     ///
     /// Writes that were handed out before this call must still be completed.
     pub fn storage_full(&mut self, full: bool) {
@@ -310,9 +314,9 @@ impl Raft {
     /// Tells the node whether clients cannot connect to it, for example because its certificate has
     /// expired.
     ///
-    /// While they cannot, a leader transfers leadership to a voter that clients can use. Without
-    /// one, or if the transfer fails, it continues. Other nodes wait longer before they start an
-    /// election.
+    /// An unusable leader transfers leadership to a voter that clients can reach. If there is no
+    /// such voter, or if the transfer fails, it remains the leader. An unusable follower waits
+    /// longer before it starts an election.
     pub fn set_unusable(&mut self, unusable: bool) {
         self.unusable = unusable;
     }
@@ -352,8 +356,8 @@ impl Raft {
         }
     }
 
-    /// Returns the entries that a [`FetchJob`](crate::FetchJob) asked for, without gaps from its
-    /// first index on.
+    /// Passes the core the entries that a [`FetchJob`](crate::FetchJob) asked for. They must be
+    /// consecutive, and start at the job's first index.
     ///
     /// Pass no entries if the log does not contain the first one any more. The core asks again
     /// after a heartbeat interval, if it still needs them. Never hide an error in this way: a
@@ -382,20 +386,22 @@ impl Raft {
         self.step(|raft| raft.on_snapshot_failed(last))
     }
 
-    /// Asks for an [`Effect::TakeSnapshot`] as soon as an entry after the newest snapshot is
-    /// applied. A snapshot in progress counts as the answer. This needs [`Config::snapshots`].
+    /// Requests an [`Effect::TakeSnapshot`] as soon as an entry after the newest snapshot is
+    /// applied. A snapshot that is already in progress satisfies the request. This needs
+    /// [`Config::snapshots`].
     ///
     /// Use this if a snapshot would free much space, for example because the state has shrunk.
     pub fn request_snapshot(&mut self) {
         self.step(|raft| raft.snapshots.is_wanted = true);
     }
 
-    /// Ends the delay after a [failed](Self::snapshot_failed) snapshot, because its cause is gone.
+    /// Cancels the backoff after a [failed](Self::snapshot_failed) snapshot. Call this when the
+    /// cause of the failure is gone.
     pub fn retry_snapshot(&mut self) {
         self.step(|raft| raft.snapshots.retry_at_once());
     }
 
-    /// Reports that the file of the snapshot that ends at `last` is damaged or missing.
+    /// Reports that the file of the snapshot that ends at `last` is corrupt or missing.
     ///
     /// If it is the newest snapshot, the core requests another one at once. That one may end at the
     /// same entry, and then replaces the file. Until it is taken, this node cannot restart or send
@@ -404,12 +410,12 @@ impl Raft {
         self.step(|raft| raft.on_snapshot_damaged(last));
     }
 
-    /// Asks to remove all entries up to `up_to` from the log, even those that the policy would
-    /// retain. Use this if their files are damaged, or if their format is obsolete.
+    /// Requests log compaction up to `up_to`, including entries that the snapshot policy would
+    /// retain. Use this if their files are corrupt, or if their format is obsolete.
     ///
-    /// The core requests a snapshot as soon as that entry is applied, and then compacts the log up
-    /// to there. Until then, answer a [`FetchJob`](crate::FetchJob) for damaged entries with none,
-    /// if they are applied. This needs [`Config::snapshots`].
+    /// The core requests a snapshot as soon as that entry is applied, and then compacts the log.
+    /// Until then, return no entries for a [`FetchJob`](crate::FetchJob) that asks for corrupt
+    /// entries that are already applied. This needs [`Config::snapshots`].
     pub fn request_compaction(&mut self, up_to: Index) {
         self.step(|raft| raft.on_request_compaction(up_to));
     }
@@ -455,11 +461,11 @@ impl Raft {
 
     // ---- outputs ----
 
-    /// Returns the next thing for the driver to do, if there is any.
+    /// Returns the next task for the driver, if there is one.
     ///
-    /// Call it until it returns none, after each input or, better, after each batch of inputs. All
-    /// inputs since the last call then share one disk write, one append per peer and one read
-    /// round. The driver may report results between two calls.
+    /// Call this until it returns `None`, after each input or preferably after each batch of
+    /// inputs. All inputs of a batch share one disk write, one `AppendEntries` request per peer and
+    /// one `ReadIndex` round. The driver may report completions between two calls.
     pub fn next_effect(&mut self) -> Option<Effect> {
         if self.outbox.is_drained() {
             // Fast path: usually, all effects of the last input were taken already.
@@ -484,8 +490,7 @@ impl Raft {
         }
     }
 
-    /// The current role. This method and those below are cheap. [`Raft::status`] returns
-    /// everything.
+    /// The current role. This is cheaper than [`Raft::status`], which returns the whole state.
     #[must_use]
     pub fn role(&self) -> RoleName {
         self.role_name()
@@ -503,7 +508,8 @@ impl Raft {
         self.leader_node()
     }
 
-    /// The highest index that this node knows to be committed.
+    /// The commit index: the highest index that this node knows to be committed.
+    #[doc(alias = "commitIndex")]
     #[must_use]
     pub fn commit(&self) -> Index {
         self.commit
@@ -515,14 +521,14 @@ impl Raft {
         self.log.last()
     }
 
-    /// The term of an entry. None if the entry was compacted, except for the last entry of the
-    /// snapshot, or if the log ends before it.
+    /// The term of the entry at `index`. Returns `None` if the index is after the end of the log,
+    /// or if the entry was compacted. The term of the snapshot's last entry remains available.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.log.term_at(index)
     }
 
-    /// The membership in force: the newest one in the log, committed or not (thesis §4.1).
+    /// The current membership: the newest one in the log, committed or not (thesis §4.1).
     #[must_use]
     pub fn membership(&self) -> &Membership {
         self.memberships.current()

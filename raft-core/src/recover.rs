@@ -38,8 +38,8 @@ pub(crate) struct LogEnds {
 }
 
 impl Recovered {
-    /// Begins with the stored identity, which is that of the previous start, the newest hard state,
-    /// and the snapshot that a [`PersistJob`](crate::PersistJob) has recorded last.
+    /// Starts recovery from three stored values: the identity of the previous start, the newest
+    /// hard state, and the last snapshot that a [`PersistJob`](crate::PersistJob) has recorded.
     #[must_use]
     pub fn new(identity: Identity, hard_state: HardState, snapshot: Option<Snapshot>) -> Self {
         Self {

@@ -12,14 +12,14 @@ use crate::small_map::SmallMap;
 use crate::transfer::Transfer;
 use crate::types::{Index, JobId, NodeId};
 
-/// The role of a node.
+/// The role of a node, which the paper calls the server state (figure 4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RoleName {
     /// A voter that follows the leader, or waits for one.
     Follower,
-    /// A follower without a vote.
+    /// A non-voting member, which receives the log but does not count towards a quorum.
     Learner,
-    /// A voter that asks whether it could win an election (thesis §9.6).
+    /// A voter in the `PreVote` phase, which asks whether it could win an election (thesis §9.6).
     PreCandidate,
     /// A voter that asks for votes.
     Candidate,

@@ -26,26 +26,26 @@ const CONFIRM_TIMEOUTS: u64 = 3;
 /// only after this many committed entries.
 pub(crate) const ENTRIES_MIN: u64 = 10;
 
-/// How long a node waits for its machine. See [`Raft::set_delays`].
+/// The fsync latency and CPU wait time of a node. See [`Raft::set_delays`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Delays {
     /// The typical time to write and sync the log, in microseconds. None if it was not measured
     /// recently.
     pub sync_micros: Option<u32>,
-    /// How much the process waits for a processor.
+    /// How much the process waits for a CPU.
     pub processor: ProcessorWait,
 }
 
-/// How much a process has recently been kept from running, in long or in short slices.
+/// How much a process has recently had to wait for a CPU, in long pauses or in many short ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ProcessorWait {
-    /// The share of the time in which it could not run. It grows with the load, so it cannot be
-    /// compared between a leader and a follower.
+    /// The percentage of time in which the process could not run. It grows with the load, so it
+    /// cannot be compared between a leader and a follower.
     pub time_percent: u8,
-    /// How much longer its work took because of that: 100 means twice as long. It is the same for
-    /// busy and for idle processes on one machine.
+    /// How much longer the process's work took because it waited for a CPU: 100 means twice as
+    /// long. The value is the same for busy and for idle processes on one machine.
     pub slowdown_percent: u16,
 }
 
@@ -58,15 +58,15 @@ impl ProcessorWait {
     }
 }
 
-/// Why a member is much slower than a majority.
+/// Why a member is much slower than a quorum of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Slowness {
-    /// It gets too little processor time.
+    /// The member gets too little CPU time.
     Processor {
         /// See [`ProcessorWait::time_percent`].
         time_percent: u8,
     },
-    /// Its disk is slow.
+    /// The member's disk is slow.
     Disk {
         /// See [`Delays::sync_micros`].
         sync_micros: u32,
@@ -86,18 +86,21 @@ pub(crate) struct SlowMember {
 }
 
 impl Raft {
-    /// Tells the node how long it has waited for its disk and its processor, in about the last
-    /// second. Without this call, no member counts as slow.
+    /// Reports this node's fsync latency and CPU wait time over about the last second. Without this
+    /// call, no member counts as slow.
     ///
-    /// A member is slow if one of these is true for three election timeouts:
+    /// A member is slow if one of these conditions holds for three election timeouts:
     ///
-    /// - It cannot run for a third of the time, and has at most two thirds of a majority's speed.
-    /// - Its syncs take three times as long as those of a majority, and 20 ms longer. With
-    ///   [`StateMachineKind::OnDisk`], every write waits for the leader's disk, so 1 ms is enough.
+    /// - It waits for a CPU for a third of the time, and runs at no more than two thirds of the
+    ///   speed that a quorum reaches.
     ///
-    /// The leader then reports [`Event::MemberSlow`]. If it is slow itself, it transfers leadership
-    /// to a faster voter. If the load seems to make each leader slow, the second successor stays
-    /// for 1,800 election timeouts.
+    /// - Its fsyncs take three times as long as a quorum's, and 20 ms longer. With
+    ///   [`StateMachineKind::OnDisk`], every write waits for the leader's disk, so a difference of
+    ///   1 ms is enough.
+    ///
+    /// The leader then reports [`Event::MemberSlow`]. If the leader itself is slow, it transfers
+    /// leadership to a faster voter. If two transfers in a row do not help, the load probably makes
+    /// every leader slow, so the current leader stays for 1,800 election timeouts.
     pub fn set_delays(&mut self, delays: Delays) {
         self.delays = delays;
     }

@@ -27,16 +27,18 @@ const RETRY_DOUBLINGS_MAX: u32 = 5;
 /// The precision of [`SnapshotPolicy::retained_bytes`]: it is divided into this many steps.
 const RETAINED_STEPS: usize = 16;
 
-/// Describes a snapshot: the state machine after the entry `last`. It replaces the log up to there.
+/// The metadata of a snapshot. The snapshot holds the state machine after the entry `last`, and
+/// replaces the log up to that entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Snapshot {
     /// The last entry that the snapshot covers (lastIncludedIndex and lastIncludedTerm, paper fig.
     /// 13).
+    #[doc(alias = "lastIncludedIndex", alias = "lastIncludedTerm")]
     pub last: LogId,
-    /// The membership in force at that entry.
+    /// The membership as of the snapshot's last entry.
     pub membership: Membership,
-    /// The log entry of that membership, which is `last` or an earlier one.
+    /// The log entry of the snapshot's membership, which is `last` or an earlier entry.
     pub membership_at: LogId,
 }
 

@@ -15,36 +15,37 @@ use crate::types::{Identity, Index, LogId, MemberId, NodeId, Term};
 pub struct Status {
     /// The identity of the node.
     pub identity: Identity,
-    /// Its current role.
+    /// The node's current role.
     pub role: RoleName,
-    /// Its current term.
+    /// The node's current term.
     pub term: Term,
-    /// Its vote in this term.
+    /// The candidate that the node has voted for in the current term.
     pub voted_for: Option<MemberId>,
     /// The leader, if the node knows one.
     pub leader: Option<NodeId>,
     /// Ticks until the node starts an election, unless it hears from a leader. None on a leader and
     /// on a node that may not campaign.
     pub election_in_ticks: Option<u32>,
-    /// The first index of its log. Earlier entries are only in the snapshot.
+    /// The first index of the log. Earlier entries are only in the snapshot.
     pub first: Index,
-    /// The last entry of its log.
+    /// The last entry of the log.
     pub last: LogId,
-    /// Its [claim](crate::HardState::claim), while its log lacks entries that it once had.
+    /// The node's [claim](crate::HardState::claim), while its log lacks entries that it once had.
     pub claim: Option<LogId>,
-    /// The last entry of its newest durable snapshot. [`LogId::ZERO`] if it has none.
+    /// The last entry of the newest durable snapshot, or [`LogId::ZERO`] if there is no snapshot.
     pub snapshot: LogId,
     /// The last entry of the snapshot that is being taken.
     pub taking: Option<LogId>,
     /// The last entry of the snapshot that is replacing the state machine.
     pub installing: Option<LogId>,
-    /// The last durable index of its log.
+    /// The last durable index of the log.
     pub durable: Index,
-    /// The highest index that it knows to be committed.
+    /// The highest index that the node knows to be committed (`commitIndex`).
     pub commit: Index,
-    /// The last index that its state machine has applied.
+    /// The last index that the state machine has applied (`lastApplied`).
+    #[doc(alias = "lastApplied")]
     pub applied: Index,
-    /// The membership in force.
+    /// The current membership, committed or not.
     pub membership: Membership,
     /// The role of this node in the membership. None if it is no member, or if another member said
     /// that it was removed ([`Event::Removed`](crate::Event::Removed)).
@@ -63,18 +64,19 @@ pub struct Status {
     pub held_messages: usize,
     /// The number of proposals without an outcome.
     pub open_proposals: usize,
-    /// The number of unanswered reads. On the leader, this includes reads of other members.
+    /// The number of pending reads. On the leader, this includes requests for follower reads.
     pub open_reads: usize,
-    /// On the leader, the other members. Empty on other nodes.
+    /// The replication progress of the other members. Empty unless this node is the leader.
     pub peers: Vec<PeerStatus>,
 }
 
 /// How the leader sends entries to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerState {
-    /// One append at a time, to find the last common entry.
+    /// The leader sends one `AppendEntries` request at a time, to find the last common entry.
     Probe,
-    /// Without waiting for responses, up to the limits of [`Config`](crate::Config).
+    /// The leader pipelines `AppendEntries` requests, up to the limits in
+    /// [`Config`](crate::Config).
     Replicate,
     /// The peer receives the snapshot that ends at this index, and no entries.
     Snapshot(Index),
@@ -92,22 +94,25 @@ impl PeerState {
     }
 }
 
-/// What the leader knows about a peer.
+/// The replication progress of a peer, as the leader knows it.
+#[doc(alias = "Progress")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerStatus {
     /// The identity of the peer.
     pub member: MemberId,
     /// The highest entry that is known to be on the peer's disk (paper fig. 2).
+    #[doc(alias = "matchIndex")]
     pub match_index: Index,
     /// The next entry to send (paper fig. 2).
+    #[doc(alias = "nextIndex")]
     pub next_index: Index,
-    /// How the leader sends entries to it.
+    /// How the leader sends entries to the peer.
     pub state: PeerState,
-    /// The number of unanswered appends. See
+    /// The number of in-flight `AppendEntries` requests. See
     /// [`Config::inflight_appends_max`](crate::Config::inflight_appends_max).
     pub inflight_appends: usize,
-    /// The size of their entries. See
+    /// The size of the in-flight entries, in bytes. See
     /// [`Config::inflight_bytes_max`](crate::Config::inflight_bytes_max).
     pub inflight_bytes: usize,
     /// Whether the peer has reported a full disk.

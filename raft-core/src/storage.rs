@@ -18,7 +18,7 @@ use crate::types::{HardState, Identity, Index, LogId};
 /// `conformance::check`, which needs the feature `conformance`. [`MemoryStorage`] is a short one to
 /// learn from.
 ///
-/// After any error, end the process.
+/// Exit the process after any error.
 pub trait Storage {
     /// A failure of the storage.
     type Error: Debug;
@@ -27,7 +27,8 @@ pub trait Storage {
     /// ever stored, so that the node has to bootstrap or join.
     fn load(&mut self) -> Result<Option<Recovered>, Self::Error>;
 
-    /// Stores the identity of a start durably, in place of the previous one.
+    /// Durably stores the node's identity with its new boot number, replacing the previous
+    /// identity.
     fn save_identity(&mut self, identity: Identity) -> Result<(), Self::Error>;
 
     /// Stores a job atomically and durably, in the order of its fields. What the job leaves out
@@ -41,16 +42,16 @@ pub trait Storage {
     /// no entries if the log lacks the first one.
     fn fetch(&mut self, job: &FetchJob) -> Result<Vec<Entry>, Self::Error>;
 
-    /// Removes the entries up to and including `up_to`, or only the first of them. This need not be
-    /// durable.
+    /// Removes the entries up to and including `up_to`, or only a prefix of them. The removal need
+    /// not be durable.
     fn compact(&mut self, up_to: LogId) -> Result<(), Self::Error>;
 
     /// Stores the state of a snapshot that this node has taken or received. For a large state,
     /// `state` may just name its files.
     ///
-    /// The snapshot counts only once a job records it, and that may never happen. So keep the
-    /// recorded snapshot and all later ones. Earlier ones may be deleted or ignored. The state must
-    /// be durable no later than the job that records it.
+    /// A snapshot takes effect only when a [`PersistJob`] records it, which may never happen. Keep
+    /// the last recorded snapshot and all later snapshots. Earlier snapshots may be deleted or
+    /// ignored. The state must be durable no later than the job that records it.
     fn save_snapshot(&mut self, snapshot: &Snapshot, state: &[u8]) -> Result<(), Self::Error>;
 
     /// Reads the state of the snapshot that ends at `last`. Returns `None` if a job has recorded a

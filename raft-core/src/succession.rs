@@ -22,9 +22,9 @@ const STAY_TIMEOUTS: u64 = 1_800;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SlowLeader {
-    /// How many entries it has committed per election timeout while it was slow.
+    /// How many entries the leader committed per election timeout while it was slow.
     pub commit_rate: u32,
-    /// How many transfers in a row lack a proof that they were right, including this one.
+    /// How many consecutive leadership transfers have not been shown to help, including this one.
     pub transfers: u8,
 }
 

@@ -49,9 +49,9 @@ impl Raft {
     /// highest priority, is not [slow](Raft::set_delays), has the fastest disk, and has the longest
     /// log, in this order.
     ///
-    /// The leader refuses proposals and membership changes until the target leads, for at most an
-    /// election timeout. It still serves reads. If the transfer fails, [`Event::TransferAborted`]
-    /// follows, and the leader continues.
+    /// The leader rejects proposals and membership changes until the target takes over, for at most
+    /// an election timeout. It still serves reads. If the transfer fails,
+    /// [`Event::TransferAborted`] follows, and this node remains the leader.
     ///
     /// # Errors
     /// If no transfer was started. Repeating a transfer that is in progress is not an error.
@@ -82,8 +82,9 @@ impl Raft {
         })
     }
 
-    /// On the leader: the voters with a higher [priority](crate::Member::priority) that could take
-    /// over now. They answer, keep up, and have no problem that would make them leave again.
+    /// On the leader, returns the voters with a higher [priority](crate::Member::priority) that
+    /// could take over now. These voters respond, keep up with the log, and have no problem that
+    /// would make them give up leadership again.
     ///
     /// The core never transfers leadership because of a priority. A driver can do that, when a voter
     /// has been in this list for so long that it is unlikely to fail again.

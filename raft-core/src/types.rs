@@ -98,7 +98,7 @@ impl Index {
         Self(self.0.saturating_sub(1))
     }
 
-    /// Adds `count`. Stops at the highest number.
+    /// Adds `count`, saturating at `u64::MAX`.
     #[must_use]
     pub const fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
@@ -140,7 +140,7 @@ impl fmt::Debug for ClusterId {
 pub struct MemberId {
     /// The number of the node.
     pub node: NodeId,
-    /// Identifies its data directory.
+    /// Identifies the node's data directory.
     pub incarnation: Incarnation,
 }
 
@@ -176,9 +176,9 @@ impl FromStr for MemberId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Identity {
-    /// The cluster that it belongs to.
+    /// The cluster that the node belongs to.
     pub cluster: ClusterId,
-    /// Its node id and data directory.
+    /// The node id and the incarnation of the data directory.
     pub member: MemberId,
     /// The number of this start. It must be higher than all earlier ones, and durable before the
     /// node starts.
@@ -190,14 +190,14 @@ pub struct Identity {
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogId {
-    /// Its position in the log.
+    /// The position of the entry in the log.
     pub index: Index,
-    /// The term in which a leader created it.
+    /// The term in which a leader created the entry.
     pub term: Term,
 }
 
 impl LogId {
-    /// The place before the first entry.
+    /// The position before the first entry.
     pub const ZERO: Self = Self {
         index: Index::ZERO,
         term: Term::ZERO,
@@ -242,15 +242,17 @@ impl fmt::Debug for LogId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HardState {
-    /// The latest term that the node has seen.
+    /// The latest term that the node has seen (`currentTerm`).
+    #[doc(alias = "currentTerm")]
     pub term: Term,
-    /// Its vote in that term.
+    /// The candidate that the node has voted for in the current term (`votedFor`).
+    #[doc(alias = "votedFor")]
     pub voted_for: Option<MemberId>,
     /// The commit index at the time of the write. It lets a restarted node apply these entries at
     /// once. It may be outdated.
     pub commit: Index,
-    /// The last entry that the node had before its disk lost entries. Until its log is as
-    /// up-to-date again, the node votes as if it still ended there, and does not campaign. See
-    /// [`HardState::after_damage`] and [`HardState::fallback`].
+    /// The last entry that the node had before its disk lost entries. Until its log is at least as
+    /// up-to-date again, the node votes as if the log still ended at this entry, and does not
+    /// campaign. See [`HardState::after_damage`] and [`HardState::fallback`].
     pub claim: Option<LogId>,
 }

@@ -14,8 +14,8 @@ pub struct Record<'a> {
     pub index: u64,
     /// At least 1, and at least the term of the previous record. Without terms, use 1 everywhere.
     pub term: u64,
-    /// A number for the caller. [`Recovery::kinds`](crate::Recovery::kinds) lists the records whose
-    /// kind is not 0.
+    /// A record type that the caller defines. [`Recovery::kinds`](crate::Recovery::kinds) lists the
+    /// records whose kind is not 0.
     pub kind: u8,
     /// The content. Its limit is [`Options::record_bytes_max`](crate::Options::record_bytes_max).
     pub payload: &'a [u8],
@@ -88,6 +88,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Replaces the metadata, at most [`METADATA_BYTES_MAX`] bytes.
+    #[doc(alias = "hard_state")]
     pub fn metadata(&mut self, metadata: &'a [u8]) -> &mut Self {
         self.push(Content {
             record_type: RecordType::Metadata,
@@ -98,9 +99,9 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Replaces the fallback, at most [`FALLBACK_BYTES_MAX`] bytes: what a [`Salvage`] returns even
-    /// if all segments are lost. It becomes durable before the rest of the batch, in both copies of
-    /// the superblock.
+    /// Replaces the fallback, at most [`FALLBACK_BYTES_MAX`] bytes. The fallback is a small value
+    /// that a [`Salvage`] returns even if all segments are lost. It becomes durable before the rest
+    /// of the batch, in both copies of the superblock.
     ///
     /// Changing the fallback costs two more syncs, while repeating it is free. Therefore, store a
     /// bound that holds for a long time, such as a term that is far ahead.
@@ -111,19 +112,21 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Removes the files that a [repair](crate::Salvage::repair) has kept, after this batch is
-    /// durable. Use it when the log has everything again. Without such files, it costs nothing.
+    /// Removes the corrupt files that a [repair](crate::Salvage::repair) has kept, after this batch
+    /// is durable. Use it when the lost records have been restored. Without such files, it costs
+    /// nothing.
     pub fn remove_damaged_files(&mut self) -> &mut Self {
         self.removes_damaged_files = true;
         self
     }
 
-    /// Marks a snapshot of this log. It then covers all records up to its index, and the files of
-    /// older snapshots are removed. The records stay until [`Log::compact`] removes them.
+    /// Marks a snapshot of this log, which makes it the log's current snapshot. It then covers all
+    /// records up to its index, and the files of older snapshots are removed. The records stay
+    /// until [`Log::compact`] removes them.
     ///
     /// The log must contain the last record of the snapshot, with the same index and term.
-    /// Otherwise the batch is refused with [`InvalidBatch::SnapshotNotHeld`]. A snapshot that is
-    /// older than the newest marked one or than the last compaction is refused too.
+    /// Otherwise the batch is rejected with [`InvalidBatch::SnapshotNotHeld`]. A snapshot that is
+    /// older than the newest marked one or than the last compaction is rejected too.
     ///
     /// [`Log::compact`]: crate::Log::compact
     pub fn snapshot(&mut self, finished: &'a FinishedSnapshot) -> &mut Self {
@@ -173,9 +176,10 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Lets the batch use the reserve of a full disk, although it has records. The reserve is an
-    /// eighth of each segment, at most 64 KiB, and otherwise kept for batches without records, such
-    /// as votes. Its last quarter is only for compactions, snapshot marks and openings (about 340).
+    /// Lets a batch with records use the space that is reserved for a full disk. The reserve is an
+    /// eighth of each segment, at most 64 KiB, and is normally kept for batches without records,
+    /// such as votes. Its last quarter is only for compacting, marking snapshots and opening the
+    /// log.
     ///
     /// Use this only for records that cannot wait for space, such as a membership change that
     /// replaces this node.

@@ -16,15 +16,16 @@ use crate::segment::Segment;
 use crate::superblock::{SUPERBLOCK, Superblock};
 
 impl<F: Files> Reader<F> {
-    /// Reads the superblock and all durable records, as the next opening would. The log can be
-    /// written meanwhile. `pace` receives the size of each record, and may sleep. If it returns
-    /// `false`, the check ends early.
+    /// Scrubs the log: verifies the superblock and all durable records, as reopening it would. The
+    /// log can be written meanwhile. `pace` receives the size of each record, and may sleep. If it
+    /// returns `false`, the check ends early.
     ///
-    /// Returns an [`OpenError::Corrupt`] or [`OpenError::Io`] for each damaged file. See
+    /// Returns an [`OpenError::Corrupt`] or [`OpenError::Io`] for each corrupt file. See
     /// [`Log::retire_segments`](crate::Log::retire_segments) for the remedy.
     ///
     /// The bytes may come from the cache of the operating system. Snapshots are not checked.
     #[must_use]
+    #[doc(alias = "scrub")]
     pub fn check(&self, mut pace: impl FnMut(u64) -> bool) -> Vec<OpenError> {
         // A read that meets a write can return half of it.
         let superblock = || both_copies(&self.shared.files.superblock()?, &self.shared.dir);
@@ -64,7 +65,7 @@ impl<F: Files> Reader<F> {
 }
 
 /// Checks both copies of the superblock of a log that is not open. Opening the log repairs one
-/// damaged copy without a report.
+/// corrupt copy without reporting it.
 ///
 /// # Errors
 /// [`OpenError::Corrupt`], [`OpenError::UnknownVersion`] or [`OpenError::Io`].

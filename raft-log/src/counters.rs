@@ -12,16 +12,16 @@ const SYNC_TIMES: usize = 15;
 pub struct Counters {
     /// Batches made durable.
     pub commits: u64,
-    /// Records appended by them.
+    /// Records appended by committed batches.
     pub records: u64,
-    /// Bytes written by them, headers included.
+    /// Bytes written by committed batches, headers included.
     pub bytes: u64,
     /// Syncs of segments and superblock for writes. Syncs that prepare segments are not counted.
     pub syncs: u64,
-    /// Histogram of the syncs of batches. The first range ends at 1 ms and each further one at
-    /// twice the time. The last one has no end.
+    /// Histogram of the sync latency of batches. The first bucket ends at 1 ms, and each further
+    /// bucket at twice the previous bound. The last bucket is unbounded.
     pub sync_times: [u64; SYNC_TIMES],
-    /// Total time of these syncs.
+    /// Total time spent syncing batches.
     pub sync_time: Duration,
     /// Switches to a new segment.
     pub rotations: u64,

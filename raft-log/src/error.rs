@@ -26,17 +26,17 @@ pub enum OpenError {
         /// The directory.
         dir: PathBuf,
     },
-    /// Acknowledged records are damaged or missing. See [`Salvage`](crate::Salvage).
+    /// Acknowledged records are corrupt or missing. See [`Salvage`](crate::Salvage).
     #[error("{}: {location}{at}: {what}; repair the log, and do not use an older copy, which would lack acknowledged writes", file.display(), location = Location(what, *offset), at = AtIndex(*index))]
     Corrupt {
-        /// The damaged or missing file.
+        /// The corrupt or missing file.
         file: PathBuf,
-        /// The offset of the first damaged byte. 0 if the damage [affects the whole
-        /// file](Damage::affects_whole_file).
+        /// The offset of the first corrupt byte. 0 if the corruption
+        /// [affects the whole file](Damage::affects_whole_file).
         offset: u64,
         /// The first index that is lost, if known.
         index: Option<u64>,
-        /// The kind of damage.
+        /// The kind of corruption.
         what: Damage,
     },
     /// The log in the directory has another identity.
@@ -77,7 +77,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// The message without the advice for damage, for a caller that has its own.
+    /// The message without the advice on corruption, for a caller that has its own.
     #[must_use]
     pub fn without_advice(&self) -> String {
         let OpenError::Corrupt {
@@ -122,17 +122,18 @@ impl From<SnapshotReadError> for OpenError {
     }
 }
 
-/// What is wrong with a damaged log.
+/// The kind of corruption found in a log.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
+#[doc(alias = "corruption")]
 pub enum Damage {
     /// There are segments or snapshots, but no superblock.
     #[error("there is no superblock, though there are segments or snapshots")]
     SuperblockMissing,
-    /// Both copies of the superblock are damaged.
+    /// Both copies of the superblock are corrupt.
     #[error("both copies of the superblock are corrupt")]
     SuperblockUnreadable,
-    /// One copy of the superblock is damaged. Only checks report this, because opening the log
+    /// One copy of the superblock is corrupt. Only checks report this, because opening the log
     /// repairs it.
     #[error("one copy of the superblock is corrupt")]
     SuperblockCopy,
@@ -143,7 +144,7 @@ pub enum Damage {
     /// A segment in use is missing.
     #[error("the file is missing, but the superblock lists this segment as in use")]
     SegmentMissing,
-    /// The header of a segment is damaged.
+    /// The header of a segment is corrupt.
     #[error("the checksum of the segment header is wrong")]
     SegmentHeader,
     /// The file is a segment of another log, or another segment of this one.
@@ -157,11 +158,11 @@ pub enum Damage {
         /// The actual size.
         found: u64,
     },
-    /// The checkpoint at the start of a segment is damaged, or does not continue the previous
+    /// The checkpoint at the start of a segment is corrupt, or does not continue the previous
     /// segment.
     #[error("the segment's checkpoint is corrupt or does not continue the previous segment")]
     Checkpoint,
-    /// A record that was durable is damaged.
+    /// A record that was durable is corrupt.
     #[error("the checksum of a record is wrong, although everything before {durable} was durable")]
     Record {
         /// Everything before this position was durable.
@@ -181,7 +182,7 @@ pub enum Damage {
     /// The newest marked snapshot is missing.
     #[error("the file is missing, but the log continues from this snapshot")]
     SnapshotMissing,
-    /// The newest marked snapshot is damaged.
+    /// The newest marked snapshot is corrupt.
     #[error("the snapshot that the log continues from is damaged: {0}")]
     Snapshot(SnapshotDamage),
     /// A snapshot file is valid, but is not the one that the log has marked for its index.
@@ -200,7 +201,8 @@ pub enum Damage {
 }
 
 impl Damage {
-    /// Whether the damage has no offset, because the file is missing, or is not the expected one.
+    /// Whether the corruption has no offset, because the file is missing, or is not the expected
+    /// one.
     #[must_use]
     pub fn affects_whole_file(&self) -> bool {
         match self {
@@ -266,7 +268,7 @@ impl Failure {
         }
     }
 
-    /// The same operation with another error.
+    /// Copies this failure, with `source` as its error.
     pub(crate) fn with_source(&self, source: io::Error) -> Self {
         Failure {
             file: self.file.clone(),
@@ -327,7 +329,7 @@ impl Failure {
     }
 
     /// Whether the disk could not read a part of the file. [`Salvage`](crate::Salvage) reads the
-    /// rest. File systems with checksums, such as btrfs and ZFS, report all damage in this way.
+    /// rest. File systems with checksums, such as btrfs and ZFS, report all corruption in this way.
     #[must_use]
     pub fn is_bad_sector(&self) -> bool {
         self.is_read && is_bad_sector(&self.source)
@@ -360,7 +362,7 @@ pub enum WriteError {
         /// The size of the segment.
         bytes: u64,
     },
-    /// The batch does not fit this log. Nothing was written, and the log stays usable.
+    /// The batch is not valid for this log. Nothing was written, and the log stays usable.
     #[error("the batch was refused and nothing was written: {0}")]
     Invalid(#[from] InvalidBatch),
 }
@@ -411,7 +413,7 @@ pub enum ReadError {
         /// The last durable index.
         last: u64,
     },
-    /// A durable record is damaged.
+    /// A durable record is corrupt.
     #[error("{}: record {index} is corrupt near byte {offset}; close the log, then repair it", file.display())]
     Corrupt {
         /// The file of the segment.

@@ -25,38 +25,40 @@
 //! from another node in chunks. An interrupted transfer can continue, even from a different node.
 //! [`Snapshots::save`] and [`Snapshots::load`] write and read a small snapshot in one call.
 //!
-//! Besides its payload, a snapshot has *metadata*: what else the replaced records said, such as the
-//! membership of a cluster. [`Snapshots::metadata`] reads it without the payload.
+//! Besides its payload, a snapshot has *metadata*: other information from the replaced records,
+//! such as the membership of a cluster. [`Snapshots::metadata`] reads it without the payload.
 //!
-//! `finish` makes the file durable. Then commit a batch that marks it: with [`Batch::snapshot`] for
-//! a snapshot of this log, or [`Batch::install_snapshot`] for one from another node. The latter
-//! **removes all records** if the log does not contain the snapshot's last one. When the mark is
-//! durable, older snapshot files are removed, but open readers keep working. A failed snapshot does
-//! not affect the log. If the mark comes later, [`Snapshots::find`] returns the finished snapshot.
+//! `finish` makes the file durable. Then commit a batch that *marks* it as the log's current
+//! snapshot: with [`Batch::snapshot`] for a snapshot of this log, or [`Batch::install_snapshot`]
+//! for one from another node. The latter **removes all records** if the log does not contain the
+//! snapshot's last one. When the mark is durable, older snapshot files are removed, but open
+//! readers keep working. A failed snapshot does not affect the log. If the mark comes later,
+//! [`Snapshots::find`] returns the finished snapshot.
 //!
 //! To write and read snapshot files outside a log, such as backups, use [`SnapshotEncoder`] and
 //! [`SnapshotReader::open_file`].
 //!
 //! # Full disk
 //!
-//! A full disk is not a failure. When [`Log::space`] returns [`Space::Full`], there is no room for
+//! A full disk is not a failure. When [`Log::space`] returns [`Space::Full`], there is no space for
 //! the next segment. Stop accepting new records, and free space or call [`Log::compact`]. The
 //! current segment still accepts what fits. After that, a batch with records returns
 //! [`WriteError::Full`], and nothing was written: keep the batch and commit it again later.
 //!
-//! Batches without records, such as votes and truncations, can use a reserve. The module [`writer`]
-//! says what a program with a `Writer` should do.
+//! Batches without records, such as votes and truncations, can use reserved space. The module
+//! [`writer`] says what an application with a `Writer` should do.
 //!
 //! # Repair
 //!
-//! If opening reports damage or a bad sector, [`Salvage::open`] reads what is left: the newest
-//! intact snapshot, and the records after it up to the first lost one. [`Salvage::repair`] makes a
-//! new log of it. [`Remains`] reads all other entries and snapshot blocks that are left, so that
-//! several damaged logs can complete each other. As a last resort, [`SnapshotCopy::combine`] reads
-//! on after a lost block, and [`Remains::flipped_bits`] corrects records.
+//! If opening reports corruption or a bad sector, [`Salvage::open`] reads what is left: the newest
+//! intact snapshot, and the records after it up to the first lost one. [`Salvage::repair`] builds a
+//! new log from that data. [`Remains`] reads all other entries and snapshot blocks that are left,
+//! so that several corrupt logs can complete each other. As a last resort,
+//! [`SnapshotCopy::combine`] continues reading after a lost block, and [`Remains::flipped_bits`]
+//! finds single-bit errors in records.
 //!
-//! [`Reader::check`] finds damage while the log is open. Then call [`Log::retire_segments`], and
-//! compact up to the index that it returns.
+//! [`Reader::check`] scrubs the log while it is open. If it finds corruption, call
+//! [`Log::retire_segments`], and compact up to the index that it returns.
 
 pub mod files;
 pub mod inspect;

@@ -29,9 +29,10 @@ use crate::superblock::Superblock;
 /// A larger write buffer is freed after the commit.
 const BUFFER_KEPT_BYTES: usize = 8 * 1024 * 1024;
 
-/// An open write-ahead log.
+/// An open write-ahead log (WAL).
 ///
 /// It has one owner, which writes. Any number of [`Reader`]s can read at the same time.
+#[doc(alias = "WAL")]
 pub struct Log<F: Files = OsFiles> {
     // Declared before the lock, so that its thread has ended when the directory is unlocked.
     pub(crate) preparer: Preparer<F>,
@@ -97,6 +98,7 @@ impl<F: Files> Log<F> {
     /// accepts no more writes, and each later call returns [`WriteError::Poisoned`]. The log never
     /// repeats a failed sync: the operating system may have dropped the data, and would then report
     /// success.
+    #[doc(alias = "fsync")]
     pub fn commit(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
         self.check_poison()?;
         batch.check_sizes(self.options.record_bytes_max, SEGMENT_BYTES_MAX / 2)?;
@@ -230,9 +232,9 @@ impl<F: Files> Log<F> {
     /// Records in the superblock that everything up to the end of the log is durable. Does nothing
     /// if it is already recorded.
     ///
-    /// Each batch does this for the batches before it. So damage to the last batch alone looks like
-    /// an incomplete write, and the next opening would remove it without an error. Call this when
-    /// no more writes are expected for a while; the [`Writer`](crate::writer::Writer) does.
+    /// Each batch does this for the batches before it. So corruption of the last batch alone looks
+    /// like a torn write, and the next opening would remove it without an error. Call this when no
+    /// more writes are expected for a while; the [`Writer`](crate::writer::Writer) does.
     ///
     /// It costs a small write and a sync, and needs no free space. [`Log::close`] writes both
     /// copies of the superblock, this function only one.
@@ -253,8 +255,8 @@ impl<F: Files> Log<F> {
     /// Removes all records up to index `up_to`, and the segments that contain no others. Does
     /// nothing if they are already removed.
     ///
-    /// If the log has a snapshot, `up_to` must not be higher than its index. Otherwise, first make
-    /// durable what replaces the records.
+    /// If the log has a snapshot, `up_to` must not be higher than its index. Without a snapshot,
+    /// the caller must first persist the state that replaces the records.
     ///
     /// # Errors
     /// See [`Log::commit`]. [`InvalidBatch::CompactRange`] if `up_to` is after the last record,
@@ -283,7 +285,7 @@ impl<F: Files> Log<F> {
         self.release_segments()
     }
 
-    /// Prepares to get rid of damage that [`Reader::check`] has found: rewrites the superblock, and
+    /// Prepares to remove corruption that [`Reader::check`] has found: rewrites the superblock, and
     /// continues in a new segment. Returns the last index. [Compacting](Log::compact) up to there
     /// removes all earlier segments.
     ///
@@ -320,7 +322,8 @@ impl<F: Files> Log<F> {
         self.snapshots.clone()
     }
 
-    /// Closes the log. The next opening then detects any loss or damage, even of the last record.
+    /// Closes the log. The next opening then detects any loss or corruption, even of the last
+    /// record.
     ///
     /// Dropping the log instead is safe, and like a crash of the process.
     ///
@@ -357,7 +360,7 @@ impl<F: Files> Log<F> {
         self.shared.view().index.snapshot
     }
 
-    /// The boot number. It is higher than that of every earlier opening, also after crashes.
+    /// The boot number, which rises each time the log is opened, even after a crash.
     #[must_use]
     pub fn boot(&self) -> u64 {
         self.superblock.facts.boot

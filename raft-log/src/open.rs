@@ -30,7 +30,7 @@ use crate::tail::repair_tail;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recovery {
-    /// The number of this opening. See [`Log::boot`].
+    /// The boot number, which rises each time the log is opened. See [`Log::boot`].
     pub boot: u64,
     /// Whether the log was closed, or idle with an up-to-date watermark
     /// ([`Log::update_watermark`]), when the last process ended. True for a new log.
@@ -53,7 +53,7 @@ pub struct Recovery {
     pub term_starts: Vec<(u64, u64)>,
     /// Index and kind of all records whose kind is not 0, ascending.
     pub kinds: Vec<(u64, u8)>,
-    /// The incomplete write at the end of the log that was removed, if there was one.
+    /// The torn write at the end of the log that was removed, if there was one.
     ///
     /// A part that looks as if it had never been written is not reported: only zeros from the first
     /// byte of a batch on. In a reused segment, that means no whole record, and zeros in the 512 to
@@ -62,8 +62,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Whether the log is as a new one: it has no records and no metadata, and was never compacted
-    /// or replaced by a snapshot. The caller should then write its initial state.
+    /// Whether the log is in its initial state: it has no records and no metadata, and was never
+    /// compacted or replaced by a snapshot. The caller should then write its initial state.
     ///
     /// This is also true if an earlier process has created the log, and ended before its first
     /// commit.
@@ -100,8 +100,7 @@ impl Log<OsFiles> {
     /// Opens the log in a directory. Creates one if the directory is missing or empty.
     ///
     /// Reads the whole log once. The disk is changed only after everything is verified: then the
-    /// incomplete write at the end is removed, and the rest and the new boot number are made
-    /// durable.
+    /// torn write at the end is removed, and the rest and the new boot number are made durable.
     ///
     /// # Errors
     /// See [`OpenError`]. No acknowledged record is lost by a failed attempt.
@@ -229,8 +228,8 @@ impl<F: Files> Log<F> {
         Ok(())
     }
 
-    /// Removes all compacted segments but two for reuse, if that frees more than `free_bytes`, the
-    /// free space of the disk.
+    /// Removes the compacted segments, except two that are kept for reuse, if that frees more than
+    /// `free_bytes`, the free space of the disk.
     ///
     /// # Errors
     /// [`OpenError::Io`].

@@ -13,7 +13,7 @@ pub const SNAPSHOT_METADATA_BYTES_MAX: usize = 1024 * 1024;
 pub const FALLBACK_BYTES_MAX: usize = 128;
 /// The minimum of [`Options::segment_bytes`].
 pub const SEGMENT_BYTES_MIN: u64 = 4096;
-/// The maximum of [`Options::segment_bytes`]. A batch can have half of it.
+/// The maximum of [`Options::segment_bytes`]. The largest batch is half this size.
 pub const SEGMENT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// The options of a log. All but `identity` can change from one opening to the next.
@@ -45,9 +45,10 @@ pub struct Options {
     /// Without them, the calls that open the log or start a segment take longer. But the order of
     /// all file operations then depends only on the calls, as simulations need it.
     pub background: bool,
-    /// Whether opening leaves old snapshots as they are until [`Log::clean_up`](crate::Log::clean_up),
-    /// and compacted segments until later writes begin a segment or compact the log. They may have
-    /// the only copy of what the caller then finds damaged. Default false.
+    /// Whether to keep obsolete files when the log is opened, because they may hold the only copy
+    /// of data that the caller then finds corrupt. Old snapshots stay until
+    /// [`Log::clean_up`](crate::Log::clean_up). Compacted segments stay until later writes begin a
+    /// segment or compact the log. Default: `false`.
     ///
     /// Opening still finishes the last compaction, and reuses a segment if the disk is full.
     pub defers_cleanup: bool,

@@ -3,9 +3,9 @@
 /// Index and term of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RecordId {
-    /// Its index. 0 means that there is no record.
+    /// The index of the record. 0 means that there is no record.
     pub index: u64,
-    /// Its term.
+    /// The term of the record.
     pub term: u64,
 }
 

@@ -15,7 +15,8 @@ use crate::segment::{Segment, SegmentDir};
 /// Whether there is space on the disk for the next segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Space {
-    /// The next segment is ready or being prepared. After [`Space::Full`], it is ready.
+    /// The next segment is ready or being prepared. After [`Space::Full`], this state is reported
+    /// only once the segment is ready.
     Ready,
     /// There was no space for the next segment. The current one still takes records until it is
     /// full. Stop accepting new records now, and free space.

@@ -171,7 +171,7 @@ impl<F: Files> Reader<F> {
     ///
     /// # Errors
     /// [`ReadError::Compacted`] or [`ReadError::BeyondEnd`] if `from` is not in the log.
-    /// [`ReadError::Corrupt`] if a record is damaged. [`ReadError::Io`] if a file cannot be read.
+    /// [`ReadError::Corrupt`] if a record is corrupt. [`ReadError::Io`] if a file cannot be read.
     pub fn read(&self, from: u64, bytes_max: usize) -> Result<Vec<OwnedRecord>, ReadError> {
         let mut found = Found {
             next: from,

@@ -25,8 +25,8 @@ use crate::segment::{Segment, SegmentDir, Window};
 use crate::shared::View;
 use crate::superblock::SuperblockFacts;
 
-/// An incomplete write at the end of the log, which the opening removed. Usually it was in
-/// progress when the process or the machine stopped. But damage to the last acknowledged writes
+/// A torn write at the end of the log, which was removed when the log was opened. Usually it was in
+/// progress when the process or the machine stopped. But corruption of the last acknowledged writes
 /// before a crash can leave the same bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -41,7 +41,7 @@ pub struct TrimmedTail {
     /// bytes, so there it is the end of the last complete record, or the last nonzero byte in the
     /// area that every write clears after its end (512 to 4607 bytes), if that is later.
     pub bytes: u64,
-    /// The number of complete records among them.
+    /// The number of complete records in the removed bytes.
     pub records: u64,
 }
 

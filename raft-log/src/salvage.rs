@@ -31,12 +31,12 @@ use scan::Scan;
 pub(crate) use scan::next_record;
 pub use snapshot_copies::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES, SnapshotCopy};
 
-/// What is known about the end of a damaged log.
+/// What is known about the end of a corrupt log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
     /// The last writes are readable, except for [`Salvage::has_lost_last_write`].
     Known {
-        /// The last record before the damage. Nothing is lost if it is [`Salvage::kept`].
+        /// The last record before the corruption. Nothing is lost if it is [`Salvage::kept`].
         last: RecordId,
         /// The newest metadata.
         metadata: Option<Vec<u8>>,
@@ -44,7 +44,7 @@ pub enum End {
     /// The last record is known, but the newest metadata may be lost. [`Salvage::recovery`] has
     /// earlier metadata. If it has none, the log was never repaired before.
     MetadataLost {
-        /// The last record before the damage.
+        /// The last record before the corruption.
         last: RecordId,
     },
     /// Any number of records and changes of the metadata may be lost. Only
@@ -52,22 +52,23 @@ pub enum End {
     Unknown,
 }
 
-/// The readable part of a damaged log: its newest intact snapshot, and the records that followed
+/// The readable part of a corrupt log: its newest intact snapshot, and the records that followed
 /// that snapshot at some time, up to the first one that is lost.
 ///
 /// A later truncation may have been lost too. So unless [`Salvage::end`] shows that nothing is
 /// lost, the records are only an earlier state of the log.
 ///
-/// This relies on Raft's Log Matching: index and term determine a record, and all before it.
+/// This relies on Raft's Log Matching Property: index and term determine a record, and all before
+/// it.
 #[non_exhaustive]
 pub struct Salvage<F: Files = OsFiles> {
     /// The identity of the log.
     pub identity: Vec<u8>,
     /// The last record that is kept, or that the snapshot covers.
     pub kept: RecordId,
-    /// How the log ended before the damage.
+    /// How the log ended before the corruption.
     pub end: End,
-    /// Whether a corrupted write follows [`Salvage::end`], and is trimmed as in an opening. It may
+    /// Whether a corrupt write follows [`Salvage::end`], and is trimmed like a torn write. It may
     /// have been acknowledged.
     pub has_lost_last_write: bool,
     /// The newest [fallback](crate::Batch::fallback). `None` if none was stored, or if the
@@ -121,8 +122,8 @@ impl<F: Files> Salvage<F> {
         Self::read(files, dir, true)
     }
 
-    /// Like [`Salvage::open_with`], but treats all snapshots as damaged. Use it if the snapshot
-    /// refers to other files, and these are damaged.
+    /// Like [`Salvage::open_with`], but treats all snapshots as corrupt. Use it if the snapshot
+    /// refers to other files, and these are corrupt.
     ///
     /// # Errors
     /// See [`Salvage::open`].

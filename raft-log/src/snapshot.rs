@@ -48,7 +48,7 @@ pub struct SnapshotId {
 }
 
 impl SnapshotId {
-    /// The places of the header, the blocks and the footer in the file. A
+    /// The byte ranges of the header, the blocks and the footer in the file. A
     /// [receiver](SnapshotReceiver::valid_bytes) verifies each of them by itself, so each may come
     /// from another copy. There are none if no snapshot can have this length.
     pub fn parts(self) -> impl Iterator<Item = Range<u64>> {

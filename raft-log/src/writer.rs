@@ -6,8 +6,8 @@
 //!
 //! # Full disk
 //!
-//! The writer looks for room again every 5 seconds. It keeps the order of its queue; only a
-//! compaction overtakes. A vote therefore waits after a record that does not fit.
+//! The writer checks for free space every 5 seconds. It keeps the order of its queue; only a
+//! compaction skips the queue. A vote therefore waits behind a record that does not fit.
 //!
 //! So stop submitting records at the first [`Space::Full`] ([`Commit::space`] or
 //! [`Completion::Space`]), while the segment still has room for the queue. Start again at
@@ -160,7 +160,7 @@ pub enum Completion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Commit {
-    /// The highest job number in it.
+    /// The highest job number in the commit.
     pub job: u64,
     /// The number of batches.
     pub batches: u64,
@@ -241,8 +241,9 @@ pub enum CloseError {
     Failed(#[from] WriteError),
 }
 
-/// The handle of the writer's thread. Dropping it has the same effect as [`Writer::close`].
+/// The handle of the group commit thread. Dropping it has the same effect as [`Writer::close`].
 #[derive(Debug)]
+#[doc(alias = "group_commit")]
 pub struct Writer<F: Files = OsFiles> {
     queue: Arc<Queue>,
     reader: Reader<F>,

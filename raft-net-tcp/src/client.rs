@@ -19,12 +19,13 @@ use crate::link::Opened;
 use crate::send_queue::{Overflow, SendQueue};
 use crate::sync::lock;
 
-/// A connection for requests. Each request gets one answer, in any order. Clones are cheap and
-/// share the connection, which closes with the last of them.
+/// A connection for requests (RPC). Each request gets one response, in any order. Clones are cheap
+/// and share the connection, which closes with the last of them.
 ///
-/// A client does not reconnect, because only the caller knows whether a request may be repeated.
-/// For answers of several frames, use [`Dial::connect`].
+/// A client does not reconnect, because only the caller knows whether a request may be retried. For
+/// responses of several frames, use [`Dial::connect`].
 #[derive(Clone, Debug)]
+#[doc(alias = "RPC")]
 pub struct Client {
     connection: Arc<ClientConnection>,
 }
@@ -101,15 +102,15 @@ impl Client {
         })
     }
 
-    /// Sends a request, and waits for the answer. First waits while
-    /// [`NetworkConfig::in_flight_max`](crate::NetworkConfig::in_flight_max) other requests have no
-    /// answer.
+    /// Sends a request, and waits for the response. First waits while
+    /// [`NetworkConfig::in_flight_max`](crate::NetworkConfig::in_flight_max) other requests are in
+    /// flight.
     ///
     /// It ends after [`NetworkConfig::request_timeout`](crate::NetworkConfig::request_timeout) at
     /// the latest. If the future is dropped, the request may still be carried out.
     ///
     /// # Errors
-    /// See [`RequestError`]. A full send queue refuses the request with [`SendError::Full`].
+    /// See [`RequestError`]. A full send queue rejects the request with [`SendError::Full`].
     pub async fn request(&self, kind: u8, body: impl Into<Body>) -> Result<Frame, RequestError> {
         let limit = self.connection.request_timeout;
         let answer = timeout(limit, self.exchange(kind, body.into())).await;
@@ -151,7 +152,7 @@ impl Client {
             .unwrap_or(Err(RequestError::MaybeSent(CloseReason::Local)))
     }
 
-    /// The hello of the other side.
+    /// The handshake message of the other side.
     pub fn hello(&self) -> &Hello {
         &self.connection.hello
     }
@@ -171,7 +172,7 @@ impl Client {
         self.connection.requests.close_reason()
     }
 
-    /// Closes the connection after all queued requests are sent. Requests without an answer fail.
+    /// Closes the connection after all queued requests are sent. Requests without a response fail.
     pub fn close(&self) {
         self.connection.queue.close();
     }

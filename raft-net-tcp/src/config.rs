@@ -14,8 +14,9 @@ pub struct RoleConfig {
     /// A connection is closed if nothing is received for this time. The other side learns it in the
     /// handshake, and sends pings often enough.
     ///
-    /// If it is too short, a paused process loses its connections, and so does a full link, where
-    /// TCP repeats lost packets. If it is too long, connections to failed machines stay open.
+    /// If it is too short, a paused process loses its connections, and so does a congested link,
+    /// where TCP retransmits lost packets. If it is too long, connections to failed machines stay
+    /// open.
     pub silence_timeout: Duration,
     /// A ping is sent after this time without other frames, or earlier if the other side's
     /// `silence_timeout` requires it.
@@ -34,20 +35,20 @@ pub struct RoleConfig {
     /// The maximum number of bytes in the send queue of a connection. An empty queue accepts a
     /// larger frame.
     pub send_queue_bytes: usize,
-    /// Reading from the socket stops while more than this number of received bytes waits for the
-    /// caller. One read may exceed the limit.
+    /// Backpressure: reading from the socket stops while more than this number of received bytes
+    /// waits for the caller. One read may exceed the limit.
     pub receive_queue_bytes: usize,
 }
 
-/// The pause between attempts to connect.
+/// The delay between connection attempts: exponential backoff with jitter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backoff {
     /// The pause after the first failure. It doubles with each further one. The actual pause is
     /// random, between half and all of this time.
     pub min: Duration,
-    /// The longest pause, and the interval of new attempts beside one that gets no answer. Use at
-    /// most two heartbeats if a restarted node must be found quickly.
+    /// The longest delay. While an attempt gets no response, parallel attempts start at this
+    /// interval. Use at most two heartbeat intervals if a restarted node must be found quickly.
     pub max: Duration,
 }
 
@@ -68,31 +69,31 @@ pub struct Backoff {
 pub struct NetworkConfig {
     /// For [`Role::Peer`]. Default: frames of 8 MiB, silence of 2 s, 64 connections.
     pub peer: RoleConfig,
-    /// For [`Role::PeerBulk`]. Default: the same.
+    /// For [`Role::PeerBulk`]. Default: the same values as for `peer`.
     pub bulk: RoleConfig,
     /// For [`Role::Client`]. Default: frames of 2 MiB, silence of 10 s, 10,000 connections.
     pub client: RoleConfig,
-    /// The time limit for the handshake, on both sides. A slow program that opens hundreds of
+    /// The timeout for the handshake, on both sides. A slow process that opens hundreds of
     /// connections at once needs seconds. Default: 10 s.
     pub handshake_timeout: Duration,
-    /// The time limit for the first attempt to connect: name resolution, TCP and handshake. That
-    /// takes two round trips, and three with TLS. A [`crate::Peer`] doubles the limit after each
-    /// timeout, up to `handshake_timeout`. Default: 1 s.
+    /// The timeout for the first attempt to connect: name resolution, TCP and handshake. That takes
+    /// two round trips, and three with TLS. A [`crate::Peer`] doubles the limit after each timeout,
+    /// up to `handshake_timeout`. Default: 1 s.
     pub connect_timeout: Duration,
-    /// The maximum number of accepted connections in the handshake. A further one closes the one
-    /// that is silent for longest. Default: 1,024.
+    /// The maximum number of accepted connections in the handshake. Beyond that, a new connection
+    /// evicts the one that has been silent for longest. Default: 1,024.
     pub pending_handshakes_max: usize,
-    /// The maximum number of accepted connections of all kinds, with those that speak HTTP. Further
-    /// ones are closed at once. A process that also needs files should set a limit below that of
-    /// the operating system. Default: 65,536.
+    /// The maximum number of accepted connections of all kinds, including HTTP. Further ones are
+    /// closed at once. A process that also needs files should set a limit below its file descriptor
+    /// limit. Default: 65,536.
     pub sockets_max: usize,
-    /// The pause between the attempts of a [`crate::Peer`]. Default: 10 to 100 ms.
+    /// The backoff between the connection attempts of a [`crate::Peer`]. Default: 10 to 100 ms.
     pub backoff: Backoff,
-    /// The maximum number of unanswered requests of a [`crate::Client`]. Further ones wait.
-    /// Default: 16,384.
+    /// The maximum number of in-flight requests of a [`crate::Client`]. Further ones wait. Default:
+    /// 16,384.
     pub in_flight_max: usize,
-    /// The time limit for a request of a [`crate::Client`], from the call to the answer. Default:
-    /// 60 s.
+    /// The timeout for a request of a [`crate::Client`], from the call to the response. Default: 60
+    /// s.
     pub request_timeout: Duration,
 }
 
@@ -265,9 +266,9 @@ pub enum NetworkConfigError {
     PingTooRare {
         /// The role.
         role: Role,
-        /// Its ping interval.
+        /// The role's ping interval.
         ping: Duration,
-        /// Its silence timeout.
+        /// The role's silence timeout.
         silence: Duration,
     },
     /// The shortest pause is longer than the longest.

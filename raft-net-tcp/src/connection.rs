@@ -38,7 +38,7 @@ pub enum Event {
     Closed(CloseReason),
 }
 
-/// A connection as a state machine.
+/// A connection as a sans-I/O state machine, without sockets or a clock.
 ///
 /// After each call that changes it, call [`next_event`](Connection::next_event) until it returns
 /// `None`, send what [`take_transmit`](Connection::take_transmit) returns, and set a timer to
@@ -276,13 +276,13 @@ impl Connection {
         self.decode(now);
     }
 
-    /// The other side has closed its direction.
+    /// Reports that the other side has closed its half of the connection (end of file).
     pub fn handle_end(&mut self) {
         let reason = self.decoder.at_end();
         self.end(reason);
     }
 
-    /// The socket has failed.
+    /// Reports that the socket has failed.
     pub fn handle_error(&mut self, kind: std::io::ErrorKind) {
         self.end(CloseReason::Io(kind));
     }

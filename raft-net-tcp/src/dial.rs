@@ -45,8 +45,8 @@ pub struct Dial {
 }
 
 impl Dial {
-    /// Creates a dialer that accepts any answer. `local` is called for each attempt, because a node
-    /// may join a cluster while it runs.
+    /// Creates a dialer that accepts any remote node. `local` is called for each attempt, because a
+    /// node may join a cluster while it runs.
     pub fn new(
         config: NetworkConfig,
         role: Role,
@@ -63,7 +63,7 @@ impl Dial {
         }
     }
 
-    /// Refuses the connection if another node answers, for example because an address was reused.
+    /// Rejects the connection if another node responds, for example because an address was reused.
     #[must_use]
     pub fn expect_node(mut self, node: u64) -> Dial {
         self.expected_node = Some(node);

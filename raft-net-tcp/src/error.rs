@@ -11,22 +11,22 @@ use crate::refusal::Refusal;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CloseReason {
-    /// This side has closed it on purpose.
+    /// This side has closed the connection on purpose.
     #[error("closed by this side")]
     Local,
-    /// This side has refused it, and told the other side why.
+    /// This side has rejected the connection, and told the other side why.
     #[error("refused by this side: {0}")]
     Refused(Refusal),
-    /// The other side has closed or refused it.
+    /// The other side has closed or rejected the connection.
     #[error("closed by the other side: {0}")]
     Remote(Refusal),
-    /// The other side has closed it without giving a reason.
+    /// The other side has closed the connection without giving a reason.
     #[error("the other side closed the connection without giving a reason")]
     Ended,
-    /// The same node has made a newer connection.
+    /// A newer connection from the same node has replaced this connection.
     #[error("replaced by a newer connection of this node")]
     Replaced,
-    /// The other side has closed it within a frame.
+    /// The other side has closed the connection in the middle of a frame.
     #[error(
         "the other side closed the connection within a frame, of which {have} of {need} bytes had arrived"
     )]
@@ -54,10 +54,10 @@ pub enum CloseReason {
         /// The time limit.
         after: Duration,
     },
-    /// The header of a frame is damaged.
+    /// The header of a frame is corrupt.
     #[error("a frame header arrived damaged (checksum)")]
     HeaderChecksum,
-    /// The body of a frame is damaged.
+    /// The body of a frame is corrupt.
     #[error(
         "the body of a frame of kind {kind:#04x}, {body_bytes} bytes, arrived damaged (checksum)"
     )]
@@ -89,7 +89,7 @@ pub enum CloseReason {
         /// The time limit.
         after: Duration,
     },
-    /// A client sends pings all the time.
+    /// A client sent pings too often.
     #[error("the other side sends too many pings")]
     TooManyPings,
     /// The other side did not read for too long.
@@ -180,12 +180,12 @@ pub enum ConnectError {
         /// The error of the operating system.
         kind: io::ErrorKind,
     },
-    /// The program could not open a [`Tunnel`](crate::Tunnel).
+    /// The application could not open a [`Tunnel`](crate::Tunnel).
     #[error("{address}: {}", self.reason())]
     Tunnel {
         /// The given address.
         address: String,
-        /// The error of the program.
+        /// The error of the application.
         why: String,
     },
     /// The TCP connection was not established in time.
@@ -236,7 +236,7 @@ impl ConnectError {
         }
     }
 
-    /// Whether the attempt has reached its time limit. One with more time may succeed.
+    /// Whether the attempt timed out. An attempt with a longer timeout may succeed.
     #[must_use]
     pub fn is_timeout(&self) -> bool {
         matches!(self, Self::Timeout { .. } | Self::Silent { .. })
@@ -286,7 +286,7 @@ pub enum SendError {
     Closed,
 }
 
-/// Why a request has no answer.
+/// Why a request has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
@@ -298,7 +298,7 @@ pub enum RequestError {
         "the connection ended before the answer came, the request may have been carried out: {0}"
     )]
     MaybeSent(CloseReason),
-    /// No answer came within [`request_timeout`](crate::NetworkConfig::request_timeout). The
+    /// No response came within [`request_timeout`](crate::NetworkConfig::request_timeout). The
     /// request may have been carried out. The connection stays open.
     #[error("no answer came within {0:?}, the request may have been carried out")]
     TimedOut(Duration),
@@ -308,7 +308,7 @@ pub enum RequestError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotSent {
-    /// The send queue did not accept it.
+    /// The send queue did not accept the request.
     #[error(transparent)]
     Send(#[from] SendError),
     /// The connection was closed while the request waited.

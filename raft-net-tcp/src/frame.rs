@@ -25,7 +25,7 @@ pub(crate) const KIND_PING: u8 = 0xF2;
 pub struct Frame {
     /// The caller's number for the type of the body. At most [`KIND_MAX`].
     pub kind: u8,
-    /// The number of the request. The answer repeats it.
+    /// The id of the request. The response carries the same id.
     pub request_id: u64,
     /// The content.
     pub body: Bytes,
@@ -42,7 +42,7 @@ impl fmt::Debug for Frame {
     }
 }
 
-/// The body of a frame to send: one or more chunks, which are not copied together.
+/// The body of a frame to send: one or more chunks, which are not copied into one buffer.
 ///
 /// ```
 /// use bytes::Bytes;

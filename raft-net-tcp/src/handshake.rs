@@ -33,7 +33,7 @@ pub enum Role {
     /// Large frames between nodes. They have their own connection, so that they do not delay urgent
     /// ones.
     PeerBulk,
-    /// Requests and answers.
+    /// Requests from clients, and their responses.
     Client,
 }
 
@@ -312,22 +312,22 @@ impl Hello {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadHello {
-    /// It ends before the last fixed field.
+    /// The hello ends before the last fixed field.
     #[error("it has only {body_bytes} bytes")]
     Short {
-        /// Its length.
+        /// The length of the hello, in bytes.
         body_bytes: usize,
     },
-    /// Its oldest version is newer than its newest one.
+    /// The hello's oldest version is newer than its newest one.
     #[error("its version range {} to {} is empty", .0.min, .0.max)]
     Versions(Versions),
-    /// Its role is unknown.
+    /// The hello's role is unknown.
     #[error("its role {code} is not known")]
     Role {
         /// The number of the role.
         code: u8,
     },
-    /// Its application data is larger than allowed, or than the frame.
+    /// The hello's application data is larger than allowed, or than the frame.
     #[error("its application part claims {application_bytes} bytes")]
     Application {
         /// The stated length.
@@ -338,7 +338,7 @@ pub enum BadHello {
 /// Decides who may connect. It is called once for each connection, after the built-in checks
 /// (protocol, version, expected node). Any `Fn(&Hello) -> Result<(), Refusal>` is a policy.
 ///
-/// This one refuses other clusters:
+/// This policy rejects other clusters:
 ///
 /// ```
 /// use raft_net_tcp::{Hello, Policy, Refusal};
@@ -354,13 +354,13 @@ pub enum BadHello {
 /// # let _ = policy([1; 16]);
 /// ```
 pub trait Policy: Send + Sync + 'static {
-    /// Accepts or refuses a connection. The reason is sent to the other side, and both sides log
+    /// Accepts or rejects a connection. The reason is sent to the other side, and both sides log
     /// it.
     fn admit(&self, remote: &Hello) -> Result<(), Refusal>;
 
-    /// Accepts or refuses a client that has no certificate, although the connection uses TLS. Its
-    /// application data may prove who it is. This is called before `admit`. By default, such
-    /// clients are refused.
+    /// Accepts or rejects an unauthenticated client: one that uses TLS without a client
+    /// certificate. Its application data may contain other credentials. This is called before
+    /// `admit`. By default, such clients are rejected.
     fn admit_stranger(&self, remote: &Hello) -> Result<(), Refusal> {
         let _ = remote;
         let message = "log in with a certificate or a token".into();
@@ -410,7 +410,7 @@ pub enum OtherProtocol {
         /// The framing version.
         version: u8,
     },
-    /// None of these.
+    /// An unrecognized protocol.
     Unknown,
 }
 

@@ -24,8 +24,8 @@ const FRAMES_MAX: usize = 256;
 /// Receives the frames of all connections of a [`Listener`]. Dropping it closes the listener and
 /// these connections.
 ///
-/// All connections are equal, so a frame of a node may wait for one frame of each client. To prefer
-/// some connections, or to learn when one ends, use [`Listener::accept`] instead.
+/// All connections have the same priority, so a frame of a node may wait for one frame of each
+/// client. To prefer some connections, or to learn when one ends, use [`Listener::accept`] instead.
 ///
 /// ```
 /// use raft_net_tcp::{Inbox, Listener};
@@ -111,7 +111,7 @@ impl Incoming {
         self.origin.sender.try_send(kind, request_id, body)
     }
 
-    /// The hello of the other side.
+    /// The handshake message of the other side.
     pub fn hello(&self) -> &Hello {
         &self.origin.hello
     }

@@ -23,7 +23,7 @@ use crate::transport::Security;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Link {
-    /// The hello of the other side.
+    /// The handshake message of the other side.
     pub hello: Hello,
     /// The newest version of the caller's protocol that both sides support.
     pub version: u16,

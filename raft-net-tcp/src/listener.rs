@@ -211,7 +211,7 @@ impl Listener {
     /// stop listening too when the listener ends.
     ///
     /// `http` receives the connections that speak HTTP. They do not count towards the quotas of the
-    /// listener. Without `http`, they are refused.
+    /// listener. Without `http`, they are rejected.
     ///
     /// # Errors
     /// See [`BindError`].
@@ -226,8 +226,8 @@ impl Listener {
         Listener::start(Source::Tcp(socket), config, transport, local, policy, http)
     }
 
-    /// Like [`bind`](Listener::bind), for the tunnels that the program has accepted. `transport` is
-    /// a [`Tunnels`](crate::Tunnels). All addresses are [`Tunnel::NO_ADDRESS`].
+    /// Like [`bind`](Listener::bind), for the tunnels that the application has accepted.
+    /// `transport` is a [`Tunnels`](crate::Tunnels). All addresses are [`Tunnel::NO_ADDRESS`].
     ///
     /// # Errors
     /// See [`BindError`].

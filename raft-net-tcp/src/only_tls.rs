@@ -13,17 +13,18 @@ use crate::refusal::Refusal;
 use crate::socket::Socket;
 use crate::transport::{Secured, Security, Transport};
 
-/// Another transport that makes and accepts no connections without TLS while a condition holds.
-/// Those that are open end then.
+/// Wraps a transport, and requires TLS while a condition holds. During that time, it neither opens
+/// nor accepts plaintext connections, and closes those that are open.
 ///
-/// HTTP is still accepted, so that its server can answer health checks. It has to refuse the rest.
+/// HTTP is still accepted, so that its server can answer health checks. That server must reject all
+/// other requests.
 pub struct OnlyTls {
     transport: Arc<dyn Transport>,
     needs_tls: watch::Receiver<bool>,
 }
 
 impl OnlyTls {
-    /// `needs_tls` is the condition.
+    /// Wraps a transport, so that it requires TLS while `needs_tls` is true.
     pub fn new(transport: Arc<dyn Transport>, needs_tls: watch::Receiver<bool>) -> OnlyTls {
         OnlyTls {
             transport,

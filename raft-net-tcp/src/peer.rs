@@ -33,14 +33,15 @@ const RESOLVE_EVERY: Duration = Duration::from_secs(2);
 /// the node is gone. That one then reports it.
 const BULK_FAILURES_MAX: u64 = 3;
 
-/// Sends frames to one node, and reconnects when the connection breaks. Answers come over a
+/// Sends frames to one node, and reconnects when the connection breaks. Responses come over a
 /// connection that the other node opens.
 ///
 /// Frames are lost when the connection breaks or the queue overflows. After a failed attempt to
 /// connect, all waiting frames are dropped, because they would be outdated. Dropping the `Peer`
 /// closes the connection.
 ///
-/// [Bulk data](Peer::try_send_bulk) has a second connection, so that other frames pass it.
+/// [Bulk data](Peer::try_send_bulk) has a second connection, so that it does not delay other
+/// frames.
 #[derive(Debug)]
 pub struct Peer {
     queue: Arc<SendQueue>,
@@ -178,12 +179,12 @@ impl Peer {
     /// [`Role::PeerBulk`]. The first call opens it. Bulk frames keep their order, but other frames
     /// overtake them.
     ///
-    /// Use it for log entries and snapshots. Otherwise, heartbeats wait behind them on a full link,
-    /// and the leader is taken for dead. While the second connection cannot be opened, the frames
-    /// use the first one.
+    /// Use it for log entries and snapshots. Otherwise, heartbeats wait behind them on a congested
+    /// link, and the leader appears to have failed. While the second connection cannot be opened,
+    /// the frames use the first one.
     ///
     /// # Errors
-    /// See [`SendError`]. A full queue refuses the frame.
+    /// See [`SendError`]. A full queue rejects the frame.
     pub fn try_send_bulk(
         &self,
         kind: u8,
@@ -206,10 +207,11 @@ impl Peer {
         }
     }
 
-    /// Changes the regular address and the other ones.
+    /// Changes the node's regular address and its alternative addresses.
     ///
     /// If the regular address changes, the current connection ends, unless it was made to the new
-    /// one. A connection to one of the others ends when the node answers at the regular address.
+    /// one. A connection to an alternative address ends when the node answers at the regular
+    /// address.
     pub fn set_addresses(&self, first: impl Into<String>, others: Vec<String>) {
         let addresses = Addresses {
             first: first.into(),
@@ -228,7 +230,7 @@ impl Peer {
         self.status.clone()
     }
 
-    /// The same for the connection for bulk data.
+    /// Like [`status`](Self::status), but for the connection that carries bulk data.
     pub fn bulk_status(&self) -> watch::Receiver<PeerStatus> {
         self.bulk_status.clone()
     }
@@ -237,7 +239,7 @@ impl Peer {
     /// connection.
     ///
     /// A frame that is queued while the connection breaks may go out on the next one, to a process
-    /// with older versions. So use new versions only for frames that can be refused and repeated.
+    /// with older versions. So use new versions only for frames that can be rejected and resent.
     pub fn version(&self) -> Option<u16> {
         let status = self.status.borrow();
         status.connected.as_ref().map(|peer| peer.version)

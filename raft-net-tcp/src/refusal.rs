@@ -12,7 +12,7 @@ const MESSAGE_BYTES_MAX: usize = 512;
 /// The code of [`Refusal::Application`].
 const APPLICATION_CODE_MIN: u16 = 256;
 
-/// Why a connection is refused or closed. The other side receives the reason, so both can log it.
+/// Why a connection is rejected or closed. The other side receives the reason, so both can log it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Refusal {
@@ -35,8 +35,8 @@ pub enum Refusal {
         /// The node at this address.
         actual: u64,
     },
-    /// The same node is connected with a higher boot number, so two copies of its data directory are
-    /// running.
+    /// The node is already connected with a higher boot number, so two copies of its data directory
+    /// are running.
     StaleBoot {
         /// The boot number of the other process.
         seen: u64,
@@ -50,7 +50,7 @@ pub enum Refusal {
     BadHello,
     /// The handshake took too long.
     HandshakeTimeout,
-    /// A frame was damaged.
+    /// A frame was corrupt.
     Checksum,
     /// A frame was larger than the limit.
     FrameTooLarge {
@@ -66,25 +66,25 @@ pub enum Refusal {
     Silence,
     /// The other side did not read for too long.
     Stalled,
-    /// The refusing side takes connections with TLS only.
+    /// The rejecting side accepts only TLS connections.
     TlsOnly,
-    /// The refusing side has no TLS.
+    /// The rejecting side does not use TLS.
     NoTls,
     /// The certificate belongs to someone else.
     WrongCertificate {
-        /// Whose it is, and whose it has to be. Truncated after 512 bytes.
+        /// The actual and the expected owner of the certificate. Truncated after 512 bytes.
         message: String,
     },
-    /// A reason of the caller.
+    /// A reason that the application defines.
     Application {
-        /// Any number.
+        /// An error code that the application defines.
         code: u16,
-        /// A text for people. Truncated after 512 bytes.
+        /// A human-readable message. Truncated after 512 bytes.
         message: String,
     },
     /// A reason that only a later version knows.
     Unknown {
-        /// Its number.
+        /// The code of the unknown reason.
         code: u16,
     },
 }

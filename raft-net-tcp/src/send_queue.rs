@@ -19,7 +19,7 @@ use crate::sync::{WakerSlot, lock};
 pub enum Overflow {
     /// Drops the oldest frames, for protocols that repeat lost messages and need the newest.
     DropOldest,
-    /// Refuses the new one with [`SendError::Full`].
+    /// Rejects the new frame with [`SendError::Full`].
     Reject,
 }
 

@@ -115,7 +115,7 @@ impl Socket {
     /// Waits for the first byte, and leaves it in the socket. None if the other side sends none.
     ///
     /// # Errors
-    /// Those of the socket. A tunnel does not support this.
+    /// Any error of the socket. A tunnel does not support this.
     pub async fn first_byte(&mut self) -> io::Result<Option<u8>> {
         let mut first = [0];
         let count = self.tcp()?.peek(&mut first).await?;
@@ -123,10 +123,11 @@ impl Socket {
         Ok((count > 0).then_some(byte))
     }
 
-    /// Registers the socket in the current runtime. A tunnel stays where the program has made it.
+    /// Registers the socket in the current runtime. A tunnel stays in the runtime where the
+    /// application created it.
     ///
     /// # Errors
-    /// The runtime does not take it. Then it cannot be used any more.
+    /// If the runtime cannot register the socket. The socket is then unusable.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -156,7 +157,7 @@ impl Socket {
     /// The operating system checks that, so the protocol needs no messages for it.
     ///
     /// # Errors
-    /// Those of the socket. A tunnel does not support this.
+    /// Any error of the socket. A tunnel does not support this.
     pub fn end_after_silence(&mut self, silence_max: Duration) -> io::Result<()> {
         system::end_after_silence(self.tcp()?, silence_max)
     }

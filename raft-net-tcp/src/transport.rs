@@ -17,7 +17,7 @@ use crate::error::ConnectError;
 use crate::refusal::Refusal;
 use crate::socket::Socket;
 
-/// The name of every node, in its certificate.
+/// The DNS name that every node certificate contains.
 pub const ANY_NODE: &str = "node.raft-kv.internal";
 
 /// What the names of users end with, in their certificates.
@@ -50,7 +50,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Secures a connection that this side accepted.
     ///
     /// # Errors
-    /// The connection is refused. The text says why.
+    /// If the connection is rejected. The error says why.
     async fn accept(&self, socket: Socket) -> io::Result<Secured>;
 
     /// Secures a connection that this side made. The other side has to be this node, or any node.
@@ -100,7 +100,8 @@ pub struct Secured {
 /// How a connection is secured.
 #[derive(Clone, Debug, Default)]
 pub struct Security {
-    /// Whether the connection uses TLS, or is a [`Tunnel`](crate::Tunnel) that the program secures.
+    /// Whether the connection uses TLS, or is a [`Tunnel`](crate::Tunnel) that the application
+    /// secures.
     pub tls: bool,
     /// The certificate of the other side. Always none without TLS. With TLS, clients may have none.
     pub certificate: Option<Certificate>,
@@ -115,7 +116,7 @@ impl fmt::Debug for Secured {
     }
 }
 
-/// Does not encrypt, and trusts everyone.
+/// The plaintext transport, without encryption or authentication.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plain;
 
@@ -147,9 +148,9 @@ impl Transport for Plain {
     }
 }
 
-/// The certificate of the other side. One of our CAs has signed it.
+/// The certificate of the other side. A trusted CA has signed it.
 ///
-/// It says who that is by its DNS names. The caller decides whether the common name counts too.
+/// Its DNS names identify the node or user. The caller decides whether the common name counts too.
 #[derive(Clone)]
 pub struct Certificate {
     names: Arc<[String]>,

@@ -17,14 +17,14 @@ use crate::refusal::Refusal;
 use crate::socket::Socket;
 use crate::transport::{ANY_NODE, Certificate, Secured, Security, Transport, node_name, user_name};
 
-/// Who the other side of a [`Tunnel`] has proven to be.
+/// The authenticated identity of the other side of a [`Tunnel`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Remote {
     /// The node with this id. It cannot pose as another node.
     Node(u64),
     /// A node whose id is not proven, as with a secret that all nodes share. It may use any id. So
-    /// a removed node keeps its rights until the secret changes.
+    /// a removed node keeps its permissions until the secret changes.
     AnyNode,
     /// The user with this name. It can only be a client.
     User(String),
@@ -53,7 +53,7 @@ pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-/// A stream of bytes whose other side has proven who it is.
+/// A byte stream whose other side the application has authenticated.
 pub struct Tunnel {
     pub(crate) stream: Box<dyn ByteStream>,
     pub(crate) remote: Remote,
@@ -63,8 +63,8 @@ impl Tunnel {
     /// Used where a TCP connection has an IP address and a port.
     pub const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-    /// Vouches that the other side of `stream` is `remote`. Call this only after it has proven
-    /// that, because nothing else checks it. Nothing else encrypts the stream either.
+    /// Vouches that the other side of `stream` is `remote`. Call this only after authenticating the
+    /// other side, because nothing else checks it. Nothing else encrypts the stream either.
     pub fn new(
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         remote: Remote,
@@ -84,7 +84,8 @@ impl fmt::Debug for Tunnel {
 
 type Opening = Pin<Box<dyn Future<Output = io::Result<Tunnel>> + Send>>;
 
-/// The [`Transport`] for tunnels. It opens them through the program, and refuses TCP connections.
+/// The [`Transport`] for tunnels. It opens them through the application, and rejects TCP
+/// connections.
 #[derive(Clone)]
 pub struct Tunnels(Arc<dyn Fn(String) -> Opening + Send + Sync>);
 
@@ -97,8 +98,8 @@ impl Tunnels {
         Tunnels(Arc::new(move |address| Box::pin(open(address))))
     }
 
-    /// Whether a text can be the address of a tunnel: 1 to 255 letters, digits and `._:/@[]%+=-`,
-    /// with no `-` at the start. Only the program knows what it means. It may come from another
+    /// Whether a string can be the address of a tunnel: 1 to 255 letters, digits and `._:/@[]%+=-`,
+    /// with no `-` at the start. Only the application knows what it means. It may come from another
     /// process and end up in a command, so it has nothing that a shell would run.
     pub fn is_address(text: &str) -> bool {
         let fits = |c: u8| c.is_ascii_alphanumeric() || b"._:/@[]%+=-".contains(&c);

@@ -11,10 +11,10 @@ use crate::context::Context;
 use crate::failure::{Conditions, Outcome};
 use crate::values::{LockCondition, name};
 
-/// Set a key if it has the value OLD
+/// Compare and swap: set a key if it has the value OLD
 ///
-/// If the key has another value, print that value and exit with status 4. The key no longer has a
-/// lease afterwards.
+/// If the key has a different value, print that value and exit with status 4. A successful swap
+/// detaches the key from its lease.
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  raft-cli cas owner nobody alice")]
 pub(crate) struct CasArgs {

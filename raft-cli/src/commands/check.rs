@@ -9,20 +9,20 @@ use super::status::no_answer;
 use crate::context::Context;
 use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
 
-/// Check that all members have the same data, or that their files are intact
+/// Check for replica divergence, or scrub files for corruption
 ///
 /// All members hash their data after the same log entry. Exit with status 10 if the hashes
 /// differ or a member reports different outputs, and with 6 if a member could not be compared.
 ///
-/// With --files, each member reads all its files instead, at up to 64 MiB/s, and repairs the
-/// damaged ones. Exit with status 10 if damage is left, and with 6 if a member was not checked.
+/// With --files, each member reads all its files instead, at up to 64 MiB/s, and repairs corrupt
+/// files. Exit with status 10 if corruption remains, and with 6 if a member was not checked.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
   raft-cli check || echo 'data differs'
   raft-cli check --files --node 2")]
 pub(crate) struct CheckArgs {
-    /// Read all files of the members, and repair damaged ones
+    /// Scrub the files of the members, and repair corruption
     #[arg(long)]
     files: bool,
     #[command(flatten)]
@@ -63,7 +63,7 @@ impl From<ComparisonError> for Failure {
 
 /// A majority proves little, because a member may have copied its state from another one.
 const DIFFERENCE_HINT: &str = "stop writing, and keep a copy of all data directories. Members that agree may have copied the same \
-    fault, so find out which data is right before you replace any: see \"When members differ\" in docs/operations/troubleshooting.md";
+    fault, so find out which data is right before you replace any: see \"Replica divergence\" in docs/operations/troubleshooting.md";
 
 /// The failure, unless all members were compared and are equal.
 fn failure(compared: &Comparison) -> Option<Failure> {

@@ -29,7 +29,7 @@ pub(super) struct FileArgs {
     /// Do not wait for the result
     #[arg(long, requires = "files", conflicts_with = "wait")]
     no_wait: bool,
-    /// Start no check, and show the result of the last one
+    /// Show the result of the last scrub instead of starting a new one
     #[arg(long, requires = "files")]
     last: bool,
 }

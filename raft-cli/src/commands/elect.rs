@@ -16,12 +16,12 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::bytes_json;
 use crate::values::{format_lease_id, name};
 
-/// Lead an election while a command runs, or show the leader
+/// Campaign in a leader election, or observe its leader
 ///
-/// An election is a lock whose holder publishes a VALUE, such as its address. See `raft-cli
-/// lock --help` for guarantees and exit statuses. COMMAND finds the variables
-/// RAFT_ELECTION_NAME, RAFT_ELECTION_VALUE, RAFT_ELECTION_KEY, RAFT_ELECTION_TOKEN,
-/// RAFT_ENDPOINTS, RAFT_TLS_DIR, RAFT_TOKEN_FILE and RAFT_TUNNEL.
+/// An election is a lock whose holder publishes a VALUE, such as its address. COMMAND runs while
+/// this client is the leader. See `raft-cli lock --help` for guarantees and exit statuses. COMMAND
+/// gets the environment variables RAFT_ELECTION_NAME, RAFT_ELECTION_VALUE, RAFT_ELECTION_KEY,
+/// RAFT_ELECTION_TOKEN, RAFT_ENDPOINTS, RAFT_TLS_DIR, RAFT_TOKEN_FILE and RAFT_TUNNEL.
 ///
 /// With --observe, print the current leader and each new one. For a lock, this shows the
 /// machine and process that hold it. As with `etcdctl elect`, the leader is the oldest key under

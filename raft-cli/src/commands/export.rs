@@ -37,7 +37,7 @@ pub(crate) struct ExportArgs {
     /// Read the data as it was at this revision
     #[arg(long, value_name = "REVISION", value_parser = revision)]
     rev: Option<Revision>,
-    /// Read from any node; the data may be old, but no leader is needed
+    /// Allow a stale (serializable) read from any node, which needs no leader
     #[arg(long)]
     stale: bool,
 }

@@ -33,7 +33,7 @@ pub(crate) struct GetArgs {
     /// Read the data as it was at this revision
     #[arg(long, value_name = "REVISION", value_parser = revision)]
     rev: Option<u64>,
-    /// Read from any node; the data may be old, but no leader is needed
+    /// Allow a stale (serializable) read from any node, which needs no leader
     #[arg(long)]
     stale: bool,
 }

@@ -21,22 +21,22 @@ use crate::values::duration;
 /// moment.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
-/// Check that the cluster works
+/// Check the health of the cluster
 ///
-/// Check that there is a leader, that a majority of voters answers it, that a read succeeds, and
-/// that no full disk prevents writes. All members must have the same data, and no node's
-/// certificate may be about to expire. All endpoints must belong to one cluster, and no two nodes
-/// may lead independently. Exit with status 10 if not.
+/// The cluster is healthy if it has a leader that reaches a quorum, a read succeeds, and no full
+/// disk prevents writes. No replica may have diverged, and no node's certificate may be about to
+/// expire. There must be no split brain: all endpoints belong to one cluster, and no two nodes lead
+/// independently. Exit with status 10 if the cluster is unhealthy.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
   raft-cli health || echo 'cluster is down'
   raft-cli health --wait 1m && ./deploy.sh")]
 pub(crate) struct HealthArgs {
-    /// Wait until the cluster works, at most this long, such as 30s or 5m
+    /// Wait up to this long for the cluster to become healthy, such as 30s or 5m
     #[arg(long, value_name = "TIME", value_parser = duration)]
     wait: Option<Duration>,
-    /// Require that every member answers, has caught up and has no disk fault, learners too
+    /// Require that every member, including learners, responds, has caught up and has no disk fault
     #[arg(long)]
     all: bool,
 }

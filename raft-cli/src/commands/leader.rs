@@ -22,6 +22,9 @@ pub(crate) struct LeaderArgs {
 #[derive(Subcommand, Debug)]
 enum LeaderCommand {
     /// Transfer leadership, and print the new leader
+    ///
+    /// The transfer is temporary if another voter has a higher priority. To keep the new leader
+    /// during maintenance, run `member pause` first.
     Move {
         /// Id of the new leader [default: the most up-to-date voter]
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]

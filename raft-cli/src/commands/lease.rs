@@ -15,7 +15,7 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{add, bytes_json};
 use crate::values::{format_lease_id, lease_id, ttl};
 
-/// Manage leases: keys bound to a lease are deleted when it ends
+/// Manage leases, whose keys are deleted when the lease expires
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:
@@ -25,7 +25,7 @@ Example:
 pub(crate) enum LeaseCommand {
     /// Create a lease, and print its id
     Grant {
-        /// Time to live, from 1s to 366d, such as 30s
+        /// Time to live (TTL), from 1s to 366d, such as 30s
         #[arg(value_parser = ttl)]
         ttl: Duration,
     },
@@ -41,7 +41,7 @@ pub(crate) enum LeaseCommand {
         #[arg(long, hide = true, conflicts_with = "repeat")]
         once: bool,
     },
-    /// End a lease, and print how many keys were deleted
+    /// Revoke a lease, and print how many keys were deleted
     Revoke {
         /// Lease id, as printed by `lease grant` or after the last slash of a lock's key
         #[arg(value_parser = lease_id)]

@@ -33,7 +33,7 @@ const QUEUE_SHOWN_MAX: u64 = 1000;
 ///
 /// A key without a lease never expires: it blocks the lock until it is deleted.
 ///
-/// Without NAME or --prefix, this reads the names of all keys, and needs the right to do so.
+/// Without NAME or --prefix, this command scans all keys, and needs permission to read them.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:

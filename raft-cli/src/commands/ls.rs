@@ -23,7 +23,7 @@ pub(crate) struct LsArgs {
     /// List only the keys that start with PREFIX
     #[arg(value_name = "PREFIX")]
     pub(crate) start: Option<OsString>,
-    /// The same as the argument PREFIX
+    /// Alternative to the argument PREFIX
     #[arg(long, value_name = "PREFIX", conflicts_with = "start")]
     prefix: Option<OsString>,
 }

@@ -22,8 +22,8 @@ const START_MAX: Duration = Duration::from_secs(2);
 
 /// Add, update, remove or list members
 ///
-/// Each change prints the new list of members. Only one change runs at a time. Repeating a
-/// change is safe: it does nothing if it has already been made.
+/// Each membership change prints the new list of members. Only one change runs at a time. Repeating
+/// a change is safe: it does nothing if it has already been made.
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:
@@ -38,15 +38,17 @@ pub(crate) enum MemberCommand {
     List,
     /// Add a node, or replace one that lost its disk
     ///
-    /// Start the node with --join (in your own program: `NodeConfig::joining`), before or after
-    /// this command. If it runs, the command waits until a new voter can vote. If not, the member
-    /// is unstarted and has no vote yet; after its start, `member promote` waits for that. A node
-    /// that replaces a member must run already.
+    /// Start the node with --join (in your application: `NodeConfig::joining`), before or after
+    /// this command. A node that replaces a member must already be running.
+    ///
+    /// A new member is a learner by default. With --voter, the command waits until a running node
+    /// can vote. A node that is not running yet is listed as unstarted, and has no vote. After you
+    /// start it, use `member promote` to wait until it votes.
     Add {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
-        /// Address for the other members, HOST:PORT
+        /// Address at which the other members reach the node, HOST:PORT
         address: String,
         /// Make it a voter as soon as it has caught up
         #[arg(long)]
@@ -54,7 +56,7 @@ pub(crate) enum MemberCommand {
         /// Make it a standby, which replaces a dead voter automatically
         #[arg(long, conflicts_with = "voter")]
         standby: bool,
-        /// Replace a member that still answers
+        /// Replace a member even if it still responds
         #[arg(long)]
         force: bool,
     },
@@ -71,19 +73,19 @@ pub(crate) enum MemberCommand {
         #[arg(long)]
         off: bool,
     },
-    /// Prefer a voter as the leader
+    /// Set the leader priority of a voter
     ///
-    /// The leader hands over to a voter with a higher priority when that has kept up for ten
-    /// election timeouts. In an election, a voter waits one more election timeout for each priority
-    /// above its own, up to three. Any voter can still lead if it must. `member pause` suspends the
-    /// handover.
+    /// The leader transfers leadership to a voter with a higher priority once that voter has kept
+    /// up for ten election timeouts. Before it campaigns, a voter waits one extra election timeout
+    /// for each priority above its own, up to three. Any voter can still lead if it must.
+    /// `member pause` suspends these transfers.
     Priority {
         /// Node id
         id: u64,
-        /// From 0, which is the default, to 255
+        /// Priority from 0 (the default) to 255; a higher number is preferred
         priority: u8,
     },
-    /// Add and remove members until the voters are those of a list
+    /// Add and remove members until the voters match a list
     ///
     /// This is for deployment tools, such as the Helm chart. It first adds the missing voters, which
     /// need not run yet. When all listed nodes vote, it removes the other voters. Other learners and
@@ -93,21 +95,21 @@ pub(crate) enum MemberCommand {
         #[arg(value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true, value_parser = voter)]
         voters: Vec<(u64, String)>,
     },
-    /// Suspend replacements, readmissions and returns of leadership, such as during maintenance
+    /// Pause automatic replacements, readmissions and leadership transfers by priority
     Pause {
         /// Length of the pause from now on, at most 24h
         #[arg(value_parser = duration)]
         time: Duration,
     },
-    /// End a pause, so that standbys replace dead voters again
+    /// End a pause from `member pause` early
     Resume,
     /// Change the address of a member
     Update {
         /// Node id
         id: u64,
-        /// New address for the other members, HOST:PORT
+        /// New address at which the other members reach the node, HOST:PORT
         address: String,
-        /// Change the address even if the member does not answer there
+        /// Change the address even if the member does not respond there
         #[arg(long)]
         force: bool,
     },
@@ -116,7 +118,7 @@ pub(crate) enum MemberCommand {
     Remove {
         /// Node id
         id: u64,
-        /// Remove it even if the remaining voters have no majority that answers
+        /// Remove the member even if no quorum of the remaining voters is reachable
         #[arg(long)]
         force: bool,
     },

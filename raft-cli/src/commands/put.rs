@@ -53,7 +53,7 @@ pub(crate) struct PutArgs {
     if_value: Option<OsString>,
     #[command(flatten)]
     lock: LockCondition,
-    /// Delete the key when this lease ends
+    /// Attach the key to this lease, so that it is deleted when the lease expires or is revoked
     #[arg(long, value_name = "ID", value_parser = lease_id)]
     lease: Option<LeaseId>,
     /// Delete the key after this time, such as 30s (minimum 1s), unless its lease is renewed

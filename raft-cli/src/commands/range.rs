@@ -25,7 +25,7 @@ Example:
   raft-cli range a c                  from a to c, without c
   raft-cli range --from m --keys-only --limit 10")]
 pub(crate) struct RangeArgs {
-    /// One key, or with END the first key [default: all keys]
+    /// Key to read, or the start of the range if END is given [default: all keys]
     pub(crate) key: Option<OsString>,
     /// End of the range, exclusive
     end: Option<OsString>,
@@ -57,7 +57,7 @@ pub(super) struct ListOptions {
     /// Read the data as it was at this revision
     #[arg(long, value_name = "REVISION", value_parser = revision)]
     rev: Option<u64>,
-    /// Read from any node; the data may be old, but no leader is needed
+    /// Allow a stale (serializable) read from any node, which needs no leader
     #[arg(long)]
     stale: bool,
 }

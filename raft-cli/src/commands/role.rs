@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::table;
 
-/// Manage roles, whose grants several users share
+/// Manage roles, which give several users the same permissions
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:
@@ -20,31 +20,31 @@ pub(crate) enum RoleCommand {
     Add {
         /// Name of the role: letters, digits and -_.@:/+=
         name: String,
-        /// Grant of the role: r:, w: or rw: and a key; * at the end means "begins with"
+        /// Permission to grant: r:, w: or rw: followed by a key, or by a prefix and *
         #[arg(long, value_name = "GRANT", value_parser = grant())]
         allow: Vec<KeyGrant>,
     },
-    /// Add grants to a role
+    /// Grant permissions to a role
     Allow {
         /// Name of the role
         name: String,
-        /// Grants, such as 'rw:/app/*'
+        /// Permissions, such as 'rw:/app/*'
         #[arg(value_name = "GRANT", required = true, value_parser = grant())]
         grants: Vec<KeyGrant>,
     },
-    /// Take grants from a role
+    /// Revoke permissions from a role
     Deny {
         /// Name of the role
         name: String,
-        /// Grants, such as 'rw:/app/*'
+        /// Permissions, such as 'rw:/app/*'
         #[arg(value_name = "GRANT", required = true, value_parser = grant())]
         grants: Vec<KeyGrant>,
     },
-    /// Limit the data of each user with the role, or remove the limit
+    /// Set or remove the storage quota of each user with the role
     Limit {
         /// Name of the role
         name: String,
-        /// Limit in percent of --state-max [default: a fair share]
+        /// Quota in percent of --state-max [default: a fair share]
         #[arg(value_parser = clap::value_parser!(u8).range(..=100))]
         percent: Option<u8>,
     },

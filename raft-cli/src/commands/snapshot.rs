@@ -23,7 +23,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::note;
 
-/// Save a backup, or check one
+/// Save or verify a backup
 ///
 /// `raft-kv restore` creates a new cluster from a backup.
 #[derive(Subcommand, Debug)]
@@ -37,24 +37,24 @@ pub(crate) enum SnapshotCommand {
     /// appears only when it is complete, synced and verified, and only its owner can read it.
     /// --timeout limits how long the cluster may be silent, not the whole command.
     ///
-    /// With - or a pipe as FILE, the complete and verified backup is written there; until then it
-    /// is in $TMPDIR, or in memory if that cannot be written. If it goes to standard output,
-    /// nothing else is printed there.
+    /// If FILE is - or a pipe, the backup is buffered until it is complete and verified. The buffer
+    /// is in $TMPDIR, or in memory if that directory is not writable. If the backup goes to
+    /// standard output, nothing else is printed there.
     ///
-    /// If the cluster is newer than this raft-cli, the backup is saved too. A note says what could
-    /// not be verified.
+    /// If the cluster runs a newer release than this raft-cli, the backup is still saved. A note
+    /// says what could not be verified.
     Save {
         /// File to create, a pipe, or - for standard output; with --keep, a directory
         file: PathBuf,
         /// Replace an existing file
         #[arg(long)]
         force: bool,
-        /// Name the backup after the time, such as raft-kv-20270131T000000Z.snap. Then delete all
-        /// but the newest N backups with such names
+        /// Save under a timestamped name, such as raft-kv-20270131T000000Z.snap, and delete all but
+        /// the newest N backups with such names
         #[arg(long, value_name = "N", conflicts_with = "force")]
         keep: Option<NonZeroUsize>,
     },
-    /// Check that a backup is complete and undamaged
+    /// Check that a backup is complete and not corrupt
     ///
     /// This needs no cluster, but enough memory for the keys and small values. In a backup of a
     /// newer release, only the checksums are verified, and a note says so.

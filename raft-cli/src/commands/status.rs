@@ -35,11 +35,11 @@ const NARROW_COLUMNS: [Column; 6] = [
 /// Show the state of each member
 ///
 /// LAG is the number of committed entries that a member has not yet applied or synced. Below the
-/// table are the number of keys, how much of the limit on data they use, and problems. The table
-/// fits 80 columns, and long addresses are shortened.
+/// table are the number of keys, how much of the storage quota they use, and any problems. Long
+/// addresses are shortened, so that the table fits 80 columns.
 ///
-/// Ask all endpoints and members. Exit with status 10 if they belong to two clusters, or if two of
-/// them lead independently.
+/// Query all endpoints and members. Exit with status 10 on split brain: if they belong to two
+/// clusters, or if two of them lead independently.
 ///
 /// With --wide, VERSION is the member's release. CLUSTER VERSION is the version of commands and
 /// snapshots that is in force: `1 (supports 2)` on every member means that the leader is about to

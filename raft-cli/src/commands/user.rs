@@ -16,11 +16,12 @@ use crate::output::table;
 
 const DAY_SECONDS: u64 = 86_400;
 
-/// Manage users, their rights and their tokens
+/// Manage users, their permissions and their tokens
 ///
-/// A user is a certificate from `raft-cli certs client NAME`, or a token. A GRANT is r:, w: or
-/// rw: and a key; * at the end means "begins with". It also covers locks and elections with such
-/// names. The user `admin` always exists and may do everything, like users with the role `root`.
+/// A user authenticates with a client certificate from `raft-cli certs client NAME`, or with a
+/// token. A GRANT is a permission: r:, w: or rw: followed by a key, or by a prefix and *. It also
+/// covers locks and elections with matching names. The built-in user `admin` and users with the
+/// role `root` have full access.
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:
@@ -32,30 +33,32 @@ pub(crate) enum UserCommand {
         /// Name of the user: letters, digits and -_.@:/+=; for a certificate, only a to z, 0 to 9
         /// and -
         name: String,
-        /// Grant of the user, such as 'rw:/app/*'
+        /// Permission to grant, such as 'rw:/app/*'
         #[arg(long, value_name = "GRANT", value_parser = grant())]
         allow: Vec<KeyGrant>,
         /// Role of the user
         #[arg(long, value_name = "ROLE")]
         role: Vec<String>,
     },
-    /// Add grants or roles to a user
+    /// Grant permissions or roles to a user
     Allow(Rights),
-    /// Take grants or roles from a user
+    /// Revoke permissions or roles from a user
     Deny(Rights),
-    /// Remove a user for good: the name cannot be used again, because the certificate would fit
+    /// Remove a user permanently; the name cannot be reused, because old certificates would match
+    /// it
     #[command(visible_alias = "rm")]
     Remove {
         /// Name of the user
         name: String,
     },
-    /// Limit the data of a user, or remove the limit
+    /// Set or remove the storage quota of a user
     ///
-    /// Each key counts for the user who wrote it last.
+    /// Each key counts towards the quota of the user who wrote it last.
     Limit {
         /// Name of the user
         name: String,
-        /// Limit in percent of --state-max [default: the highest of its roles, or a fair share]
+        /// Quota in percent of --state-max [default: the highest quota of the user's roles, or a
+        /// fair share]
         #[arg(value_parser = clap::value_parser!(u8).range(..=100))]
         percent: Option<u8>,
     },
@@ -63,7 +66,7 @@ pub(crate) enum UserCommand {
     Token {
         /// Name of the user
         name: String,
-        /// Days until the token ends [default: never]
+        /// Days until the token expires [default: never]
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=36_500))]
         days: Option<u64>,
         /// Revoke the token with this id from `user list -o json`
@@ -75,12 +78,12 @@ pub(crate) enum UserCommand {
     List,
 }
 
-/// Changes of a user's rights.
+/// Changes to a user's permissions.
 #[derive(Args, Debug)]
 pub(crate) struct Rights {
     /// Name of the user
     name: String,
-    /// Grants, such as 'rw:/app/*'
+    /// Permissions, such as 'rw:/app/*'
     #[arg(value_name = "GRANT", required_unless_present = "role", value_parser = grant())]
     grants: Vec<KeyGrant>,
     /// Role of the user

@@ -30,14 +30,14 @@ const INITIAL_HINT: &str = "run the same command again; it starts with the first
 
 /// Print changes as they happen
 ///
-/// Print one line per change: the revision, `put` or `delete`, the key and the value. No change
-/// is missed or repeated when nodes fail. If old changes are no longer available, exit with
-/// status 8. --timeout applies only to the start.
+/// Print one line per change: the revision, `put` or `delete`, the key and the value. No change is
+/// missed or repeated when nodes fail. If the changes have been compacted, exit with status 8.
+/// --timeout applies only to starting the watch.
 ///
-/// With COMMAND, run it for each change instead, one after the other. It finds the change in the
-/// variables RAFT_WATCH_TYPE, RAFT_WATCH_KEY and RAFT_WATCH_REVISION, and the new value on its
-/// standard input, which is empty after a deletion. A raft-cli in it uses the same cluster.
-/// If it fails, exit with status 1.
+/// With COMMAND, run it for each change instead, one at a time. COMMAND gets the environment
+/// variables RAFT_WATCH_TYPE, RAFT_WATCH_KEY and RAFT_WATCH_REVISION. Its standard input has the
+/// new value, or is empty after a deletion. Calls of raft-cli within COMMAND use the same cluster.
+/// If COMMAND fails, exit with status 1.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -60,7 +60,7 @@ pub(crate) struct WatchArgs {
     /// Start at this revision [default: now]
     #[arg(long, value_name = "REVISION", value_parser = revision)]
     rev: Option<u64>,
-    /// Leave out the first N changes of the revision --rev
+    /// Skip the first N changes of the revision given by --rev
     #[arg(long, value_name = "N", requires = "rev", conflicts_with = "initial")]
     skip: Option<u64>,
     /// Start with a put for each key that exists now

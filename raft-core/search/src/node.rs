@@ -115,7 +115,7 @@ pub enum Input {
     },
     /// The node is disconnected for an election timeout.
     Silence,
-    /// The same, until the node starts an election.
+    /// The node is disconnected until it starts an election.
     Timeout,
     /// A response with a later term arrives.
     Hear(Term),

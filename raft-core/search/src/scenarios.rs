@@ -182,7 +182,7 @@ pub fn calm(terms: u64) -> Bounds {
     }
 }
 
-/// The same, with at most this many entries in a log.
+/// Like [`calm`], but with at most this many entries in a log.
 pub fn few(terms: u64, entries: usize) -> Bounds {
     Bounds {
         entries,

@@ -199,7 +199,7 @@ fn learner_reads() -> Scenario {
     }
 }
 
-/// The same, while the first leader makes itself the only voter.
+/// Like [`learner_reads`], but meanwhile the first leader makes itself the only voter.
 fn joint_reads() -> Scenario {
     let steps = vec![ChangeStep::Remove(member(2)), ChangeStep::Remove(member(3))];
     let learner_reads = learner_reads();

@@ -122,8 +122,8 @@ pub enum Action {
     Restart(usize, usize),
     /// A node hears no leader for an election timeout, and asks for pre-votes.
     Timeout(usize),
-    /// The same, and the nodes in the mask grant their pre-votes at once. They have heard no leader
-    /// either.
+    /// Like `Timeout`, but the nodes in the mask grant their pre-votes at once. They have heard no
+    /// leader either.
     Campaign(usize, u32),
     Heartbeat(usize),
     Propose(usize),
@@ -251,8 +251,8 @@ impl World {
         usize::from(history.crashes) + usize::from(history.repeats)
     }
 
-    /// The same state with fewer crashes and repeated messages. If one of them was visited, it can
-    /// do everything that this one can.
+    /// Variants of `state` with fewer crashes and repeated messages. If one of them was visited, it
+    /// can do everything that `state` can.
     pub fn with_fewer_uses(&mut self, state: &State) -> impl Iterator<Item = State> + use<> {
         let state = *state;
         let at = state.history as usize;

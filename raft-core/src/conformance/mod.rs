@@ -14,8 +14,8 @@
 //! After each step, it compares the storage with a [`MemoryStorage`]. It often reopens the storage,
 //! and checks what a node would recover.
 //!
-//! **It cannot cut the power.** So it does not notice a missing sync, or a job that is not atomic.
-//! It does not test your state machine either.
+//! **The suite cannot simulate power loss**, so it does not detect a missing fsync or a write that
+//! is not atomic. It does not test your state machine either.
 
 mod history;
 

@@ -7,17 +7,17 @@ use crate::wire::packed;
 use crate::{KeyRange, KeyValue, LeaseId, Revision};
 
 /// A fencing token: the create revision of the key that holds a lock. Each holder has a higher
-/// token than those before it, so a system that remembers the highest token can refuse requests of
-/// former holders.
+/// token than those before it, so a system that remembers the highest token can reject requests
+/// from former holders.
 pub type Token = Revision;
 
-/// A lease. The keys that are bound to it are deleted when it ends.
+/// A lease. The keys that are bound to it are deleted when it expires or is revoked.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LeaseInfo {
     /// The id of the lease.
     pub lease: LeaseId,
-    /// The time to live, in milliseconds. Each renewal starts it again.
+    /// The time to live (TTL), in milliseconds. Each renewal restarts it.
     pub ttl_ms: u64,
     /// The remaining time, in milliseconds. Only the leader knows it. 0 if the lease is about to
     /// expire.
@@ -51,7 +51,7 @@ pub enum Event {
         /// compacted at the revision of the event.
         previous: Option<KeyValue>,
     },
-    /// A key was deleted, by a client or because its lease ended.
+    /// A key was deleted, by a client or because its lease expired or was revoked.
     Deleted {
         /// The deleted key-value. Its value is empty if previous key-values were not requested.
         /// It has [only the key](KeyValue::is_compacted) if the history is compacted at the
@@ -74,7 +74,7 @@ pub enum LeaseRequest {
     List {
         /// List only leases with a higher id than this one.
         after: LeaseId,
-        /// The most leases to list; 0 for as many as fit into one reply.
+        /// The maximum number of leases to list; 0 for as many as fit into one reply.
         limit: u64,
     },
     /// Renew a lease: its time to live starts again. A client that relies on the lease must count
@@ -101,7 +101,7 @@ pub enum LeaseReply {
     },
     /// The lease was renewed.
     KeptAlive {
-        /// Its time to live, in milliseconds.
+        /// The lease's time to live, in milliseconds.
         ttl_ms: u64,
     },
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::range_ends::{End, range_ends};
 use crate::wire::packed;
 
-/// Keys, in byte order.
+/// A single key, a prefix or a range of keys. Keys are ordered byte by byte.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum KeyRange {
     /// One key.
@@ -74,7 +74,8 @@ impl KeyRange {
         Self::Range(next.into(), ends.to.map(End::to_bytes))
     }
 
-    /// Copies the keys. Those of a request are slices of its frame, and keep all of it in memory.
+    /// Copies the keys. The keys of a request are slices of its frame, and keep all of it in
+    /// memory.
     pub fn copied(&self) -> Self {
         let copy = |key: &Bytes| Bytes::copy_from_slice(key);
         match self {

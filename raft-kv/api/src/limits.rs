@@ -14,8 +14,9 @@ pub const KEY_BYTES_MAX: usize = 4 << 10;
 /// The largest value, in bytes: 1.5 MiB, like the largest request of etcd.
 pub const VALUE_BYTES_MAX: usize = 3 << 19;
 
-/// The most keys that one command may delete, because a replica does nothing else meanwhile. It is
-/// also the limit on the keys of a lease, which are deleted when it ends.
+/// The maximum number of keys that one command may delete, because a replica does nothing else
+/// meanwhile. It is also the limit on the keys of a lease, which are deleted when it expires or is
+/// revoked.
 pub const DELETED_MAX: usize = 100_000;
 
 /// Checks everything about a command that does not depend on the content of the state.
@@ -30,7 +31,7 @@ pub fn validate_command(command: &Command) -> Result<(), RequestError> {
     }
 }
 
-/// Checks the numbers of a command, which make its retries safe.
+/// Checks the session and sequence numbers of a command, which make its retries safe.
 ///
 /// # Errors
 /// [`RequestError::Invalid`].

@@ -103,7 +103,7 @@ pub enum KvRequest {
     Read {
         /// The keys to read.
         query: Query,
-        /// How recent the answer must be, and whether a follower gives it.
+        /// The consistency level of the read, and whether a follower serves it.
         freshness: Freshness,
         /// Wait until this node has applied this index; 0 to answer at once.
         min_applied: u64,
@@ -118,7 +118,7 @@ pub enum KvRequest {
         /// The request id of the watch.
         request: u64,
     },
-    /// Read the users and what they may do, linearizably.
+    /// Read the users, roles and permissions, linearizably.
     Access,
     /// Ask for the progress of a watch of this connection. When the node has applied `revision`, it
     /// sends [`WatchReply::Progress`], unless the watch is behind. There is no other answer.
@@ -132,9 +132,9 @@ pub enum KvRequest {
     ReadTransaction {
         /// The transaction.
         transaction: Transaction,
-        /// As in [`KvRequest::Read`].
+        /// The consistency level of the read, and whether a follower serves it.
         freshness: Freshness,
-        /// As in [`KvRequest::Read`].
+        /// Wait until this node has applied this index; 0 to respond at once.
         min_applied: u64,
     },
 }
@@ -157,16 +157,16 @@ pub enum KvReply {
 /// The access document.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccessReply {
-    /// How many times it was changed.
+    /// How many times the access document was changed.
     pub version: u64,
     /// The encoded document.
     #[serde(with = "packed::shared")]
     pub document: Bytes,
-    /// While access is open: requests that would be refused if it were closed, by user. Only the
-    /// answering node's own counts, since the last change of the document.
+    /// While authentication is disabled: the requests that would be denied if it were enabled, by
+    /// user. Covers only the responding node, since the last change of the document.
     #[serde(deserialize_with = "packed::list")]
     pub would_refuse: Vec<WouldRefuse>,
-    /// For how long the node has counted them, in milliseconds.
+    /// For how long the node has counted the requests in `would_refuse`, in milliseconds.
     pub counted_ms: u64,
     /// The approximate size of the keys that each user wrote last, in bytes. The name is empty
     /// for clients without TLS.
@@ -178,13 +178,13 @@ impl AccessReply {
     /// The document.
     ///
     /// # Errors
-    /// What is wrong with its bytes.
+    /// If the document cannot be decoded.
     pub fn access(&self) -> Result<Access, DecodeError> {
         Access::decode(&self.document)
     }
 }
 
-/// Why the store has refused a request. "Not applied" means that it never will be.
+/// Why the store has rejected a request. "Not applied" means that it never will be.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum KvError {
@@ -194,15 +194,15 @@ pub enum KvError {
     /// The lease does not exist, or is about to expire. Do not rely on it any more.
     #[error("the lease no longer exists")]
     NoSuchLease,
-    /// The user may not do this. Not applied.
+    /// Permission denied. The request was not applied.
     #[error("{0}")]
     Forbidden(Denied),
     /// The node has too many watches, or too many that are neither for a key nor for a short
-    /// prefix. Another node may have room.
+    /// prefix. Another node may have capacity.
     #[error("there are too many watches; those of single keys and short prefixes need less room")]
     TooManyWatches,
-    /// The user has as much data as one user may have, or the command would take it beyond both
-    /// its share and the limit for all. Not applied.
+    /// The user has reached its storage quota, or the command would exceed both that quota and the
+    /// quota of the whole store. The command was not applied.
     #[error(
         "user {user} has used up its share of the data, or would with this write (it has {}): delete keys, or ask an admin for more", bytes_text(*.bytes)
     )]

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::wire::packed;
 use crate::{KeyRange, LeaseId, Revision};
 
-/// A key with its value and its numbers.
+/// A key with its value, revisions, version and lease.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyValue {
     /// The key.
@@ -60,12 +60,13 @@ impl fmt::Debug for Hidden<'_> {
     }
 }
 
-/// A read of a range of keys. The bounds are applied first, then the order, then the limit.
+/// A read of a range of keys. The revision bounds are applied first, then the order, then the
+/// limit.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Query {
     /// The keys to read.
     pub keys: KeyRange,
-    /// The most keys to return; 0 for as many as fit into one reply.
+    /// The maximum number of keys to return; 0 for as many as fit into one reply.
     pub limit: u64,
     /// Leaves out the values.
     pub keys_only: bool,
@@ -186,7 +187,7 @@ pub struct QueryReply {
     /// The keys.
     #[serde(deserialize_with = "packed::list")]
     pub kvs: Vec<KeyValue>,
-    /// The number of keys in the range, whatever the bounds and the limit.
+    /// The number of keys in the range, regardless of the revision bounds and the limit.
     pub count: u64,
     /// Whether a limit left out keys.
     pub more: bool,

@@ -13,7 +13,7 @@ pub trait KvStatus {
     /// The number of open watches on the node.
     fn watches(&self) -> u64;
 
-    /// Sets these three figures.
+    /// Sets the numbers of keys, leases and watches.
     fn set_counts(&mut self, keys: u64, leases: u64, watches: u64);
 }
 

@@ -8,7 +8,8 @@ use super::write::{WriteError, unexpected_reply, write};
 use super::{Cause, Client};
 
 impl Client {
-    /// Reads the users, their rights, and what would be refused if access were closed.
+    /// Reads the users, roles and permissions (RBAC), and the requests that would be denied if
+    /// authentication were enabled.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -27,7 +28,8 @@ impl Client {
         }
     }
 
-    /// Replaces the users and their rights, and returns the new version. Only admins may do that.
+    /// Replaces the users, roles and permissions, and returns the new version. Only admins may do
+    /// that.
     ///
     /// # Errors
     /// See [`WriteError`]. If somebody else has changed the document since

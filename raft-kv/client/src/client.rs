@@ -11,9 +11,9 @@ use crate::{Cause, ConnectError, Options};
 
 /// A client of a raft-kv cluster.
 ///
-/// It finds the leader and follows it to other nodes. Any part of the cluster's addresses is enough
-/// to start with. Concurrent requests share one connection. Writes are applied once, even if they
-/// are sent several times. Clones share the connections and the session.
+/// It finds the leader, and fails over when the leader changes. One reachable endpoint is enough to
+/// start with. Concurrent requests share one connection. Writes are applied at most once, even if
+/// the client retries them. Clones share the connections and the session.
 ///
 /// ```no_run
 /// use raft_kv_client::{Client, Options, WriteError};
@@ -59,14 +59,14 @@ impl Client {
         Ok(Client { inner })
     }
 
-    /// Returns a client with another time limit for each request. It shares the connections.
+    /// Returns a client with a different timeout for each request. It shares the connections.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Client {
         let inner = self.inner.timeout(timeout);
         Client { inner }
     }
 
-    /// Returns a client whose requests all end at this time. It shares the connections.
+    /// Returns a client whose requests all have this deadline. It shares the connections.
     #[must_use]
     pub fn until(&self, deadline: Instant) -> Client {
         let inner = self.inner.until(deadline);
@@ -78,8 +78,8 @@ impl Client {
         self.inner.endpoints()
     }
 
-    /// Why it is no use to wait for the cluster: [`Cause::Refusing`] or [`Cause::OtherCluster`].
-    /// None if it may help.
+    /// Why retrying is pointless: [`Cause::Refusing`] or [`Cause::OtherCluster`]. Returns `None` if
+    /// waiting for the cluster may still help.
     pub fn reason_to_stop(&self) -> Option<Cause> {
         self.inner.reason_to_stop()
     }

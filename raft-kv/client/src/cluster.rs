@@ -12,13 +12,13 @@ use crate::machine::ReadsAndWatches;
 use crate::stream::{Steps, stream_until_error};
 use crate::{Client, EndpointState};
 
-/// What a node says about itself.
+/// The status that a node reports.
 pub type NodeInfo = raft_node_client::NodeInfo<u64>;
 /// A member, as a node sees it.
 pub type MemberInfo = raft_node_client::MemberInfo<u64>;
-/// What all nodes have said at about the same time.
+/// The status of all nodes, collected at about the same time.
 pub type ClusterInfo = raft_node_client::ClusterInfo<u64>;
-/// A change of the membership. The leader makes one at a time.
+/// A membership change. The leader makes one change at a time.
 pub type MemberChange = raft_node_client::MemberChange<u64>;
 /// The membership after a [`MemberChange`].
 pub type Members = raft_node_client::Members<u64>;
@@ -40,8 +40,8 @@ impl Client {
         Ok(node_info(&self.inner.status(address).await?))
     }
 
-    /// Asks all endpoints and members for their status, and every member that an answer names. Ends
-    /// by the client's deadline, with the answers that there are by then.
+    /// Requests the status of all endpoints and members, including members that it discovers from
+    /// the responses. Returns by the client's deadline, with the responses received so far.
     pub async fn overview(&self) -> ClusterInfo {
         self.inner.overview().await.info()
     }
@@ -60,21 +60,23 @@ impl Client {
         self.inner.change_members(change).await
     }
 
-    /// Transfers leadership to a member, or to the most suitable one. Returns its id. It leads a
-    /// moment later.
+    /// Transfers leadership to the given member, or to the most suitable member. Returns the id of
+    /// that member, which becomes the leader a moment later.
     ///
     /// # Errors
     /// See [`AdminError`].
+    #[doc(alias = "move_leader")]
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, AdminError> {
         self.inner.transfer_leadership(to).await
     }
 
-    /// Asks the node at `address` about the last check of its files, once. With `start`, the node
-    /// starts a check first, unless one is in progress. Returns none if no operator has started a
-    /// check since the start of the node.
+    /// Asks the node at `address` about its last scrub (a check of its files for corruption),
+    /// without retrying. With `start`, the node first starts a scrub, unless one is in progress.
+    /// Returns `None` if no operator has started a scrub since the node started.
     ///
     /// # Errors
-    /// The state of the endpoint, if it refused the request or did not answer.
+    /// The state of the endpoint, if it rejected the request or did not respond.
+    #[doc(alias = "scrub")]
     pub async fn check_files(
         &self,
         address: &str,
@@ -83,8 +85,8 @@ impl Client {
         self.inner.check_files(address, start).await
     }
 
-    /// Compares the states of all members that answer. They hash their states after the same log
-    /// entry, which the leader writes for this purpose.
+    /// Checks for replica divergence by comparing the states of all members that respond. They hash
+    /// their states after the same log entry, which the leader writes for this purpose.
     ///
     /// # Errors
     /// See [`ComparisonError`].
@@ -98,23 +100,25 @@ impl Client {
     ///
     /// # Errors
     /// [`BackupFailure::NotBegun`].
+    #[doc(alias = "snapshot")]
     pub async fn backup(&self) -> Result<BackupStream, BackupFailure> {
         self.inner.backup().await.map(BackupStream::new)
     }
 }
 
-/// Starts a backup at the first endpoint. Without a majority, it has the state of that node, which
-/// may be old.
+/// Starts a backup at the first endpoint. Without a quorum, the backup contains the local state of
+/// that node, which may be stale.
 ///
 /// # Errors
-/// [`BackupFailure::NotBegun`], also if there is no majority and access is closed.
+/// [`BackupFailure::NotBegun`], also if there is no quorum and authentication is enabled.
 pub async fn backup_first(client: &Client) -> Result<BackupStream, BackupFailure> {
     let address = client.endpoints().first().cloned().unwrap_or_default();
     client.inner.backup_at(address).await.map(BackupStream::new)
 }
 
 /// A backup that is being fetched from a node: the bytes of a backup file. It ends with an error if
-/// the state would not restore. So replace an older backup only after the end.
+/// the state could not be restored from it, so replace an older backup only after the stream has
+/// ended successfully.
 ///
 /// The node discards the backup if no chunk is requested for 30 seconds.
 #[derive(Debug)]

@@ -6,10 +6,10 @@ use super::Client;
 use super::write::{WriteError, unexpected_reply, write};
 
 impl Client {
-    /// Discards the history before a revision. Watches from an older one end with an error.
+    /// Discards the history before a revision. Watches from an older revision end with an error.
     ///
     /// # Errors
-    /// See [`WriteError`]. A revision that does not exist yet is refused.
+    /// See [`WriteError`]. A revision that does not exist yet is rejected.
     pub async fn compact(&self, revision: Revision) -> Result<CompactReply, WriteError> {
         match write(self, Operation::Compact(Compact { revision })).await? {
             (_, CommandReply::Compacted(reply)) => Ok(reply),

@@ -26,7 +26,7 @@ pub struct Deleted {
     pub revision: Revision,
     /// The previous key-values, if they were requested.
     pub previous: Vec<KeyValue>,
-    /// The state of the answering node.
+    /// The response header, which describes the responding node.
     pub header: Header,
 }
 

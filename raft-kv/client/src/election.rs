@@ -13,7 +13,7 @@ use super::stream::{Steps, stream_until_error};
 use super::watch::{Watch, WatchError};
 use crate::api::{Event, KeyValue};
 
-/// The leaders of an election, one after the other. See [`Client::observe`].
+/// A stream of the successive leaders of an election. See [`Client::observe`].
 #[derive(Debug)]
 pub struct Observer {
     leaders: Steps<Election, Result<Option<KeyValue>, WatchError>>,
@@ -22,9 +22,9 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Returns the current leader's key at the first call. Then it waits for the next leader, for
-    /// another value of the leader, or until there is no leader. The key's create revision is the
-    /// leader's token. The future may be dropped and called again without a loss.
+    /// Returns the leader's key. The first call returns the current leader. Later calls wait until
+    /// the leader changes, proclaims another value, or leaves without a successor. The key's create
+    /// revision is the leader's fencing token. This method is cancel safe.
     ///
     /// # Errors
     /// See [`WatchError`]. Call it again to continue. Leaders can be skipped only after
@@ -108,7 +108,8 @@ impl Election {
 }
 
 impl Client {
-    /// Joins an election, which is a lock whose holder leads. Others can read `value`.
+    /// Campaigns in a leader election. An election is a lock whose holder is the leader. Other
+    /// clients can read `value`.
     ///
     /// ```no_run
     /// use raft_kv_client::Client;
@@ -125,7 +126,7 @@ impl Client {
         self.lock(name).value(value)
     }
 
-    /// Observes an election without standing in it.
+    /// Observes a leader election without becoming a candidate.
     #[must_use]
     pub fn observe(&self, name: impl Into<Bytes>) -> Observer {
         let election = Election {

@@ -19,11 +19,11 @@ pub type Failure = raft_node_client::Failure<KvError>;
 pub type Cause = raft_node_client::Cause<KvError>;
 /// The state of an endpoint, as this client knows it.
 pub type EndpointReport = raft_node_client::EndpointReport<KvError>;
-/// The last answer of an endpoint.
+/// The last response from an endpoint.
 pub type EndpointState = raft_node_client::EndpointState<KvError>;
 
-/// Any error of a [`Client`](super::Client). Every method returns its own type, which names all
-/// that can happen there. `?` converts it to this one.
+/// Any error of a [`Client`](super::Client). Every method returns a more specific error type, which
+/// `?` converts to this type.
 ///
 /// ```
 /// use raft_kv_client::{Client, Error};

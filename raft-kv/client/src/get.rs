@@ -13,7 +13,7 @@ use crate::api::{Header, KeyRange, KeyValue, Query, Revision};
 pub struct Found {
     /// The key-value. None if the key does not exist.
     pub kv: Option<KeyValue>,
-    /// The state of the answering node, with the revision of its store.
+    /// The response header, with the store revision of the responding node.
     pub header: Header,
 }
 
@@ -33,8 +33,9 @@ impl Get {
         self
     }
 
-    /// Lets any node answer from its current state. The answer may be old, but not older than what
-    /// this client has already seen.
+    /// Makes this a stale read, which any node serves from its local state. The result may be out
+    /// of date, but is never older than what this client has already seen.
+    #[doc(alias = "serializable")]
     pub fn stale(mut self) -> Get {
         self.stale = true;
         self

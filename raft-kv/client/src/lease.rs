@@ -48,7 +48,7 @@ pub enum LeaseError {
     Unavailable(Failure),
 }
 
-/// The lease has ended, and its keys are deleted.
+/// The result of revoking a lease, which deletes its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Revoked {
@@ -58,8 +58,8 @@ pub struct Revoked {
     pub revision: Revision,
 }
 
-/// A lease. The client renews it three times within its time to live, until this is dropped. Then
-/// it revokes the lease in the background.
+/// A lease that the client keeps alive, with three renewals per time to live (TTL). Dropping it
+/// revokes the lease in the background.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -97,8 +97,9 @@ impl Lease {
         self.ttl
     }
 
-    /// Whether the lease may have ended. Once lost, a lease stays lost. If another client revokes
-    /// it, this client learns that at the next renewal, within a third of the time to live.
+    /// Whether the lease may have expired or been revoked. Once lost, a lease stays lost. If
+    /// another client revokes it, this client learns that at the next renewal, within a third of
+    /// the time to live.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.clock.remaining().is_zero()
@@ -110,8 +111,8 @@ impl Lease {
         self.clock.0.borrow().until <= boottime()
     }
 
-    /// How long the lease exists for certain, even if the cluster cannot be reached any more. Zero
-    /// if it is lost. Includes the time while the machine is suspended.
+    /// How long the lease is certain to remain valid, even if the cluster cannot be reached any
+    /// more. Zero if it is lost. Includes the time while the machine is suspended.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.clock.remaining()
@@ -127,11 +128,11 @@ impl Lease {
         self.clock.changed().await;
     }
 
-    /// Ends the lease and deletes its keys.
+    /// Revokes the lease and deletes its keys.
     ///
     /// # Errors
-    /// See [`WriteError`]. The lease is not renewed any more in any case. If it has ended
-    /// already, the error is [`Refusal::NoSuchLease`].
+    /// See [`WriteError`]. The client stops renewing the lease even after an error. If the lease no
+    /// longer exists, the error is [`Refusal::NoSuchLease`].
     pub async fn revoke(mut self) -> Result<Revoked, WriteError> {
         self.stop_renewing();
         // First, so that the locks that share the lease are lost before others can get them.
@@ -389,7 +390,7 @@ impl Client {
     }
 
     /// Renews a lease once, and returns its time to live. Count that time from *before* the call,
-    /// and subtract 2 % for the difference between the clocks. A [`Lease`] does this automatically.
+    /// and subtract 2 % for clock drift. A [`Lease`] does this automatically.
     ///
     /// # Errors
     /// See [`LeaseError`].
@@ -406,7 +407,7 @@ impl Client {
         }
     }
 
-    /// Ends a lease and deletes the keys that are bound to it.
+    /// Revokes a lease and deletes the keys that are bound to it.
     ///
     /// # Errors
     /// See [`WriteError`]. If the lease does not exist, the error is
@@ -420,11 +421,12 @@ impl Client {
         }
     }
 
-    /// A lease with all its keys; none if there is no such lease. Its keys are read in parts, each
-    /// of which is consistent.
+    /// Returns a lease with all its keys, or `None` if there is no such lease. Its keys are read in
+    /// pages, each of which is consistent.
     ///
     /// # Errors
     /// See [`ReadError`].
+    #[doc(alias = "time_to_live")]
     pub async fn lease_info(&self, lease: LeaseId) -> Result<Option<LeaseInfo>, ReadError> {
         // One deadline for all parts together.
         let client = self.until(self.deadline());
@@ -451,8 +453,8 @@ impl Client {
         }
     }
 
-    /// All leases in the order of their ids, each with its time to live. They are read in parts,
-    /// each of which is consistent.
+    /// Lists all leases in the order of their ids, each with its time to live. They are read in
+    /// pages, each of which is consistent.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -462,7 +464,7 @@ impl Client {
     }
 }
 
-/// See [`Client::leases`]. Also returns the header of the last part.
+/// Like [`Client::leases`], but also returns the header of the last page.
 ///
 /// # Errors
 /// See [`ReadError`].

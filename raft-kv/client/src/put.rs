@@ -17,7 +17,7 @@ pub struct Written {
     pub revision: Revision,
     /// The previous key-value, if it was requested and the key existed.
     pub previous: Option<KeyValue>,
-    /// The state of the answering node.
+    /// The response header, which describes the responding node.
     pub header: Header,
 }
 
@@ -60,13 +60,13 @@ impl Put {
         self
     }
 
-    /// Requires that a lock is still held, so that the store refuses a late write of a former
+    /// Requires that a lock is still held, so that the store rejects a late write from a former
     /// holder.
     pub fn if_lock(self, lock: &Lock) -> Put {
         self.only_if(lock.condition())
     }
 
-    /// Binds the key to a lease. It is deleted when the lease ends.
+    /// Binds the key to a lease. The key is deleted when the lease expires or is revoked.
     pub fn lease(mut self, lease: LeaseId) -> Put {
         self.put.lease = lease;
         self
@@ -116,6 +116,7 @@ impl Client {
 
     /// Sets a key if its value is `old`. Otherwise the error is
     /// [`WriteError::ConditionFailed`].
+    #[doc(alias = "CAS")]
     pub fn compare_and_swap(
         &self,
         key: impl Into<Bytes>,

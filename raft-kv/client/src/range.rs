@@ -17,11 +17,11 @@ const RESTARTS_MAX: usize = 3;
 pub struct Listed {
     /// The keys, in the requested order.
     pub kvs: Vec<KeyValue>,
-    /// The number of keys in the range, whatever the limit.
+    /// The number of keys in the range, regardless of the limit.
     pub count: u64,
     /// Whether keys were left out, because of [`Range::limit`] or [`Range::first_page`].
     pub more: bool,
-    /// The state of the answering node, with the revision of its store.
+    /// The response header, with the store revision of the responding node.
     pub header: Header,
 }
 
@@ -96,8 +96,9 @@ impl Range {
         self
     }
 
-    /// Lets any node answer from its current state. The answer may be old, but not older than what
-    /// this client has already seen.
+    /// Makes this a stale read, which any node serves from its local state. The result may be out
+    /// of date, but is never older than what this client has already seen.
+    #[doc(alias = "serializable")]
     pub fn stale(mut self) -> Range {
         self.stale = true;
         self
@@ -107,8 +108,8 @@ impl Range {
     /// of about 1 MiB. To limit the time for all of them, use [`Client::until`].
     ///
     /// # Errors
-    /// See [`ReadError`]. Without [`at`](Range::at), a read that a compaction overtakes starts
-    /// again, up to three times.
+    /// See [`ReadError`]. Without [`at`](Range::at), the read restarts if its revision is compacted
+    /// meanwhile, up to three times.
     pub async fn send(self) -> Result<Listed, ReadError> {
         for _ in 0..RESTARTS_MAX {
             match self.read_all().await {
@@ -140,6 +141,7 @@ impl Range {
     ///
     /// # Errors
     /// See [`ReadError`].
+    #[doc(alias = "pagination")]
     pub async fn first_page(self) -> Result<(Listed, Option<Range>), ReadError> {
         if self.query.sort_by != SortBy::Key {
             return Ok((self.send().await?, None));

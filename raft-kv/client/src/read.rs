@@ -26,7 +26,7 @@ pub enum ReadError {
 }
 
 impl Client {
-    /// Makes a linearizable read without a result. It succeeds if a majority of the cluster serves
+    /// Makes a linearizable read without a result. It succeeds if a quorum of the cluster serves
     /// requests, whatever its state machine is.
     ///
     /// # Errors

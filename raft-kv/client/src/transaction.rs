@@ -20,10 +20,10 @@ pub struct Transacted {
     /// The revision of the store after the transaction.
     pub revision: Revision,
     /// The replies of the executed steps, in order. A step that reads a key which another step has
-    /// set returns the transaction's revision for it. If nothing has changed in the end, there is
-    /// no such revision, and it returns 0.
+    /// set returns the transaction's revision for it. If the transaction has no net effect, there
+    /// is no such revision, and it returns 0.
     pub steps: Vec<StepReply>,
-    /// The state of the answering node.
+    /// The response header, which describes the responding node.
     pub header: Header,
 }
 
@@ -33,8 +33,8 @@ pub struct Transacted {
 /// transaction: see [`Step::Transaction`]. If no step writes, it is a linearizable read, which adds
 /// nothing to the log.
 ///
-/// No step returns only a part of its keys. If the results exceed one reply (1 MiB), nothing is
-/// changed, and the error is [`ReplyTooLarge`](api::Refusal::ReplyTooLarge).
+/// Results are never truncated to fit. If the results exceed one reply (1 MiB), nothing is changed,
+/// and the error is [`ReplyTooLarge`](api::Refusal::ReplyTooLarge).
 ///
 /// ```no_run
 /// use raft_kv_client::api::StepReply;
@@ -239,7 +239,9 @@ fn get(keys: KeyRange) -> Step {
 }
 
 impl Client {
-    /// Executes several steps at one revision, depending on conditions.
+    /// Builds an atomic if/then/else transaction. It executes several steps at one revision,
+    /// depending on conditions.
+    #[doc(alias = "txn")]
     pub fn transaction(&self) -> Transaction {
         Transaction {
             client: self.clone(),

@@ -32,7 +32,8 @@ pub enum WatchError {
         oldest: Revision,
     },
     /// The request is not valid or not allowed, or the nodes have
-    /// [too many watches](KvError::TooManyWatches). A watch that has begun never ends for that limit.
+    /// [too many watches](KvError::TooManyWatches). An established watch is never cancelled because
+    /// of that limit.
     #[error("{0}")]
     Refused(RequestError),
     /// No node answered in time, or the client is closed.
@@ -152,10 +153,11 @@ into_future!(BeginWatch::begin -> Watch, WatchError);
 
 /// A watch. It returns every change once and in order, even if nodes fail. Dropping it ends it.
 ///
-/// At most 1 MiB of changes (see [`stream_bytes_max`](crate::MachineConfig::stream_bytes_max))
-/// wait for [`next`](Watch::next), or 16 times as much within a large revision. If more are
-/// pending, the watch pauses, and later continues from the store's history. If that is compacted
-/// meanwhile, the error is [`WatchError::Compacted`]. A paused watch does not delay other requests.
+/// At most 1 MiB of changes (see [`stream_bytes_max`](crate::MachineConfig::stream_bytes_max)) are
+/// buffered for [`next`](Watch::next), or 16 times as much within a large revision. If more are
+/// pending, the watch pauses, and later continues from the store's history. If the history is
+/// compacted meanwhile, the error is [`WatchError::Compacted`]. A paused watch does not delay other
+/// requests.
 ///
 /// ```no_run
 /// use raft_kv_client::api::{Event, KeyRange};
@@ -198,8 +200,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Waits for the next changes. While no node can be reached, it keeps waiting. The future may
-    /// be dropped and called again without a loss.
+    /// Waits for the next changes. While no node can be reached, it keeps waiting. This method is
+    /// cancel safe: dropping the future loses no changes.
     ///
     /// # Errors
     /// When the watch has ended, see [`WatchError`]. Further calls return the same error.
@@ -216,10 +218,11 @@ impl Watch {
         }
     }
 
-    /// Like [`next`](Watch::next), but also returns updates without events. Each of them reports
-    /// that there were no other changes up to its revision. They come every few seconds, also while
-    /// the store is idle, and after [`request_progress`](Watch::request_progress). A watch that
-    /// starts in the future gets none until its first revision is the next one.
+    /// Like [`next`](Watch::next), but also returns progress notifications, which are updates
+    /// without events. Each of them reports that there were no other changes up to its revision.
+    /// They come every few seconds, also while the store is idle, and after
+    /// [`request_progress`](Watch::request_progress). A watch that starts in the future gets none
+    /// until its first revision is the next one.
     ///
     /// # Errors
     /// See [`next`](Watch::next).
@@ -294,8 +297,8 @@ impl Watch {
         self.seen
     }
 
-    /// Asks for the progress of the watch, as soon as its node has reached `revision`. See
-    /// [`next_or_progress`](Watch::next_or_progress). There may be no answer if the node or the
+    /// Asks for a progress notification as soon as the watch's node has reached `revision`. See
+    /// [`next_or_progress`](Watch::next_or_progress). There may be no response if the node or the
     /// watch is behind, so ask again after some time.
     pub fn request_progress(&self, revision: Revision) {
         let progress = |request| KvRequest::WatchProgress { request, revision };

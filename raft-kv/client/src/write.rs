@@ -28,7 +28,8 @@ macro_rules! into_future {
 }
 pub(super) use into_future;
 
-/// Why a write failed. Only after [`WriteError::Unknown`], the write may have been applied.
+/// Why a write failed. The write may have been applied only if the error is
+/// [`WriteError::Unknown`].
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     /// A condition is false. Nothing has changed.
@@ -43,7 +44,7 @@ pub enum WriteError {
     /// does not help.
     #[error("{0}")]
     Refused(WriteRefusal),
-    /// The write was not applied and never will be. It is safe to repeat it.
+    /// The write was not applied and never will be. It is safe to retry.
     #[error("not applied: {0}")]
     NotApplied(Failure),
     /// The write may have been applied, or may still be, but only once.
@@ -58,14 +59,14 @@ impl WriteError {
     }
 }
 
-/// Why a write was refused.
+/// Why a write was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteRefusal {
-    /// The node refused it before it was proposed.
+    /// The node rejected the write before proposing it.
     #[error("{0}")]
     Request(RequestError),
-    /// The store refused it.
+    /// The store rejected the write when applying it.
     #[error(transparent)]
     Store(Refusal),
 }

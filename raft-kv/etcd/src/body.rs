@@ -72,7 +72,7 @@ pub fn frame(message: &impl Message) -> Bytes {
     frame_of_length(message, message.encoded_len())
 }
 
-/// The same, if its length is known already.
+/// Like [`frame`], for a message whose encoded length is already known.
 pub(crate) fn frame_of_length(message: &impl Message, length: usize) -> Bytes {
     let mut frame = Vec::with_capacity(HEAD_BYTES + length);
     put_frame(&mut frame, message, length);

@@ -84,7 +84,7 @@ impl Status {
         }
     }
 
-    /// The same error as the lock and election services report it.
+    /// Converts this error to the form in which the lock and election services report it.
     pub(crate) fn of_recipe(self) -> Self {
         let code = Code::Unknown;
         Self { code, ..self }

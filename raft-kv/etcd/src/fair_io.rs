@@ -23,7 +23,7 @@ use crate::login::certified_user;
 /// HTTP/2 closes a connection on which thousands of small messages wait. A client may renew as many
 /// leases at once, so other tasks must take the messages in between.
 const READ_BYTES_MAX: usize = 4 << 10;
-/// The same for a client that has not proven who it is. Requests can be as short as 13 bytes.
+/// Like [`READ_BYTES_MAX`], for an unauthenticated client. Requests can be as short as 13 bytes.
 const UNPROVEN_BYTES_MAX: usize = 1 << 10;
 
 type Turn = oneshot::Sender<()>;

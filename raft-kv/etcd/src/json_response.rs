@@ -35,7 +35,7 @@ impl Document {
         self.open.is_empty()
     }
 
-    /// The same document, for a message that goes on with [`add_fields`](Self::add_fields).
+    /// Marks this document as a message that continues with [`add_fields`](Self::add_fields).
     pub(crate) fn continued(self) -> Self {
         Self {
             is_continued: true,

@@ -226,7 +226,7 @@ impl Call {
         Ok(admin.client.until(self.ends))
     }
 
-    /// The same call with the sender's client for streams.
+    /// Switches this call to the client that the sender uses for streams.
     pub(crate) fn for_stream(self) -> Result<Self, Status> {
         let connect = || (self.front_end.clients.login.connect)(&self.agent.identity);
         let client = self.agent.for_streams.get_or_init(connect).clone();

@@ -33,7 +33,7 @@ const REQUEST_BYTES_MAX: usize = 3 << 20;
 const STREAM_MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Larger requests in JSON are decoded on another thread.
 const LARGE_DOCUMENT_BYTES: usize = 64 << 10;
-/// The same for gRPC, whose decoding copies no values.
+/// Larger gRPC requests are decoded on another thread. Decoding gRPC copies no values.
 const LARGE_MESSAGE_BYTES: usize = 128 << 10;
 /// The buffer of a request grows by up to this factor, so that a large value is seldom moved.
 const GROWTH_MAX: usize = 8;

@@ -3,7 +3,7 @@
 /// Defines the methods that do not depend on the state, for a type with a method `handle`.
 macro_rules! common_methods {
     () => {
-        /// Controls the node and its cluster: members, transfers of leadership, and more.
+        /// Controls the node and its cluster: membership changes, leadership transfer, and more.
         #[must_use]
         pub fn control(&self) -> &$crate::NodeControl {
             self.handle().control()
@@ -11,18 +11,19 @@ macro_rules! common_methods {
 
         /// Waits until the node belongs to a cluster that has a leader, and has applied everything
         /// that was acknowledged before. That may take as long as it takes to start the other
-        /// nodes. A node that is no member waits until it is added.
+        /// nodes. A node that is not a member waits until it is added.
         ///
         /// # Errors
-        /// Why the node has stopped.
+        /// Returns the reason if the node has stopped.
         pub async fn ready(&self) -> Result<(), $crate::Exit> {
             self.handle().ready().await
         }
 
-        /// Waits until this node leads, without a time limit. See [`as_leader`](Self::as_leader).
+        /// Waits until this node is the leader, without a timeout. See
+        /// [`as_leader`](Self::as_leader).
         ///
         /// # Errors
-        /// Why the node has stopped.
+        /// Returns the reason if the node has stopped.
         pub async fn leadership(&self) -> Result<$crate::Leadership, $crate::Exit> {
             self.control().leadership().await
         }
@@ -37,7 +38,7 @@ macro_rules! common_methods {
             self.control().ended().await
         }
 
-        /// Whether the node works. If not, only a restart helps.
+        /// Reports liveness. If this returns `false`, the node needs a restart.
         #[must_use]
         pub fn is_live(&self) -> bool {
             self.control().is_live()
@@ -57,7 +58,8 @@ macro_rules! common_methods {
             self.control().watch_cluster()
         }
 
-        /// [Compares](crate::NodeControl::compare_states) the states of all members.
+        /// [Compares](crate::NodeControl::compare_states) the states of all members, to detect
+        /// replica divergence.
         ///
         /// # Errors
         /// See [`NodeError`].

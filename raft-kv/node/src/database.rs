@@ -65,10 +65,10 @@ fn start_any(config: NodeConfig, host: Arc<Host>, validator: Validator) -> Start
 /// and wait for [`ended`](NodeControl::ended).
 ///
 /// Every node accepts every request. Commands go to the leader, and reads are answered from the
-/// database of this node. All of them are repeated until they succeed or their
-/// [time](Self::timeout) is over, 10 s by default. That is safe: a command is applied at most once.
+/// database of this node. Requests are retried until they succeed or their [timeout](Self::timeout)
+/// expires, after 10 s by default. Retries are safe: a command is applied at most once.
 ///
-/// [`control`](Self::control) has further methods, such as those for the members.
+/// [`control`](Self::control) provides administration, such as membership changes.
 pub struct DatabaseHandle<D> {
     handle: Handle<Service>,
     reads: Arc<Semaphore>,
@@ -123,7 +123,7 @@ impl<D: Database> DatabaseHandle<D> {
     }
 
     /// Like [`start_without_waiting`](Self::start_without_waiting), for a release that depends on
-    /// the program's settings. The first two arguments replace [`Database::release`] and
+    /// the application's settings. The first two arguments replace [`Database::release`] and
     /// [`Database::validate`].
     ///
     /// # Errors
@@ -146,7 +146,7 @@ impl<D: Database> DatabaseHandle<D> {
         })
     }
 
-    /// Returns a handle whose requests may take this long, all attempts together.
+    /// Returns a handle with this timeout for each request, including its retries.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self {
@@ -155,11 +155,13 @@ impl<D: Database> DatabaseHandle<D> {
         }
     }
 
-    /// Returns a handle whose commands reach the log only while this node leads in `term`. So none
-    /// is applied after a command of a later leader. [`leadership`](Self::leadership) has the term.
+    /// Returns a handle whose commands reach the log only while this node is the leader in `term`.
+    /// They are therefore never applied after a command of a later leader.
+    /// [`leadership`](Self::leadership) returns the term.
     ///
-    /// Otherwise, they fail with [`NodeError::NotLeader`]. One that is in the log when the node
-    /// loses its leadership fails with [`NodeError::Unknown`].
+    /// If this node is not the leader in `term`, they fail with [`NodeError::NotLeader`]. A request
+    /// that is already in the log when the node loses its leadership fails with
+    /// [`NodeError::Unknown`].
     #[must_use]
     pub fn as_leader(&self, term: Term) -> Self {
         Self {
@@ -176,8 +178,8 @@ impl<D: Database> DatabaseHandle<D> {
         self.propose_for(1, command.into()).await
     }
 
-    /// Like [`propose`](Self::propose), for a command that the database knows since this version.
-    /// Waits until the version is in force.
+    /// Like [`propose`](Self::propose), for a command that was introduced in `version`. Waits until
+    /// the cluster has switched to that version.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -188,9 +190,9 @@ impl<D: Database> DatabaseHandle<D> {
     /// Reads the database of this node. The read is linearizable: it sees all commands that were
     /// acknowledged on any node before this call.
     ///
-    /// `read` runs on a thread that may wait, beside the commands and up to 15 other reads. The
-    /// time limit ends when it begins. It must not keep anything of the reader. If its error is
-    /// [`Fault::Damaged`], the node replaces the database.
+    /// `read` runs on a thread that may block, concurrently with commands and up to 15 other reads.
+    /// The timeout covers only the wait before `read` begins. It must not retain any part of the
+    /// reader. If its error is [`Fault::Damaged`], the node replaces the database.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -205,7 +207,7 @@ impl<D: Database> DatabaseHandle<D> {
         self.read_with(Freshness::LinearizableHere, read).await
     }
 
-    /// Like [`read`](Self::read), but may lack the newest commands. This asks no other node and
+    /// Like [`read`](Self::read), but the result may be stale. This contacts no other node and
     /// waits for no command, so it also works without a leader. After a start, it waits until the
     /// node has caught up with the leader if there is one. It fails on a removed node.
     ///
@@ -229,8 +231,9 @@ impl<D: Database> DatabaseHandle<D> {
     /// that lasts only for a moment. Checks pause for 1 ms for every ten waiters on this node.
     ///
     /// # Errors
-    /// [`NodeError::ConditionNotMet`] if the [time](Self::timeout) is over; with
-    /// `timeout(Duration::MAX)`, it never is. Otherwise like a read, which needs a majority.
+    /// [`NodeError::ConditionNotMet`] if the [timeout](Self::timeout) expires. Use
+    /// `timeout(Duration::MAX)` to wait forever. Other errors are the same as for
+    /// [`read`](Self::read), which needs a quorum.
     ///
     /// # Panics
     /// If `condition` panics. The node continues.
@@ -257,7 +260,7 @@ impl<D: Database> DatabaseHandle<D> {
     /// acknowledged before this call. [`restore`](crate::restore) creates a new cluster from it.
     ///
     /// # Errors
-    /// See [`NodeError`]. Then there is no file.
+    /// See [`NodeError`]. No file is created on failure.
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
         self.handle.backup_as::<EncodedState>(file).await
     }
@@ -266,7 +269,8 @@ impl<D: Database> DatabaseHandle<D> {
     /// neither this node nor the leader.
     ///
     /// # Errors
-    /// [`NodeError::NotApplied`] if the leader, or a member that it hears, does not answer in time.
+    /// [`NodeError::NotApplied`] if the leader, or a member in contact with it, does not respond in
+    /// time.
     pub async fn releases(&self) -> Result<BTreeMap<NodeId, String>, NodeError> {
         let deadline = self.handle.deadline();
         let mut timeout = STATUS_TIMEOUT;

@@ -17,7 +17,8 @@ use crate::{BackupError, DirectoryError, NodeConfig, RestoreError, StateKind, Su
 /// Like [`restore`](crate::restore), for the files of a database: those of a stopped node, or ones
 /// that no node has created.
 ///
-/// It has two steps, so that a mistake in the settings shows before the program prepares its files.
+/// It has two steps, so that a mistake in the settings shows before the application prepares its
+/// files.
 #[derive(Debug)]
 pub struct Import<'a> {
     config: &'a NodeConfig,
@@ -80,7 +81,7 @@ impl<'a> Import<'a> {
 /// This replaces files of the same names.
 ///
 /// # Errors
-/// The backup is damaged or contains no database, or the files cannot be written.
+/// The backup is corrupt or contains no database, or the files cannot be written.
 pub fn unpack(backup: &Path, dir: &Path) -> Result<(), BackupError> {
     let state = Backup::<EncodedState>::read(backup)?.state;
     let file = backup.to_owned();

@@ -1,5 +1,5 @@
-//! Replicates any state machine with Raft. It combines raft-core, raft-log and raft-net-tcp into a
-//! node.
+//! Replicates any state machine with the Raft consensus algorithm. It combines raft-core, raft-log
+//! and raft-net-tcp into a node.
 //!
 //! Implement [`State`], and start a node on each machine:
 //!
@@ -31,17 +31,17 @@
 //! The [guide] leads from a first program through tests and upgrades to recovery. For your own
 //! encoding, implement [`StateMachine`], and start it with [`NodeHandle::start`].
 //!
-//! The handle of a node also changes the members ([`NodeControl`]) and saves backups
+//! The handle of a node also changes the membership ([`NodeControl`]) and saves backups
 //! ([`NodeHandle::backup`]). [`restore`] creates a new cluster from one. Without a backup,
-//! [`recovery`] saves what the data directories have.
+//! [`recovery`] builds one from the surviving data directories.
 //!
 //! # Features
 //!
 //! - `memory`, by default: state machines in memory. A program that has only a database compiles
 //!   faster without it.
 //! - `database`: state machines on disk, in the module `database`.
-//! - `http`: the status page, health checks and metrics on the port of a node.
-//! - `testing`: a cluster for the tests of a program, in the module `testing`.
+//! - `http`: the web UI, health checks and metrics on the port of a node.
+//! - `testing`: a cluster for your application's tests, in the module `testing`.
 //! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
 
 #[cfg(any(feature = "memory", feature = "database"))]
@@ -95,11 +95,11 @@ pub use raft_node_protocol::{
 };
 pub use raft_node_replica::Divergence;
 
-/// What a node says about itself.
+/// The status that a node reports.
 pub type NodeInfo = raft_node_client::NodeInfo<NodeId>;
 /// A member, as a node sees it.
 pub type MemberInfo = raft_node_client::MemberInfo<NodeId>;
-/// What all nodes have said at about the same time.
+/// The statuses of all nodes, collected at about the same time.
 pub type ClusterInfo = raft_node_client::ClusterInfo<NodeId>;
 /// A change of the membership. The leader makes one at a time.
 pub type MemberChange = raft_node_client::MemberChange<NodeId>;

@@ -24,10 +24,11 @@ use crate::common::common_methods;
 /// [`ended`](NodeControl::ended).
 ///
 /// Every node accepts every request. Commands and requests of operators go to the leader, and reads
-/// are answered from the state of this node. All of them are repeated until they succeed or their
-/// [time](Self::timeout) is over, 10 s by default. That is safe: a command is applied at most once.
+/// are answered from the state of this node. Requests are retried until they succeed or their
+/// [timeout](Self::timeout) expires, after 10 s by default. Retries are safe: a command is applied
+/// at most once.
 ///
-/// [`control`](Self::control) has further methods, such as those for the members.
+/// [`control`](Self::control) provides administration, such as membership changes.
 pub struct NodeHandle<M> {
     handle: Handle<AnyService>,
     machine: PhantomData<fn(&M)>,
@@ -88,17 +89,19 @@ impl<M> NodeHandle<M> {
 }
 
 impl<M: StateMachine> NodeHandle<M> {
-    /// Returns a handle whose requests may take this long, all attempts together.
+    /// Returns a handle with this timeout for each request, including its retries.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self::of(self.handle.timeout(timeout))
     }
 
-    /// Returns a handle whose commands reach the log only while this node leads in `term`. So none
-    /// is applied after a command of a later leader. [`leadership`](Self::leadership) has the term.
+    /// Returns a handle whose commands reach the log only while this node is the leader in `term`.
+    /// They are therefore never applied after a command of a later leader.
+    /// [`leadership`](Self::leadership) returns the term.
     ///
-    /// Otherwise, they fail with [`NodeError::NotLeader`]. One that is in the log when the node
-    /// loses its leadership fails with [`NodeError::Unknown`].
+    /// If this node is not the leader in `term`, they fail with [`NodeError::NotLeader`]. A request
+    /// that is already in the log when the node loses its leadership fails with
+    /// [`NodeError::Unknown`].
     #[must_use]
     pub fn as_leader(&self, term: Term) -> Self {
         Self::of(self.handle.as_leader(term))
@@ -112,8 +115,8 @@ impl<M: StateMachine> NodeHandle<M> {
         self.propose_for(1, command.into()).await
     }
 
-    /// Like [`propose`](Self::propose), for a command that the state machine knows since this
-    /// version. Waits until the version is in force.
+    /// Like [`propose`](Self::propose), for a command that was introduced in `version`. Waits until
+    /// the cluster has switched to that version.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -138,9 +141,9 @@ impl<M: StateMachine> NodeHandle<M> {
         self.handle.read(|backend| inspect(state_of(backend))).await
     }
 
-    /// Reads the state that this node has now. It may lack the newest commands. This asks no other
-    /// node, so it also works without a leader. After a start, it waits until the node has applied
-    /// its log, and has caught up with the leader if there is one. It fails on a removed node.
+    /// Reads this node's local state, which may be stale. This contacts no other node, so it also
+    /// works without a leader. After a start, it waits until the node has applied its log, and has
+    /// caught up with the leader if there is one. It fails on a removed node.
     ///
     /// On a follower, even a command that this handle has just completed may be missing.
     ///
@@ -164,8 +167,9 @@ impl<M: StateMachine> NodeHandle<M> {
     /// that lasts only for a moment. Checks pause for 1 ms for every ten waiters on this node.
     ///
     /// # Errors
-    /// [`NodeError::ConditionNotMet`] if the [time](Self::timeout) is over; with
-    /// `timeout(Duration::MAX)`, it never is. Otherwise like a read, which needs a majority.
+    /// [`NodeError::ConditionNotMet`] if the [timeout](Self::timeout) expires. Use
+    /// `timeout(Duration::MAX)` to wait forever. Other errors are the same as for
+    /// [`read`](Self::read), which needs a quorum.
     ///
     /// # Panics
     /// If `condition` panics. The node continues.
@@ -183,8 +187,8 @@ impl<M: StateMachine> NodeHandle<M> {
     }
 
     /// Reads the state of this node like [`read`](Self::read), and returns it with all commands
-    /// that this node applies afterwards. So a program can react to changes, or keep a view of the
-    /// state up to date.
+    /// that this node applies afterwards. Use it to react to changes, or keep a view of the state
+    /// up to date.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -205,7 +209,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// before this call. [`restore`](crate::restore) creates a new cluster from it.
     ///
     /// # Errors
-    /// See [`NodeError`]. Then there is no file.
+    /// See [`NodeError`]. No file is created on failure.
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
         self.handle.backup_as::<EncodedState>(file).await
     }

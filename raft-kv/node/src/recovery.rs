@@ -1,5 +1,5 @@
-//! Creates a backup from the data directories of stopped nodes, after a majority was lost or
-//! damaged. [`restore`](crate::restore()) creates a new cluster from it.
+//! Creates a backup from the data directories of stopped nodes, for disaster recovery after quorum
+//! loss. [`restore`](crate::restore()) creates a new cluster from it.
 //!
 //! This does not work for databases.
 

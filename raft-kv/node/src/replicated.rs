@@ -20,7 +20,7 @@ use crate::{
 /// A replicated state, on one of the nodes of its cluster. Clones refer to the same node, which
 /// stops when the last one is dropped.
 ///
-/// [`control`](Self::control) has further methods, such as those for the members.
+/// [`control`](Self::control) provides administration, such as membership changes.
 pub struct Replicated<T: State>(NodeHandle<Machine<T>>);
 
 impl<T: State> Replicated<T> {
@@ -38,9 +38,9 @@ impl<T: State> Replicated<T> {
         Ok(node)
     }
 
-    /// Starts this node, and returns when it runs, also without a majority. Then
+    /// Starts this node, and returns when it runs, even without a quorum. Then
     /// [`read_local`](Self::read_local) shows what the node knows to be committed. That may lack
-    /// the last commands, above all after a crash. [`ready`](Self::ready) waits for the cluster.
+    /// the last commands, especially after a crash. [`ready`](Self::ready) waits for the cluster.
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
@@ -76,8 +76,9 @@ impl<T: State> Replicated<T> {
             .map_err(|error| NodeError::Unknown(format!("the command was applied, but {error}")))
     }
 
-    /// Reads the state on this node. `look` sees all commands that were acknowledged on any node
-    /// before this call. It runs in the node loop, so it should take less than a millisecond.
+    /// Reads the state on this node. The read is linearizable: `look` sees all commands that were
+    /// acknowledged on any node before this call. It runs in the node loop, so it should take less
+    /// than a millisecond.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -92,9 +93,9 @@ impl<T: State> Replicated<T> {
         self.0.read(move |machine| look(machine.state())).await
     }
 
-    /// Reads the state that this node has now. It may lack the newest commands. This asks no other
-    /// node, so it also works without a leader. After a start, it waits until the node has applied
-    /// its log, and has caught up with the leader if there is one. It fails on a removed node.
+    /// Reads this node's local state, which may be stale. This contacts no other node, so it also
+    /// works without a leader. After a start, it waits until the node has applied its log, and has
+    /// caught up with the leader if there is one. It fails on a removed node.
     ///
     /// On a follower, even a command that this handle has just completed may be missing.
     ///
@@ -118,8 +119,9 @@ impl<T: State> Replicated<T> {
     /// that lasts only for a moment. Checks pause for 1 ms for every ten waiters on this node.
     ///
     /// # Errors
-    /// [`NodeError::ConditionNotMet`] if the [time](Self::timeout) is over; with
-    /// `timeout(Duration::MAX)`, it never is. Otherwise like a read, which needs a majority.
+    /// [`NodeError::ConditionNotMet`] if the [timeout](Self::timeout) expires. Use
+    /// `timeout(Duration::MAX)` to wait forever. Other errors are the same as for
+    /// [`read`](Self::read), which needs a quorum.
     ///
     /// # Panics
     /// If `condition` panics. The node continues.
@@ -133,8 +135,7 @@ impl<T: State> Replicated<T> {
     }
 
     /// Reads the state like [`read`](Self::read), and returns it with all commands that this node
-    /// applies afterwards. So a program can react to changes, or keep a view of the state up to
-    /// date.
+    /// applies afterwards. Use it to react to changes, or keep a view of the state up to date.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -155,18 +156,20 @@ impl<T: State> Replicated<T> {
         Ok((state, changes))
     }
 
-    /// Returns a handle whose requests may take this long, all attempts together. The default is
+    /// Returns a handle with this timeout for each request, including its retries. The default is
     /// 10 s.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self(self.0.timeout(timeout))
     }
 
-    /// Returns a handle whose commands reach the log only while this node leads in `term`. So none
-    /// is applied after a command of a later leader. [`leadership`](Self::leadership) has the term.
+    /// Returns a handle whose commands reach the log only while this node is the leader in `term`.
+    /// They are therefore never applied after a command of a later leader.
+    /// [`leadership`](Self::leadership) returns the term.
     ///
-    /// Otherwise, they fail with [`NodeError::NotLeader`]. One that is in the log when the node
-    /// loses its leadership fails with [`NodeError::Unknown`].
+    /// If this node is not the leader in `term`, they fail with [`NodeError::NotLeader`]. A request
+    /// that is already in the log when the node loses its leadership fails with
+    /// [`NodeError::Unknown`].
     #[must_use]
     pub fn as_leader(&self, term: Term) -> Self {
         Self(self.0.as_leader(term))
@@ -176,7 +179,7 @@ impl<T: State> Replicated<T> {
     /// before this call. [`restore`](crate::restore) creates a new cluster from it.
     ///
     /// # Errors
-    /// See [`NodeError`]. Then there is no file.
+    /// See [`NodeError`]. No file is created on failure.
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, NodeError> {
         self.0.backup(file).await
     }

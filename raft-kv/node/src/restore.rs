@@ -42,12 +42,13 @@ pub enum RestoreError {
 /// [`NodeConfig::cluster`] with the same backup, and then start the nodes with the same settings.
 ///
 /// The new cluster counts its terms from 1, and a second restore repeats the log indexes of the
-/// first. Only a [fencing token](crate::Leadership::fencing_token) keeps rising, by the clock.
+/// first. Only a [fencing token](crate::Leadership::fencing_token) keeps increasing across
+/// restores, because it uses the clock.
 ///
 /// The directory must not exist, or be empty. It is complete and durable when this returns. After a
 /// crash, the node refuses to start with the incomplete directory.
 ///
-/// This does not decode the state. For one in memory, prefer [`restore_checked`].
+/// This does not decode the state. For an in-memory state, prefer [`restore_checked`].
 ///
 /// # Errors
 /// See [`RestoreError`].

@@ -206,7 +206,7 @@ fn bytes_in(dir: &Path) -> u64 {
         .sum()
 }
 
-/// With `--nocapture`, this prints what the nodes take.
+/// With `RAFT_IS_ALONE=1` and `--nocapture`, this prints the resources that the nodes use.
 #[cfg(target_os = "linux")]
 #[test]
 #[ignore = "slow; use cargo xtask test"]

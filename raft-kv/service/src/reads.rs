@@ -26,7 +26,7 @@ const LEASES_MAX: usize = 50_000;
 /// The most keys, changes or leases that the node loop visits for a read, which takes up to about
 /// 0.1 ms. A thread answers the longer reads.
 const VISITED_MAX: usize = 1000;
-/// The same, if the round has no time left.
+/// Replaces [`VISITED_MAX`] when the current round of the node loop has no time left.
 const VISITED_LATE_MAX: usize = 128;
 
 /// A request that reads from the store.

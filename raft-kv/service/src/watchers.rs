@@ -119,7 +119,7 @@ struct Watcher {
     caller: Caller,
     /// The request. The rights for its keys are checked again when the access document changes.
     watch: Watch,
-    /// The same keys, in the form that the index finds fastest.
+    /// The watched keys, in the form that the index finds fastest.
     keys: KeyRange,
     /// The first revision that the watcher has not received. It may be in the future.
     next: Revision,

@@ -124,9 +124,9 @@ pub enum InvalidBatch {
     /// A payload, the metadata or the whole batch is too large.
     #[error("{what} has {bytes} bytes, {} more than the limit of {max}", bytes.saturating_sub(*max))]
     TooLarge {
-        /// Which of them.
+        /// The part that is too large.
         what: Oversized,
-        /// Its size.
+        /// The size of the oversized part, in bytes.
         bytes: u64,
         /// The limit.
         max: u64,

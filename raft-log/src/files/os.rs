@@ -44,8 +44,8 @@ pub(crate) const LOCK_FILE: &str = "lock";
 
 /// The lock on a directory of [`OsFiles`]. Dropping it releases it.
 ///
-/// It consists of two locks. Network file systems pass the lock on a file to other machines, but
-/// not that on a directory. And the directory stays locked if somebody deletes the file.
+/// It consists of a lock on a file and a lock on the directory. Network file systems enforce only
+/// the file lock across machines. The directory lock still holds if somebody deletes the file.
 #[derive(Debug)]
 pub struct OsLock(Vec<File>);
 

@@ -15,9 +15,9 @@ use crate::superblock::Superblock;
 const MISSING_MAX: usize = 1000;
 
 impl<F: Files> Inspection<F> {
-    /// Reads each file by itself, and returns an error for each damaged one. Use it after
-    /// [`verify`](Self::verify) has failed, which stops at the first. Only that one finds files
-    /// that do not fit together.
+    /// Checks each file separately, and returns an error for each corrupt file. Use it after
+    /// [`verify`](Self::verify) has failed, because `verify` stops at the first error. Only
+    /// `verify` detects files that are inconsistent with each other.
     #[must_use]
     pub fn damaged_files(&self) -> Vec<OpenError> {
         let names = Names::of(&self.files.list(&self.dir).unwrap_or_default());

@@ -16,7 +16,7 @@ use crate::shared::Shared;
 use crate::snapshot::{self, SnapshotReader};
 use crate::superblock::{SUPERBLOCK, Superblock};
 
-/// A log without damage.
+/// A log in which verification found no corruption.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Verified<F: Files> {
@@ -24,12 +24,12 @@ pub struct Verified<F: Files> {
     pub recovery: Recovery,
     /// The identity of the log.
     pub identity: Vec<u8>,
-    /// The number of valid superblock copies. 1 after damage to the other copy, or a crash while it
-    /// was written.
+    /// The number of valid superblock copies. 1 after corruption of the other copy, or a crash
+    /// while it was written.
     pub superblock_copies: u8,
     /// The segments in use. Empty if the log is new.
     pub segments: RangeInclusive<u64>,
-    /// The total size of these segments in bytes.
+    /// The total size of the segments in use, in bytes.
     pub bytes: u64,
     /// The end of the log.
     pub end: Position,

@@ -33,7 +33,7 @@ pub struct Run {
     pub first: u64,
     /// The index of the last entry.
     pub last: u64,
-    /// The term of the entry before the first, if that is another one.
+    /// The term of the entry before the first, if it differs from `term`.
     pub term_before: Option<u64>,
 }
 
@@ -84,7 +84,7 @@ impl<F: Files> std::fmt::Debug for Remains<F> {
 }
 
 impl<F: Files> Remains<F> {
-    /// Reads all segments in the directory of a log, however damaged it is.
+    /// Reads all segments in the directory of a log, even if they are corrupt.
     ///
     /// # Errors
     /// [`OpenError`] if the directory cannot be listed, or the superblock has an unknown version.
@@ -229,7 +229,7 @@ impl<F: Files> Remains<F> {
         records
     }
 
-    /// The snapshots that have a file here, which may be damaged.
+    /// The snapshots that have a file here, which may be corrupt.
     #[must_use]
     pub fn snapshots(&self) -> Vec<SnapshotId> {
         let mut ids = Vec::new();
@@ -416,7 +416,7 @@ fn read_chunk<F: Files>(
     Ok(())
 }
 
-/// The files of one snapshot in a directory. They may be damaged.
+/// The files of one snapshot in a directory. They may be corrupt.
 pub struct SnapshotCopies(Vec<Box<dyn FileHandle>>);
 
 impl std::fmt::Debug for SnapshotCopies {

@@ -59,7 +59,7 @@ impl<F: Files> Salvage<F> {
     /// [fallback](Batch::fallback). Then it can be opened. The identity in `options` is ignored.
     ///
     /// The repaired log looks like one that never had more records. So **the metadata must record
-    /// what was lost**. The damaged files stay until [`Batch::remove_damaged_files`].
+    /// what was lost**. The corrupt files stay until [`Batch::remove_damaged_files`].
     ///
     /// # Errors
     /// [`OpenError::Io`], also if the disk is full, [`OpenError::Locked`] or

@@ -40,7 +40,7 @@ pub(super) struct Scan<F: Files> {
     metadata: Option<Vec<u8>>,
     /// Whether there was no gap since `entries` ended where the log did.
     knows_last: bool,
-    /// The same for `metadata`.
+    /// Whether there was no gap since `metadata` was known to be the newest.
     knows_metadata: bool,
     /// The checksum of the last record.
     chain: u32,

@@ -15,7 +15,7 @@ use crate::superblock::read_full;
 /// The payload of each block of a snapshot file except the last, in bytes.
 pub const SNAPSHOT_BLOCK_BYTES: usize = BLOCK_PAYLOAD_BYTES;
 
-/// A file of a snapshot, which may be damaged. See
+/// A file of a snapshot, which may be corrupt. See
 /// [`Remains::snapshot_copies`](crate::Remains::snapshot_copies).
 pub struct SnapshotCopy<F: Files> {
     /// The last record that it covers, according to its name.
@@ -35,7 +35,7 @@ impl<F: Files> std::fmt::Debug for SnapshotCopy<F> {
     }
 }
 
-/// The best bytes that some copies of a snapshot have.
+/// A snapshot assembled from the best blocks of several copies, which may be corrupt.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct CombinedSnapshot {
@@ -46,8 +46,8 @@ pub struct CombinedSnapshot {
     pub metadata_bytes: usize,
     /// The number of bytes before the first block that no copy has intact.
     pub verified: usize,
-    /// The numbers of the blocks that do not verify. The others after the first of them only fit
-    /// the checksum that is stored before them.
+    /// The numbers of the blocks that fail verification. After the first such block, the unlisted
+    /// blocks are only known to match the checksum that is stored before them.
     pub doubtful: Vec<usize>,
     /// Whether all blocks are verified, and certainly none follows.
     pub is_complete: bool,

@@ -30,10 +30,10 @@ pub enum SnapshotWriteError {
         "the metadata of the snapshot has {bytes} bytes, but at most {SNAPSHOT_METADATA_BYTES_MAX} are allowed; write large data as payload"
     )]
     MetadataTooLarge {
-        /// Its size.
+        /// The size of the metadata, in bytes.
         bytes: usize,
     },
-    /// No snapshot file can have this length. The announced id is damaged.
+    /// No snapshot file can have this length. The announced id is corrupt.
     #[error("no snapshot file has {bytes} bytes; ask the sender for the snapshot's size again")]
     InvalidLength {
         /// The given length.
@@ -113,14 +113,14 @@ pub enum SnapshotReadError {
         /// The missing file.
         file: PathBuf,
     },
-    /// The file is damaged. No damaged byte was returned.
+    /// The file is corrupt. No corrupt byte was returned.
     #[error("{}: damaged at byte {offset}: {what}; do not use this snapshot: fetch it from another node", file.display())]
     Corrupt {
         /// The file.
         file: PathBuf,
-        /// The offset of the damaged part.
+        /// The offset of the corrupt part.
         offset: u64,
-        /// The kind of damage.
+        /// The kind of corruption.
         what: SnapshotDamage,
     },
     /// A newer version of this crate has written the file.
@@ -199,19 +199,19 @@ pub enum SnapshotDamage {
         /// The actual length.
         found: u64,
     },
-    /// The header is damaged.
+    /// The header is corrupt.
     #[error("the checksum of the header is wrong")]
     Header,
     /// The file is too short for the metadata that its header announces.
     #[error("it ends within its metadata")]
     MetadataCut,
-    /// A block is damaged, or does not continue the previous one.
+    /// A block is corrupt, or does not continue the previous one.
     #[error("the checksum of a block is wrong, or the block belongs elsewhere")]
     Block,
-    /// The footer is damaged.
+    /// The footer is corrupt.
     #[error("the checksum of the footer is wrong")]
     Footer,
-    /// The file is another snapshot than the expected one.
+    /// The file is not the expected snapshot.
     #[error("it is not the {expected}")]
     Another {
         /// The expected snapshot.

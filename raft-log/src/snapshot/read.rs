@@ -21,7 +21,7 @@ const READ_BYTES: u64 = 256 * 1024;
 /// another node.
 ///
 /// Each [`io::Error`] contains a [`SnapshotReadError`]. [`io::ErrorKind::InvalidData`] means
-/// damage.
+/// corruption.
 pub struct SnapshotReader<F: Files = OsFiles> {
     file: F::Handle,
     path: PathBuf,

@@ -205,7 +205,7 @@ impl<F: Files> SnapshotReceiver<F> {
     }
 
     /// How many of these bytes continue the file with whole, valid blocks. Write only those if the
-    /// source may be damaged, and get the next block from another one. Returns 0 if an earlier
+    /// source may be corrupt, and get the next block from another source. Returns 0 if an earlier
     /// write has ended within a block.
     #[must_use]
     pub fn valid_bytes(&self, bytes: &[u8]) -> usize {
@@ -224,7 +224,7 @@ impl<F: Files> SnapshotReceiver<F> {
     /// Adds the next bytes of the file.
     ///
     /// # Errors
-    /// [`SnapshotReceiveError`] as soon as a block is damaged. The file is removed, and each later
+    /// [`SnapshotReceiveError`] as soon as a block is corrupt. The file is removed, and each later
     /// call returns [`SnapshotWriteError::Ended`].
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
         // Not put back after an error, which removes the file.

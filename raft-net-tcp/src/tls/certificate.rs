@@ -11,21 +11,21 @@ use rustls::pki_types::pem::PemObject;
 /// The longest time before its expiry in which a certificate counts as overdue, in seconds.
 const OVERDUE_SECONDS_MAX: u64 = 30 * 86_400;
 
-/// What a certificate says. Nothing of it is verified.
+/// The fields of an X.509 certificate. They are parsed, but not verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CertificateInfo {
-    /// The start of its validity, as Unix time in seconds.
+    /// The start of the certificate's validity, as Unix time in seconds.
     pub start: u64,
-    /// The end of its validity, as Unix time in seconds.
+    /// When the certificate expires, as Unix time in seconds.
     pub expiry: u64,
-    /// Its DNS names and IP addresses, in their order.
+    /// The subject alternative names (SANs): DNS names and IP addresses, in their order.
     pub names: Vec<String>,
-    /// Whether it may sign other certificates.
+    /// Whether this is a CA certificate, which may sign other certificates.
     pub is_ca: bool,
     /// The name of the owner, in DER.
     pub subject: Vec<u8>,
-    /// The name of the CA that signed it, in DER.
+    /// The name of the CA that signed the certificate, in DER.
     pub issuer: Vec<u8>,
 }
 
@@ -76,15 +76,17 @@ impl CertificateInfo {
         Some(info)
     }
 
-    /// The Unix time in seconds by which it should have been renewed: when a quarter of its lifetime
-    /// is left, but at most 30 days. Automatic CAs usually renew when a third is left.
+    /// The Unix time in seconds by which the certificate should have been renewed: when a quarter
+    /// of its lifetime is left, but at most 30 days. Automatic CAs usually renew when a third is
+    /// left.
     #[must_use]
     pub fn renewal_deadline(&self) -> u64 {
         let lifetime = self.expiry.saturating_sub(self.start);
         self.expiry - (lifetime / 4).min(OVERDUE_SECONDS_MAX)
     }
 
-    /// The common name of its subject. None unless there is exactly one, in ASCII or UTF-8.
+    /// The common name (CN) of the certificate's subject. None unless there is exactly one, in
+    /// ASCII or UTF-8.
     #[must_use]
     pub fn common_name(&self) -> Option<&str> {
         let attributes = Elements(&self.subject).flat_map(|(_, set)| Elements(set));

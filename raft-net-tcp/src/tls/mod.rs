@@ -36,10 +36,11 @@ use certificate_set::{CertificateSet, FileTimes, OURS};
 pub use certificate::CertificateInfo;
 pub use errors::TlsError;
 
-/// Secures connections with the certificates in a directory.
+/// Secures connections with mutual TLS, using the certificates in a directory.
 ///
-/// The directory has the files `ca.crt`, `tls.crt` and `tls.key`. A client that proves its identity
-/// in another way needs only `ca.crt`.
+/// The directory has the files `ca.crt`, `tls.crt` and `tls.key`. A client that authenticates in
+/// another way needs only `ca.crt`.
+#[doc(alias = "mTLS")]
 pub struct Tls {
     dir: PathBuf,
     kind: Kind,
@@ -73,8 +74,8 @@ impl Tls {
     /// TLS for a node, which calls [`reload`](Tls::reload) from time to time. `http` has the names
     /// of the versions of HTTP that it serves, as in ALPN, and the preferred one first.
     ///
-    /// With `migrates`, it also accepts connections without TLS, and makes them to nodes that say
-    /// that they have no TLS.
+    /// With `migrates`, the node also accepts plaintext connections, and opens them to nodes that
+    /// report that they have no TLS.
     ///
     /// # Errors
     /// A file is missing or invalid, or the certificate is not for node `id`.
@@ -103,7 +104,7 @@ impl Tls {
         &self.dir
     }
 
-    /// Whether connections without TLS are possible, too.
+    /// Whether plaintext connections are allowed too, for a migration to TLS.
     pub fn migrates(&self) -> bool {
         matches!(self.kind, Kind::Node { migrates: true, .. })
     }
@@ -118,7 +119,7 @@ impl Tls {
     /// use the new certificates, and open ones continue.
     ///
     /// # Errors
-    /// A file is missing or invalid. The certificates from before stay in use.
+    /// A file is missing or invalid. The previous certificates stay in use.
     pub fn reload(&self) -> Result<bool, TlsError> {
         // Read first, so that the next call notices a change during the loading.
         let times = FileTimes::read(&self.dir);
@@ -160,7 +161,7 @@ impl Tls {
         chain.iter().map(CertificateInfo::renewal_deadline).min()
     }
 
-    /// Why other sides refuse the certificate of this side, if their clocks show `now`. None if
+    /// Why peers would reject the certificate of this side, if their clocks show `now`. None if
     /// they accept it.
     pub fn refusal(&self, now: SystemTime) -> Option<String> {
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -194,7 +194,7 @@ impl<K: Kind> Cluster<K> {
     }
 }
 
-/// The same blocks, in a form that the fuzzer can change.
+/// Decompresses blocks into a form that the fuzzer can mutate.
 fn decompress(blocks: &Bytes) -> Bytes {
     let (content, length) = blocks.split_last_chunk().unwrap();
     match u32::from_le_bytes(*length) as usize {

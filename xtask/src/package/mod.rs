@@ -1,7 +1,7 @@
 //! `cargo xtask package`: creates what users install.
 //!
-//! The same commit, compiler and system give the same bytes. So nothing depends on the time, the
-//! user or the directory of the build.
+//! Builds are reproducible: the same commit, compiler and system give the same bytes. So nothing
+//! depends on the time, the user or the directory of the build.
 
 mod debian;
 mod image;

@@ -16,13 +16,14 @@ use crate::output::add;
 
 pub(super) use self::format::{format_grants, format_limit, grant};
 
-/// Close or open access, and show who may do what
+/// Enable or disable authentication, and show permissions
 ///
-/// While access is open, everyone with a certificate or a token may do everything, except
-/// change users and roles. Only `admin` and users with the role `root` may do that.
+/// By default, access is open: every client with a valid certificate or token may do everything
+/// except change users and roles, which needs the user `admin` or the role `root`. `access close`
+/// enforces role-based access control (RBAC), like `etcdctl auth enable`.
 ///
-/// First define users. The leader then counts their requests that it would refuse if access were
-/// closed. It does not see stale reads and watches at other nodes.
+/// Create the users first. The leader then counts the requests that their permissions would not
+/// allow, and `access show` reports them. Stale reads and watches on other nodes are not counted.
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:
@@ -30,24 +31,24 @@ Example:
   raft-cli access show
   raft-cli access close")]
 pub(crate) enum AccessCommand {
-    /// Show whether access is open, and what would be refused if it were closed
+    /// Show whether permissions are enforced, and which requests they would reject
     Show,
-    /// Let users do only what their grants allow
+    /// Enable authentication: enforce the permissions of each user
     Close {
-        /// Close access even if that would lock out users or nodes
+        /// Enable authentication even if that would lock out users or nodes
         #[arg(long)]
         force: bool,
     },
-    /// Let everyone with a certificate or a token do everything
+    /// Stop enforcing permissions: give full access to every valid certificate or token
     Open,
     /// Replace all users and roles with those in a file from `access show -o json`
     ///
-    /// Access stays open or closed if the file has no `closed`, and users without `tokens` keep
-    /// theirs.
+    /// The field `closed` enables or disables authentication; without it, that setting is
+    /// unchanged. A user without the field `tokens` keeps the existing tokens.
     Set {
         /// File to read, or - for standard input
         file: OsString,
-        /// Close access even if that would lock out users or nodes
+        /// Enable authentication even if that would lock out users or nodes
         #[arg(long)]
         force: bool,
     },

@@ -31,8 +31,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Measure throughput and latency
 ///
-/// Each client sends its next request when it has the previous answer, and checks every answer.
-/// The test uses new keys under bench/ and deletes them at the end, also after Ctrl-C.
+/// Each client waits for a response and checks it before it sends the next request. The benchmark
+/// uses new keys under bench/ and deletes them at the end, even after Ctrl-C.
 #[derive(Args, Debug, Clone)]
 #[command(
     after_help = "Example:\n  raft-cli bench --op put --clients 64 --seconds 10 --value-size 256"

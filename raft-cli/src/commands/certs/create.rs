@@ -24,7 +24,7 @@ const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
 const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 const CHANGE_CA: &str =
-    "to change the CA of a cluster, see \"Change the CA\" in docs/operations/tls.md";
+    "to change the CA of a cluster, see \"Rotate the CA\" in docs/operations/tls.md";
 
 /// The modes of files that everyone may read, and of files that only their owner may read.
 const PUBLIC: u32 = 0o644;

@@ -21,7 +21,7 @@ const CA_DAYS: &str = "3650";
 /// How long the certificate of a node or a user is valid, in days.
 const DAYS: &str = "365";
 
-/// Create certificates for TLS, and show when they expire
+/// Create certificates for mutual TLS, and show when they expire
 ///
 /// A cluster has one certificate authority (CA), which signs the certificates of its nodes and
 /// users. Each certificate has its own directory, with the files ca.crt, tls.crt and tls.key.
@@ -39,8 +39,8 @@ Example:
 pub(crate) enum CertsCommand {
     /// Create a certificate authority
     ///
-    /// Use one for each cluster: it can make a certificate for any of its nodes and users. Keep
-    /// its key, ca/ca.key, away from the network. An existing CA is never replaced.
+    /// Use a separate CA for each cluster, because a CA can issue a certificate for any node or
+    /// user. Keep its private key, ca/ca.key, offline. An existing CA is never replaced.
     Ca {
         #[command(flatten)]
         directory: Directory,
@@ -50,17 +50,17 @@ pub(crate) enum CertsCommand {
     },
     /// Create or renew the certificates of nodes
     ///
-    /// The directory of node 1 is node-1. A certificate for '*' may be any node, so that all
-    /// replicas of a Kubernetes StatefulSet can use the same secret.
+    /// The files of node 1 go into the directory node-1. A certificate for '*' is valid for any
+    /// node, so that all replicas of a Kubernetes StatefulSet can use the same secret.
     Node {
         /// Ids of the nodes, or '*'
         #[arg(value_name = "ID", required = true)]
         ids: Vec<NodeId>,
-        /// Host name or IP address for browsers, curl and Prometheus [default: that of the
-        /// certificate to renew]
+        /// Host name or IP address (SAN) for etcd clients, browsers, curl and Prometheus [default:
+        /// the hosts in the existing certificate]
         ///
-        /// Nodes and raft-cli need none. The names localhost, 127.0.0.1 and ::1 are always
-        /// included.
+        /// Nodes and raft-cli do not need a host name. The names localhost, 127.0.0.1 and ::1 are
+        /// always included.
         #[arg(long = "host", value_name = "NAME", value_parser = host)]
         hosts: Vec<String>,
         #[command(flatten)]
@@ -69,7 +69,7 @@ pub(crate) enum CertsCommand {
         #[arg(long, value_name = "N", default_value = DAYS, value_parser = days())]
         days: u32,
     },
-    /// Create or renew the certificates of users
+    /// Create or renew client certificates for users
     Client {
         /// Names of the users: letters from a to z, digits and hyphens
         #[arg(value_name = "NAME", required = true, value_parser = user)]
@@ -80,12 +80,12 @@ pub(crate) enum CertsCommand {
         #[arg(long, value_name = "N", default_value = DAYS, value_parser = days())]
         days: u32,
     },
-    /// Show whose certificates there are, and when they expire
+    /// List certificates with their owners and expiry dates
     ///
     /// Exit with status 10 if a certificate has less than a quarter of its lifetime left, and less
     /// than 30 days. A CA is listed once, even if several files have it.
     Show {
-        /// Files or directories [default: that of --dir]
+        /// Files or directories [default: the value of --dir]
         #[arg(value_name = "PATH", conflicts_with = "dir")]
         paths: Vec<PathBuf>,
         #[command(flatten)]
@@ -95,7 +95,7 @@ pub(crate) enum CertsCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct Directory {
-    /// Directory that has all certificates
+    /// Directory that contains all certificates
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
 }

@@ -148,7 +148,7 @@ pub(super) fn warn(found: &[Found]) -> Outcome {
     }
 
     let failure = Failure::new(Exit::Unhealthy, expiring.join("; ")).answered();
-    Err(failure.hint("renew it with `raft-cli certs node` or `raft-cli certs client`, and copy it to its machine; for a CA, see \"Change the CA\" in docs/operations/tls.md"))
+    Err(failure.hint("renew it with `raft-cli certs node` or `raft-cli certs client`, and copy it to its machine; for a CA, see \"Rotate the CA\" in docs/operations/tls.md"))
 }
 
 /// Whose certificate it is. `-` if it is not for a node or a user.

@@ -19,13 +19,13 @@ use crate::many_keys::Pages;
 use crate::output::{DisplayKey, add, kv_json, note};
 use crate::values::{LockCondition, note_no_match};
 
-/// Delete keys, and print how many
+/// Delete keys, and print how many were deleted
 ///
-/// At a terminal, --prefix and --all show the first keys, and ask before they delete them. If
-/// somebody changes the keys meanwhile, exit with status 4.
+/// At a terminal, --prefix and --all show the first keys and ask for confirmation. If another
+/// client changes the keys meanwhile, exit with status 4.
 ///
-/// More than 100,000 keys are deleted in several steps, so others can see a part of them meanwhile.
-/// With --prev or --if-lock, the command fails instead, and deletes nothing.
+/// Deleting more than 100,000 keys is not atomic, so other clients can see a partial result. With
+/// --prev or --if-lock, such a deletion fails instead, and deletes nothing.
 #[derive(Args, Debug)]
 #[command(
     visible_aliases = ["del", "rm"],
@@ -47,7 +47,7 @@ pub(crate) struct DeleteArgs {
     /// Only list the keys that would be deleted
     #[arg(long, conflicts_with_all = ["if_rev", "if_lock"])]
     pub(super) dry_run: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     /// Fail unless the key was last changed at this revision

@@ -37,17 +37,17 @@ use crate::values::{note_no_match, optional_prefix};
 const READS_MAX: usize = 32;
 const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing keeps them";
 
-/// Write the keys and values of a file from `export`
+/// Import keys and values from a file that `export` wrote
 ///
 /// The JSON of `range`, `get` and `delete --prev` works too, and so do lines such as
 /// {"key": "a", "value": "1"}.
 ///
 /// The whole input is checked first. Nothing is written if it is invalid or truncated, or if a key
-/// already exists with another value. No key is deleted. Keys that had a lease are skipped, so
-/// that no lock comes back.
+/// already exists with a different value. No key is deleted. Keys that had a lease are skipped, so
+/// that old locks are not recreated.
 ///
-/// A large import takes several revisions. If it fails midway, run it again: it leaves out the keys
-/// that have their value already. --timeout applies to each request, not to the whole command.
+/// A large import is not atomic. If it fails midway, run it again: it skips the keys that already
+/// have the right value. --timeout applies to each request, not to the whole command.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:

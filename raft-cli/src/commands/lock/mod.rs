@@ -31,21 +31,21 @@ const FAILED: u8 = 125;
 /// How long the process may take to end the lease of a lost lock.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Hold a lock while a command runs
+/// Hold a distributed lock while a command runs
 ///
 /// Waiting clients get the lock in the order in which they asked. Without COMMAND, print the
 /// fencing token and hold the lock until SIGINT (Ctrl-C), SIGTERM or SIGHUP.
 ///
-/// COMMAND finds the lock in the variables RAFT_LOCK_NAME, RAFT_LOCK_KEY and RAFT_LOCK_TOKEN,
-/// and the cluster in RAFT_ENDPOINTS, RAFT_TLS_DIR, RAFT_TOKEN_FILE and RAFT_TUNNEL. Signals are
-/// forwarded to it. When it exits, raft-cli stops the processes that it started, then releases
-/// the lock.
+/// The environment variables RAFT_LOCK_NAME, RAFT_LOCK_KEY and RAFT_LOCK_TOKEN describe the lock to
+/// COMMAND. RAFT_ENDPOINTS, RAFT_TLS_DIR, RAFT_TOKEN_FILE and RAFT_TUNNEL tell it how to reach the
+/// cluster. Signals are forwarded to COMMAND. When it exits, raft-cli stops its remaining
+/// processes, then releases the lock.
 ///
-/// If the lock might be lost, COMMAND and its children get SIGTERM and then SIGKILL before
-/// another client can get the lock. This works even if raft-cli itself is stopped or killed. It
-/// cannot reach processes that left the process group (daemons, setsid) or a machine that is
-/// suspended. To be safe against those, pass the token with every write: `raft-cli put
-/// --if-lock KEY:TOKEN`.
+/// If the lock might be lost, COMMAND and its children get SIGTERM and then SIGKILL before another
+/// client can acquire the lock. This works even if raft-cli itself is stopped or killed. It does
+/// not work for processes that left the process group (daemons, setsid), or on a suspended machine.
+/// To be safe in these cases, pass the fencing token with every write:
+/// `raft-cli put --if-lock KEY:TOKEN`.
 ///
 /// The lock is the key NAME/LEASE, as with `etcdctl lock`. All keys under NAME/ belong to the
 /// lock. Do not use NAME/... for other keys, or as the name of another lock or election. `raft-cli

@@ -126,7 +126,7 @@ pub(super) struct Difference {
     pub(super) key: Bytes,
     /// The value in the old state; None if the key does not exist there.
     pub(super) old: Option<Bytes>,
-    /// The same for the new state.
+    /// The value in the new state; None if the key does not exist there.
     pub(super) new: Option<Bytes>,
     /// Whether the key exists in both states, and was not deleted in between.
     pub(super) has_stayed: bool,

@@ -32,8 +32,8 @@ const SORTED_OVERHEAD_BYTES: usize = 160;
 ///   change  KEY  OLD-VALUE  NEW-VALUE
 ///   delete  KEY  OLD-VALUE
 ///
-/// Only keys and values count, not leases. With --file, select no more keys than the export did.
-/// Others would count as new.
+/// Leases are not compared. With --file, select only keys that the export covered, because all
+/// other keys would be reported as created.
 #[derive(Args, Debug)]
 #[command(
     verbatim_doc_comment,

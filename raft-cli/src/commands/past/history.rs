@@ -24,8 +24,8 @@ const START_ATTEMPTS_MAX: u32 = 10;
 /// List the past changes of keys, each with its revision
 ///
 /// Print one line per change, oldest first: the revision, `put` or `delete`, the key and the value.
-/// A revision is the number of a change. Only the audit log has times of day. A terminal shows only
-/// the start of a long value; `get KEY --rev REVISION` prints all of it.
+/// The history has no timestamps; use the audit log for those. At a terminal, long values are
+/// shortened; `get KEY --rev REVISION` prints a whole value.
 ///
 /// The history goes back to the last compaction. To undo revision 17 and all later ones, use
 /// `revert --to 16`.

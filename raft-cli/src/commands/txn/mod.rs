@@ -47,7 +47,7 @@ before the first write. Limits: 256 conditions, and 128 steps per branch.
 Example:
   echo '{"if":[{"key":"a","exists":false}],"then":[{"put":"a","value":"1"}]}' | raft-cli txn"#;
 
-/// Run several steps atomically, with conditions
+/// Run an atomic transaction with conditions
 ///
 /// The transaction is a JSON object with conditions in `if` and steps in `then` and `else`. All
 /// three are optional. Print the branch that ran and its revision, then one line per step.
@@ -59,7 +59,7 @@ Example:
 pub(crate) struct TxnArgs {
     /// File with the transaction [default: standard input]
     file: Option<OsString>,
-    /// Bind every put that names no lease to one new lease, which ends after this time
+    /// Create a lease with this TTL, and use it for every put that names no lease
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     ttl: Option<Duration>,
 }

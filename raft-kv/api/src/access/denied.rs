@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::ADMIN;
 use crate::{KeyRange, LeaseId};
 
-/// What a user may not do.
+/// A "permission denied" error: the user, and the action that was denied.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Denied {
     /// The user. Empty for connections without TLS.
@@ -28,7 +28,7 @@ pub enum DeniedAction {
     Write(Box<KeyRange>),
     /// Using a lease.
     UseLease(LeaseId),
-    /// Ending a lease, which deletes its keys.
+    /// Revoking a lease, which deletes its keys.
     RevokeLease(LeaseId),
     /// Something that only admins may do.
     Administer,
@@ -65,12 +65,12 @@ impl fmt::Display for DeniedAction {
     }
 }
 
-/// Requests of a user that would have been refused if access were closed.
+/// Requests of a user that would have been denied if authentication were enabled.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WouldRefuse {
-    /// The last one.
+    /// The most recent request that would have been denied.
     pub last: Denied,
-    /// How long ago that was, in milliseconds.
+    /// The time since the most recent such request, in milliseconds.
     pub ago_ms: u64,
     /// The number of these requests, as this node counts them.
     pub count: u64,

@@ -10,56 +10,60 @@ use super::{ADMIN, ROOT, TokenHash, check_name};
 use crate::wire::{DecodeError, packed};
 use crate::{KeyRange, RequestError, validate_range};
 
-/// The largest encoded document, in bytes. Each change writes the whole document to the log.
+/// The maximum size of the encoded [`Access`] document, in bytes. Each change writes the whole
+/// document to the log.
 pub const ACCESS_BYTES_MAX: usize = 1 << 20;
 
-/// The most users and roles together, without removed users.
+/// The maximum number of users and roles together, not counting removed users.
 pub const NAMES_MAX: usize = 10_000;
 
-/// The users and what they may do. All of it is replaced at once, so changes are atomic.
+/// The access document: the users, roles and permissions for role-based access control (RBAC). The
+/// whole document is replaced at once, so changes are atomic.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[doc(alias = "RBAC", alias = "auth")]
 pub struct Access {
-    /// Whether users may do only what their grants allow. Otherwise everyone may do everything,
-    /// except change this document.
+    /// Whether authentication is enabled, so that users may do only what their grants allow.
+    /// Otherwise every client has full access, except that only admins may change this document.
     pub closed: bool,
     /// The users. `admin` needs no entry, but may have tokens.
     pub users: BTreeMap<String, User>,
     /// Roles, whose grants several users share.
     pub roles: BTreeMap<String, Role>,
-    /// The names of removed users. Their certificates would still fit, so a new user with such a
-    /// name can only use tokens.
+    /// The names of removed users. Their certificates would still be valid, so a new user with such
+    /// a name can only use tokens.
     pub removed: BTreeSet<String>,
 }
 
 /// A user.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct User {
-    /// What the user may do.
+    /// The user's own permissions.
     #[serde(deserialize_with = "packed::list")]
     pub grants: Vec<KeyGrant>,
     /// Roles, whose grants the user has too.
     pub roles: BTreeSet<String>,
-    /// Tokens, which prove who the user is without a certificate.
+    /// Tokens, which authenticate the user without a client certificate.
     #[serde(deserialize_with = "packed::list")]
     pub tokens: Vec<AccessToken>,
-    /// The most data that the user may have, in percent of `--state-max`. Without it, the highest
-    /// limit of the user's roles counts, or the user gets at most half, unless it is an admin or
-    /// the only user who can write.
+    /// The user's storage quota, in percent of `--state-max`. If unset, the highest quota of the
+    /// user's roles applies. If they have none, the user gets at most half, unless it is an admin
+    /// or the only user who can write.
     pub data_percent: Option<u8>,
 }
 
-/// What all users with this role may do.
+/// A set of permissions that several users share.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Role {
-    /// What each of them may do.
+    /// The permissions of each user with this role.
     #[serde(deserialize_with = "packed::list")]
     pub grants: Vec<KeyGrant>,
-    /// The most data that each of them may have, as for a [`User`].
+    /// The storage quota of each user with this role. See [`User::data_percent`].
     pub data_percent: Option<u8>,
 }
 
-/// The right to read or write a range of keys.
+/// A permission to read or write a range of keys.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[doc(alias = "permission")]
 pub struct KeyGrant {
     /// What is allowed.
     pub rights: Rights,
@@ -74,7 +78,7 @@ pub enum Rights {
     Read,
     /// Setting and deleting keys.
     Write,
-    /// Both.
+    /// Reading and writing keys.
     ReadWrite,
 }
 
@@ -110,16 +114,16 @@ impl fmt::Display for Rights {
     }
 }
 
-/// A token, as the cluster knows it.
+/// An authentication token, as the cluster stores it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccessToken {
-    /// Its hash.
+    /// The hash of the token.
     pub hash: TokenHash,
-    /// The Unix time when it was created.
+    /// The Unix time when the token was created.
     pub created_seconds: u64,
-    /// The Unix time when it ends; none if it does not end.
+    /// The Unix time when the token expires, or `None` if it never does.
     pub expires_seconds: Option<u64>,
-    /// The salt with which the etcd API derives it from a password; none if it is random.
+    /// The salt with which the etcd API derives the token from a password; none if it is random.
     pub password_salt: Option<u128>,
 }
 
@@ -156,7 +160,7 @@ impl Access {
         packed::unpack(what, bytes, ACCESS_BYTES_MAX)
     }
 
-    /// Checks everything that does not depend on the document before.
+    /// Checks everything that does not depend on the previous document.
     pub fn validate(&self) -> Result<(), RequestError> {
         let invalid = |why: String| Err(RequestError::Invalid(why));
         let count = self.users.len() + self.roles.len();
@@ -208,8 +212,8 @@ impl Access {
         })
     }
 
-    /// The limit on the data of a user, in percent of `--state-max`: its own, or the highest of its
-    /// roles.
+    /// The storage quota of a user, in percent of `--state-max`: its own quota, or else the highest
+    /// quota of its roles.
     #[must_use]
     pub fn data_percent(&self, user: &str) -> Option<u8> {
         let user = self.users.get(user)?;

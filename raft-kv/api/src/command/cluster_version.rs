@@ -6,8 +6,8 @@ use super::Describe;
 use crate::RequestError;
 use crate::limits::invalid;
 
-/// The newest cluster version of the store that this release supports. It can apply all commands
-/// and read all snapshots of this version and of earlier ones.
+/// The newest cluster version of the store that this release supports. The release can apply all
+/// commands and read all snapshots of this version and of earlier ones.
 pub const CLUSTER_VERSION_MAX: u16 = 1;
 
 /// Raises the cluster version in a rolling upgrade. It never lowers it. Only a leader proposes it,

@@ -14,7 +14,7 @@ pub struct Compact {
     pub revision: Revision,
 }
 
-/// The history before a revision is discarded.
+/// The reply to a compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CompactReply {
     /// The highest revision that any command has compacted. No older one can be read or watched.

@@ -9,11 +9,12 @@ use crate::limits::{VALUE_BYTES_MAX, at_most, count_at_most, validate_range};
 use crate::wire::packed;
 use crate::{Hidden, KeyRange, LeaseId, RequestError, Revision};
 
-/// The most conditions of a command. Each nested transaction has the same limit.
+/// The maximum number of conditions in a command. Each nested transaction has the same limit.
 pub const CONDITIONS_MAX: usize = 256;
 
 /// A comparison of a field of keys with a value.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[doc(alias = "Compare")]
 pub struct Condition {
     /// The key. In a transaction, it can be a range, whose keys must all fulfil the condition. An
     /// empty range counts as a missing key.
@@ -24,7 +25,8 @@ pub struct Condition {
     pub field: Field,
 }
 
-/// A field of a key, with the value to compare it with. All numbers of a missing key are 0.
+/// A field of a key, with the value to compare it with. For a missing key, the revisions, the
+/// version and the lease are 0.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Field {
     /// The value, compared byte by byte. The value of a missing key is not equal to any other, and
@@ -111,13 +113,13 @@ impl Condition {
         Self::new(keys, Relation::Less, Field::LastChange(next))
     }
 
-    /// Whether the store has to search its history for it.
+    /// Whether the store has to search its history to evaluate the condition.
     #[must_use]
     pub fn searches_history(&self) -> bool {
         matches!(self.field, Field::LastChange(_))
     }
 
-    /// Whether it compares one key, and not a range.
+    /// Whether the condition compares one key, and not a range.
     #[must_use]
     pub fn is_for_one_key(&self) -> bool {
         matches!(self.keys, KeyRange::Key(_))

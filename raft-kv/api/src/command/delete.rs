@@ -16,7 +16,7 @@ pub struct Delete {
     pub want_previous: bool,
 }
 
-/// The keys were deleted, if there were any.
+/// The reply to a [`Delete`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DeleteReply {
     /// The number of deleted keys, which may be 0.

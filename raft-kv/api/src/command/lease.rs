@@ -19,13 +19,13 @@ pub const TTL_MS_MAX: u64 = 366 * 24 * 3_600_000;
 pub struct Grant {
     /// The lease expires if it is not renewed for this time, in milliseconds.
     pub ttl_ms: u64,
-    /// Its id. It must not be 0, or that of an existing lease.
+    /// The id of the new lease. It must not be 0 or already in use.
     pub lease: LeaseId,
 }
 
 impl Grant {
-    /// Grants a lease with a random id. A counter of the store would repeat its ids in a restored
-    /// or a new cluster, where a client of the old one would then renew the lease of another.
+    /// Grants a lease with a random id. Sequential ids would repeat in a restored or new cluster,
+    /// where a client of the old cluster could then renew another client's lease.
     #[must_use]
     pub fn new(ttl_ms: u64) -> Self {
         // The keys of a `RandomState` come from the operating system.
@@ -36,21 +36,21 @@ impl Grant {
     }
 }
 
-/// The lease is granted.
+/// The reply to a [`Grant`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GrantReply {
-    /// Its id.
+    /// The id of the granted lease.
     pub lease: LeaseId,
 }
 
-/// Ends a lease and deletes the keys that are bound to it.
+/// Revokes a lease and deletes the keys that are bound to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Revoke {
     /// The lease.
     pub lease: LeaseId,
 }
 
-/// Leases have ended.
+/// The reply to a command that revokes or expires leases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RevokeReply {
     /// The number of keys that were deleted.
@@ -59,11 +59,11 @@ pub struct RevokeReply {
     pub revision: Revision,
 }
 
-/// Ends leases that were not renewed in time. Only a leader proposes it, by its own clock. Replicas
-/// read no clock when they apply a command.
+/// Expires leases that were not renewed in time. Only a leader proposes it, by its own clock.
+/// Replicas read no clock when they apply a command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Expire {
-    /// The leases. Those that have ended already are skipped.
+    /// The leases to expire. Leases that no longer exist are skipped.
     #[serde(deserialize_with = "packed::list")]
     pub leases: Vec<LeaseId>,
     /// Leases that were granted after this log index are skipped too. They only have the same id.

@@ -16,7 +16,7 @@ pub struct Put {
     /// The key.
     #[serde(with = "packed::shared")]
     pub key: Bytes,
-    /// Its new value.
+    /// The new value of the key.
     #[serde(with = "packed::shared")]
     pub value: Bytes,
     /// The lease to bind the key to; 0 for none. The lease must exist.
@@ -29,7 +29,7 @@ pub struct Put {
     pub want_previous: bool,
 }
 
-/// The key was set.
+/// The reply to a [`Put`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PutReply {
     /// The revision of the change.
@@ -63,7 +63,7 @@ impl Put {
         }
     }
 
-    /// Whether it needs the current key-value of its key.
+    /// Whether the put keeps the current value or lease of its key.
     pub fn keeps(&self) -> bool {
         self.keep_value || self.keep_lease
     }

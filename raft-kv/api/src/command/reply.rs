@@ -30,7 +30,7 @@ pub enum CommandReply {
     Transaction(TransactionReply),
     /// The lease is granted.
     Granted(GrantReply),
-    /// The leases have ended.
+    /// The leases were revoked or have expired.
     Revoked(RevokeReply),
     /// The history is compacted.
     Compacted(CompactReply),
@@ -38,14 +38,14 @@ pub enum CommandReply {
     ClusterVersion(u16),
     /// The alarm is raised or disarmed.
     AlarmSet {
-        /// False if it was already so.
+        /// False if the alarm was already in the requested state.
         changed: bool,
     },
     /// The access document is replaced. Contains its new version.
     AccessSet(u64),
 }
 
-/// Why the state does not allow a valid command.
+/// Why the store rejected a valid command in its current state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
@@ -71,7 +71,7 @@ pub enum Refusal {
         "nothing was changed, because a transaction can compare, sort or filter at most 10,000 keys, and compare at most 1,000 large values or 10 MB; read them first, and compare their revisions in the transaction"
     )]
     TooManyKeys,
-    /// The user may not do this.
+    /// Permission denied.
     #[error("{0}")]
     Forbidden(Denied),
     /// Somebody else has changed the access document.
@@ -80,7 +80,7 @@ pub enum Refusal {
         /// The version in force.
         version: u64,
     },
-    /// The access document lacks a user of the one before.
+    /// The new access document omits a user of the previous document.
     #[error(
         "the new document lacks the user {0}; keep the name in `users`, or in `removed`, which is final"
     )]
@@ -93,7 +93,7 @@ pub enum Refusal {
         "nothing was deleted, because at most 100,000 keys can be deleted at one revision; delete them without a transaction, conditions or previous values"
     )]
     TooManyDeleted,
-    /// The lease has [`DELETED_MAX`](crate::DELETED_MAX) keys, which are deleted when it ends.
+    /// The lease already has the maximum of [`DELETED_MAX`](crate::DELETED_MAX) keys.
     #[error("a lease can have at most 100,000 keys; grant another one for more")]
     LeaseFull,
     /// The queries of a transaction sort too many bytes of values.
@@ -101,7 +101,7 @@ pub enum Refusal {
         "nothing was changed, because a transaction can sort at most 1 MiB of values; read the keys first, and compare their revisions in the transaction"
     )]
     ValuesTooLarge,
-    /// The chosen id is that of another lease.
+    /// Another lease already has the chosen id.
     #[error("a lease with this id exists already")]
     LeaseExists,
     /// An alarm is raised.
@@ -110,7 +110,7 @@ pub enum Refusal {
     /// The limit on alarms is reached.
     #[error("the limit on alarms is reached")]
     TooManyAlarms,
-    /// The access document removes a user, and keeps it.
+    /// The access document lists a name both as a user and as a removed user.
     #[error("the new document has the user {0} in `removed`; take it out of `users`")]
     UserNotRemoved(String),
 }

@@ -7,8 +7,8 @@ use super::Describe;
 use crate::wire::{DecodeError, packed};
 use crate::{Access, RequestError};
 
-/// Replaces the access document. Only admins may do that, also while access is open. If the new one
-/// is the same, its version stays.
+/// Replaces the access document. Only admins may do that, even while authentication is disabled. If
+/// the document is unchanged, it keeps its version.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetAccess {
     /// The version of the document that this one replaces.
@@ -32,7 +32,7 @@ impl SetAccess {
     /// The new document.
     ///
     /// # Errors
-    /// What is wrong with its bytes.
+    /// If the document cannot be decoded.
     pub fn access(&self) -> Result<Access, DecodeError> {
         Access::decode(&self.document)
     }

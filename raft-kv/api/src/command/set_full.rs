@@ -6,12 +6,12 @@ use super::Describe;
 use crate::RequestError;
 use crate::limits::invalid;
 
-/// Makes the store full, although its data is still below the limit. A leader proposes it instead
-/// of a write that would cross the limit. It lasts until that write would fit, or until an admin
-/// disarms the alarm NOSPACE.
+/// Marks the store as full, although its data is still below the storage quota. A leader proposes
+/// it instead of a write that would cross the storage quota. The store stays full until that write
+/// would fit, or until an admin disarms the alarm NOSPACE.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetFull {
-    /// The leader's limit on the size of the data, in bytes. A higher one has space again.
+    /// The leader's storage quota, in bytes. With a higher quota, the store is no longer full.
     pub limit: u64,
     /// The size of the data at which the write would fit, in bytes.
     pub fits_at: u64,

@@ -7,18 +7,18 @@ use crate::limits::{count_at_most, invalid, validate_query};
 use crate::wire::{LIST_MAX, packed};
 use crate::{KeyValue, Query, QueryReply, RequestError, Revision};
 
-/// The most steps in each branch of a transaction.
+/// The maximum number of steps in each branch of a transaction.
 pub const STEPS_MAX: usize = 128;
 
 /// The deepest nesting of transactions. A transaction without a nested one has depth 1.
 pub const DEPTH_MAX: usize = 8;
 
-/// The most conditions and steps of a command, including those of nested transactions. This is
-/// enough to write 10,000 keys at one revision.
+/// The maximum number of conditions and steps in a command, including those of nested transactions.
+/// This is enough to write 10,000 keys at one revision.
 pub const PARTS_MAX: usize = 10_240;
 
-/// Conditions, with steps for the case that all are true, and steps for the other case. All changes
-/// get one revision.
+/// An atomic if/then/else transaction, like etcd's `Txn`. It executes one list of steps if all
+/// conditions are true, and another list otherwise. All changes get one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Transaction {
     /// The conditions. Those of nested transactions are evaluated together with them, before the
@@ -33,7 +33,7 @@ pub struct Transaction {
     pub otherwise: Vec<Step>,
 }
 
-/// A step of a transaction. If one step is refused, the whole transaction is refused and changes
+/// A step of a transaction. If one step is rejected, the whole transaction is rejected and changes
 /// nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Step {
@@ -47,13 +47,13 @@ pub enum Step {
     Transaction(Transaction),
 }
 
-/// The transaction was executed.
+/// The reply to a [`Transaction`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TransactionReply {
     /// Whether all conditions were true, so that the steps of `then` were executed.
     pub succeeded: bool,
-    /// The revision of the store after the transaction. If nothing has changed in the end, it is
-    /// not a new one. In that case, key-values that were written and read by steps have a higher
+    /// The revision of the store after the transaction. It does not advance if the transaction has
+    /// no net effect. In that case, a key-value that one step wrote and another read shows a higher
     /// revision, which the next write will get.
     pub revision: Revision,
     /// The replies of the executed steps, in order.
@@ -103,7 +103,7 @@ impl Transaction {
     /// Checks a transaction that is sent as a read.
     ///
     /// # Errors
-    /// It exceeds a limit, or it writes.
+    /// If the transaction exceeds a limit, or writes.
     pub fn validate_read(&self) -> Result<(), RequestError> {
         self.validate()?;
         if !self.is_read_only() {

@@ -47,9 +47,9 @@ impl Acquire {
         }
     }
 
-    /// Sets how long the lock outlives a holder that dies. The holder also loses the lock when it
-    /// cannot reach the cluster for this long. Default 10 s, minimum 1 s. Use several times the
-    /// cluster's election timeout.
+    /// Sets the time to live (TTL): how long the lock outlives a holder that dies. The holder also
+    /// loses the lock when it cannot reach the cluster for this long. Default 10 s, minimum 1 s.
+    /// Use several times the cluster's election timeout.
     pub fn ttl(mut self, ttl: Duration) -> Acquire {
         self.ttl = ttl;
         self
@@ -96,6 +96,7 @@ impl Acquire {
 
     /// Does not wait: if another client holds the lock or waits for it, the error is
     /// [`LockError::Taken`].
+    #[doc(alias = "try_lock")]
     pub fn try_once(mut self) -> Acquire {
         self.once = true;
         self
@@ -111,9 +112,9 @@ impl Acquire {
         self.acquire_unless(pending()).await
     }
 
-    /// Acquires the lock, unless `given_up` is ready first. Then the error is
-    /// [`LockError::GivenUp`], and the client has left the queue when this returns. A process that
-    /// is about to end needs this: it does not run background tasks to their end.
+    /// Acquires the lock, unless `given_up` is ready first. In that case, the error is
+    /// [`LockError::GivenUp`], and the client has left the queue when this returns. Use this in a
+    /// process that is about to exit, where cleanup in the background would not finish.
     ///
     /// # Errors
     /// See [`LockError`].

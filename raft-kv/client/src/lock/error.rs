@@ -15,10 +15,10 @@ use crate::{Cause, Failure};
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// Another client holds the lock, or is about to get it, and this one was not to wait.
+    /// Another client holds the lock, or is about to get it, and the caller chose not to wait.
     #[error("another client holds the lock, with token {}", .holder.create_revision)]
     Taken {
-        /// The holder's key. Its create revision is the token.
+        /// The holder's key. Its create revision is the fencing token.
         holder: KeyValue,
     },
     /// The lock was not free within the time given to [`wait`](Acquire::wait). If the cluster does
@@ -28,7 +28,7 @@ pub enum LockError {
     /// The caller stopped waiting.
     #[error("stopped waiting for the lock")]
     GivenUp,
-    /// The client's key was deleted, or its lease ended, before it held the lock.
+    /// The client's key was deleted, or its lease expired or was revoked, before it held the lock.
     #[error("lost the place in the queue: the key was deleted or its lease ended")]
     Lost,
     /// A key without a lease is under the lock's name. It never expires, so the lock would never

@@ -23,13 +23,13 @@ use contender::RETRY_PAUSE;
 pub use error::LockError;
 use shared_key::SharedKey;
 
-/// A lock that this client holds, until it is [lost](Lock::is_lost), released or dropped. Dropping
-/// releases it in the background.
+/// A distributed lock that this client holds, until it is [lost](Lock::is_lost), released or
+/// dropped. Dropping releases it in the background.
 ///
 /// A process may be suspended between checking the lock and using it. So send the
-/// [token](Lock::token) with every request to another system. Each holder has a higher token than
-/// those before, so the system can refuse requests of former holders. The store itself does that
-/// for writes with [`if_lock`](super::Put::if_lock).
+/// [fencing token](Lock::token) with every request to another system. Each holder has a higher
+/// token than those before, so the system can reject requests from former holders. The store itself
+/// does that for writes with [`if_lock`](super::Put::if_lock).
 ///
 /// All keys that begin with the lock's name and a slash belong to the lock. Do not put others
 /// there: a key without a lease blocks the lock.
@@ -55,6 +55,7 @@ use shared_key::SharedKey;
 /// # async fn write_the_report() {}
 /// ```
 #[derive(Debug)]
+#[doc(alias = "mutex")]
 pub struct Lock {
     client: Client,
     name: Bytes,
@@ -171,6 +172,7 @@ impl Lock {
     /// The fencing token: the create revision of the key. It is higher than that of every former
     /// holder.
     #[must_use]
+    #[doc(alias = "fencing_token")]
     pub fn token(&self) -> Token {
         self.token
     }
@@ -184,8 +186,9 @@ impl Lock {
 
     /// Whether another client may hold the lock by now. Once lost, a lock stays lost.
     ///
-    /// The lock is lost by this process's own clock before the lease ends in the cluster. If
-    /// someone deletes the key or revokes the lease, this client learns that a moment later.
+    /// The client considers the lock lost, by its own clock, before the lease expires in the
+    /// cluster. If someone deletes the key or revokes the lease, this client learns that a moment
+    /// later.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.remaining().is_zero()
@@ -230,6 +233,7 @@ impl Lock {
     /// # Errors
     /// See [`WriteError`]. After an error, the lock becomes free when its own lease expires. With a
     /// [shared lease](Acquire::lease), the client keeps trying until it has lost the lease.
+    #[doc(alias = "unlock", alias = "resign")]
     pub async fn release(self) -> Result<bool, WriteError> {
         // Read first, because the lease ends below.
         let held = !self.is_lost();
@@ -262,7 +266,8 @@ impl Lock {
 }
 
 impl Client {
-    /// Acquires a lock. Clients get it in the order in which they asked, those of etcd included.
+    /// Acquires a distributed lock. Clients get it in the order in which they asked (FIFO),
+    /// including clients of the etcd API.
     ///
     /// All keys that begin with `NAME/` belong to the lock `NAME`. So do not use them for other
     /// keys, or as the name of another lock or election: they would block each other.

@@ -134,7 +134,7 @@ impl Account {
         }
     }
 
-    /// The same account, for requests that also count towards the share of this user.
+    /// Returns this account for requests that also count towards the share of this user.
     #[must_use]
     pub fn of_user(&self, user: Bytes) -> Self {
         Self {

@@ -51,7 +51,7 @@ impl<P: Protocol> AnyClient for Client<P> {
     }
 }
 
-/// The same member, for the page, which shows only the text of an error.
+/// Converts a member for the web UI, which shows only the text of an error.
 fn without_protocol<E: AppError>(member: Member<E>) -> Member {
     let in_words = |state: EndpointState<E>| match state {
         // Only this one has advice of its own: to start the node.

@@ -98,7 +98,7 @@ pub enum ProblemKind {
     MemberMoved { node: u64, address: String },
     /// A member has a new data directory, and may not have been started to join.
     MemberWiped { node: u64, address: String },
-    /// The same for a standby, which the leader adds again by itself.
+    /// A standby has a new data directory. The leader adds it again automatically.
     StandbyWiped,
     /// A node with another data directory runs in the place of a member.
     MemberReplaced {

@@ -28,7 +28,7 @@ pub(super) struct Directory<F: Files> {
     pub(super) path: PathBuf,
     pub(super) member: Option<MemberId>,
     pub(super) remains: Remains<ReadOnly<F>>,
-    /// The same after the correction of these bits, if there are any.
+    /// What is readable after correcting flipped bits, and those bits. None if there are none.
     pub(super) corrected: Option<(Remains<ReadOnly<F>>, Vec<FlippedBit>)>,
     pub(super) snapshots: Vec<SnapshotCopy<ReadOnly<F>>>,
     pub(super) log: LogFacts,

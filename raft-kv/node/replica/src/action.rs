@@ -311,7 +311,7 @@ pub enum NotApplied {
     /// The request is impossible. Says why.
     #[error("{0}")]
     Refused(String),
-    /// The same, but it may be possible soon.
+    /// The request is impossible now, but may be possible soon.
     #[error("{0}")]
     NotNow(Box<Problem>),
     /// An operator's request does not fit the state of a node or of the membership.

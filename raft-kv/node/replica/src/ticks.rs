@@ -20,7 +20,7 @@ pub const fn ticks_in(time: Duration) -> u64 {
     }
 }
 
-/// The same in milliseconds.
+/// Converts ticks to milliseconds.
 pub fn millis(ticks: u64) -> u64 {
     let tick_ms = u64::try_from(TICK.as_millis()).unwrap_or(u64::MAX);
     ticks.saturating_mul(tick_ms)

@@ -38,7 +38,7 @@ pub enum Error {
     /// SQLite cannot run the statement, for example because of its syntax or a missing table.
     #[error("{0}")]
     Sql(String),
-    /// The statement could differ between nodes, or reaches outside the database.
+    /// The statement is not deterministic, or reaches outside the database.
     #[error("{0}")]
     Refused(String),
     /// The request takes too many [steps](crate::Sqlite::step_limit), exceeds the
@@ -80,7 +80,7 @@ pub enum Error {
     /// The file of an [export](crate::Sqlite::export) cannot be created.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The cluster has not answered, or has refused the request.
+    /// The cluster has not responded, or has rejected the request.
     #[error(transparent)]
     Node(#[from] NodeError),
 }
@@ -100,7 +100,7 @@ pub enum Constraint {
     Check,
     /// `RAISE` in a trigger.
     Trigger,
-    /// Another one, such as the type of a column in a `STRICT` table.
+    /// Any other constraint, such as the type of a column in a `STRICT` table.
     Other,
 }
 

@@ -19,7 +19,7 @@ use crate::failure::Failure;
 use crate::functions::PURE;
 use crate::{math, schema};
 
-/// The SQL functions and collations of a program, for [`start_with`](crate::Sqlite::start_with).
+/// User-defined SQL functions and collations, for [`start_with`](crate::Sqlite::start_with).
 ///
 /// ```
 /// # use raft_sqlite::Extensions;
@@ -31,12 +31,12 @@ use crate::{math, schema};
 ///     .collation("by_length", |a, b| a.len().cmp(&b.len()));
 /// ```
 ///
-/// **Each must depend only on its arguments**, on all nodes and in all releases of the program.
-/// To change one, add another name. The names of SQLite's own are not allowed, apart from `pow`,
-/// `sin` and the other mathematical functions that only queries have.
+/// **Each must depend only on its arguments**, on all nodes and in all releases of your
+/// application. To change an extension, add it under a new name. SQLite's built-in names are not
+/// allowed, apart from `pow`, `sin` and the other mathematical functions that only queries have.
 ///
-/// Queries can use a new one at once. Writes can use it when all running members have been started
-/// with the same names. From then on, a node that lacks it stops, so never remove one.
+/// Queries can use a new extension at once. Writes can use it when all running members have been
+/// started with the same names. From then on, a node that lacks it stops, so never remove one.
 ///
 /// A panic in a write stops the node, which runs the write again after a restart.
 #[derive(Clone, Default)]

@@ -33,11 +33,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A replicated SQLite database, on one of the nodes of its cluster. Clones refer to the same node,
 /// which stops when the last one is dropped.
 ///
-/// Every node accepts every request, and repeats it until it succeeds or its
-/// [time](Self::timeout) is over. That is safe: a write is applied at most once. If its future is
-/// dropped, it may still be applied.
+/// Every node accepts every request, and retries it until it succeeds or its
+/// [timeout](Self::timeout) expires. Retries are safe: a write is applied at most once. If its
+/// future is dropped, it may still be applied.
 ///
-/// [`control`](Self::control) has further methods, such as those for the members.
+/// [`control`](Self::control) provides administration, such as membership changes.
 #[derive(Clone, Debug)]
 pub struct Sqlite {
     node: DatabaseHandle<Engine>,
@@ -59,10 +59,11 @@ impl Sqlite {
         Self::start_with(config, Extensions::new()).await
     }
 
-    /// Like [`start`](Self::start), with the program's own functions and collations.
+    /// Like [`start`](Self::start), with user-defined functions and collations.
     ///
     /// # Errors
-    /// Also if the cluster has enabled one that is missing here, or if a name is built in.
+    /// Fails like [`start`](Self::start), and also if the cluster has enabled an extension that is
+    /// missing here, or if an extension has a built-in name.
     pub async fn start_with(
         config: NodeConfig,
         extensions: Extensions,
@@ -72,7 +73,7 @@ impl Sqlite {
         Ok(node)
     }
 
-    /// Starts this node, and returns when it runs, also without a majority. Then
+    /// Starts this node, and returns when it runs, even without a quorum. Then
     /// [`query_local`](Self::query_local) shows what the node knows to be committed, and
     /// [`ready`](Self::ready) waits for the cluster.
     ///
@@ -82,9 +83,9 @@ impl Sqlite {
         Self::start_without_waiting_with(config, Extensions::new()).await
     }
 
-    /// Like [`start_without_waiting`](Self::start_without_waiting), with the program's own
-    /// functions and collations. [`ready`](Self::ready) and [`migrate`](Self::migrate) enable new
-    /// ones for writes.
+    /// Like [`start_without_waiting`](Self::start_without_waiting), with user-defined functions and
+    /// collations. [`ready`](Self::ready) and [`migrate`](Self::migrate) enable new ones for
+    /// writes.
     ///
     /// # Errors
     /// As for [`start_with`](Self::start_with).
@@ -112,7 +113,7 @@ impl Sqlite {
         })
     }
 
-    /// Returns a handle whose requests may take this long, all attempts together. The default is
+    /// Returns a handle with this timeout for each request, including its retries. The default is
     /// 10 s. A read that has run for this long fails with [`Error::Limit`]. A write that has begun
     /// is ended only by the [step limit](Self::step_limit).
     #[must_use]
@@ -162,11 +163,13 @@ impl Sqlite {
         }
     }
 
-    /// Returns a handle whose writes reach the log only while this node leads in `term`. So none
-    /// is applied after a write of a later leader. [`leadership`](Self::leadership) has the term.
+    /// Returns a handle whose writes reach the log only while this node is the leader in `term`.
+    /// They are therefore never applied after a write of a later leader.
+    /// [`leadership`](Self::leadership) returns the term.
     ///
-    /// Otherwise, they fail with [`NodeError::NotLeader`]. One that is in the log when the node
-    /// loses its leadership fails with [`NodeError::Unknown`].
+    /// If this node is not the leader in `term`, they fail with [`NodeError::NotLeader`]. A request
+    /// that is already in the log when the node loses its leadership fails with
+    /// [`NodeError::Unknown`].
     #[must_use]
     pub fn as_leader(&self, term: Term) -> Self {
         Self {
@@ -179,7 +182,7 @@ impl Sqlite {
     /// call. [`restore`](crate::restore) creates a new cluster from it.
     ///
     /// # Errors
-    /// See [`NodeError`]. Then there is no file.
+    /// See [`NodeError`]. No file is created on failure.
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Summary, Error> {
         Ok(self.node.backup(file).await?)
     }
@@ -188,10 +191,10 @@ impl Sqlite {
     /// contains all writes that were acknowledged before this call. Its directory needs space for
     /// two copies meanwhile. [`restore`](crate::restore) creates a new cluster from it.
     ///
-    /// This needs a majority. Without one, stop the node and use a [`Source`](crate::Source).
+    /// This needs a quorum. Without one, stop the node and use a [`Source`](crate::Source).
     ///
     /// # Errors
-    /// [`Error::Node`] or [`Error::File`]. Then there is no file.
+    /// [`Error::Node`] or [`Error::File`]. No file is created on failure.
     pub async fn export(&self, file: impl AsRef<Path>) -> Result<Exported, Error> {
         export_cluster(self, self.extensions.clone(), file.as_ref().to_owned()).await
     }
@@ -223,17 +226,17 @@ impl Sqlite {
         self.propose(Work::Transaction(statements?)).await
     }
 
-    /// Applies those of the migrations that the database does not have yet, each in a transaction.
-    /// A migration is any number of statements, separated by semicolons. Call this at each start,
-    /// on all nodes, and only ever append to the list.
+    /// Applies the migrations that the database does not have yet, each in a transaction. A
+    /// migration is any number of statements, separated by semicolons. Call this at each start, on
+    /// all nodes, and only ever append to the list.
     ///
     /// The database may have more migrations than the list, as during a rolling upgrade. Foreign
     /// keys are checked at the end of each migration, and their actions do not run. So a migration
     /// can rebuild a table without deleting the rows that refer to it.
     ///
     /// # Errors
-    /// [`Error::EditedMigration`], [`Error::MixedVersions`], or the error of a migration. Those
-    /// before it stay applied.
+    /// [`Error::EditedMigration`], [`Error::MixedVersions`], or the error of a migration. Earlier
+    /// migrations stay applied.
     pub async fn migrate(&self, migrations: &[&str]) -> Result<(), Error> {
         let applied = self.read(schema::migrations).await?;
         let mut migrations = (1..).zip(migrations).peekable();
@@ -358,7 +361,7 @@ impl Sqlite {
         Ok(rows.await?.pop())
     }
 
-    /// Like [`query`](Self::query), but may lack the newest writes. This asks no other node, so it
+    /// Like [`query`](Self::query), but the result may be stale. This contacts no other node, so it
     /// also works without a leader.
     ///
     /// On a follower, even a write that this handle has just completed may be missing.
@@ -416,8 +419,9 @@ impl Sqlite {
     /// that lasts only for a moment.
     ///
     /// # Errors
-    /// [`NodeError::ConditionNotMet`] if the [time](Self::timeout) is over; with
-    /// `timeout(Duration::MAX)`, it never is. Otherwise like a read, which needs a majority.
+    /// [`NodeError::ConditionNotMet`] if the [timeout](Self::timeout) expires. Use
+    /// `timeout(Duration::MAX)` to wait forever. Other errors are the same as for
+    /// [`read`](Self::read), which needs a quorum.
     ///
     /// # Panics
     /// If `condition` panics. The node continues.
@@ -443,20 +447,21 @@ impl Sqlite {
 
 /// The node and its cluster.
 impl Sqlite {
-    /// Controls the node and its cluster: members, transfers of leadership, and more.
+    /// Controls the node and its cluster: membership changes, leadership transfer, and more.
     #[must_use]
     pub fn control(&self) -> &NodeControl {
         self.node.control()
     }
 
-    /// Waits until the node belongs to a cluster that has a leader, and has applied everything
-    /// that was acknowledged before. That may take as long as it takes to start the other
-    /// nodes. A node that is no member waits until it is added.
+    /// Waits until the node belongs to a cluster that has a leader, and has applied everything that
+    /// was acknowledged before. That may take as long as it takes to start the other nodes. A node
+    /// that is not a member waits until it is added.
     ///
-    /// Then this enables the [`Extensions`] for writes, unless a running member has other ones.
+    /// Then this enables the [`Extensions`] for writes, unless a running member has different
+    /// extensions.
     ///
     /// # Errors
-    /// Why the node has stopped.
+    /// Returns the reason if the node has stopped.
     pub async fn ready(&self) -> Result<(), Exit> {
         loop {
             self.node.ready().await?;
@@ -471,10 +476,10 @@ impl Sqlite {
         }
     }
 
-    /// Waits until this node leads, without a time limit. See [`as_leader`](Self::as_leader).
+    /// Waits until this node is the leader, without a timeout. See [`as_leader`](Self::as_leader).
     ///
     /// # Errors
-    /// Why the node has stopped.
+    /// Returns the reason if the node has stopped.
     pub async fn leadership(&self) -> Result<Leadership, Exit> {
         self.node.leadership().await
     }
@@ -489,7 +494,7 @@ impl Sqlite {
         self.node.ended().await
     }
 
-    /// Whether the node works. If not, only a restart helps.
+    /// Reports liveness. If this returns `false`, the node needs a restart.
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.node.is_live()
@@ -509,7 +514,8 @@ impl Sqlite {
         self.node.watch_cluster()
     }
 
-    /// [Compares](NodeControl::compare_states) the states of all members.
+    /// [Compares](NodeControl::compare_states) the states of all members, to detect replica
+    /// divergence.
     ///
     /// # Errors
     /// See [`NodeError`].

@@ -1,4 +1,4 @@
-//! SQLite, replicated with Raft. [`Sqlite`] is where a program starts.
+//! SQLite, replicated with Raft. [`Sqlite`] is the entry point.
 //!
 #![doc = include_str!("../README.md")]
 

@@ -47,9 +47,9 @@ impl Params {
         self
     }
 
-    /// Adds the value for a placeholder such as `:name`, `@name` or `$name`, with that first sign.
-    /// Unless each placeholder then has exactly one named value, and each value a placeholder, the
-    /// statement fails with [`Error::Sql`].
+    /// Adds the value for a placeholder such as `:name`, `@name` or `$name`, including the prefix
+    /// character. Unless each placeholder then has exactly one named value, and each value a
+    /// placeholder, the statement fails with [`Error::Sql`].
     #[must_use]
     pub fn named(mut self, name: &str, value: impl ToSql) -> Self {
         self.names.push(name.to_owned());

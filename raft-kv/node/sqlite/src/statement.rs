@@ -44,12 +44,12 @@ impl Statement {
     }
 }
 
-/// What a statement has done.
+/// The result of a statement.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Executed {
-    /// The number of rows that it has inserted, updated or deleted. Those of triggers and of
-    /// foreign keys do not count.
+    /// The number of rows that the statement inserted, updated or deleted. Rows changed by triggers
+    /// and foreign key actions do not count.
     pub rows_affected: u64,
     /// The rowid of the last row that the transaction has inserted so far, or 0.
     pub last_insert_rowid: i64,
@@ -83,7 +83,7 @@ impl ReturnedRow {
     /// The value of a column, by its position from 0 or by its name.
     ///
     /// # Errors
-    /// [`Error::Conversion`] if there is no such column, or its value is no `T`.
+    /// [`Error::Conversion`] if there is no such column, or its value cannot be converted to `T`.
     pub fn get<'a, T: FromSql>(&self, column: impl Into<Column<'a>>) -> Result<T, Error> {
         self.convert(column.into()).map_err(Error::Conversion)
     }
@@ -114,9 +114,9 @@ impl ReturnedRow {
 /// A column of a [`ReturnedRow`]. Numbers and strings convert to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Column<'a> {
-    /// Its position, from 0.
+    /// The position of the column, from 0.
     Index(usize),
-    /// Its name, in upper or lower case.
+    /// The name of the column, which is case-insensitive.
     Name(&'a str),
 }
 

@@ -1,4 +1,5 @@
-//! A cluster for the tests of a program. The [guide](crate::guide#test-it) has an example.
+//! An in-process cluster for your application's tests. The [guide](crate::guide#testing) has an
+//! example.
 //!
 //! Its nodes are real ones. They run in the process of the test, with temporary directories, and
 //! with connections in memory instead of ports. They use threads and files, so do not pause tokio's
@@ -78,7 +79,7 @@ pub enum ClusterError {
     /// Not all running nodes could be compared. Contains the reason.
     #[error("the nodes could not be compared: {0}")]
     NotCompared(String),
-    /// The cluster has waited for this in vain.
+    /// A wait timed out. Contains what the cluster was waiting for.
     #[error("waited a minute for {0}; do enough nodes run, and can they reach each other?")]
     Timeout(&'static str),
 }
@@ -210,7 +211,7 @@ impl Cluster {
     }
 
     /// Starts one node, and returns its handle. If it still runs, it is stopped first. Without a
-    /// majority, pass a program that does not wait, such as
+    /// quorum, pass a program that does not wait, such as
     /// `Replicated::<Bank>::start_without_waiting`.
     ///
     /// # Errors
@@ -264,7 +265,7 @@ impl Cluster {
         node.ended().await
     }
 
-    /// Stops all nodes, and waits for their ends.
+    /// Stops all nodes, and waits until they have exited.
     pub async fn stop_all(&mut self) {
         let nodes = std::mem::take(&mut self.running);
         nodes.values().for_each(NodeControl::stop);
@@ -281,7 +282,7 @@ impl Cluster {
         self.network.cut(one, other);
     }
 
-    /// Cuts all links of a node.
+    /// Partitions a node from all other nodes.
     pub fn isolate(&self, id: impl Into<NodeId>) {
         let id = id.into();
         for other in self.configs.keys().filter(|other| **other != id) {
@@ -289,7 +290,7 @@ impl Cluster {
         }
     }
 
-    /// Repairs all links.
+    /// Heals all network partitions.
     pub fn heal(&self) {
         self.network.heal();
     }

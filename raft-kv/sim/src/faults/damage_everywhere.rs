@@ -24,8 +24,8 @@ const HEALS: &str = "L9 damaged nodes repair each other";
 enum Pattern {
     /// Any tenth of each file. No copy of something may be left.
     Anywhere,
-    /// The same, except for the log of one node, and the snapshot and the data files of another.
-    /// The log continues that snapshot.
+    /// Any tenth of each file, except for the log of one node, and the snapshot and the data files
+    /// of another. The log continues that snapshot.
     Sparing { log: usize, snapshot: usize },
     /// The nodes take turns in losing entries and blocks of their common snapshot.
     InTurns,

@@ -25,19 +25,19 @@ pub(crate) struct Cli {
 pub(crate) enum Verb {
     /// Run a node
     ///
-    /// Options can also be set by environment variables or in a TOML file (--config). A flag wins
-    /// over the environment, and the environment over the file. An empty variable counts as unset.
-    /// SIGTERM or Ctrl-C stops the node. SIGHUP loads new certificates at once.
+    /// Options can also be set by environment variables or in a TOML file (--config). Flags
+    /// override the environment, which overrides the file. An empty variable counts as unset.
+    /// SIGTERM or Ctrl-C stops the node. SIGHUP reloads the certificates immediately.
     ///
-    /// Exit status: 0 stopped; 2 wrong options; 3 data directory beyond repair, in use, not
-    /// writable, of another node, or halted after a split brain; 1 other error.
+    /// Exit status: 0 stopped; 2 invalid options; 3 the data directory is beyond repair, in use or
+    /// not writable, belongs to another node, or was halted after a split brain; 1 other error.
     Serve(Flags),
     /// Check the settings of `serve`, and show where each comes from
     ///
-    /// This makes all checks of `serve` that need neither the port nor the data directory, including
-    /// those of the certificates. So it is safe while the node runs.
+    /// Run all checks of `serve` that need neither the port nor the data directory, including the
+    /// certificate checks. This is safe while the node is running.
     CheckConfig(Flags),
-    /// Inspect the log of a stopped node, without changing it
+    /// Inspect the write-ahead log (WAL) of a stopped node, without changing it
     #[command(subcommand)]
     Log(LogVerb),
     /// Create a data directory from a backup, for a new cluster
@@ -47,46 +47,48 @@ pub(crate) enum Verb {
     /// token is used twice.
     ///
     /// The new cluster has its own id, so old nodes cannot join it. But they can still serve
-    /// clients as a second cluster. Keep them from starting, and use --retire.
+    /// clients as a second cluster (split brain). Fence them so that they cannot start, and use
+    /// --retire.
     ///
     /// Exit status: 0 done; 2 wrong usage, no such file, or the directory is not empty; 3 the
-    /// backup is damaged or the directory cannot be written; 1 other error; 128+N stopped by signal
+    /// backup is corrupt or the directory cannot be written; 1 other error; 128+N stopped by signal
     /// N.
     Restore(RestoreFlags),
-    /// Create a backup from stopped nodes, after a majority was lost or damaged
+    /// Create a backup from stopped nodes, for disaster recovery after quorum loss
     ///
-    /// Give every data directory that is left, also damaged ones. Their files complete each other,
-    /// and none is changed. The backup is the state after one log entry, without the keys that
-    /// cannot be read. Lines that start with LOST say what it lacks. Create a new cluster from the
-    /// file with `raft-kv restore`.
+    /// Pass every remaining data directory, even if it is corrupt. The command combines their
+    /// readable parts, and changes none of them. The backup is the state as of one log entry,
+    /// without the keys that cannot be read. Lines that start with LOST say what is missing. Create
+    /// a new cluster from the file with `raft-kv restore`.
     ///
-    /// Run it before you start a damaged node again: a start erases a last write that looks
-    /// incomplete, which this command may be able to correct.
+    /// Run this before you restart a corrupt node. A restart erases a last write that looks
+    /// incomplete, which this command may be able to repair.
     ///
-    /// This is for the key-value store. With SQLite, your own program does it: see "When a majority
-    /// is lost" in the README of raft-sqlite.
+    /// This command recovers only the key-value store. An application with SQLite recovers its own
+    /// data: see the README of raft-sqlite on quorum loss.
     ///
-    /// Exit status: 0 a backup was written, even if it lacks something; 2 wrong usage or only empty
-    /// directories; 3 nothing can be saved, or a directory is in use, of another program or of a
-    /// newer release; 1 other error, such as a full disk; 128+N stopped by signal N.
+    /// Exit status: 0 a backup was written, even if it is incomplete; 2 wrong usage or only empty
+    /// directories; 3 nothing can be saved, or a directory is in use or was written by another
+    /// application or a newer release; 1 other error, such as a full disk; 128+N stopped by signal
+    /// N.
     Recover(RecoverFlags),
-    /// Create a backup from a running etcd
+    /// Migrate from etcd: create a backup from a running etcd cluster
     ///
-    /// Stop all programs that write to etcd first. Keys keep their revisions, and leases their ids.
-    /// Users and roles are copied without their passwords. Create a new cluster from the file with
-    /// `raft-kv restore`. The options and variables for the connection are those of etcdctl.
+    /// Stop all applications that write to etcd first. Keys keep their revisions, and leases their
+    /// ids. Users and roles are copied without their passwords. Create a new cluster from the file
+    /// with `raft-kv restore`. The connection options and environment variables match etcdctl.
     ///
     /// Exit status: 0 done; 2 wrong usage; 3 a key or a lease exceeds a limit; 1 other error; 128+N
     /// stopped by signal N.
     #[cfg(feature = "etcd")]
     FromEtcd(crate::move_etcd::FromEtcdFlags),
-    /// Copy a backup into a running, empty etcd
+    /// Migrate to etcd: copy a backup into a running, empty etcd cluster
     ///
     /// Keys get new revisions, in the order in which they were created. Leases keep their ids. The
-    /// options and variables for the connection are those of etcdctl.
+    /// connection options and environment variables match etcdctl.
     ///
     /// Exit status: 0 done; 2 wrong usage, or etcd has keys or a lower revision; 3 the backup is
-    /// damaged; 1 other error; 128+N stopped by signal N.
+    /// corrupt; 1 other error; 128+N stopped by signal N.
     #[cfg(feature = "etcd")]
     ToEtcd(crate::move_etcd::ToEtcdFlags),
     /// Print a completion script for your shell
@@ -105,7 +107,7 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreFlags {
-    /// Backup from `raft-cli snapshot save`, `etcdctl snapshot save` at one of these nodes,
+    /// Backup from `raft-cli snapshot save`, `etcdctl snapshot save` against a raft-kv node,
     /// `raft-kv recover` or `raft-kv from-etcd`: a file, a pipe, or - for standard input
     #[arg(value_name = "SNAPSHOT")]
     pub(crate) snapshot: PathBuf,
@@ -118,20 +120,20 @@ pub(crate) struct RestoreFlags {
     /// All members of the new cluster, including this node
     #[arg(long, value_name = "ID=HOST:PORT,…")]
     pub(crate) cluster: Addresses,
-    /// Raise the revision by at least N, if the clocks are wrong. It must then exceed all revisions
-    /// since the backup, also those of earlier restores. For a backup that is older than a restore
-    /// by release 0.1.0, use 100000000000000. Use the same N for every node
-    /// [default: continue from the time]
+    /// Raise the revision by at least N; use this if the clocks are wrong. The new revision must
+    /// exceed all revisions used since the backup, including after earlier restores. For a backup
+    /// that predates a restore by release 0.1.0, use 100000000000000. Use the same N for every node
+    /// [default: derive the revision from the time]
     #[arg(long, value_name = "N")]
     pub(crate) revision_jump: Option<u64>,
-    /// Let everyone read and change everything, if the users of the backup have limited rights. Use
-    /// the same option for every node
+    /// Disable authentication in the restored cluster, so that every client can read and change
+    /// everything. Use the same option for every node
     #[arg(long)]
     pub(crate) open_access: bool,
-    /// Halt the nodes of this old cluster when they meet the new one over TLS; they keep their
+    /// Halt the nodes of this old cluster when they meet the new cluster over TLS; they keep their
     /// data. `raft-kv recover` and `raft-cli snapshot verify` print the id. Repeat the option for
-    /// clusters of earlier restores, and use it for every node [default: retire nothing, as for a
-    /// trial]
+    /// clusters from earlier restores, and use it for every node [default: halt no cluster, which
+    /// suits a test restore]
     #[arg(long, value_name = "CLUSTER_ID", value_parser = cluster_id)]
     pub(crate) retire: Vec<ClusterId>,
     /// Print text or one JSON object
@@ -159,19 +161,21 @@ pub(crate) struct RecoverFlags {
 pub(crate) enum LogVerb {
     /// List the entries of a log
     ///
-    /// Values are never shown. Of commands that only your own program can decode, the size and the
-    /// first bytes are shown.
+    /// Values are never shown. For commands that only your application can decode, show the size
+    /// and the first bytes.
     ///
-    /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged or in use.
+    /// Exit status: 0 intact; 2 wrong usage or no log; 3 corrupt or in use.
     Dump(DumpFlags),
-    /// Check all files of a stopped node, and list the damaged ones
+    /// Check all files of a stopped node for corruption
     ///
-    /// An incomplete write at the end of the log is normal after a crash, and the next start
-    /// removes it. Damage to the last writes before a crash looks the same, and counts as intact.
-    /// So does an old copy of the directory. The node gets such writes back from the other voters.
+    /// A torn write at the end of the log is normal after a crash, and the next start removes it.
+    /// Corruption of the last writes before a crash looks the same, so it is reported as intact. An
+    /// old copy of the directory is also reported as intact. The node gets the missing writes back
+    /// from the other voters.
     ///
-    /// Exit status: 0 intact; 2 wrong usage or no log; 3 damaged, in use, not of a node, of a newer
-    /// release, or with a database, which only its own program can check.
+    /// Exit status: 0 intact; 2 wrong usage or no log; 3 the directory is corrupt, is in use, does
+    /// not belong to a node, was written by a newer release, or contains a database, which only its
+    /// own application can check.
     Verify(VerifyFlags),
 }
 
@@ -222,19 +226,19 @@ pub(crate) struct Flags {
     /// Directory for this node's data; created if it does not exist
     #[arg(long, value_name = "DIR", env = "RAFT_KV_DATA_DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Members of a new cluster, including this node; later, the addresses to try when a member
-    /// does not answer at its own
+    /// Initial members for bootstrapping a cluster, including this node. After the bootstrap, these
+    /// are fallback addresses for members that are unreachable
     #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_CLUSTER")]
     pub(crate) cluster: Option<Addresses>,
-    /// With an empty data directory, wait for `raft-cli member add`, and never form a new cluster.
-    /// Ignored once the node has data
+    /// With an empty data directory, wait for `raft-cli member add`, and never bootstrap a new
+    /// cluster. Ignored once the node has data
     #[arg(long, env = "RAFT_KV_JOIN", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) join: bool,
-    /// Address for the other members, if it differs from the one this node listens on
+    /// Address to advertise to the other members, if it differs from the listen address
     #[arg(long, value_name = "HOST:PORT", env = "RAFT_KV_ADVERTISE")]
     pub(crate) advertise: Option<String>,
-    /// Further host names under which JSON requests, metrics and the status page are answered, such
-    /// as that of a load balancer
+    /// Additional host names to accept for the JSON API, metrics and the web UI, such as the name
+    /// of a load balancer
     #[arg(long, value_name = "HOST,…", env = "RAFT_KV_HTTP_HOSTS")]
     pub(crate) http_hosts: Option<String>,
     /// Minimum time without a leader before a follower starts an election
@@ -243,41 +247,41 @@ pub(crate) struct Flags {
     /// Interval between heartbeats, at most a third of --election-timeout
     #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = Time(defaults().node.heartbeat))]
     pub(crate) heartbeat: Time,
-    /// Time that a restarted node waits for silent voters, which may know writes that its disk has
-    /// forgotten; 0s turns this protection off [default: 5 times --election-timeout]
+    /// How long a restarted node waits for unreachable voters, which may have writes that its disk
+    /// lost in a rollback; 0s disables this protection [default: 5 times --election-timeout]
     #[arg(long, value_name = "TIME", env = "RAFT_KV_SURVEY_TIMEOUT")]
     pub(crate) survey_timeout: Option<Time>,
-    /// How long a voter has to be silent before a standby replaces it. The next replacement waits
-    /// four times as long. Less than 5m is for tests
+    /// How long a voter must be unreachable before a standby replaces it. The next replacement
+    /// waits four times as long. Use less than 5m only in tests
     #[arg(long, value_name = "TIME", env = "RAFT_KV_REPLACE_AFTER", default_value_t = Time(defaults().node.replace_after))]
     pub(crate) replace_after: Time,
-    /// Readmit a member that returns with an empty data directory, when its old incarnation has been
-    /// silent for this time. Use it on all nodes [default: wait for `raft-cli member add`]
+    /// Readmit a node that returns with an empty data directory, once the member that it replaces
+    /// has been unreachable for this long. Set it on all nodes [default: wait for
+    /// `raft-cli member add`]
     #[arg(long, value_name = "TIME", env = "RAFT_KV_READMIT_AFTER")]
     pub(crate) readmit_after: Option<Time>,
     /// Take a snapshot after this number of log entries
     #[arg(long, value_name = "ENTRIES", env = "RAFT_KV_SNAPSHOT_EVERY", default_value_t = defaults().node.snapshot_every)]
     pub(crate) snapshot_every: u64,
-    /// Take a snapshot after about this size of log entries
+    /// Take a snapshot after about this many bytes of log entries
     #[arg(long, value_name = "SIZE", env = "RAFT_KV_SNAPSHOT_BYTES", default_value_t = Size(defaults().node.snapshot_bytes as u64))]
     pub(crate) snapshot_bytes: Size,
-    /// Limit for the size of all keys and values. Above it, puts are refused, and deletes are
-    /// accepted. 0 for no limit
+    /// Storage quota for all keys and values. Above it, puts are rejected, but deletes still work.
+    /// 0 for no limit
     #[arg(long, value_name = "SIZE", env = "RAFT_KV_STATE_MAX", default_value_t = Size(defaults().state_max))]
     pub(crate) state_max: Size,
-    /// Memory for values of 512 bytes and more. Beyond it, those written longest ago stay only on
-    /// disk
+    /// Memory limit for values of 512 bytes or more. Above it, the least recently written values
+    /// are evicted, and read from disk
     #[arg(long, value_name = "SIZE", env = "RAFT_KV_VALUE_MEMORY", default_value_t = Size(defaults().value_memory))]
     pub(crate) value_memory: Size,
     /// Limit for the disk space of old revisions. Above it, the oldest are discarded even if they
     /// were not compacted. 0 to keep none on disk
     #[arg(long, value_name = "SIZE", env = "RAFT_KV_HISTORY_MAX", default_value_t = Size(defaults().history_max))]
     pub(crate) history_max: Size,
-    /// How often a watch without changes tells its client up to which revision there were none, at
-    /// most 10s
+    /// Interval between progress notifications on an idle watch, at most 10s
     #[arg(long, value_name = "TIME", env = "RAFT_KV_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value_t = Time(defaults().watch_progress_notify_interval))]
     pub(crate) watch_progress_notify_interval: Time,
-    /// Size of each log file; the first ones are smaller
+    /// Size of each segment of the write-ahead log; the first segments are smaller
     #[arg(long, value_name = "SIZE", env = "RAFT_KV_SEGMENT_BYTES", default_value_t = Size(defaults().node.segment_bytes))]
     pub(crate) segment_bytes: Size,
     /// Format of log lines on standard error; RUST_LOG sets the level
@@ -288,25 +292,26 @@ pub(crate) struct Flags {
         default_value = "text"
     )]
     pub(crate) log_format: LogFormat,
-    /// File to which JSON lines are appended that say who has changed users, rights, members and
-    /// leadership
+    /// Append an audit log to this file, as JSON lines that record who changed users, permissions,
+    /// membership and leadership
     #[arg(long, value_name = "FILE", env = "RAFT_KV_AUDIT_LOG")]
     pub(crate) audit_log: Option<PathBuf>,
-    /// Also record who has changed which key, without values. This slows down writes
+    /// Also record key changes in the audit log, without values. This slows down writes
     #[arg(long, env = "RAFT_KV_AUDIT_KEYS", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) audit_keys: bool,
-    /// Directory with ca.crt, tls.crt and tls.key. With it, all connections use TLS
+    /// Enable mutual TLS, with ca.crt, tls.crt and tls.key in this directory. All connections then
+    /// use TLS
     #[arg(long, value_name = "DIR", env = "RAFT_KV_TLS_DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
-    /// Accept connections without TLS, too, while a running cluster changes to TLS
+    /// Also accept plaintext connections, while a running cluster migrates to TLS
     #[arg(long, env = "RAFT_KV_TLS_MIGRATE", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) tls_migrate: bool,
-    /// Let the common name of a client's certificate name its user, as in etcd. It never makes a
-    /// node or an administrator
+    /// Use the common name (CN) of a client certificate as the user name, as in etcd. A common name
+    /// never authenticates a node or an administrator
     #[arg(long, env = "RAFT_KV_COMMON_NAME_USERS", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) common_name_users: bool,
-    /// Let everyone who reaches the port read and change everything. Needed to listen on an address
-    /// of the network without --tls-dir
+    /// Let everyone who reaches the port read and change everything. Required to listen on a
+    /// non-loopback address without --tls-dir
     #[arg(long, env = "RAFT_KV_INSECURE", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) insecure: bool,
     /// Connect to nodes at these addresses instead of their own; for tests

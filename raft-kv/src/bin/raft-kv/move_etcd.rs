@@ -31,10 +31,10 @@ pub(crate) struct FromEtcdFlags {
     /// Replace an existing file
     #[arg(long)]
     force: bool,
-    /// Go on if clients write to etcd meanwhile; the backup lacks these writes
+    /// Continue even if clients write to etcd meanwhile; the backup will lack these writes
     #[arg(long)]
     allow_writes: bool,
-    /// Copy no users and roles; everybody with a certificate may then use all keys
+    /// Do not copy users and roles; every client with a valid certificate can then access all keys
     #[arg(long)]
     without_users: bool,
 }
@@ -46,7 +46,8 @@ pub(crate) struct ToEtcdFlags {
     snapshot: PathBuf,
     #[command(flatten)]
     etcd: EtcdFlags,
-    /// Go on if etcd has a lower revision than the backup; not for Kubernetes or fencing tokens
+    /// Continue even if etcd has a lower revision than the backup; unsafe with Kubernetes or
+    /// fencing tokens
     #[arg(long)]
     allow_lower_revisions: bool,
 }
@@ -57,7 +58,7 @@ struct EtcdFlags {
     /// Client URLs of members, such as `https://10.0.0.1:2379`, separated by commas; the first that
     /// answers is used [default: --endpoints, or 127.0.0.1:2379]
     urls: Option<String>,
-    /// The same as URLS
+    /// Alternative to the argument URLS
     #[arg(
         long,
         value_name = "URLS",
@@ -71,16 +72,18 @@ struct EtcdFlags {
     /// Client certificate for etcd
     #[arg(long, value_name = "FILE", env = "ETCDCTL_CERT", requires = "key")]
     cert: Option<PathBuf>,
-    /// Key of the client certificate
+    /// Private key of the client certificate
     #[arg(long, value_name = "FILE", env = "ETCDCTL_KEY", requires = "cert")]
     key: Option<PathBuf>,
     /// Accept any certificate. An attacker in the network can then read and change all data
     #[arg(long, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     insecure_skip_tls_verify: Option<bool>,
-    /// With false, use TLS for URLs without a scheme, as the four options before do
+    /// Set to false to use TLS for URLs without a scheme; implied by --cacert, --cert, --key and
+    /// --insecure-skip-tls-verify
     #[arg(long, env = "ETCDCTL_INSECURE_TRANSPORT", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     insecure_transport: Option<bool>,
-    /// User of etcd. Prefer the variable, because other users of the machine can see arguments
+    /// User name for etcd. Prefer the environment variable, because other users of the machine can
+    /// see arguments
     #[arg(
         long,
         value_name = "NAME[:PASSWORD]",
@@ -88,10 +91,10 @@ struct EtcdFlags {
         hide_env_values = true
     )]
     user: Option<String>,
-    /// Password of the user. Prefer the variable
+    /// Password of the user. Prefer the environment variable
     #[arg(long, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     password: Option<String>,
-    /// Token to send instead of a user. Prefer the variable
+    /// JWT to authenticate with instead of a user name. Prefer the environment variable
     #[arg(
         long,
         value_name = "TOKEN",
@@ -99,10 +102,10 @@ struct EtcdFlags {
         hide_env_values = true
     )]
     auth_jwt_token: Option<String>,
-    /// Wait longer than 10s for each member
+    /// Connection timeout for each member [default and minimum: 10s]
     #[arg(long, value_name = "TIME", env = "ETCDCTL_DIAL_TIMEOUT", value_parser = go_duration)]
     dial_timeout: Option<Duration>,
-    /// Wait longer than 2m for each request
+    /// Timeout for each request [default and minimum: 2m]
     #[arg(long, value_name = "TIME", env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = go_duration)]
     command_timeout: Option<Duration>,
     /// Not supported

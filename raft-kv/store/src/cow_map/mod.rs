@@ -222,7 +222,7 @@ impl<'a, T: Keyed + Clone> Iter<'a, T> {
         items
     }
 
-    /// The same items, grouped by their leaves.
+    /// The items of this iterator, grouped by their leaves.
     fn leaves(mut self) -> impl Iterator<Item = &'a [T]> {
         std::iter::repeat_with(move || self.next_leaf()).take_while(|items| !items.is_empty())
     }

@@ -64,7 +64,7 @@ impl KeyChange {
             .finish()
     }
 
-    /// The same change after a compaction at its revision.
+    /// Returns what remains of this change after a compaction at its revision.
     #[must_use]
     pub fn compacted(&self) -> Self {
         Self {

@@ -49,7 +49,7 @@ pub(super) fn open_runs(first: Revision) -> OpenRuns {
     [OpenRun { first, changes: 0 }; 2]
 }
 
-/// The same runs without their sorted keys, whose items may have been discarded from the history.
+/// Copies the runs without their sorted keys, whose items may have been discarded from the history.
 pub(super) fn unsorted(runs: &Runs) -> Runs {
     runs.each_ref()
         .map(|run| run.as_ref().map(|run| Run::until(run.end)))

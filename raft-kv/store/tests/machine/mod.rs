@@ -98,7 +98,7 @@ impl Client {
         }
     }
 
-    /// The same client, for another machine in the same state.
+    /// Copies this client for another machine in the same state.
     pub(crate) fn of(&self, machine: Machine) -> Self {
         Self { machine, ..*self }
     }

@@ -36,8 +36,8 @@ use session::{Input, Session};
 const READY_WITHIN: Duration = Duration::from_secs(60);
 /// How long nodes may take to stop.
 const STOP_WITHIN: Duration = Duration::from_secs(5);
-/// The same with `--slow`. The leader would try to transfer leadership for 6 s, although all nodes
-/// stop.
+/// How long nodes may take to stop with `--slow`. The leader would try to transfer leadership for 6
+/// s, although all nodes stop.
 const SLOW_STOP_WITHIN: Duration = Duration::from_secs(1);
 /// How long a message takes with `--slow`.
 const SLOW_MESSAGE: Duration = Duration::from_millis(300);

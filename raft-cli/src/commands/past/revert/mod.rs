@@ -28,25 +28,25 @@ use crate::values::revision;
 /// How many keys of each action the preview lists at a terminal, without --dry-run.
 const LISTED_MAX: u64 = 10;
 
-/// Undo a mistake: bring keys back as they were at an earlier revision
+/// Undo changes: roll keys back to an earlier revision
 ///
 /// Create the keys that were deleted since, restore changed values, and delete keys that are new.
 /// Find the revision of the mistake with `history`, and give the one before it to --to. A revert is
 /// an ordinary write, so it can be undone too, unless it is too large for the history.
 ///
-/// Show the changes first, and ask. If somebody changes the keys after this preview, exit with
-/// status 4. If the revision is compacted, exit with status 8. Skip keys that had a lease at that
-/// revision, and new keys with a lease, so that no lock comes back or is taken away. If KEY is
+/// Show a preview, and ask for confirmation. If another client changes the keys after the preview,
+/// exit with status 4. If the revision is compacted, exit with status 8. Skip keys that had a lease
+/// at that revision, and new keys with a lease, so that no lock is recreated or released. If KEY is
 /// such a key, exit with status 9.
 ///
-/// Up to 10,000 changed keys and 1.5 MiB are written atomically. More take several transactions,
-/// and the preview says so. If these are interrupted, revert to the same revision again.
+/// Up to 10,000 changed keys and 1.5 MiB are written atomically. A larger revert takes several
+/// transactions, and the preview says so. If it is interrupted, revert to the same revision again.
 #[derive(Args, Debug)]
 #[command(aliases = ["undo", "rollback"], after_help = "\
 Example:
   raft-cli history --prefix app/ --summary    shows that revision 17 deleted the keys
   raft-cli revert --prefix app/ --to 16       brings them back
-  raft-cli revert config --to 16 --yes        one key, without a question
+  raft-cli revert config --to 16 --yes        one key, without confirmation
 
 To bring back only the deleted keys, and keep all later writes:
   raft-cli export --prefix app/ --rev 16 | raft-cli import --skip-existing")]
@@ -56,13 +56,13 @@ pub(crate) struct RevertArgs {
     /// Go back to the state right after this revision; `history` lists them
     #[arg(long, alias = "rev", value_name = "REVISION", value_parser = revision)]
     to: Revision,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
     /// List all changes, but do not make them
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Fail if the keys have changed after this revision, such as that of a dry run
+    /// Fail if the keys have changed after this revision, such as the revision of a dry run
     #[arg(long, value_name = "REVISION", value_parser = revision)]
     if_unchanged_since: Option<Revision>,
 }

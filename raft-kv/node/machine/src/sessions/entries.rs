@@ -106,8 +106,8 @@ impl SessionTable {
         whole_hash(self.applied, self.hash(), state)
     }
 
-    /// The same for comparing members. Equal replies may have different bytes, and were compared as
-    /// outputs.
+    /// Like [`hash_with`](Self::hash_with), but without the cached replies, for comparing members.
+    /// Equal replies may have different bytes, and were compared as outputs.
     #[must_use]
     pub fn hash_without_replies(&self, state: u64) -> u64 {
         whole_hash(self.applied, self.session_hash.value(), state)

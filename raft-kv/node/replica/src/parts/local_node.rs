@@ -130,7 +130,7 @@ impl LocalNode {
         self.raft().expect("the cluster is formed")
     }
 
-    /// The same for passing an event, in code that never runs after the node has stopped.
+    /// The mutable core, for passing an event, in code that never runs after the node has stopped.
     pub(crate) fn core_mut(&mut self) -> &mut Raft {
         self.raft_mut()
             .expect("the cluster is formed, and the node has not stopped")

@@ -16,7 +16,8 @@ pub struct MemberContext {
     pub address: String,
     /// Whether it may replace a dead voter. Only counts for a learner.
     pub standby: bool,
-    /// The same for all members, except that a new member has none.
+    /// The times during which the leader replaces no voter. All members have the same value, except
+    /// that a new member has none.
     pub countdown: Countdown,
 }
 

@@ -49,7 +49,7 @@ pub(super) struct Problems {
     /// Why the node of an unstarted member is refused.
     cannot_join: Option<String>,
     state_size: StateSize,
-    /// The same for the user who has used most of its share.
+    /// Like `state_size`, for the user who has used most of its share.
     share_size: StateSize,
     /// Members whose data contradicts that of this node, the problem, and when it was last seen.
     contradictions: BTreeMap<MemberId, (String, u64)>,

@@ -408,7 +408,8 @@ impl Peers {
         Some(FoundNode::of(&status.connected.as_ref()?.hello))
     }
 
-    /// The same, but only if the connection leads to this address, or to its override.
+    /// Like [`found`](Self::found), but only if the connection leads to this address, or to its
+    /// override.
     pub(crate) fn found_at(&self, node: NodeId, address: &str) -> Option<FoundNode> {
         let address = self.dialer.routes.override_of(node).unwrap_or(address);
         let status = self.peers.get(&node)?.status();

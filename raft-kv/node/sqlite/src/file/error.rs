@@ -12,7 +12,7 @@ use crate::failure::Failure;
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum FileError {
-    /// The database contains something that a cluster cannot have.
+    /// The database contains something that a cluster cannot replicate.
     #[error("{} cannot be replicated; change the following in a copy of it, and restore that:{}", path.display(), lines(refusals))]
     Refused {
         /// The source.
@@ -20,7 +20,7 @@ pub enum FileError {
         /// The objects to change. The rows are checked only once the schema has passed.
         refusals: Vec<Refusal>,
     },
-    /// The database is damaged or incomplete.
+    /// The database is corrupt or incomplete.
     #[error("{} is not intact: {why}; use another copy. Or open a copy with sqlite3: `REINDEX` repairs an index, and `.recover` saves what is left of the tables", path.display())]
     Damaged {
         /// The source.
@@ -55,11 +55,11 @@ pub enum FileError {
     Restore(Box<RestoreError>),
 }
 
-/// A table, index, view or trigger that a cluster cannot have.
+/// A table, index, view or trigger that a cluster cannot replicate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Refusal {
-    /// Its name.
+    /// The name of the table, index, view or trigger.
     pub name: String,
     /// The reason.
     pub why: String,

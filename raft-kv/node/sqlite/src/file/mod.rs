@@ -47,12 +47,13 @@ pub struct Source {
     migrations: Vec<String>,
 }
 
-/// What an exported file contains. Its text says which writes it may lack.
+/// What an exported file contains. Its `Display` output says which writes it may lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Exported {
     /// The file has the writes up to this log entry, and no later ones. Of several nodes of a
-    /// cluster, the one with the highest index has the most. None if the source is of no node.
+    /// cluster, the one with the highest index has the most writes. `None` if the source did not
+    /// come from a node.
     pub last: Option<LogId>,
     /// The size of the file.
     pub bytes: u64,
@@ -80,7 +81,7 @@ impl Source {
         }
     }
 
-    /// Passes the functions and collations of the program, if the schema uses them.
+    /// Passes the user-defined functions and collations, if the schema uses them.
     #[must_use]
     pub fn extensions(self, extensions: Extensions) -> Self {
         Self { extensions, ..self }
@@ -98,9 +99,9 @@ impl Source {
 
     /// Creates the data directory of one node of a new cluster. It must not exist, or be empty.
     ///
-    /// Call this for every node in [`NodeConfig::cluster`], in the same program and with the same
-    /// source and settings. Otherwise, the nodes form no cluster. The cluster has a new identity, so
-    /// it refuses the members and requests of any earlier one.
+    /// Call this for every node in [`NodeConfig::cluster`], with the same build and with the same
+    /// source and settings. Otherwise, the nodes form no cluster. The cluster has a new identity,
+    /// so it rejects the members and requests of any earlier one.
     ///
     /// # Errors
     /// See [`FileError`]. If the source is the reason, the data directory stays as it was.
@@ -129,7 +130,7 @@ impl Source {
     /// even if they were acknowledged or are in the node's log.
     ///
     /// # Errors
-    /// See [`FileError`]. Then there is no file.
+    /// See [`FileError`]. No file is created on failure.
     pub fn export(&self, file: impl AsRef<Path>) -> Result<Exported, FileError> {
         let target = Target::create(file.as_ref())?;
         stack::run(|| finish_export(WorkingCopy::of(self, &target.scratch)?, &target))
