@@ -12,7 +12,7 @@ fn an_admin_manages_users_and_closes_access() {
     let world = World::new(3);
     world.cluster.set_user("admin");
     let cli = |arguments: &[&str]| world.cli(arguments);
-    let open = "open: everyone with a certificate or a token may do everything\n";
+    let open = "open: every client with a certificate or a token has full access\n";
     let shown = cli(&["access", "show"]);
     assert!(
         shown.out.starts_with(open) && shown.out.contains("no users"),
@@ -66,7 +66,7 @@ backend  rw:/app/*  20 %
     ] {
         cli(arguments).exits(status).says(hint);
     }
-    let closed = "closed: users may do only what their grants allow\n";
+    let closed = "closed: authentication is enabled, and permissions are enforced\n";
     cli(&["access", "close"]).ok(closed);
     cli(&["access", "show"]).ok(closed);
 

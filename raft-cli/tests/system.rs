@@ -136,7 +136,7 @@ fn a_check_of_the_files_reports_what_was_read_and_repaired() {
         std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 520).unwrap();
 
         let text = check(&[]);
-        let repaired = format!("1 damaged, 1 repaired\n  repaired: {}", segment.display());
+        let repaired = format!("1 corrupt, 1 repaired\n  repaired: {}", segment.display());
         assert!(text.exits(0).out.contains(&repaired), "{text:?}");
 
         let last = check(&["--last", "-o", "json"]).json().remove(0);

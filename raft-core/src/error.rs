@@ -396,7 +396,7 @@ impl fmt::Display for ChangeError {
         match self {
             Self::NotLeader { leader } => not_leader(f, *leader),
             Self::ReplacesMajority => f.write_str(
-                "this replaces too many voters at once: the others are no majority; replace them one \
+                "this replaces too many voters at once: the others form no quorum; replace them one \
                  after another",
             ),
             Self::Transferring => f.write_str(TRANSFERRING),

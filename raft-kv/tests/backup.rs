@@ -203,14 +203,14 @@ fn a_packed_or_encrypted_backup_is_not_called_damaged() {
     ] {
         let error = error(&[start, &bytes()].concat());
         assert!(
-            error.contains(command) && !error.contains("damaged"),
+            error.contains(command) && !error.contains("corrupt"),
             "{error}"
         );
     }
 
     let mut damaged = bytes();
     damaged[0] = 0x8c;
-    assert!(error(&damaged).contains("damaged"));
+    assert!(error(&damaged).contains("corrupt"));
 }
 
 /// The image has no `/tmp`, and no other way for a file to enter.
@@ -244,7 +244,7 @@ fn a_backup_is_restored_from_standard_input() {
     let nothing = binary::error_of(&restore("-", home.path(), b""));
     assert!(nothing.contains("no backup has arrived"), "{nothing}");
     let cut = binary::error_of(&restore("-", home.path(), &bytes()[..600]));
-    assert!(cut.contains("-: damaged"), "{cut}");
+    assert!(cut.contains("-: corrupt"), "{cut}");
 }
 
 #[test]

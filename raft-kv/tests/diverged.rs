@@ -101,7 +101,7 @@ async fn a_node_with_a_diverged_state_is_found_by_its_hashes() {
         let metric = format!("raft_kv_diverged_members {differing}");
         let is_reported = || {
             get(&address, "/metrics").body.contains(&metric)
-                && get(&address, "/health").body.contains("the members differ")
+                && get(&address, "/health").body.contains("replica divergence")
                 && get(&address, "/readyz").status == ready
         };
         found(async || block_in_place(is_reported).then_some(())).await;

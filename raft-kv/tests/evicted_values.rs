@@ -276,7 +276,7 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
     // With memory for all values, a start finds the damage.
     nodes.start_all(loading).await;
     evict(&client).await;
-    let lost = "the value of \"k00\" is damaged, and no node that answers has a copy";
+    let lost = "the value of \"k00\" is corrupt, and no node that answers has a copy";
     for address in nodes.cluster.values() {
         shows(address, lost).await;
     }
@@ -317,7 +317,7 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
             for address in nodes.cluster.values() {
                 shows(
                     address,
-                    "cannot be applied, because it reads the damaged value",
+                    "cannot be applied, because it reads the corrupt value",
                 )
                 .await;
             }
@@ -563,7 +563,7 @@ async fn the_status_in_json_names_a_lost_key_only_while_access_is_open() {
     let admin = Client::connect([&address], options).unwrap();
     crate::access::change(&admin, |access| access.closed = true).await;
 
-    until(async || status().contains("a value is damaged, and no node")).await;
+    until(async || status().contains("a value is corrupt, and no node")).await;
     assert!(!status().contains(&key(0)));
     nodes.stop_all().await;
 }

@@ -192,7 +192,7 @@ async fn verify_and_serve_report_a_flipped_bit() {
     assert_eq!(dump(&stopped.path(), &[]), (Some(3), vec![verdict]));
 
     let place = format!(
-        "{}: damaged at byte {offset}, from index {index} on: ",
+        "{}: corrupt at byte {offset}, from index {index} on: ",
         segment.display()
     );
     refused(&["log", "verify", &stopped.dir()], 3, &[&place]);

@@ -421,7 +421,7 @@ fn an_unusable_data_directory_causes_exit_status_3() {
         files.push((file.path(), bytes));
     }
     assert!(damaged > 50);
-    refused_with(&arguments, 3, &["damaged"]);
+    refused_with(&arguments, 3, &["corrupt"]);
     for (path, bytes) in files {
         assert!(fs::read(&path).unwrap() == bytes, "{path:?} was changed");
     }

@@ -183,7 +183,7 @@ pub enum Damage {
     #[error("the file is missing, but the log continues from this snapshot")]
     SnapshotMissing,
     /// The newest marked snapshot is corrupt.
-    #[error("the snapshot that the log continues from is damaged: {0}")]
+    #[error("the snapshot that the log continues from is corrupt: {0}")]
     Snapshot(SnapshotDamage),
     /// A snapshot file is valid, but is not the one that the log has marked for its index.
     #[error("this record marks another snapshot than the file in the directory")]
@@ -455,8 +455,8 @@ impl std::fmt::Display for Location<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Location(what, _) if what.is_missing_file() => f.write_str("missing"),
-            Location(what, _) if what.affects_whole_file() => f.write_str("damaged"),
-            Location(_, offset) => write!(f, "damaged at byte {offset}"),
+            Location(what, _) if what.affects_whole_file() => f.write_str("corrupt"),
+            Location(_, offset) => write!(f, "corrupt at byte {offset}"),
         }
     }
 }

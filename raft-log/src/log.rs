@@ -115,7 +115,7 @@ impl<F: Files> Log<F> {
             let below = self.superblock.facts.damaged_below;
             // A remaining file only takes space.
             if let Err(error) = remove_damaged_files(&self.files, &self.dir, below) {
-                tracing::warn!(%error, "cannot remove the damaged files before the next start");
+                tracing::warn!(%error, "cannot remove the corrupt files before the next start");
             }
         }
         Ok(())

@@ -34,10 +34,10 @@
 //! | 8 | 4 | version: 2 |
 //! | 12 | 4 | `crc(crc(0, bytes 0..12), bytes 16..512)` |
 //!
-//! These three fields keep their places in all versions, so that a block of another version can be
-//! distinguished from a damaged one. A block *verifies* if it has 512 bytes, the magic and the CRC
+//! These three fields keep their offsets in all versions, so that a block of another version can be
+//! distinguished from a corrupt one. A block *verifies* if it has 512 bytes, the magic and the CRC
 //! are right, and the version is known. If the magic and the CRC are right but the version is not
-//! known, the block is not damaged, but of an *unknown version*. Unused bytes are written as zero.
+//! known, the block is not corrupt, but of an *unknown version*. Unused bytes are written as zero.
 //! Readers ignore them, except in the CRC.
 //!
 //! Indexes, boot numbers, segment numbers and sequences are below 2^63. A block or record with a
@@ -123,9 +123,9 @@
 //! | 40 | 8 | term |
 //! | 48 | … | payload |
 //!
-//! `seed = salt XOR byte of the record in its file`. A record therefore verifies only in its place:
-//! not in another log, another segment, an earlier epoch of the same segment number, or at another
-//! byte. A payload verifies only with its own header.
+//! `seed = salt XOR byte of the record in its file`. A record therefore verifies only at its
+//! position: not in another log, another segment, an earlier epoch of the same segment number, or
+//! at another byte. A payload verifies only with its own header.
 //!
 //! An entry has flag 2 if the entry before it has another term, also if that one is compacted.
 //! Bytes 24 to 31 then contain that term (0 before entry 1), and the segment of the watermark is
@@ -135,7 +135,7 @@
 //! most 65536 + 80 bytes. A record never crosses the end of its segment. (The segment header may
 //! allow more than fits into the segment.)
 //!
-//! A record *verifies* in its place if its type is one of those below, no flag except 1 and 2 is
+//! A record *verifies* at its position if its type is one of those below, no flag except 1 and 2 is
 //! set, byte 19 is 0, its index is below 2^63, `header_crc` is right, its payload is at most as
 //! long as the larger of both limits and ends within the segment, and `body_crc` is right. With
 //! flag 2, it must be an entry, and the term before must be lower than its own. The chain is
@@ -211,7 +211,7 @@
 //!   file. Write the checkpoint; `fdatasync`. Write the superblock with last segment = N+1
 //!   twice, each time with `fdatasync`. Only then write a batch to N+1. If the batch is larger than
 //!   a segment, the file that was prepared as N+1 is renamed to N+2, to be recycled under that
-//!   number. A new file N+1 is created, large enough for the batch alone. If there is no room for
+//!   number. A new file N+1 is created, large enough for the batch alone. If there is no space for
 //!   it, the prepared file gets its old name back.
 //! - **Idle**: after the `fdatasync` of the last batch, write the superblock with watermark = the
 //!   end of the log; `fdatasync`.
@@ -243,40 +243,40 @@
 //!
 //! # Recovery
 //!
-//! 1. Read the superblock. If a copy has an unknown version, refuse the log, whatever the other
+//! 1. Read the superblock. If a copy has an unknown version, reject the log, whatever the other
 //!    copy says: the unknown one may be newer. Else use the copy that verifies, or the one with the
-//!    higher sequence if both do. If none verifies: *damaged*.
+//!    higher sequence if both do. If none verifies: *corrupt*.
 //! 2. Discard segments above the last one in use. But if the checkpoint of such a segment verifies
-//!    and the next record chains to it, the superblock is older than the log: *damaged*.
+//!    and the next record chains to it, the superblock is older than the log: *corrupt*.
 //! 3. Check each segment from the first to the last in use. The file must exist and have the length
 //!    that its header states. The header must verify, with the right number and identity. Else:
-//!    *damaged*.
-//! 4. Its checkpoint must verify. Else: *damaged*.
+//!    *corrupt*.
+//! 4. Its checkpoint must verify. Else: *corrupt*.
 //!    - **The first segment**: the checkpoint is the starting state, with its boot number. Entries
 //!      up to its last index are assumed to be compacted. At the end, this must agree with the
 //!      newest of checkpoint, compaction record and mark that replaces the log: the last compacted
-//!      entry must have the index and the term that this record states. Else: *damaged*.
+//!      entry must have the index and the term that this record states. Else: *corrupt*.
 //!      Truncations may lower the index of the last compacted entry meanwhile, even below the real
 //!      one. Its term is then unknown and not compared.
 //!    - **Every other segment**: the checkpoint must agree with the previous segment: chain,
 //!      watermark = the end of its last complete batch, last entry (its term only if it is known),
-//!      last compacted entry, snapshot, metadata. Else: *damaged*, in the previous segment if the
+//!      last compacted entry, snapshot, metadata. Else: *corrupt*, in the previous segment if the
 //!      watermark is beyond what verified there. Its boot number counts if it is the highest.
 //! 5. Follow the records while they verify and chain. Apply them batch by batch, at the
 //!    end-of-batch flag. Ignore a batch that is incomplete at the end of its segment. A record that
-//!    verifies and chains but is not allowed in its place is *damage*, even within an incomplete
-//!    batch. This applies to:
+//!    verifies and chains but is not allowed at its position is *corruption*, even within an
+//!    incomplete batch. This applies to:
 //!    - a checkpoint that is not the first record;
 //!    - an entry whose index is not the next, or whose term is 0 or decreases;
 //!    - a truncation from an index above the next, or of entries that a snapshot covers;
 //!    - a compaction or a mark against the rules above;
 //!    - a boot number that decreases. An equal one is allowed: if opening the log began the
 //!      segment, its checkpoint already has the new boot number.
-//! 6. In the last segment, continue the search after the place where the chain ended. Look at every
-//!    multiple of 8 for records that verify by themselves, whatever their chain. After such a
+//! 6. In the last segment, continue the search after the position where the chain ended. Look at
+//!    every multiple of 8 for records that verify by themselves, whatever their chain. After such a
 //!    record, continue at its aligned end. Let W be the highest watermark in any of these, in all
 //!    records of the chain, and in the superblock. Let E be the end of the last complete batch.
-//!    - **E < W**: something durable does not verify: *damaged*, at the place where the chain
+//!    - **E < W**: something durable does not verify: *corrupt*, at the position where the chain
 //!      ended. Do not change any file.
 //!    - **E ≥ W**: everything after E counts as an incomplete write, or (in a recycled segment)
 //!      as an earlier use of the file. Trim it. Report this if there is a sign of such a write: a
@@ -287,22 +287,22 @@
 //!    its alignment), or the last non-zero byte that counts as a sign. If only the zeros of the
 //!    very last write did not reach the disk, the old bytes in their place are reported too.
 //!
-//!    There are two exceptions, in which no crash explains the sign, so it is *damage*:
+//!    There are two exceptions, in which no crash explains the sign, so it is *corruption*:
 //!    - One copy of the superblock does not verify.
 //!    - The file of the marked snapshot is gone, and a newer one exists. Only a durable mark lets
 //!      the log remove a snapshot, so that mark was in the lost batch.
-//! 7. A boot record with a higher number than the superblock is *damage*, unless one copy of the
-//!    superblock does not verify. That copy may have been the newer one.
+//! 7. A boot record with a higher number than the superblock is *corruption*, unless one copy of
+//!    the superblock does not verify. That copy may have been the newer one.
 //!
 //! It follows which durable data can be mistaken for an incomplete write. Every record after a
 //! batch has a watermark at or above the end of the batch. After the last batch there is no such
-//! record. Damage in one place therefore has these results:
+//! record. Corruption in one place therefore has these results:
 //!
 //! - Within the last batch: it may look like an incomplete write.
-//! - Within an earlier batch, when any later record still verifies: *damaged*.
+//! - Within an earlier batch, when any later record still verifies: *corrupt*.
 //! - From within a batch K to the end of the log, so that no record after K verifies: W is at most
 //!   the start of K, and K and everything after it are trimmed. If the last batches are short, one
-//!   damaged sector or page can affect several. K is always in the last segment, because the
+//!   corrupt sector or page can affect several. K is always in the last segment, because the
 //!   superblock names that segment and its checkpoint must verify.
 //!
 //! The watermark of the superblock limits both cases: nothing before it is mistaken for an
@@ -313,7 +313,7 @@
 //!
 //! A repair reads every record that verifies, in order, from the first segment in use on, whatever
 //! the length of its file. It skips segments after the last one in use that have only a checkpoint.
-//! If a header is damaged or misplaced, it tries epochs until a record verifies: up to 1024 below
+//! If a header is corrupt or misplaced, it tries epochs until a record verifies: up to 1024 below
 //! and above the boot number of the superblock, or else the epoch of the newest valid header. A
 //! record that does not chain follows a *gap*. After a gap, the last entry and the metadata are
 //! unknown until a record states them again.
@@ -354,7 +354,7 @@
 //! The new log begins with a segment M above all old ones, and a boot number that is 2 above all
 //! readable ones. The order of writes:
 //!
-//! 1. Create `superblock.repair-M`; sync the directory. While it exists, the log is *damaged*, and
+//! 1. Create `superblock.repair-M`; sync the directory. While it exists, the log is *corrupt*, and
 //!    a new repair first removes the segments from M on.
 //! 2. Write the new log, with this file as its superblock.
 //! 3. Append `.damaged` to the names of all other finished snapshots, or `.2.damaged` and so on if
@@ -366,7 +366,7 @@
 //!
 //! # Versions
 //!
-//! The superblock and each segment have a version. A reader refuses a version that it does not
+//! The superblock and each segment have a version. A reader rejects a version that it does not
 //! know, with an error that says so. Every change of the meaning of a byte needs a new version, and
-//! so does a new record type. A build reads all versions from 2 on. When it refuses a log, it
+//! so does a new record type. A build reads all versions from 2 on. When it rejects a log, it
 //! changes no file.

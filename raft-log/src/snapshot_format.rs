@@ -44,8 +44,8 @@
 //! | 32 | 4 | bytes of metadata at the start of the payload, at most 2²⁰ |
 //! | 36 | 476 | 0 |
 //!
-//! Magic, version and CRC keep their places in all versions, so that a file of a later version can
-//! be distinguished from a damaged one.
+//! Magic, version and CRC keep their offsets in all versions, so that a file of a later version can
+//! be distinguished from a corrupt one.
 //!
 //! ## Block
 //!
@@ -106,7 +106,7 @@
 //! of the snapshot, all records **stay**. Else the snapshot is ahead of the log, or the log has
 //! another history at its index. Then **all records are removed**, and the log continues with index
 //! + 1. (The writer states which of the two it expects. A snapshot of the log's own records that
-//! would replace the log is refused.)
+//! would replace the log is rejected.)
 //!
 //! A mark is never older than the newest mark or the last compaction. Later truncations never
 //! remove records that the snapshot covers, and later compactions remove only those.
@@ -116,7 +116,7 @@
 //! After recovery of the log itself:
 //!
 //! 1. The snapshot of the newest mark must exist, with the right length, a header that verifies,
-//!    and a footer with the right checksum. Else *damaged*. (The blocks are verified when they are
+//!    and a footer with the right checksum. Else *corrupt*. (The blocks are verified when they are
 //!    read.)
 //! 2. Temporary files are removed.
 //! 3. A crash may have prevented the mark of a finished file with a higher index than the newest
@@ -132,7 +132,7 @@
 //!
 //! # Versions
 //!
-//! The header contains the version. A reader refuses a version that it does not know, with an error
+//! The header contains the version. A reader rejects a version that it does not know, with an error
 //! that says so. Every change of the bytes for a given payload needs a new version, for example
 //! compression. A build reads all versions from 1 on, and writes the newest one that all nodes it
 //! sends to can read. The tests keep golden bytes of every version. The payload has its own

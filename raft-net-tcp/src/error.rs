@@ -55,11 +55,11 @@ pub enum CloseReason {
         after: Duration,
     },
     /// The header of a frame is corrupt.
-    #[error("a frame header arrived damaged (checksum)")]
+    #[error("a frame header has a wrong checksum")]
     HeaderChecksum,
     /// The body of a frame is corrupt.
     #[error(
-        "the body of a frame of kind {kind:#04x}, {body_bytes} bytes, arrived damaged (checksum)"
+        "the body of a frame of kind {kind:#04x}, {body_bytes} bytes, is corrupt (wrong checksum)"
     )]
     BodyChecksum {
         /// The kind of the frame.
@@ -68,7 +68,7 @@ pub enum CloseReason {
         body_bytes: u32,
     },
     /// A frame is larger than the limit. No memory was allocated for it.
-    #[error("a frame of kind {kind:#04x} claims {body_bytes} bytes, and at most {max} are taken")]
+    #[error("a frame of kind {kind:#04x} claims {body_bytes} bytes, and at most {max} are allowed")]
     FrameTooLarge {
         /// The kind of the frame.
         kind: u8,

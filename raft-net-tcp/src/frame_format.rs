@@ -9,9 +9,9 @@
 //! # A connection
 //!
 //! 1. The dialer connects, and sends the *preamble* and a HELLO frame. Then it waits.
-//! 2. The acceptor answers with the preamble and a HELLO or CLOSE frame. After HELLO the connection
-//!    is open, and after CLOSE it is over.
-//! 3. The dialer checks the answer. If it refuses the connection, it sends CLOSE.
+//! 2. The acceptor responds with the preamble and a HELLO or CLOSE frame. After HELLO the
+//!    connection is open, and after CLOSE it is over.
+//! 3. The dialer checks the response. If it rejects the connection, it sends CLOSE.
 //! 4. Both sides send frames at any time. A side that has sent nothing for a while sends PING.
 //! 5. The side that ends the connection sends CLOSE as the last frame and closes its writing half.
 //!    It continues reading until the other side has closed too, for at most one second. (Closing a
@@ -40,10 +40,10 @@
 //! | `A` to `Z` | HTTP |
 //! | `0x16` | TLS 1.3. Inside it, ALPN decides: "raft-kv/1" is for frames, everything else is HTTP |
 //!
-//! A node with certificates refuses the first two, and a node without certificates refuses the
+//! A node with certificates rejects the first two, and a node without certificates rejects the
 //! last. Both say so in words: in a CLOSE frame, which a dialer with TLS recognizes by its first
-//! byte, or in an HTTP answer with status 400. While access is closed, no node accepts frames
-//! without TLS.
+//! byte, or in an HTTP response with status 400. While authentication is enabled, no node accepts
+//! frames without TLS.
 //!
 //! With TLS, the dialer asks for the server name `2.node.raft-kv.internal` if it wants node 2, and
 //! for `node.raft-kv.internal` if it accepts any node. The acceptor closes the connection if the
@@ -66,8 +66,8 @@
 //! first failure. It allocates nothing for *n* before the check, and afterwards at most twice the
 //! size of what has arrived, or 64 KiB.
 //!
-//! An answer repeats the request id of its request. A frame that is neither a request nor an answer
-//! may have any id.
+//! A response repeats the request id of its request. A frame that is neither a request nor a
+//! response may have any id.
 //!
 //! Kinds `0x00` to `0xEF` belong to the caller. The other kinds are:
 //!
@@ -75,7 +75,7 @@
 //! |---|---|---|
 //! | `0xF0` | HELLO | see below; only as the first frame |
 //! | `0xF1` | CLOSE | see below; the last frame |
-//! | `0xF2` | PING | empty; asks for no answer |
+//! | `0xF2` | PING | empty; asks for no response |
 //!
 //! Their request id is 0 and is ignored. Their bodies have at most 4676 bytes. A receiver closes
 //! the connection at any other kind from `0xF0` on.
@@ -98,13 +98,13 @@
 //! | 60 | 4 | milliseconds of silence after which it closes the connection |
 //! | 64 | 4 | reserved, zero; ignored |
 //! | 68 | *a* | application blob: opaque |
-//! | 68+*a* | any | ignored: room for later versions |
+//! | 68+*a* | any | ignored: reserved for later versions |
 //!
 //! - The dialer chooses the role, and the acceptor repeats it. It determines limits and timeouts.
 //! - The connection uses the lower of the two newest versions. If one side does not support it, the
-//!   connection is refused.
+//!   connection is rejected.
 //! - A dialer can name the node that it expects. If another node answers, both the acceptor and the
-//!   dialer refuse.
+//!   dialer reject the connection.
 //! - Neither side sends a larger body than the other side accepts.
 //! - Each side sends at least three frames within the silence limit of the other side, PING if
 //!   there is nothing else. It may limit them to ten within its own ping interval.
@@ -130,7 +130,7 @@
 //! | 5 | too many connections of the role | role u8 |
 //! | 6 | the first frame was no valid HELLO | |
 //! | 7 | the handshake took too long | |
-//! | 8 | a frame arrived damaged | |
+//! | 8 | a corrupt frame arrived | |
 //! | 9 | a body was too large | our limit u32 |
 //! | 10 | a kind that is not allowed at that point | kind u8 |
 //! | 11 | nothing received for too long | |
@@ -157,7 +157,7 @@
 //! 61646472                                           blob
 //! ```
 //!
-//! An acceptor that supports versions 4 and 5 refuses it:
+//! An acceptor that supports versions 4 and 5 rejects it:
 //!
 //! ```text
 //! 72616674746370 01

@@ -447,7 +447,7 @@ impl fmt::Display for OtherProtocol {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             OtherProtocol::Http => f.write_str("it looks like HTTP"),
-            OtherProtocol::Tls => f.write_str("it looks like TLS, which is not spoken here"),
+            OtherProtocol::Tls => f.write_str("it looks like TLS, which is not enabled here"),
             OtherProtocol::Ssh => f.write_str("it looks like SSH"),
             OtherProtocol::OtherFraming { version } => {
                 write!(
@@ -456,7 +456,7 @@ impl fmt::Display for OtherProtocol {
                     PREAMBLE[7]
                 )
             }
-            OtherProtocol::Unknown => f.write_str("nothing that is known here"),
+            OtherProtocol::Unknown => f.write_str("an unknown protocol"),
         }
     }
 }

@@ -140,7 +140,7 @@ impl Acceptor {
                         silent.task.abort();
                     }
                     self.displaced.fetch_add(1, Ordering::Relaxed);
-                    debug!("too many handshakes are pending; the most silent one was dropped");
+                    debug!("too many handshakes are pending; dropped the longest idle one");
                     return;
                 }
                 silence
@@ -176,7 +176,7 @@ impl Acceptor {
         if logged.refusals <= LOGGED_MAX {
             info!(%remote, %reason, "connection refused");
         } else {
-            debug!(%remote, %reason, "connection refused, like many others");
+            debug!(%remote, %reason, "connection refused (repeated often)");
         }
     }
 }

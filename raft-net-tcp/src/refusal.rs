@@ -118,7 +118,7 @@ impl fmt::Display for Refusal {
             }
             Refusal::BadHello => f.write_str("the first frame was no valid hello"),
             Refusal::HandshakeTimeout => f.write_str("the handshake took too long"),
-            Refusal::Checksum => f.write_str("a frame arrived damaged"),
+            Refusal::Checksum => f.write_str("a corrupt frame arrived"),
             Refusal::FrameTooLarge { max } => write!(f, "a frame was larger than {max} bytes"),
             Refusal::UnexpectedKind { kind } => {
                 write!(f, "a frame of kind {kind:#04x} was not expected")

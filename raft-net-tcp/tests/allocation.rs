@@ -52,7 +52,7 @@ fn four_gibibytes_claimed() {
         let reason = connection.close_reason().unwrap();
         assert_eq!(
             reason.to_string(),
-            "a frame of kind 0x01 claims 4294967295 bytes, and at most 8388608 are taken"
+            "a frame of kind 0x01 claims 4294967295 bytes, and at most 8388608 are allowed"
         );
     });
     assert!(spent.bytes_max < 64 * 1024, "{spent:?}");

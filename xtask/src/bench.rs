@@ -29,7 +29,7 @@ enum Benchmark {
     Log,
     /// The protocol core, compared with raft-rs
     Core,
-    /// Replicated SQLite: inserts compared with hiqlite, a large database, power cuts, full disks
+    /// Replicated SQLite: inserts compared with hiqlite, a large database, power loss, full disks
     Sqlite,
     /// Instructions, allocations and system calls of an operation; fails if they have risen
     Counts,

@@ -148,8 +148,8 @@ impl Checked {
             format!("still reading, so far {read}")
         };
         match check.damaged {
-            0 => format!("{read}; no damage"),
-            damaged => format!("{read}; {damaged} damaged, {} repaired", check.repaired),
+            0 => format!("{read}; no corruption"),
+            damaged => format!("{read}; {damaged} corrupt, {} repaired", check.repaired),
         }
     }
 
@@ -192,7 +192,7 @@ fn failure(nodes: &[Checked], may_be_running: bool) -> Option<Failure> {
             .is_ok_and(|it| it.repaired < it.damaged)
     };
     if let Some(ids) = ids(&is_damaged) {
-        let failure = Failure::new(Exit::Unhealthy, format!("damage is left on {ids}"));
+        let failure = Failure::new(Exit::Unhealthy, format!("corruption remains on {ids}"));
         return Some(failure.hint("`raft-cli status` says what the repair needs"));
     }
 

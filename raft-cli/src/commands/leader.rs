@@ -120,7 +120,7 @@ fn no_leader(overview: &Overview) -> Failure {
     let hint = if overview.forming().next().is_some() && overview.voters().is_none() {
         FORMING_HINT
     } else {
-        "start enough members for a majority and check their network; see `raft-cli status`"
+        "start enough members for a quorum and check their network; see `raft-cli status`"
     };
     let message = format!("{} ({answers})", overview.no_leader());
     Failure::new(Exit::Unavailable, message).hint(hint)

@@ -168,10 +168,10 @@ async fn add(
         if name == ADMIN || access.users.contains_key(name) {
             let message = format!("user {name} already exists");
             return Err(Failure::new(Exit::Refused, message)
-                .hint("change the rights with `raft-cli user allow` and `user deny`"));
+                .hint("change permissions with `raft-cli user allow` and `user deny`"));
         }
         if access.removed.contains(name) {
-            let message = format!("user {name} was removed, and the old certificate would fit");
+            let message = format!("user {name} was removed, and its certificate would work again");
             return Err(Failure::new(Exit::Refused, message).hint("choose another name"));
         }
 
@@ -188,7 +188,7 @@ async fn add(
 
 fn find<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut User, Failure> {
     if name == ADMIN {
-        let message = format!("the user {ADMIN} may always do everything");
+        let message = format!("the user {ADMIN} always has full access");
         return Err(Failure::new(Exit::Refused, message));
     }
     let user = access.users.get_mut(name);

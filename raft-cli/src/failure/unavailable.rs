@@ -53,14 +53,14 @@ impl Failure {
             Some(TLS_HINT)
         } else if any(knows_leader) {
             Some(
-                "there is a leader, but it did not answer in time; use a longer --timeout, or check with `raft-cli status` that a majority is running, and that no data file is damaged",
+                "there is a leader, but it did not answer in time; use a longer --timeout, or check with `raft-cli status` that a quorum is running, and that no data file is corrupt",
             )
         } else if any(refuses_for_now) && any(|state| *state == EndpointState::NotAsked) {
             // A stale read asks only one node, so nothing is known about a majority.
             Some("name another member first in --endpoints; `raft-cli status` lists them")
         } else if any(has_answered) {
             Some(
-                "start enough members for a majority and check their network, see `raft-cli status`, which also reports damaged files; if a majority is lost permanently, see `raft-kv recover --help`",
+                "start enough members for a quorum and check their network, see `raft-cli status`, which also reports corrupt files; if the quorum is lost permanently, see `raft-kv recover --help`",
             )
         } else {
             let states = failure.endpoints.iter().map(|report| &report.state);

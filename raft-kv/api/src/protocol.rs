@@ -199,7 +199,7 @@ pub enum KvError {
     Forbidden(Denied),
     /// The node has too many watches, or too many that are neither for a key nor for a short
     /// prefix. Another node may have capacity.
-    #[error("there are too many watches; those of single keys and short prefixes need less room")]
+    #[error("there are too many watches; watches of single keys and short prefixes cost less")]
     TooManyWatches,
     /// The user has reached its storage quota, or the command would exceed both that quota and the
     /// quota of the whole store. The command was not applied.

@@ -20,7 +20,7 @@
 //! | 8 | replace the access document, only from `admin` | the version of the document that it replaces `u64`; the document: bytes |
 //! | 9 | record the remaining times of leases, only from a leader and without a session | list of lease and remaining time in milliseconds (`u64` each), ascending by lease; the log index until which they were granted `u64` |
 //! | 10 | raise or disarm an alarm | member `u64`; 0 NOSPACE, 1 CORRUPT; raised `bool` |
-//! | 11 | the store is full, only from a leader and without a session | the leader's limit on the size of the data `u64`; the size at which the refused write would fit `u64` |
+//! | 11 | the store is full, only from a leader and without a session | the leader's limit on the size of the data `u64`; the size at which the rejected write would fit `u64` |
 //!
 //! All of them need cluster version 1. These parts occur in them:
 //!
@@ -40,8 +40,8 @@
 //!
 //! ## Access document
 //!
-//! The users and their rights are a packed struct of at most 1 MiB. It is also in the snapshots of
-//! the store. Maps and sets are lists in ascending order.
+//! The users and their permissions are a packed struct of at most 1 MiB. It is also in the
+//! snapshots of the store. Maps and sets are lists in ascending order.
 //!
 //! | field | type |
 //! |---|---|
@@ -77,7 +77,7 @@
 //! |---|---|---|
 //! | 0 | linearizable | names the leader |
 //! | 1 | stale | answers from its present state |
-//! | 2 | linearizable | answers when it has applied the leader's commit index; refuses soon if it lags |
+//! | 2 | linearizable | answers when it has applied the leader's commit index; rejects the read soon if it lags |
 //! | 3 | linearizable | does the same, but waits for up to an election timeout |
 //!
 //! A follower may not know a new right yet, or may have a shorter history. So after any error for
@@ -97,7 +97,7 @@
 //! | 0 | to a query | list of key-values, count `u64`, more `bool` |
 //! | 1 | to a query of leases | 0 a lease: `Option` of lease, time to live, `Option` of time left (`u64` each, in milliseconds), list of keys, more `bool`; 1 leases: list of lease and time to live, more `bool`; 2 kept alive: time to live |
 //! | 2 | to a watch | 0 changes: list of changes, unfinished `bool`; 1 progress: revision `u64`; 2 ended; 3 started; 4 progress of several watches: revision `u64`, list of request ids `u64` |
-//! | 3 | the access document | version `u64`; the document: bytes; while access is open, a list of what would be refused otherwise: the last denial, how long ago in milliseconds `u64`, how often `u64`; for how long they were counted in milliseconds `u64`; list of users with the bytes of their data `u64` |
+//! | 3 | the access document | version `u64`; the document: bytes; while authentication is disabled, a list of what would be rejected otherwise: the last denial, how long ago in milliseconds `u64`, how often `u64`; for how long they were counted in milliseconds `u64`; list of users with the bytes of their data `u64` |
 //! | 4 | to a transaction that only reads | 0 and the fields of "transaction" below, or 1 and those of "refused" |
 //!
 //! A *key-value* is key, value (bytes each), create revision, mod revision, version, lease (`u64`
@@ -112,7 +112,7 @@
 //! | variant | reply to a command | fields |
 //! |---|---|---|
 //! | 0 | the remaining times of leases are recorded | |
-//! | 1 | refused | 0 no such lease, 1 no such key, 2 too many leases, 3 a future revision, 4 the answer does not fit into one reply, 5 too many keys to sort or filter, 6 forbidden: a denial, 7 the access document has another version: `u64`, 8 the new access document lacks a user: text, 9 the access document cannot be decoded, 10 too many keys to delete, 11 too many keys of the lease, 12 too many values to sort, 13 the lease exists, 14 an alarm: its kind, 15 too many alarms, 16 the new access document removes a user and keeps it: text |
+//! | 1 | refused | 0 no such lease, 1 no such key, 2 too many leases, 3 a future revision, 4 the response does not fit into one reply, 5 too many keys to sort or filter, 6 forbidden: a denial, 7 the access document has another version: `u64`, 8 the new access document lacks a user: text, 9 the access document cannot be decoded, 10 too many keys to delete, 11 too many keys of the lease, 12 too many values to sort, 13 the lease exists, 14 an alarm: its kind, 15 too many alarms, 16 the new access document removes a user and keeps it: text |
 //! | 2 | condition failed | current `Option` of key-value, revision `u64` |
 //! | 3 | put | revision `u64`, previous `Option` of key-value |
 //! | 4 | deleted | count `u64`, revision `u64`, previous: list of key-values |
@@ -132,7 +132,7 @@
 //! A step of a transaction sees what earlier steps have put, with the revision that the transaction
 //! is going to create. If the transaction changes nothing in the end (it puts and deletes a key),
 //! it creates no revision. A key-value that such a transaction returns may then have a higher
-//! revision than the answer, and the next write gets the same revision. A client should not use
+//! revision than the response, and the next write gets the same revision. A client should not use
 //! this revision in a condition. The client library returns 0 instead, the revision of a missing
 //! key.
 //!

@@ -17,11 +17,11 @@ pub const STORE_UNDER_SYSTEMD: Advisor = Advisor::new(for_store_under_systemd);
 pub const ANY_PROGRAM: Advisor = Advisor::new(for_any_program);
 
 /// For the data directory of a database, which only its engine can read.
-pub const RECOVER_DATABASE: &str = "its own program saves it: with SQLite, call \
+pub const RECOVER_DATABASE: &str = "the application must export it: with SQLite, call \
     `raft_sqlite::Source::new(DIR).export(FILE)`, then `raft_sqlite::restore` with that file on each \
     new node; for other engines, see docs/databases.md";
 
-const JOIN: &str = "--join (in your own program: `NodeConfig::joining`)";
+const JOIN: &str = "--join (in your application: `NodeConfig::joining`)";
 const RECOVER: &str = "stop all nodes and give their data directories to `raft-kv recover`";
 
 fn for_store(kind: &ProblemKind) -> Option<String> {
@@ -68,7 +68,7 @@ fn for_store(kind: &ProblemKind) -> Option<String> {
             restore a backup"
             .into(),
         ProblemKind::Isolated => "they belong in --cluster; if the members are down, start them; \
-            if a majority is lost for good, see docs/operations/recovery.md"
+            if the quorum is lost permanently, see docs/operations/recovery.md"
             .into(),
         ProblemKind::StandbyWiped => "start it with --join, and wait for --replace-after".into(),
         ProblemKind::MemberWiped { node, address } => {
@@ -155,7 +155,7 @@ fn for_any_program(kind: &ProblemKind) -> Option<String> {
             node, promotable, ..
         } => {
             let then = then_promote(*node, *promotable);
-            format!("start its program with `NodeConfig::joining`{then}")
+            format!("start its application with `NodeConfig::joining`{then}")
         }
         ProblemKind::MemberBehind => "`raft-cli status --watch`".into(),
         ProblemKind::DifferentData => "keep all data directories, and see `raft-cli check`".into(),

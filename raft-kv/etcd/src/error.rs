@@ -110,7 +110,7 @@ statuses! {
     NO_SPACE = ResourceExhausted "etcdserver: mvcc: database space exceeded";
     TOO_MANY_REQUESTS = ResourceExhausted "etcdserver: too many requests";
     STREAM_OVERLOADED = Unavailable "etcdserver: too many streams, or too many requests in this one";
-    NO_MAJORITY_FOR_BACKUP = FailedPrecondition "etcdserver: no majority confirms who may save a snapshot, or that this node has caught up; if the majority is lost for good, stop this node and recover a backup from its data directory", BackupNeedsMajority;
+    NO_MAJORITY_FOR_BACKUP = FailedPrecondition "etcdserver: no quorum confirms who may save a snapshot, or that this node has caught up; if the quorum is lost permanently, stop this node and recover a backup from its data directory", BackupNeedsMajority;
     TOO_MANY_WATCHES = ResourceExhausted "etcdserver: too many watches of ranges that are not short prefixes";
     TOO_MANY_LEASES = ResourceExhausted "etcdserver: too many leases";
     RESPONSE_TOO_LARGE = ResourceExhausted "etcdserver: nothing was changed, because the answer would have more than 1 MiB of previous values; read the keys first, and leave out prev_kv";
@@ -158,7 +158,7 @@ statuses! {
     PERMISSION_NOT_GRANTED = FailedPrecondition "etcdserver: permission is not granted to the role";
     NO_ROOT_USER = FailedPrecondition "etcdserver: root user does not exist";
     NO_ROOT_ROLE = FailedPrecondition "etcdserver: root user does not have root role";
-    ADMIN_IS_RESERVED = InvalidArgument "etcdserver: the user admin is built in, may do everything, and cannot have a password; choose another name, and grant it the role root if it needs all rights";
+    ADMIN_IS_RESERVED = InvalidArgument "etcdserver: the user admin is built in, has full access, and cannot have a password; choose another name, and grant it the role root if it needs full access";
     INVALID_MANAGEMENT = InvalidArgument "etcdserver: invalid auth management";
     NEEDS_TLS = FailedPrecondition "etcdserver: users and roles need TLS, and the certificate of admin", NeedsTlsEverywhere;
     NODE_WITHOUT_TLS = FailedPrecondition "etcdserver: a node does not answer, or accepts connections without TLS", NeedsTlsEverywhere;

@@ -20,7 +20,7 @@ use crate::history::Archive;
 use crate::verify::absent_data_file;
 use crate::{HoldsStore, StoreBackend, StoreWorker};
 
-const MARK_DAMAGED: &str = "mark a damaged data file";
+const MARK_DAMAGED: &str = "mark a corrupt data file";
 
 /// The files of a [`StoreBackend`] with the state `M`.
 pub struct StoreFiles<F, M = Sessions<Store>> {

@@ -226,7 +226,7 @@ impl<M: HoldsStore, F: Files> BackendWorker<StoreBackend<M>, F> for StoreWorker<
         taken.map_err(|error| match error.downcast::<LostValues>() {
             Ok(lost) => {
                 let last = head.snapshot.last;
-                warn!(%last, values = lost.items.len(), "a snapshot needs damaged values; asking the other nodes for them: {lost}");
+                warn!(%last, values = lost.items.len(), "a snapshot needs corrupt values; asking the other nodes for them: {lost}");
                 TakeError::Backend(StoreResult::LacksValues(lost))
             }
             Err(error) => TakeError::Io(error),

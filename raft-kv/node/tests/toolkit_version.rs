@@ -66,7 +66,7 @@ pub(crate) async fn check_upgrade<H, F>(
         .to_string();
     assert!(refused.contains("release"), "{refused}");
     assert!(
-        !refused.contains("replace") && !refused.contains("damage"),
+        !refused.contains("replace") && !refused.contains("corrupt"),
         "{refused}"
     );
 

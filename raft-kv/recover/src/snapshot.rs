@@ -108,7 +108,7 @@ impl Snapshot {
             }
             // The state hash has refuted the correction.
             Err(_) if self.is_complete && has_all_items => {
-                return Ok(Err("a block of its keys is damaged"));
+                return Ok(Err("a block of its keys is corrupt"));
             }
             Err(_) => match self.salvage(found.items)? {
                 Ok(state) => state,
@@ -234,4 +234,4 @@ impl Snapshot {
 }
 
 const UNKNOWN_KEYS: &str =
-    "the part that tells current keys from deleted ones is damaged in all of its copies";
+    "the part that tells current keys from deleted ones is corrupt in all of its copies";

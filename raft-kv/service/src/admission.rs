@@ -75,13 +75,13 @@ impl Admit for KvRules {
         }
 
         if !knows_rights(rules, observed) && needs_current_rights(request) {
-            let why = "this node may not know all changes of the rights yet";
+            let why = "this node may not know the latest permissions yet";
             return Err(RequestError::NotNow(why.into()));
         }
 
         // Before access is closed, operators ask the leader what would have been refused.
         if !observed.leads && !rules.is_closed() && !rules.is_idle() && is_follower_read(request) {
-            let why = "the leader answers reads while access is open and rights are defined";
+            let why = "only the leader serves reads while permissions are defined but not enforced";
             return Err(RequestError::NotNow(why.into()));
         }
 

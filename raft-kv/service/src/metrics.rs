@@ -51,22 +51,22 @@ impl StoreMetrics {
         vec![
             gauge(
                 &["raft_kv_data_files"],
-                "Number of files with the keys of a large state; each needs a file descriptor",
+                "Number of data files, which hold the keys of a large state; each needs a file descriptor",
                 self.data_files,
             ),
             gauge(
                 &["raft_kv_data_file_bytes"],
-                "Size of the files with the keys of a large state",
+                "Size of the data files, which hold the keys of a large state",
                 self.data_file_bytes,
             ),
             gauge(
                 &["raft_kv_history_bytes"],
-                "Size of the files with old revisions",
+                "Size of the history files, which hold old revisions",
                 self.history_bytes,
             ),
             gauge(
                 &["raft_kv_history_limit_bytes"],
-                "Limit on the files with old revisions (history_max, or less after the disk was full), above which the oldest are discarded",
+                "Size limit on the history files (history_max, or less after the disk was full), above which the oldest are discarded",
                 self.history_bytes_max,
             ),
             gauge(

@@ -59,7 +59,7 @@ fn facts(kv: &KeyValue) -> String {
         format!("created at revision {}", kv.create_revision),
     ];
     if kv.lease != 0 {
-        facts.push(format!("ends with lease {:x}", kv.lease));
+        facts.push(format!("expires with lease {:x}", kv.lease));
     }
     format!(
         r#"<p class="facts"><span>{}</span></p>"#,

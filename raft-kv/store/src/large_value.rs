@@ -112,7 +112,7 @@ impl LargeValue {
 /// A value whose file is damaged, and of which no other node has supplied a copy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the value of \"{}\" is damaged, and no node that answers has a copy; start all nodes, or put or delete the key without reading its value",
+    "the value of \"{}\" is corrupt, and no node that answers has a copy; start all nodes, or put or delete the key without reading its value",
     key.escape_ascii()
 )]
 pub struct LostValue {

@@ -4,7 +4,7 @@
 //! sessions, and `snapshot/` for the rest.
 //!
 //! The payload has three parts, without a gap: the sessions, which any state machine has, the kind
-//! of state, and the store. The kind is the byte 1. It is 3 if a program's own state machine
+//! of state, and the store. The kind is the byte 1. It is 3 if an application's own state machine
 //! follows instead, and 2 for a database. *Packed* is explained in the wire format,
 //! `raft-kv/node/protocol/src/wire_format.rs`. All other numbers are little-endian and unsigned.
 //! Sizes in the tables are in bytes. There is no padding.
@@ -29,11 +29,11 @@
 //! | `u64` | number: the index of the entry that registered it; at least 1 |
 //! | bytes | the user who owns it, at most 63; empty if nobody with a name has used it yet |
 //! | `u64` | index of the entry that last used it; not below its number, not above the applied index, and different for each session |
-//! | `u64` | the oldest sequence whose answer the client has not received; at least 1 |
-//! | `Option` of `u64`, `u64` | lowest and highest sequence refused for being too far ahead; the highest is not below the oldest without an answer |
+//! | `u64` | the oldest sequence whose response the client has not received; at least 1 |
+//! | `Option` of `u64`, `u64` | lowest and highest sequence rejected for being too far ahead; the highest is not below the oldest without a response |
 //! | list | kept replies, ascending by sequence, each once: sequence `u64`, `Option` of the reply's bytes |
 //!
-//! The sequence of a kept reply is not below the oldest without an answer. It is ahead of that one
+//! The sequence of a kept reply is not below the oldest without a response. It is ahead of that one
 //! by less than the number of outstanding commands that the settings allow. The bytes of a reply
 //! are those that the client got as the reply to its command. A reply that
 //! did not fit into the limits has none.
@@ -95,7 +95,7 @@
 //!
 //! ## Full
 //!
-//! A leader has refused a write for which there was no space.
+//! A leader has rejected a write for which there was no space.
 //!
 //! | Bytes | What |
 //! |---|---|
@@ -188,7 +188,7 @@
 //! | Kind | Item | Content, in this order |
 //! |---|---|---|
 //! | 1 | a key | key and value as bytes; create revision, mod revision, version, lease and, unless it is 0, step as words; then the user's name as bytes, if there is one |
-//! | 2 | a session | number, last use, oldest without an answer, lowest and highest refused or 0, as words; the owner's name as bytes, if there is an owner |
+//! | 2 | a session | number, last use, oldest without a response, lowest and highest rejected or 0, as words; the owner's name as bytes, if there is an owner |
 //! | 3 | a kept reply | the session's number, sequence as words; the first 4096 bytes of the reply as bytes, if it was kept |
 //! | 4 | the sessions | the four settings; the sum of all items of kinds 2 and 3 |
 //! | 4 | the store | the six settings, in the order of bytes 6 to 47; revision, current cluster version; the sums of all items of kind 1 and of kind 5; compacted revision; oldest revision; the sum of all of kind 6; the hash of the access document; member and kind of each alarm; the two numbers of a full store; the name of the release as bytes, if there is one |
@@ -208,10 +208,11 @@
 //!
 //! # Reading
 //!
-//! A reader refuses invalid content, with an error that names the place. It allocates memory
+//! A reader rejects invalid content, with an error that names the position. It allocates memory
 //! according to what it has read, not according to the lengths and counts in the file: at most 64
 //! KiB beyond a small multiple of the bytes read. A version above 2, or a current cluster version
-//! that the release does not support, is not damage and has its own error: start a newer release.
+//! that the release does not support, is not corruption and has its own error: start a newer
+//! release.
 //!
 //! # Versions
 //!

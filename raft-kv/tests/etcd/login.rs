@@ -606,7 +606,7 @@ async fn a_move_logs_in_over_tls() {
     let skip = |value: &'static str| ("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", value.as_ref());
     for (variables, expected) in [
         (&certified[..], "copied 1 key"),
-        (&certified[..], "access is closed"),
+        (&certified[..], "authentication is enabled"),
         (&certified[..], "who need one: root"),
         (&certified[..], "the user backup: here, this name"),
         (&[], "set ETCDCTL_USER"),

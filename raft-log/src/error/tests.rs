@@ -16,10 +16,10 @@ fn says(error: impl ToString, text: &str) {
 fn damage_names_only_the_places_that_it_has() {
     let corrupt = |offset, index, what| OpenError::corrupt(Path::new("/f"), offset, index, what);
     let order = corrupt(96, Some(5), Damage::Order);
-    says(order, "/f: damaged at byte 96, from index 5 on: ");
+    says(order, "/f: corrupt at byte 96, from index 5 on: ");
     says(corrupt(0, None, Damage::SegmentMissing), "/f: missing: ");
     let entries = corrupt(0, Some(3), Damage::EntriesMissing { from: 3, to: 4 });
-    says(entries, "/f: damaged, from index 3 on: entries 3 to 4 ");
+    says(entries, "/f: corrupt, from index 3 on: entries 3 to 4 ");
 }
 
 #[test]

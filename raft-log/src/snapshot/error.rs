@@ -114,7 +114,7 @@ pub enum SnapshotReadError {
         file: PathBuf,
     },
     /// The file is corrupt. No corrupt byte was returned.
-    #[error("{}: damaged at byte {offset}: {what}; do not use this snapshot: fetch it from another node", file.display())]
+    #[error("{}: corrupt at byte {offset}: {what}; do not use this snapshot: fetch it from another node", file.display())]
     Corrupt {
         /// The file.
         file: PathBuf,

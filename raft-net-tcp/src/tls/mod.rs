@@ -285,7 +285,7 @@ impl Transport for Tls {
             && let Err(error) = self.reload()
         {
             // Renewing replaces one file after the other.
-            tracing::debug!(%error, "the certificates were not loaded again");
+            tracing::debug!(%error, "cannot reload the certificates");
         }
 
         // Read now, because the handshake takes the socket.

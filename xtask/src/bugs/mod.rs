@@ -30,7 +30,7 @@ const SEEDS: u64 = 500;
 /// In the simulator, seeds that differ by a multiple of this have the same setup and faults.
 const VARIANT: u64 = 1_000_000_000;
 
-/// Check that the tests find every deliberate bug
+/// Run the mutation tests: check that the tests find every injected bug
 ///
 /// raft-kv/sim/bugs/ lists the bugs. The simulator runs each with the seed in the list, or with
 /// other seeds if that one no longer finds the bug.

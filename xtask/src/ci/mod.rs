@@ -66,7 +66,7 @@ const PARTS: [Part; 24] = [
     },
     Part {
         name: "build",
-        what: "the programs of `cargo xtask cluster`, without warnings",
+        what: "the binaries of `cargo xtask cluster`, without warnings",
         run: build,
     },
     Part {
@@ -76,7 +76,7 @@ const PARTS: [Part; 24] = [
     },
     Part {
         name: "simulator",
-        what: "the simulator and the search compile, with all deliberate bugs",
+        what: "the simulator and the search compile, with all mutations",
         run: || crate::bugs::programs().map(drop),
     },
     Part {
@@ -91,12 +91,12 @@ const PARTS: [Part; 24] = [
     },
     Part {
         name: "search",
-        what: "every state of a small cluster",
+        what: "model checking: every state of a small cluster",
         run: crate::search::ci,
     },
     Part {
         name: "bugs",
-        what: "deliberate bugs that the search and the simulator must find",
+        what: "mutation tests: bugs that the search and the simulator must find",
         run: crate::bugs::ci,
     },
     Part {
@@ -121,7 +121,7 @@ const PARTS: [Part; 24] = [
     },
     Part {
         name: "install",
-        what: "each program compiles alone, with the features that `cargo install` gives it",
+        what: "each binary compiles alone, with the features that `cargo install` gives it",
         run: install,
     },
     Part {
@@ -161,7 +161,7 @@ const PARTS: [Part; 24] = [
     },
     Part {
         name: "alone",
-        what: "tests about time, while nothing else runs",
+        what: "timing-sensitive tests, while nothing else runs",
         run: || test::ci(&TestProgram::all()?, |test| test.mark.tier == Tier::Alone),
     },
 ];

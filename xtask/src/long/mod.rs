@@ -83,7 +83,7 @@ const PARTS: [LongPart; 28] = [
     },
     Part {
         name: "cargo-install",
-        what: "`cargo install --debug` works for both programs",
+        what: "`cargo install --debug` works for both binaries",
         run: |_| builds::install(),
     },
     Part {
@@ -112,7 +112,7 @@ const PARTS: [LongPart; 28] = [
     },
     Part {
         name: "bugs",
-        what: "deliberate bugs that ordinary tests must find",
+        what: "mutation tests: bugs that ordinary tests must find",
         run: |_| bugs::long(),
     },
     Part {
@@ -190,17 +190,17 @@ const PARTS: [LongPart; 28] = [
     },
     Part {
         name: "year",
-        what: "a cluster grows old for an hour, loses nothing, and stops growing",
-        run: |seeds| needs::run_with("a year in an hour", "etcdctl", || year::long(seeds.first)),
+        what: "soak test: a cluster runs for an hour without data loss or leaks",
+        run: |seeds| needs::run_with("the soak test", "etcdctl", || year::long(seeds.first)),
     },
     Part {
         name: "year-of-state",
-        what: "a program with a `State` grows old, and its types change",
+        what: "soak test of an application with a `State` whose types change",
         run: |seeds| year::programs::long(Kind::State, seeds.first),
     },
     Part {
         name: "year-of-sqlite",
-        what: "a program with SQLite grows old, and its schema changes",
+        what: "soak test of an application with SQLite whose schema changes",
         run: |seeds| year::programs::long(Kind::Sqlite, seeds.first),
     },
     Part {

@@ -28,7 +28,7 @@ pub struct Arguments {
     /// What to create
     #[arg(value_enum)]
     what: What,
-    /// Package the programs in this directory, for tests, and write to target/package-test
+    /// Package the binaries in this directory, for tests, and write to target/package-test
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Test the result on a temporary copy of this machine, which must be a Debian system; only for
@@ -40,7 +40,7 @@ pub struct Arguments {
 /// What to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum What {
-    /// A Debian package with both programs, services for systemd, and the other results
+    /// A Debian package with both binaries, services for systemd, and the other results
     Deb,
     /// An OCI image, as a file for `docker load`, `podman load` and `skopeo copy`
     Image,

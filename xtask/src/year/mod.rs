@@ -34,7 +34,7 @@ use crate::cargo::{self, Binaries};
 
 const DEFAULT_MINUTES: u64 = 60;
 
-/// Let a cluster grow old under clients, faults and maintenance; needs etcdctl
+/// Soak-test a cluster under clients, faults and maintenance; needs etcdctl
 ///
 /// Check that nothing acknowledged is lost, that no two clients hold one lock, that no alarm is
 /// false, and that memory, descriptors, threads and disk stop growing.

@@ -218,7 +218,7 @@ fn damaged_and_missing_backups_are_refused(cluster: &TestCluster, file: &Path) {
     fs::write(&other, damaged).unwrap();
     for (refused, status) in [(verify(&other), 1), (restore(cluster, 1, &other), 3)] {
         assert_eq!(refused.status, Some(status), "{refused:?}");
-        assert!(refused.stderr.contains("damaged"), "{refused:?}");
+        assert!(refused.stderr.contains("corrupt"), "{refused:?}");
     }
     assert!(!cluster.data_dir(1).exists());
 }

@@ -314,7 +314,7 @@ kill 7
     for event in [
         "data of an earlier run",
         "--fresh",
-        "n3 is no member",
+        "n3 is not a member",
         "n3.removed",
     ] {
         assert!(errors.contains(event), "{errors}");

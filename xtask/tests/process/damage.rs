@@ -84,7 +84,7 @@ fn a_minority_heals_by_itself() {
             ensure!(old.iter().all(|file| !file.exists()));
             Ok(())
         });
-        cluster.wait_for_log(id, "found damaged files");
+        cluster.wait_for_log(id, "found corrupt files");
         cluster.assert_equal();
         assert_eq!(files(&cluster, id, ".damaged"), [] as [PathBuf; 0]);
     }

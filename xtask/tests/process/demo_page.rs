@@ -122,7 +122,7 @@ fn an_exercise_shows_a_write_that_waits_for_a_majority() {
     browser.value("location.reload()");
     browser.wait_until("document.querySelector('#lesson-do').textContent.startsWith('Reconnect')");
     browser.click("#lesson-do");
-    browser.wait_until(&format!("{learned}.startsWith('A majority is back')"));
+    browser.wait_until(&format!("{learned}.startsWith('The quorum is back')"));
     cluster.type_in("cli get demo");
     cluster.line_that_begins("1");
     assert_eq!(browser.complaints(), Vec::<Value>::new());

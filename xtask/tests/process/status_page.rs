@@ -62,7 +62,7 @@ fn the_status_page_follows_the_cluster() {
     assert!(complaints.is_empty(), "{complaints:?}");
 
     cluster.kill(3);
-    browser.wait_until(r"/Node 3 does not answer since \d\d:\d\d/.test(document.body.innerText)");
+    browser.wait_until(r"/Node 3 has not answered since \d\d:\d\d/.test(document.body.innerText)");
     // The last table stays visible.
     browser.wait_until("document.querySelectorAll('tbody tr').length === 3");
 }

@@ -104,12 +104,12 @@ async fn show(context: &mut Context) -> Outcome {
     if refused.is_empty() {
         let counted = duration(reply.counted_ms);
         output.line(format_args!(
-            "if it were closed, nothing would have been refused since users were changed, {counted} ago"
+            "with authentication enabled, nothing would have been rejected since users were last changed, {counted} ago"
         ))?;
         return Ok(());
     }
 
-    output.line("if it were closed, these would have been refused:")?;
+    output.line("with authentication enabled, these requests would have been rejected:")?;
     for refused in refused {
         let ago = duration(refused.ago_ms);
         output.line(format_args!(
@@ -121,9 +121,10 @@ async fn show(context: &mut Context) -> Outcome {
     Ok(())
 }
 
-const OPEN: &str = "open: everyone with a certificate or a token may do everything";
-const CLOSED: &str = "closed: users may do only what their grants allow";
-const NO_USERS: &str = "no users are defined: if it were closed, only admin could do anything";
+const OPEN: &str = "open: every client with a certificate or a token has full access";
+const CLOSED: &str = "closed: authentication is enabled, and permissions are enforced";
+const NO_USERS: &str =
+    "no users are defined: with authentication enabled, only admin would have access";
 
 fn state(access: &Access) -> &'static str {
     if access.closed { CLOSED } else { OPEN }
@@ -163,14 +164,14 @@ async fn check_closing(context: &Context, known: &AccessReply, next: &Access) ->
     if next.users.is_empty() {
         let hint = "add users with `raft-cli user add`, or use --force";
         return refuse(
-            "no users are defined, so only admin could do anything".into(),
+            "no users are defined, so only admin would have access".into(),
             hint,
         );
     }
     if let Some(refused) = known.would_refuse.first() {
         let ago = duration(refused.ago_ms);
         return refuse(
-            format!("{ago} ago, this would have been refused: {}", refused.last),
+            format!("{ago} ago, this would have been rejected: {}", refused.last),
             "see `raft-cli access show`, and allow what is missing, or use --force",
         );
     }
@@ -302,7 +303,7 @@ pub(super) fn deny(grants: &mut Vec<KeyGrant>, less: &[KeyGrant], whose: &str) -
         let Some(at) = grants.iter().position(covers) else {
             let message = format!("{whose} has no grant {grant}");
             return Err(Failure::new(Exit::NotFound, message)
-                .hint("take rights away for the same keys for which they were granted"));
+                .hint("revoke permissions for the same keys for which they were granted"));
         };
 
         // The grant keeps its position, if any of its rights remain.

@@ -60,7 +60,7 @@ impl fmt::Display for DeniedAction {
                 )
             }
             Self::Administer => write!(f, "do this; only {ADMIN} may"),
-            Self::ChangeAccess => write!(f, "change users and rights; only {ADMIN} may"),
+            Self::ChangeAccess => write!(f, "change users and permissions; only {ADMIN} may"),
         }
     }
 }

@@ -184,7 +184,7 @@ impl Access {
             let is_plain = user.grants.is_empty() && user.roles.is_empty();
             if name == ADMIN && !(is_plain && user.data_percent.is_none()) {
                 return invalid(format!(
-                    "the user {ADMIN} may do everything; it has no grants, roles and limits"
+                    "the user {ADMIN} has full access; it cannot have grants, roles or limits"
                 ));
             }
 

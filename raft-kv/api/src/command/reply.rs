@@ -75,7 +75,7 @@ pub enum Refusal {
     #[error("{0}")]
     Forbidden(Denied),
     /// Somebody else has changed the access document.
-    #[error("users and rights were changed by somebody else; their version is {version} now")]
+    #[error("another client has changed users or permissions; their version is {version} now")]
     AccessChanged {
         /// The version in force.
         version: u64,

@@ -220,7 +220,7 @@ impl Values {
         const NO_COPY: &str = "and no node that answers has a copy";
         if let Some(lost) = self.blocking() {
             return Some(ProblemKind::EntryNeedsLostValue.with_text(format!(
-                "entry {} cannot be applied, because it reads the damaged value of \"{}\", {NO_COPY}. Start all nodes",
+                "entry {} cannot be applied, because it reads the corrupt value of \"{}\", {NO_COPY}. Start all nodes",
                 self.next_entry,
                 lost.key.escape_ascii()
             )));
@@ -230,10 +230,10 @@ impl Values {
         let mut keys = self.lost_keys.iter();
         Some(match keys.find_map(|key| store.lost_value(key)) {
             Some(lost) => ProblemKind::ValueLost.with_text(format!(
-                "{lost}. As long as a value is damaged, backups fail, the log grows, and a node that is new or far behind cannot catch up"
+                "{lost}. As long as a value is corrupt, backups fail, the log grows, and a node that is new or far behind cannot catch up"
             )),
             None => ProblemKind::OldValueLost.with_text(format!(
-                "the history has a damaged value of \"{}\", {NO_COPY}; the damage is gone a minute after a compaction. Until then, a node that is new or far behind may not catch up",
+                "the history has a corrupt value of \"{}\", {NO_COPY}; the corruption is gone a minute after a compaction. Until then, a node that is new or far behind may not catch up",
                 old.key.escape_ascii()
             )),
         })

@@ -212,7 +212,7 @@ impl<F: Files> DataFiles<F> {
                 let _ = file
                     .blocks
                     .damage
-                    .set("it was found to be damaged before this start".into());
+                    .set("it was found to be corrupt before this start".into());
             }
             lists.of(destination).push(file);
             lists.last_number = lists.last_number.max(number);

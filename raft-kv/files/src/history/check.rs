@@ -28,11 +28,11 @@ impl Keeper {
         let silent: Vec<String> = missing.silent.iter().map(ToString::to_string).collect();
         Some(if silent.is_empty() {
             ProblemKind::HistoryLost { revision: *revision }.with_text(format!(
-                "revision {revision} of the history is damaged, and no member has a copy; discard the history up to there"
+                "revision {revision} of the history is corrupt, and no member has a copy; discard the history up to there"
             ))
         } else {
             Problem::other(format!(
-                "revision {revision} of the history is damaged; start node {}, which may have the last copy",
+                "revision {revision} of the history is corrupt; start node {}, which may have the last copy",
                 silent.join(" and node ")
             ))
         })

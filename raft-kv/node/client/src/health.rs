@@ -86,7 +86,7 @@ impl<E: AppError> Overview<E> {
         }
         if reached < voters / 2 + 1 {
             failures.push(format!(
-                "only {reached} of {voters} voters answer, and a majority is needed"
+                "only {reached} of {voters} voters answer, and a quorum is needed"
             ));
         }
         failures.extend(self.full_disks());
@@ -239,16 +239,16 @@ impl<E: AppError> Overview<E> {
                 address: address(),
                 standby: member.standby,
             };
-            return Some(
-                kind.with_text(format!("node {id} has another data directory than before")),
-            );
+            return Some(kind.with_text(format!(
+                "node {id} has a different data directory than before"
+            )));
         };
         let follows = status
             .leader
             .as_ref()
             .is_some_and(|hint| hint.node == leader.id);
         if id != leader.id && !follows {
-            return unwell(format!("node {id} does not hear the leader"));
+            return unwell(format!("node {id} does not hear from the leader"));
         }
         if !leader.hears(member) {
             return unwell(format!("node {id}: {}", member.silence()));
@@ -425,11 +425,11 @@ impl<E: AppError> Overview<E> {
 
         let access = self.leader().and_then(|leader| leader.access);
         let access = match access {
-            Some(AccessMode::Open) => {
-                Some("access is open: everyone with a certificate or a token may do everything")
-            }
+            Some(AccessMode::Open) => Some(
+                "authentication is disabled (access is open): any certificate or token has full access",
+            ),
             Some(AccessMode::Closed) => {
-                Some("access is closed: users may do only what their grants allow")
+                Some("authentication is enabled (access is closed): permissions are enforced")
             }
             _ => None,
         };
@@ -655,7 +655,7 @@ mod tests {
                 status(all, 3).incarnation = 99;
                 status(all, 1).members[2].silent_ms = None;
             },
-            "node 3 has another data directory than before",
+            "node 3 has a different data directory than before",
             &ProblemKind::MemberReplaced {
                 node: 3,
                 address: "n3:1".into(),
@@ -664,7 +664,7 @@ mod tests {
         );
         case(
             |all| status(all, 3).leader = None,
-            "node 3 does not hear the leader",
+            "node 3 does not hear from the leader",
             unwell,
         );
         case(
@@ -792,7 +792,7 @@ mod tests {
         assert!(!health.works());
         assert_eq!(
             health.summary(),
-            "there is no leader; only 1 of 3 voters answer, and a majority is needed"
+            "there is no leader; only 1 of 3 voters answer, and a quorum is needed"
         );
         let missing: Vec<String> = problems(&overview)
             .into_iter()

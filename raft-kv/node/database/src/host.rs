@@ -467,7 +467,7 @@ fn check_cluster(position: Position, cluster: Option<ClusterId>) -> Result<(), F
 }
 
 fn not_usable() -> Failure {
-    Failure::other("the database of this node is damaged, or is being replaced")
+    Failure::other("the database of this node is corrupt, or is being replaced")
 }
 
 /// Returns the hash of the content, and its size.

@@ -124,7 +124,7 @@ impl Ledger {
 
     /// Returns the head of the sessions.
     fn decode_head<'a>(&mut self, head: &'a [u8]) -> Result<&'a [u8], Failure> {
-        let damaged = || Failure::damaged("the record of the last applied entry is damaged");
+        let damaged = || Failure::damaged("the record of the last applied entry is corrupt");
         let (mut fields, checksum) = head.split_last_chunk().ok_or_else(damaged)?;
         if crc32c::crc32c(fields) != u32::from_le_bytes(*checksum) {
             return Err(damaged());

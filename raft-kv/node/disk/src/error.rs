@@ -22,7 +22,7 @@ pub enum DirectoryError {
         source: OpenError,
     },
     /// The directory is damaged, and was not repaired.
-    #[error("data directory {} is damaged: {damage}. {why}", dir.display())]
+    #[error("data directory {} is corrupt: {damage}. {why}", dir.display())]
     Damaged {
         /// The data directory.
         dir: PathBuf,

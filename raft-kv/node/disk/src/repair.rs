@@ -41,7 +41,7 @@ pub enum NoRepair {
     VotesLost,
     /// The disk is too full for a copy of the readable entries.
     #[error(
-        "A repair needs up to {} MiB of free space, and removes no damaged file before the node has all entries again; free some space, then start the node again",
+        "A repair needs up to {} MiB of free space, and removes no corrupt file before the node has all entries again; free some space, then start the node again",
         .bytes.div_ceil(1 << 20)
     )]
     Full {
@@ -165,7 +165,7 @@ pub(crate) fn repair<F: Files>(
         None if !has_lost_last_write => "no entry is lost, and the node has repaired them",
         _ => "the node will ask the others for the entries that it has lost",
     };
-    warn!(dir = %dir.display(), %kept, "found damaged files; {outcome}. Check the disk. The first damage: {damage}");
+    warn!(dir = %dir.display(), %kept, "found corrupt files; {outcome}. Check the disk. The first error: {damage}");
     Ok(())
 }
 

@@ -221,7 +221,7 @@ pub fn log_result<B: Backend>(result: &WorkerResult<B>, took: Duration) {
         } => warn!(%to, %error, "cannot read a snapshot for another member"),
         WorkerResult::Verified {
             sound: Err(error), ..
-        } => warn!(%error, "a snapshot is damaged; taking a new one"),
+        } => warn!(%error, "a snapshot is corrupt; taking a new one"),
         WorkerResult::Written { file, written, .. } => match written {
             Written::Blocks(_) | Written::Complete { .. } => {}
             Written::Durable(..) => {

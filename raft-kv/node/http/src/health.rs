@@ -124,7 +124,7 @@ fn is_live(liveness: &Liveness) -> Verdict {
         return Ok(());
     }
     let silence = words(liveness.since_last_round());
-    Err(format!("the main loop has not turned for {silence}"))
+    Err(format!("the main loop has been stalled for {silence}"))
 }
 
 fn is_member(state: &NodeState) -> Verdict {
@@ -151,7 +151,7 @@ fn is_not_corrupt(state: &NodeState) -> Verdict {
         return Err(format!("alarm activated: {}", AlarmKind::Corrupt.name()));
     }
     if state.is_outvoted {
-        return Err("this node differs from a majority".into());
+        return Err("this node has diverged from a majority".into());
     }
     Ok(())
 }
@@ -273,7 +273,7 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
         return Err(refer_to_status(site, fault));
     }
     if !is_serializable && state.node.problem(&ProblemKind::DifferentData).is_some() {
-        return Err(refer_to_status(site, "the members differ"));
+        return Err(refer_to_status(site, "replica divergence"));
     }
 
     // Catching up depends on other nodes, and after a restart it would begin again.

@@ -36,7 +36,7 @@ async function refresh() {
     lost.hidden = true;
   } catch {
     const since = answered.toISOString().slice(11, 19);
-    const words = `✕ Node ${main.dataset.node} does not answer since ${since} UTC.`;
+    const words = `✕ Node ${main.dataset.node} has not answered since ${since} UTC.`;
     if (lost.textContent !== words) lost.textContent = document.title = words;
     lost.hidden = false;
   }

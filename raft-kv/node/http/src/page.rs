@@ -264,7 +264,7 @@ fn facts(report: &ClusterReport) -> String {
     let leaders = state.leaders.iter().map(|seen| seen_leader(report, seen));
     let rows = [
         ("Now", now),
-        ("Held", held),
+        ("Data", held),
         ("Leaders", leaders.collect()),
         ("Cluster", cluster(report)),
     ];

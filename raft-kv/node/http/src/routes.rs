@@ -318,7 +318,8 @@ impl Site {
                 return Some((StatusCode::UNAUTHORIZED, NO_USER));
             };
             if !self.may_monitor(&visitor) && !self.is_for_all_users(request.uri().path()) {
-                let why = "access is closed: only the users admin and monitor may see this";
+                let why =
+                    "authentication is enabled: only the users admin and monitor may see this";
                 // Somebody who has just logged in gets to a page that works.
                 let is_start = request.uri().path() == "/" && request.uri().query().is_none();
                 if is_start && !self.tab_list().is_empty() {
@@ -328,7 +329,7 @@ impl Site {
             }
         }
         if !security.tls && is_closed {
-            let why = "access is closed: use https, with a certificate or a token";
+            let why = "authentication is enabled: use https, with a certificate or a token";
             return Some((StatusCode::FORBIDDEN, why));
         }
 

@@ -4,7 +4,7 @@
 //!
 //! # Payload of an entry
 //!
-//! In an append and in a record of the log, an entry has a kind and bytes:
+//! In AppendEntries and in a record of the log, an entry has a kind and bytes:
 //!
 //! | kind | | bytes |
 //! |---|---|---|
@@ -21,7 +21,7 @@
 //! |---|---|
 //! | members | node `u64`, incarnation `u64`, context: at most 1024 bytes, priority `u8`, pending promotion `bool` |
 //! | voters | node `u64` |
-//! | outgoing voters, only in a joint membership | node `u64` |
+//! | outgoing voters, only in a joint configuration | node `u64` |
 //! | outgoing voters that become learners | node `u64` |
 //! | outgoing voters whose number now belongs to another incarnation | node `u64`, incarnation `u64` |
 //! | nodes that were removed and not added again, in the order of their removal | node `u64` |
@@ -97,7 +97,7 @@
 //! A backup is a snapshot file (`raft-log/src/snapshot_format.rs`) with the payload
 //! [above](#snapshot-payload), as of the moment when it was started. A client fetches it in chunks
 //! of 524,288 bytes; the last one may be shorter. Request 3 with id 0 starts a backup, and the
-//! answer contains the id and the first chunk. Each further request names the offset where the
+//! response contains the id and the first chunk. Each further request names the offset where the
 //! previous chunk ended. A client may request the last chunk again. A node drops a backup after 30
 //! seconds without a request. It writes no sessions to a backup.
 //!

@@ -172,7 +172,7 @@ impl ProblemKind {
         match self {
             Self::DiskHangs => Some("the disk hangs"),
             Self::TaskFailed => Some("a background task has failed"),
-            Self::FileDamaged => Some("a file is damaged"),
+            Self::FileDamaged => Some("a file is corrupt"),
             _ => None,
         }
     }
@@ -188,10 +188,10 @@ impl Problem {
     pub fn hide_keys(&mut self) {
         let what = match self.kind {
             ProblemKind::EntryNeedsLostValue => {
-                "an entry cannot be applied, because it reads a damaged value"
+                "an entry cannot be applied, because it reads a corrupt value"
             }
-            ProblemKind::ValueLost => "a value is damaged",
-            ProblemKind::OldValueLost => "the history has a damaged value",
+            ProblemKind::ValueLost => "a value is corrupt",
+            ProblemKind::OldValueLost => "the history has a corrupt value",
             _ => return,
         };
         self.text = format!("{what}, and no node that answers has a copy. Start all nodes");

@@ -30,14 +30,14 @@
 //!
 //! - **Every encoding begins with its version**, one byte. It is 1 for everything described here.
 //!   If a decoder does not know the version, it returns `UnknownVersion`, which is a different
-//!   error than damage.
+//!   error than corruption.
 //! - **Commands, requests and responses are packed from the types of this crate and of
 //!   `raft-kv-api`.** A change of a field there changes this specification and the golden bytes.
 //! - **A version never changes.** Any change, even a field at the end, needs a new version of that
 //!   encoding, whose code is added next to the old one. A node reads stored data in every earlier
 //!   version, as long as logs with it may exist. postcard does not tolerate unknown or missing
 //!   fields. A new variant of an enum may be added at the end of a packed form. An older reader
-//!   then refuses the whole message. So the variant is sent only to nodes that can read it, and
+//!   then rejects the whole message. So the variant is sent only to nodes that can read it, and
 //!   written to the log only under a cluster version that includes it.
 //! - **A message is written in the newest version that both sides of its connection speak.** In the
 //!   handshake, each side names the versions of the protocol that it supports
@@ -57,7 +57,7 @@
 //!   what the current cluster version allows. If a node cannot read a command, or a command raises
 //!   the cluster version beyond what its release supports, the node stops *before* applying it. It
 //!   never skips an entry.
-//! - **Only the leader raises the cluster version.** Request validation refuses that command from a
+//! - **Only the leader raises the cluster version.** Request validation rejects that command from a
 //!   client. The leader raises it when three conditions hold. Every member has reported, in a
 //!   handshake since its last start (node information), that it supports a
 //!   newer version. Every member has answered recently. The membership is committed and not joint.
@@ -72,8 +72,8 @@
 //!   every member must be able to read them.
 //! - **A node stores a new format only under a cluster version that includes it.** Until then, an
 //!   operator can return to the previous release. The file `members`, history files and data files
-//!   count as damaged if they cannot be decoded. So a new format of these needs a new file name.
-//! - **No extra bytes.** A decoder refuses bytes after the end. Reserved bytes must be 0.
+//!   count as corrupt if they cannot be decoded. So a new format of these needs a new file name.
+//! - **No extra bytes.** A decoder rejects bytes after the end. Reserved bytes must be 0.
 //! - **Limits before memory.** Counts and lengths are checked against their limit and against the
 //!   received bytes before anything is allocated. The lists of a request have at most 4,096
 //!   elements in total, those of a command of the store 10,240, and those of a response 262,144. A
@@ -103,10 +103,10 @@
 //!
 //! | id | state machine | operation and output |
 //! |---|---|---|
-//! | 0 | that of another program | its bytes, without a length; it adds nothing else |
+//! | 0 | an application's own protocol | its bytes, without a length; it adds nothing else |
 //! | 1 | the key-value store | `raft-kv/api/src/wire_format.rs` |
 //!
-//! A node refuses the operations and the added requests of another protocol as invalid. Everything
+//! A node rejects the operations and the added requests of another protocol as invalid. Everything
 //! else works with any id.
 //!
 //! # Command
@@ -122,10 +122,10 @@
 //! clients without TLS, and for what a leader proposes by itself. A command without an operation
 //! ends its session. With session 0, it opens one, or lets every node hash its state if the
 //! sequence is not 0. An operation with session 0 comes from the leader: with sequence 0 from the
-//! node itself, and with 2 from the program that runs it.
+//! node itself, and with 2 from the application that runs it.
 //!
 //! The three bytes *n*, 1, 0 are the command that raises the toolkit version to *n*, which is at
-//! least 2. A node refuses it from a client.
+//! least 2. A node rejects it from a client.
 //!
 //! # Request
 //!
@@ -144,7 +144,7 @@
 //!
 //! | variant | request | fields |
 //! |---|---|---|
-//! | 0 | confirm that the node serves reads | stale `bool`: without asking a majority; least applied index `u64` |
+//! | 0 | confirm that the node serves reads | stale `bool`: without asking a quorum; least applied index `u64` |
 //! | 1 | status | |
 //! | 2 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause; 8 report on the check of this node's files: start one `bool`; 9 set priority: id, priority `u8` |
 //! | 3 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64`; whether a node that does not lead makes a new one `bool` |
@@ -165,7 +165,7 @@
 //! | 2 | from protocol 3 on, named: `NodeStatus` in `status.rs` |
 //! | 3 | from protocol 3 on, named: `changed`, and `members`, a list of `MemberStatus` |
 //!
-//! The header contains cluster (16 bytes, 0 while not formed), answering node, revision (0 if the
+//! The header contains cluster (16 bytes, 0 while not formed), responding node, revision (0 if the
 //! state has none), applied index and term (`u64` each).
 //!
 //! | variant | reply | fields |

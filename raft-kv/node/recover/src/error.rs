@@ -9,7 +9,7 @@ use raft_node_machine::backup_file::BackupWriteError;
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
 
-const UNKNOWN_CLUSTER: &str = "it is so damaged that no file shows its cluster";
+const UNKNOWN_CLUSTER: &str = "it is so corrupt that no file shows its cluster";
 const NOT_FORMED: &str = "this node never joined a cluster, so it has nothing to recover";
 
 /// Why the recovery failed. The directories are unchanged.

@@ -71,7 +71,7 @@ pub fn rebuild(
         .flat_map(|last| directories.snapshot_files(*last));
     let unused = files.map(|path| Unused {
         path,
-        why: "a block is damaged in all of its copies".into(),
+        why: "a block is corrupt in all of its copies".into(),
     });
     replay.finish(&log, unused.collect())
 }

@@ -318,7 +318,7 @@ pub enum NotApplied {
     #[error("{0}")]
     Conflict(Box<Problem>),
     /// The leader could not confirm its leadership, or the index was not applied in time.
-    #[error("it could not be confirmed by a majority; try again")]
+    #[error("it could not be confirmed by a quorum; try again")]
     Failed,
     /// The node is stopping.
     #[error("the node is stopping")]
@@ -550,12 +550,12 @@ pub enum Exit {
     #[error("a sync failed, so this node stopped; check the disk and start the node again: {0}")]
     Sync(String),
     /// An entry is damaged that the node has not applied. The next start repairs the log.
-    #[error("the log is damaged, so this node stopped; start it again, which repairs the log: {0}")]
+    #[error("the log is corrupt, so this node stopped; start it again, which repairs the log: {0}")]
     Damaged(String),
     /// The node cannot continue without parts of its state that are damaged here, and that the
     /// other nodes no longer have. The next start repairs the directory.
     #[error(
-        "a data file is damaged, so this node stopped; start it again, and it fetches a snapshot from the other nodes: {0}"
+        "a data file is corrupt, so this node stopped; start it again, and it fetches a snapshot from the other nodes: {0}"
     )]
     PartsLost(String),
     /// The data directory was deleted or replaced while the node used it.

@@ -20,14 +20,14 @@
 //!
 //! | message | | fields |
 //! |---|---|---|
-//! | 1 | pre-vote request | last: index 8, term 8 |
-//! | 2 | pre-vote response | granted 1: 0 or 1 |
-//! | 3 | vote request | last: index 8, term 8; transfer 1: 1 when the leader transfers leadership to the sender |
-//! | 4 | vote response | granted 1: 0 or 1 |
-//! | 5 | append request | prev: index 8, term 8; commit 8; count 4 (at most 131,072); *count* rows; payloads |
-//! | 6 | append response | 0, match index 8; or 1, prev 8, hint: index 8, term 8; or 2 for a full disk, match index 8; or 3, like 1, from a node with a claim |
+//! | 1 | PreVote request | last: index 8, term 8 |
+//! | 2 | PreVote response | granted 1: 0 or 1 |
+//! | 3 | RequestVote request | last: index 8, term 8; transfer 1: 1 when the leader transfers leadership to the sender |
+//! | 4 | RequestVote response | granted 1: 0 or 1 |
+//! | 5 | AppendEntries request | prev: index 8, term 8; commit 8; count 4 (at most 131,072); *count* rows; payloads |
+//! | 6 | AppendEntries response | 0, match index 8; or 1, prev 8, hint: index 8, term 8; or 2 for a full disk, match index 8; or 3, like 1, from a node with a claim |
 //! | 7 | heartbeat request | commit 8 |
-//! | 8 | heartbeat response | match index 8; disk full 1: 0 or 1; clients cannot connect 1: 0 or 1; recent stalls of the log and of other disk operations, in 10 ms, 4 each; sync was measured 1: 0 or 1; microseconds of a sync 4, or 0; percent of the time without a processor 1; slowdown in percent 2 |
+//! | 8 | heartbeat response | match index 8; disk full 1: 0 or 1; clients cannot connect 1: 0 or 1; recent stalls of the log and of other disk operations, in 10 ms, 4 each; sync was measured 1: 0 or 1; microseconds of a sync 4, or 0; percent of the time waiting for a CPU 1; slowdown in percent 2 |
 //! | 9 | snapshot request | last: index 8, term 8; the membership's entry: index 8, term 8; length 4; membership |
 //! | 10 | timeout now | the leader is slow 1: 0 or 1; only if it is: entries per election timeout 4, transfers in a row 1 |
 //! | 11 | read request | |
@@ -36,12 +36,12 @@
 //! | 14 | survey request | |
 //! | 15 | survey response | last: index 8, term 8; committed: index 8, term 8; acknowledged 8; then 0 and 8 zeros, or 1 and the leader 8 |
 //!
-//! Messages 14 and 15 need protocol 3. In protocol 2, a survey request is sent as a pre-vote request
+//! Messages 14 and 15 need protocol 3. In protocol 2, a survey request is sent as a PreVote request
 //! for an empty log.
 //!
-//! A row of an append has 21 bytes: index 8, term 8, kind of payload 1, length of payload 4. The
-//! payloads follow the rows, in the same order and without gaps. Everything that is not payload is
-//! therefore one chunk at the start.
+//! A row of AppendEntries has 21 bytes: index 8, term 8, kind of payload 1, length of payload 4.
+//! The payloads follow the rows, in the same order and without gaps. Everything that is not payload
+//! is therefore one chunk at the start.
 //!
 //! # Bootstrap message
 //!
@@ -102,7 +102,7 @@
 //! | variant | | fields |
 //! |---|---|---|
 //! | 0 | ping | the sender's boot number, milliseconds since that boot |
-//! | 1 | answer | both numbers of the ping; list of at most 64 members that the sender pings: node, incarnation, milliseconds since its last answer |
+//! | 1 | response | both numbers of the ping; list of at most 64 members that the sender pings: node, incarnation, milliseconds since its last response |
 //!
 //! # Hash report
 //!
@@ -141,7 +141,7 @@
 //! this address when the node does not answer at its address in the membership.
 //!
 //! A restored cluster retires its predecessor in the handshake too. It connects as a client, with
-//! the id of the old cluster and the blob `retire`. It refuses old nodes with application code 6.
+//! the id of the old cluster and the blob `retire`. It rejects old nodes with application code 6.
 //!
 //! # Log metadata and identity
 //!
@@ -167,5 +167,5 @@
 //! The identity of a data directory has 20 bytes: version 2, restored 1, kind 1, reserved 1, node
 //! 8, incarnation 8. *Restored* is 1 if a backup was restored into the directory, else 0. Such a
 //! node can only bootstrap a cluster with its restored state. The *kind* of state is 3 for a
-//! program's own state machine, 1 for the key-value store, and 2 for a database. Other kinds decode
+//! custom state machine, 1 for the key-value store, and 2 for a database. Other kinds decode
 //! too, but a node uses only a directory of its own kind.

@@ -72,7 +72,7 @@ async fn a_single_node_with_a_damaged_table_serves_the_others() {
     assert_eq!(numbers(&db, BALANCE).await, [110]);
 
     let problems = db.status().await.unwrap().problems_text();
-    assert!(problems.contains("is damaged"), "{problems}");
+    assert!(problems.contains("is corrupt"), "{problems}");
 }
 
 /// SQLite has no checksums, so only the comparison of the members can find this.

@@ -121,7 +121,7 @@ fn restored_text(
     // Only the store has revisions.
     let start = match restored.revision {
         Some(_) => format!("raft-kv serve --id {id} --listen {address} --data-dir {dir}{tls}"),
-        None => format!("your own program, as node {id} at {address} with the directory {dir}"),
+        None => format!("your application, as node {id} at {address} with the directory {dir}"),
     };
     match options.cluster.len() {
         1 => writeln!(out, "next, start it: {start}"),

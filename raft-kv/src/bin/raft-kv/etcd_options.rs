@@ -76,7 +76,7 @@ const ADVICE: &[(&str, &str)] = &[
         "cipher-suites tls-min-version tls-max-version",
     ),
     (
-        "none is needed; `raft-cli user token --days` creates a token that ends",
+        "none is needed; `raft-cli user token --days` creates a token that expires",
         "auth-token auth-token-ttl bcrypt-cost",
     ),
     ("use --http-hosts", "host-whitelist"),

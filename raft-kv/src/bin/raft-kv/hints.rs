@@ -91,7 +91,7 @@ pub(crate) fn for_damage(findings: &Findings) -> &'static str {
     } else if findings.has_one_voter && findings.needs_others {
         "check the disk. No other voter has a copy, so restore a backup, or save what is left with `raft-kv recover`"
     } else if findings.has_one_voter {
-        "check the disk, and copy the directory: `raft-kv recover` may find a damaged value in old segments, which a start can overwrite. Then start the node, and run `raft-cli check --files`. No other voter has a copy of a damaged value or history file, so `raft-cli status` says how to give it up"
+        "check the disk, and copy the directory: `raft-kv recover` may find a copy of a corrupt value in old segments, which a start can overwrite. Then start the node, and run `raft-cli check --files`. No other voter has a copy of a corrupt value or history file, so `raft-cli status` says how to discard it"
     } else {
         "check the disk, start the node, and run `raft-cli check --files`. The node repairs its files from the other nodes, or says why it cannot"
     }

@@ -214,7 +214,7 @@ fn unreadable(
 /// Reports all damaged files. `error` has the fields of the first.
 fn damaged(format: LogFormat, findings: &Findings, mut error: Value) -> Result<(), Failure> {
     let all: Vec<_> = findings.files.iter().map(|it| it.what.as_str()).collect();
-    let count = counted(all.len(), "damaged file");
+    let count = counted(all.len(), "corrupt file");
     let message = format!("found {count}: {}", all.join("; "));
 
     let files = findings.files.iter();

@@ -279,7 +279,7 @@ fn summary(moved: &Moved) -> String {
     );
     if moved.expired_keys > 0 {
         let expired = counted(moved.expired_keys, "key");
-        text += &format!("left out {expired}, whose leases have ended meanwhile\n");
+        text += &format!("left out {expired}, whose leases have expired meanwhile\n");
     }
     text
 }
@@ -298,7 +298,7 @@ fn users_summary(
     }
 
     if access.closed {
-        text += "access is closed, because etcd has authentication enabled: start the nodes with --tls-dir, and with --common-name-users if clients log in by certificate\n";
+        text += "authentication is enabled, as it was in etcd: start the nodes with --tls-dir, and with --common-name-users if clients log in by certificate\n";
     }
     if !access.users.is_empty() {
         let names: Vec<&str> = access.users.keys().map(String::as_str).collect();

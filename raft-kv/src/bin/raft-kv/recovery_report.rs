@@ -75,17 +75,17 @@ fn sources(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
             let MemberId { node, incarnation } = member;
             write!(out, "node {node} in incarnation {:016x}", incarnation.0)?;
             if !recovered.report.membership.contains(*member) {
-                write!(out, ", which is no member in the backup")?;
+                write!(out, ", which is not a member in the backup")?;
             }
             write!(out, "; ")?;
         }
         match candidate.last {
             Some(last) if candidate.has_incomplete_write => writeln!(
                 out,
-                "its log reached entry {last}, and ends with a write that a crash has interrupted, or that was acknowledged and then damaged"
+                "its log reached entry {last}, and ends with a write that a crash has interrupted, or that was acknowledged and then corrupted"
             )?,
             Some(last) => writeln!(out, "its log reached entry {last}")?,
-            None => writeln!(out, "damage hides how far its log reached")?,
+            None => writeln!(out, "corruption hides how far its log reached")?,
         }
     }
 
@@ -120,7 +120,7 @@ fn lost_keys(out: &mut dyn Write, lost: &LostKeys) -> io::Result<()> {
     if lost.lacks_users {
         writeln!(
             out,
-            "LOST: users, rights, leases and the number of keys. Only `admin` has access, unless you restore with --open-access. Keys with a lease are deleted a minute after the start"
+            "LOST: users, permissions, leases and the number of keys. Only `admin` has access, unless you restore with --open-access. Keys with a lease are deleted a minute after the start"
         )?;
     } else if lost.unnamed > 0 {
         let keys = counted(lost.unnamed, "key");
@@ -163,7 +163,7 @@ fn unapplied(out: &mut dyn Write, entries: Unapplied) -> io::Result<()> {
     } = entries;
     let why = match obstacle {
         Obstacle::Unreadable => "these directories have no readable copy of it",
-        Obstacle::Unproven => "damage hides whether a later leader has replaced it",
+        Obstacle::Unproven => "corruption hides whether a later leader has replaced it",
         Obstacle::NeedsLostData => "its effect depends on data that could not be read",
     };
 
@@ -184,7 +184,7 @@ fn unapplied(out: &mut dyn Write, entries: Unapplied) -> io::Result<()> {
 fn older_state(out: &mut dyn Write, older: &OlderState) -> io::Result<()> {
     writeln!(
         out,
-        "an older state is complete: that after entry {}, with {}, and without all later writes. To get it, copy the directories, remove these files from the copies, and run this command with the copies:",
+        "an older state is complete: the state after entry {}, with {}, and without all later writes. To get it, copy the directories, remove these files from the copies, and run this command with the copies:",
         older.last,
         counted(older.keys, "key")
     )?;
@@ -224,7 +224,7 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     if recovered.is_complete() {
         writeln!(
             out,
-            "a majority is included, so no acknowledged write is lost, with two exceptions that no file shows: a directory is an older copy, or the last writes before a crash were erased, by damage or by a start that logged \"removed an incomplete write\""
+            "a quorum is included, so no acknowledged write is lost, with two exceptions that no file shows: a directory is an older copy, or the last writes before a crash were erased, by corruption or by a start that logged \"removed an incomplete write\""
         )?;
         if has_halted(recovered) {
             return Ok(());
@@ -238,7 +238,7 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     if recovered.lost.is_empty() && recovered.report.unapplied.is_none() {
         writeln!(
             out,
-            "acknowledged writes after entry {} may be lost: only the undamaged logs of a majority could rule that out",
+            "acknowledged writes after entry {} may be lost: only the intact logs of a quorum could rule that out",
             recovered.backup.last
         )?;
     }
@@ -250,7 +250,7 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
     };
     writeln!(
         out,
-        "keep these directories; if you find that of another {node}, run this command again with all of them"
+        "keep these directories; if you find the directory of another {node}, run this command again with all of them"
     )
 }
 

@@ -113,7 +113,7 @@ fn text(line: &Value) -> String {
         "end_session" => "a client ends its session",
         "grant" => "grant a lease",
         "revoke" => "revoke a lease, and delete its keys",
-        "expire" => "end the expired leases, and delete their keys",
+        "expire" => "revoke the expired leases, and delete their keys",
         "compact" => "compact the history",
         other => return other.replace('_', " "),
     };

@@ -107,7 +107,7 @@ impl Session {
     fn put_aside(&mut self, id: u8) -> Result<()> {
         self.cluster.remove(id)?;
         print_event(&format!(
-            "n{id} is no member of the cluster any more: stopped, and its data moved to {}; `add` starts a new node",
+            "n{id} is not a member of the cluster any more: stopped, and its data moved to {}; `add` starts a new node",
             short_path(&self.cluster.removed_dir(id))
         ));
         Ok(())
@@ -141,7 +141,7 @@ impl Session {
                 print_event(&match leader {
                     Some(id) => format!("n{id} leads"),
                     None if self.has_majority()? => "electing a leader".to_owned(),
-                    None => "no node leads: a majority must run and reach each other".to_owned(),
+                    None => "no leader: a quorum of nodes must be up and connected".to_owned(),
                 });
             }
 
@@ -365,13 +365,13 @@ impl Session {
     /// Starts `wait leader`. On a terminal, other commands still run, because the cluster may need
     /// one of them to elect a leader. A script or a pipe waits.
     fn wait_leader(&mut self) -> Result<()> {
-        ensure!(self.waiting.is_none(), "it is being waited for already");
+        ensure!(self.waiting.is_none(), "already waiting for a leader");
 
         let within = LEADER_WITHIN.as_secs();
         let outcome = seek_leader(self.cluster.client());
         if self.takes_commands_meanwhile {
             print_event(&format!(
-                "waiting for a leader, up to {within} s; commands are taken meanwhile"
+                "waiting for a leader, up to {within} s; you can still enter commands"
             ));
             self.waiting = Some(outcome);
             return Ok(());

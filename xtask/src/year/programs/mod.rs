@@ -31,13 +31,13 @@ const DEFAULT_ROUNDS: u64 = 12;
 /// The writes after each fault. They cause a snapshot.
 const WRITES_PER_EVENT: u64 = 100;
 
-/// Let a program with a State or with SQLite grow old, in about 15 minutes
+/// Soak-test an application with a State or with SQLite, in about 15 minutes
 ///
 /// Upgrade it three times under load, and then repeat rounds of faults. Check that no write is lost
 /// or doubled, that no alarm is false, and that its resources stop growing.
 #[derive(Args)]
 pub struct Arguments {
-    /// Where the program keeps its data
+    /// Where the application keeps its data
     kind: Kind,
     /// Number of rounds of faults; more rounds find slower leaks
     #[arg(long, value_name = "N", default_value_t = DEFAULT_ROUNDS, value_parser = value_parser!(u64).range(ROUNDS_MIN..=500))]
@@ -47,7 +47,7 @@ pub struct Arguments {
     seed: Option<u64>,
 }
 
-/// Where the program keeps its data.
+/// Where the application keeps its data.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
     /// A `State` of raft-node

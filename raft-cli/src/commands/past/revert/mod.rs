@@ -278,7 +278,7 @@ async fn explain_no_difference(
 
 fn ask(context: &mut Context, args: &RevertArgs, counts: Counts) -> Outcome {
     if !can_ask() {
-        let message = "nothing was changed, because there is no terminal to ask at";
+        let message = "nothing was changed, because there is no terminal to confirm on";
         return Err(Failure::usage(message).hint("add --yes to make these changes"));
     }
     confirm(

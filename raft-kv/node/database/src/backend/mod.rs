@@ -258,20 +258,22 @@ impl DatabaseBackend {
         let awaited = self.replacements.awaited.iter();
         let awaited: Vec<_> = awaited.map(|it| format!("node {}", it.node)).collect();
         let state = match (self.damage(), &self.backoff) {
-            (Some(_), Some(_)) if self.database.is_writable() => "is damaged, but stays in use",
+            (Some(_), Some(_)) if self.database.is_writable() => "is corrupt, but stays in use",
             (Some(_), Some(_)) if self.database.is_readable() && !awaited.is_empty() => &format!(
-                "is damaged, and serves only reads while {} may have an intact one",
+                "is corrupt, and serves only reads while {} may have an intact one",
                 awaited.join(" or ")
             ),
             (Some(_), Some(_)) if self.database.is_readable() => {
-                "is damaged, and serves only reads"
+                "is corrupt, and serves only reads"
             }
-            (Some(_), _) => "is damaged",
+            (Some(_), _) => "is corrupt",
             (None, None) if self.task.is_replacing() => "is behind",
             (None, _) => "is not usable",
         };
         Some(Problem::other(match &self.backoff {
-            None => format!("the database {state}, so this node fetches that of another member"),
+            None => {
+                format!("the database {state}, so this node fetches a copy from another member")
+            }
             Some(Backoff {
                 cause: Failure { why, .. },
                 ..

@@ -57,12 +57,12 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_is_leader", "etcd_server_is_leader"],
-        "1 if this node leads",
+        "1 if this node is the leader",
         |all| one(u64::from(all.node.node.is_leader())),
     ),
     gauge(
         &["raft_kv_is_learner", "etcd_server_is_learner"],
-        "1 if this node is a member that does not vote",
+        "1 if this node is a learner (a non-voting member)",
         |all| one(u64::from(all.node.node.is_learner())),
     ),
     counter(
@@ -94,7 +94,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_proposals_pending", "etcd_server_proposals_pending"],
-        "Commands waiting for their commit",
+        "Proposals waiting to be committed",
         |all| one(all.node.proposals_pending as u64),
     ),
     counter(
@@ -102,7 +102,7 @@ pub(super) const METRICS: &[Metric] = &[
             "raft_kv_proposals_failed_total",
             "etcd_server_proposals_failed_total",
         ],
-        "Commands that ended as not applied or unknown; those that the client has to send to the leader do not count",
+        "Proposals that were not applied or have an unknown outcome, excluding redirects to the leader",
         |all| one(all.node.proposals_failed),
     ),
     histogram(
@@ -110,7 +110,7 @@ pub(super) const METRICS: &[Metric] = &[
             "raft_kv_log_sync_seconds",
             "etcd_disk_wal_fsync_duration_seconds",
         ],
-        "Time of one log sync",
+        "Latency of log fsync",
         |all| {
             vec![Sample::times(
                 String::new(),
@@ -127,7 +127,7 @@ pub(super) const METRICS: &[Metric] = &[
             "raft_kv_peer_round_trip_seconds",
             "etcd_network_peer_round_trip_time_seconds",
         ],
-        "On the leader: time from a heartbeat to the answer of another node",
+        "On the leader: round-trip time (RTT) of a heartbeat to another node",
         |all| {
             let times =
                 |peer: &PeerMetrics| Some(Sample::times(to(peer), peer.round_trips.clone()?));
@@ -159,7 +159,7 @@ pub(super) const METRICS: &[Metric] = &[
             "raft_kv_peer_dropped_frames_total",
             "etcd_network_peer_sent_failures_total",
         ],
-        "Messages to another node that could not be sent; Raft repeats what matters",
+        "Messages to another node that could not be sent; Raft retries as needed",
         |all| peers(all, |peer| Sample::number(to(peer), peer.dropped_frames)),
     ),
     counter(
@@ -228,7 +228,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     counter(
         &["raft_kv_requests_total"],
-        "Requests of clients, by kind (read, write, watch, lease, admin) and result (ok, refused, unavailable, unknown)",
+        "Client requests, by kind (read, write, watch, lease, admin) and result (ok, refused, unavailable, unknown)",
         |all| {
             let kinds = all.node.traffic.requests.iter();
             let of_kind = kinds.flat_map(|requests| {
@@ -248,7 +248,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     histogram(
         &["raft_kv_request_seconds"],
-        "Time from a request to its answer",
+        "Time from a request to its response",
         |all| {
             let kinds = all.node.traffic.requests.iter();
             let times = kinds.map(|requests| {
@@ -268,7 +268,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_slow_member_seconds"],
-        "On the leader: how long a member waits for each sync, or for a processor in each second, if it is much slower than a majority; otherwise 0",
+        "On the leader: how long a member waits for each sync, or for a CPU in each second, if it is much slower than a majority; otherwise 0",
         |all| {
             let node = &all.node.node;
             let members = node.members.iter().filter(|_| node.is_leader());
@@ -279,7 +279,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_processor_wait_ratio"],
-        "Share of the last second in which this node was stopped or waited for a processor",
+        "Share of the last second in which this node was stopped or waited for a CPU",
         |all| {
             vec![Sample::percent(
                 String::new(),
@@ -294,7 +294,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_connections"],
-        "Connections that others have opened to this node, by role (client, peer, and bulk for snapshots and repairs)",
+        "Inbound connections, by role (client, peer, and bulk for snapshots and repairs)",
         |all| {
             let count =
                 |&(role, count): &(&str, u64)| Sample::number(format!("role=\"{role}\""), count);
@@ -303,7 +303,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_plain_connections"],
-        "Connections that others have opened to this node without TLS",
+        "Inbound connections without TLS",
         |all| one(all.node.plain_connections),
     ),
     gauge(
@@ -328,17 +328,17 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_repaired"],
-        "1 if this process has found damage in its data directory; check the disk",
+        "1 if this process has found corruption in its data directory; check the disk",
         |all| one(u64::from(all.node.repaired)),
     ),
     gauge(
         &["raft_kv_damaged_files"],
-        "Damaged files that are not repaired yet; `status` names them",
+        "Corrupt files that are not repaired yet; `status` names them",
         |all| one(all.node.damaged_files as u64),
     ),
     counter(
         &["raft_kv_repairs_total"],
-        "Damaged files that were repaired (segment, superblock, snapshot, data, history, members, database)",
+        "Corrupt files that were repaired (segment, superblock, snapshot, data, history, members, database)",
         |all| {
             let repairs = all.node.repairs.iter();
             let label = |kind: &FileKind| format!("kind=\"{}\"", kind.name());
@@ -364,12 +364,12 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_entries_lost"],
-        "1 until the leader has sent this node what it lost to damage",
+        "1 until the leader has sent this node the entries that it lost to corruption",
         |all| one(u64::from(all.node.lacks_entries)),
     ),
     gauge(
         &["raft_kv_diverged_members"],
-        "Members whose outputs or state differ from those of this node; 1 if only its own replay differs",
+        "Members whose outputs or state have diverged from this node; 1 if only its own replay differs",
         |all| one(all.node.diverged_members as u64),
     ),
     gauge(
@@ -384,12 +384,12 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_budget_size_bytes"],
-        "Memory that clients may take for one purpose",
+        "Size of a memory budget for clients",
         |all| budgets(all, |budget| budget.size_bytes),
     ),
     gauge(
         &["raft_kv_budget_used_bytes"],
-        "Memory that clients hold of a budget",
+        "Memory of a budget that clients are using",
         |all| budgets(all, |budget| budget.used_bytes),
     ),
     counter(
@@ -404,7 +404,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_version_held_back"],
-        "On the leader: 1 while something holds the next cluster version back",
+        "On the leader: 1 while the upgrade to the next cluster version is blocked",
         |all| one(u64::from(!all.node.node.held_back.is_empty())),
     ),
     gauge(&["raft_kv_voters"], "Voters in the membership", |all| {
@@ -447,7 +447,7 @@ pub(super) const METRICS: &[Metric] = &[
     }),
     gauge(
         &["process_max_fds"],
-        "Largest number of open file descriptors",
+        "Maximum number of open file descriptors",
         |all| some(all.process.open_files_max.map(|files| files as f64)),
     ),
     gauge(

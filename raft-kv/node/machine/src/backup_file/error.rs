@@ -37,7 +37,7 @@ pub enum BackupError {
         command: &'static str,
     },
     /// The file is damaged or incomplete, or not a backup.
-    #[error("{}: damaged or not a backup: at byte {offset}: {what}; use another copy, unless this one is only encrypted or compressed", file.display())]
+    #[error("{}: corrupt or not a backup: at byte {offset}: {what}; use another copy, unless this one is only encrypted or compressed", file.display())]
     Damaged {
         /// The file.
         file: PathBuf,

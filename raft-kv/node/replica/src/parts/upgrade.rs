@@ -344,7 +344,7 @@ impl Upgrade {
         }
         Some(Problem::other(format!(
             "snapshots wait until all members support version {wanted}; until then, the log grows, \
-             and a damaged log or snapshot is not replaced"
+             and a corrupt log or snapshot is not replaced"
         )))
     }
 

@@ -115,7 +115,9 @@ async fn carry_out<S: Service>(
                 (false, false) => NewRole::Learner,
                 (false, true) => NewRole::Standby,
                 (true, false) => NewRole::Voter,
-                (true, true) => return Err(RequestError::Invalid("a standby is no voter".into())),
+                (true, true) => {
+                    return Err(RequestError::Invalid("a standby cannot be a voter".into()));
+                }
             };
             let command = addition(clients, id, address, role, force).await;
             command.map_err(not_applied)?

@@ -238,7 +238,7 @@ async fn confirm<S: Service>(
         return Err(RequestError::ReadFailed);
     }
     read(inbox, Freshness::Stale, |_| ()).await?;
-    warn!("a backup may be old, because no majority has confirmed the state of this node");
+    warn!("a backup may be old, because no quorum has confirmed the state of this node");
     Ok(Freshness::Stale)
 }
 

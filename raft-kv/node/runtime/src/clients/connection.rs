@@ -234,7 +234,7 @@ impl<S: Service> Connection<S> {
                     self.forward(std::mem::take(&mut batch)).await?;
                     let permit = self.quota.take(bytes).await;
                     if rules != self.rules() {
-                        let why = "the rights of users have changed meanwhile";
+                        let why = "permissions have changed in the meantime";
                         admitted = Err(RequestError::NotNow(why.into()));
                     }
                     permit

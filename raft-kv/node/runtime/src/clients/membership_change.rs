@@ -387,7 +387,7 @@ fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bo
         return not_now(
             ProblemKind::NeedsForce,
             &format!(
-                "only {answering} of the {} remaining voters can be reached, which is not a majority, so the cluster would be unavailable; \
+                "only {answering} of the {} remaining voters can be reached, which is not a quorum, so the cluster would be unavailable; \
              start the others first",
                 left.len()
             ),

@@ -199,8 +199,8 @@ impl<S: Service> Clients<S> {
             }
 
             if self.is_closed.swap(is_closed, Ordering::Relaxed) != is_closed {
-                let state = if is_closed { "closed" } else { "open" };
-                tracing::info!(version, "access is {state} now");
+                let state = if is_closed { "enabled" } else { "disabled" };
+                tracing::info!(version, "authentication is now {state}");
             }
 
             *known = Some(rules);

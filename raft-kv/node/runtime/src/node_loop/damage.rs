@@ -59,7 +59,7 @@ impl DamagedFiles {
         }
 
         let what = &found.what;
-        warn!("a file is damaged, so this node replaces it. Check the disk. The damage: {what}");
+        warn!("a file is corrupt, so this node replaces it. Check the disk. Details: {what}");
         self.found += 1;
         if self.is_listing {
             self.listed.insert(found.name.clone(), listed(&found));
@@ -79,7 +79,7 @@ impl DamagedFiles {
 
     fn remove_repaired(&mut self, is_repaired: impl Fn(&Unrepaired) -> bool) {
         for (name, file) in self.unrepaired.extract_if(.., |_, file| is_repaired(file)) {
-            info!(file = name, "repaired a damaged file");
+            info!(file = name, "repaired a corrupt file");
             *self.repairs.entry(file.found.kind).or_default() += 1;
             if let Some(listed) = self.listed.get_mut(&name) {
                 listed.is_repaired = true;
@@ -125,13 +125,13 @@ impl DamagedFiles {
         let line = |file: &Unrepaired| {
             let what = &file.found.what;
             ProblemKind::FileDamaged.with_text(format!(
-                "a file is damaged, and is not repaired yet: {what}; check the disk"
+                "a file is corrupt, and is not repaired yet: {what}; check the disk"
             ))
         };
 
         let more = self.unrepaired.len().saturating_sub(SHOWN_MAX);
         let more = (more > 0)
-            .then(|| Problem::other(format!("also damaged: {}", counted(more, "more file"))));
+            .then(|| Problem::other(format!("also corrupt: {}", counted(more, "more file"))));
         let shown = self.unrepaired.values().take(SHOWN_MAX);
         shown.map(line).chain(more)
     }

@@ -14,10 +14,13 @@ use super::problems::slow_member;
 pub(super) fn notice(notice: &Notice, advisor: Advisor) {
     match notice {
         Notice::Core(event) => core_event(event),
-        Notice::Rejected { from, why } => debug!(%from, %why, "an envelope was not used"),
+        Notice::Rejected { from, why } => debug!(%from, %why, "ignored a peer's message"),
         Notice::Formed { cluster } => info!(%cluster, "cluster ready"),
         Notice::PartsRepaired { count } => {
-            info!(count, "received damaged values from other nodes");
+            info!(
+                count,
+                "repaired corrupt values with copies from other nodes"
+            );
         }
         Notice::SnapshotNotStored { last, why } => {
             warn!(%last, error = %why, "cannot receive a snapshot");
@@ -80,7 +83,7 @@ fn core_event(event: &Event) {
             }
         }
         Event::QuorumLost { term } => {
-            warn!(%term, "no majority answers; stepping down as leader");
+            warn!(%term, "lost the quorum; stepping down as leader");
         }
         Event::DiskStalled {
             ticks,
@@ -100,7 +103,7 @@ fn core_event(event: &Event) {
         // `Problems` logs these, but not each time.
         Event::ProtocolViolation { .. } => {}
         Event::EntriesLost { member } => warn!(
-            "node {} has lost entries to damage or a rollback; sending them again",
+            "node {} has lost entries to corruption or a rollback; sending them again",
             member.node
         ),
         Event::EntriesForgotten { claim } => warn!(
@@ -116,7 +119,7 @@ fn core_event(event: &Event) {
             "the voter with the newest entries was not elected in time; voting for others too"
         ),
         Event::ClaimEnded { last } => {
-            info!(%last, "this node has received what it had lost; removing any damaged files");
+            info!(%last, "this node has received what it had lost; removing any corrupt files");
         }
         Event::Paused { elapsed_ticks } => {
             let paused_ms = millis(u64::from(*elapsed_ticks));

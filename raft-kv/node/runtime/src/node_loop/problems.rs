@@ -210,9 +210,9 @@ impl Problems {
         let first = raft.last().index.next();
         let lost = match claim.index {
             // The end of the log was lost too.
-            Index::ZERO => format!("after damage, this node lacks the entries from {first} on"),
+            Index::ZERO => format!("after corruption, this node lacks the entries from {first} on"),
             _ => format!(
-                "after damage, this node lacks the entries {first} to {}",
+                "after corruption, this node lacks the entries {first} to {}",
                 claim.index
             ),
         };
@@ -359,9 +359,9 @@ pub(super) fn slow_member(node: NodeId, why: Slowness) -> String {
             "a sync takes {} ms; move its data directory to a faster disk",
             sync_micros / 1000
         ),
-        Slowness::Processor { time_percent } => format!(
-            "it waits for a processor {time_percent} % of the time; give it more processor time"
-        ),
+        Slowness::Processor { time_percent } => {
+            format!("it waits for a CPU {time_percent} % of the time; give it more CPU time")
+        }
     };
     format!("node {node} is much slower than most members: {why}")
 }

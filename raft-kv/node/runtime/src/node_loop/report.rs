@@ -398,7 +398,7 @@ impl<S: Service> NodeLoop<S> {
             .map(|it| format!("node {}", it.node))
             .collect();
         Some(ProblemKind::AwaitsVoters.with_text(format!(
-            "this node has restarted, and waits for {}, in case its own disk has forgotten writes",
+            "this node has restarted, and waits for {}, in case its own disk has lost writes",
             nodes.join(" and ")
         )))
     }

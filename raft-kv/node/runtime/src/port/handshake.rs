@@ -37,8 +37,7 @@ const OTHER_FIRST_REVISION: u16 = 5;
 pub(crate) const RETIRED: u16 = 6;
 
 /// What a node says instead of a denial, until it has caught up after its start.
-pub const MAY_LACK_USERS: &str =
-    "this node has not caught up yet, and may not know your user, token or rights; try again soon";
+pub const MAY_LACK_USERS: &str = "this node has not caught up yet, and may not know your user, token or permissions; try again soon";
 
 /// Whether a refusal says that a cluster exists, and that the refused node is no member of it.
 pub(crate) fn is_cluster_without_node(refusal: &Refusal) -> bool {

@@ -19,8 +19,8 @@ use super::certificates::{Certificates, Files};
 use crate::config::{NodeConfig, NodeConfigError};
 use crate::threads::marker_file::MarkerFile;
 
-const NEEDS_TLS: &str = "access is closed, so nobody can connect without TLS; \
-    if access was opened while the node was stopped, remove the file access-closed from \
+const NEEDS_TLS: &str = "authentication is enabled, so nobody can connect without TLS; \
+    if it was disabled while the node was stopped, remove the file access-closed from \
     its data directory";
 
 /// The file in the data directory that exists while access is closed. After a start, the node may
@@ -30,7 +30,7 @@ const CLOSED_FILE: &str = "access-closed";
 /// How often a node logs that it ignores the common name of a client.
 const LOG_EVERY: Duration = Duration::from_secs(600);
 
-const MIGRATES_IN_VAIN: &str = "the migration to TLS has no effect while access is closed";
+const MIGRATES_IN_VAIN: &str = "the migration to TLS has no effect while authentication is enabled";
 
 /// The transport of a node.
 pub struct NodeSecurity {
@@ -290,7 +290,7 @@ impl NodeSecurity {
     /// Logs who can connect to this node.
     pub fn log(&self, listen: SocketAddr) {
         if !self.transport.uses_tcp() {
-            return info!("the program opens, accepts and secures all connections");
+            return info!("the application opens, accepts and secures all connections");
         }
         if self.is_closed() && !self.authenticates() {
             let problem = ProblemKind::NeedsTls.with_text(NEEDS_TLS);

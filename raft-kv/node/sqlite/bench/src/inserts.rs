@@ -34,7 +34,7 @@ pub fn run(dir: &Path, library: &str, program: &Path) -> Result<()> {
 
     println!("Medians of {ROUNDS} runs of {RUN_MILLIS} ms, with the quartiles.\n");
     println!(
-        "| clients | library | inserts per second | processor µs for each | other processes, % |"
+        "| clients | library | inserts per second | CPU µs per insert | other processes, % |"
     );
     println!("| --- | --- | --- | --- | --- |");
     for clients in [1, 64] {

@@ -160,6 +160,6 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 fn mismatch(why: &str) -> Failure {
-    let why = format!("the main file and the WAL are damaged, or do not belong together: {why}");
+    let why = format!("the main file and the WAL are corrupt, or do not belong together: {why}");
     Failure::new(Fault::Damaged, why)
 }

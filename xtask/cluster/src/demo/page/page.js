@@ -186,7 +186,7 @@ function tellStatus(before, node) {
   const now = Date.now();
   if (node.state !== "running") return;
   if (before.role === "leader" && node.role !== "leader" && before.boot === node.boot) {
-    const why = node.term > before.term ? `it heard of term ${node.term}` : "no majority answers it";
+    const why = node.term > before.term ? `it heard of term ${node.term}` : "it cannot reach a quorum";
     tell(now, `Node ${node.id} stopped leading: ${why}.`);
   }
   const lost = [];
@@ -276,22 +276,22 @@ const LESSONS = [
     learned: () => `No. It heard of term ${leader().term}, which is higher than its own, so it follows node ${leader().id}.`,
   }],
   ["A minority cannot commit", {
-    text: then => `A write is a new entry in the log. It is committed once a majority of the nodes stores it: ${majority()} of ${nodes.size}. Isolate nodes until no majority is left, and write a key. Watch the log below.`,
+    text: then => `A write is a new entry in the log. It is committed once a majority of the nodes stores it: ${majority()} of ${nodes.size}. Such a majority is called a quorum. Isolate nodes until no quorum is left, and write a key. Watch the log below.`,
     button: then => `Isolate ${named(then.most)}, and write`,
     lines: then => [...then.most.map(id => `isolate ${id}`), writeKey()],
     done: then => connected().every(hollow),
-    learned: then => `The new box is hollow: only ${named(connected().map(node => node.id))} can store the write, and that is no majority. So it is not committed, and the client gets no answer. Soon node ${then.leader} stops leading, because no majority answers it.`,
+    learned: then => `The new box is hollow: only ${named(connected().map(node => node.id))} can store the write, and that is not a quorum. So it is not committed, and the client gets no answer. Soon node ${then.leader} stops leading, because it cannot reach a quorum.`,
   }, {
-    text: () => "Why a majority? Two majorities always have a node in common. So the parts of a divided cluster can never commit different entries.",
+    text: () => "Why a majority? Two majorities always have a node in common. So the parts of a partitioned cluster can never commit different entries.",
     button: () => "Reconnect all nodes",
     lines: () => ["heal"],
     done: then => leader()?.commit > then.last && !unanswered.size,
     learned: then => termAt(leader(), then.last + 1) === then.term
-      ? `A majority is back. Node ${leader().id} leads and still had the entry in its log. Now the write is committed, and the client has its answer.`
-      : `A majority is back. It elected node ${leader().id}, which did not have the entry, so the entry was replaced. The client had no answer yet and repeated its write. Now the write is committed.`,
+      ? `The quorum is back. Node ${leader().id} leads and still had the entry in its log. Now the write is committed, and the client has its answer.`
+      : `The quorum is back. It elected node ${leader().id}, which did not have the entry, so the entry was replaced. The client had no answer yet and repeated its write. Now the write is committed.`,
   }],
   ["An entry that is never committed", {
-    text: then => `Now isolate only the leader, node ${then.leader}, and write a key to it. The others are still a majority.`,
+    text: then => `Now isolate only the leader, node ${then.leader}, and write a key to it. The others are still a quorum.`,
     button: then => `Isolate node ${then.leader}, and write`,
     lines: then => [`isolate ${then.leader}`, writeKey()],
     done: newLeader,
@@ -308,7 +308,7 @@ const LESSONS = [
     button: then => `Pause node ${then.follower}, and write`,
     lines: then => [`pause ${then.follower}`, writeKey(), writeKey(), writeKey()],
     done: then => leader()?.commit >= then.last + 3,
-    learned: () => "No. A majority is enough, so one slow follower delays nobody.",
+    learned: () => "No. A quorum is enough, so one slow follower delays nobody.",
   }, {
     text: then => `Node ${then.follower} lacks the new entries now. How does it get them?`,
     button: then => `Resume node ${then.follower}`,
@@ -321,7 +321,7 @@ const LESSONS = [
     button: then => `Make node ${then.follower} leader`,
     lines: then => [`transfer ${then.follower}`],
     done: newLeader,
-    learned: () => `Node ${leader().id} won an ordinary election, so there is a new term ${leader().term}. The old leader told it not to wait for its ring. That was the last exercise. Now break the cluster in your own way, with the buttons below.`,
+    learned: () => `Node ${leader().id} won an ordinary election, so there is a new term ${leader().term}. The old leader told it not to wait for its election timer. That was the last exercise. Now break the cluster in your own way, with the buttons below.`,
   }],
 ];
 
@@ -568,7 +568,7 @@ function drawVerdict() {
   const spare = connected().length - majority();
   const now = leader();
   const [look, text] = spare < 0
-    ? ["bad", `✕ No majority: ${connected().length} of ${nodes.size} nodes are connected, and ${majority()} are needed`]
+    ? ["bad", `✕ No quorum: ${connected().length} of ${nodes.size} nodes are connected, and ${majority()} are needed`]
     : !now ? ["warn", "▲ No leader at this moment: an election is on its way"]
     : !spare ? ["warn", `▲ Works, but the next failure stops it: node ${now.id} leads in term ${now.term}`]
     : ["good", `● Works: node ${now.id} leads in term ${now.term}, and ${spare} ${broken().length ? "more " : ""}${spare > 1 ? "nodes" : "node"} may fail`];
