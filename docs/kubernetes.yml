@@ -103,7 +103,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: raft-kv
-          image: raft-kv:0.1.0
+          image: raft-kv:0.2.0
           securityContext:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
