@@ -350,6 +350,22 @@ pub(crate) mod rights {
         format!("{}{}", response.text(), response.status)
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "slow; use cargo xtask test"]
+    async fn an_invalid_token_is_rejected_even_with_a_valid_certificate() {
+        let nodes = tls::Nodes::start(|config| config).await;
+        let certificates = nodes.ca.user("admin");
+        let admin = || Http::mutual_tls(&nodes.cluster[&1], &certificates).unwrap();
+        let status = |node: Http| block_in_place(|| node.get("/metrics")).unwrap().status;
+        assert_eq!(status(admin()), 200);
+
+        let unknown = Token::generate("admin").unwrap();
+        for token in [unknown.secret(), "malformed"] {
+            let node = admin().with_header("Authorization", &format!("Bearer {token}"));
+            assert_eq!(status(node), 401);
+        }
+    }
+
     /// A company's CA also issues certificates for other purposes.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "slow; use cargo xtask test"]

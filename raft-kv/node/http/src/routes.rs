@@ -61,7 +61,8 @@ const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-p
 /// The files that the pages load. They tell nothing about the cluster.
 const FILES: [&str; 4] = ["/page.css", "/page.js", "/tabs.css", "/favicon.ico"];
 
-const NO_USER: &str = "give a valid certificate or token: only health checks work without one";
+const NO_USER: &str =
+    "authentication failed: send a valid token, or a valid certificate and no token";
 
 /// The error for a request whose host is not among the [`KnownHosts`].
 pub const UNKNOWN_HOST: &str = "unknown host name: use the IP address, localhost, the host name of a member, or a name in \
@@ -345,18 +346,22 @@ impl Site {
         None
     }
 
-    /// Who sends a request. None if it uses TLS, and has no valid certificate or token.
+    /// Who sends a request. With TLS, any `Authorization` header takes precedence over the
+    /// certificate. Returns `None` if that credential is not valid.
     fn visitor(&self, request: &Request<Incoming>, security: &Security) -> Option<Visitor> {
         if !security.tls {
             return Some(Visitor::default());
         }
+        let Some(authorization) = request.headers().get(header::AUTHORIZATION) else {
+            let user = self.certified_user(security)?;
+            return Some(Visitor { user, token: None });
+        };
 
-        let token = request.headers().get(header::AUTHORIZATION);
-        let token = token.and_then(|value| token_in(value.to_str().ok()?));
-        let token = token.filter(|token| self.handshake.has_token(token));
-        let user = token.as_ref().map(|token| token.user().to_owned());
-        let user = user.or_else(|| self.certified_user(security))?;
-        Some(Visitor { user, token })
+        let token = token_in(authorization.to_str().ok()?)?;
+        self.handshake.has_token(&token).then(|| Visitor {
+            user: token.user().to_owned(),
+            token: Some(token),
+        })
     }
 
     /// Whether a visitor may see the state of the cluster, and the metrics.
