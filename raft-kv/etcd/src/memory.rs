@@ -11,7 +11,7 @@ use tokio::time::sleep;
 /// About how much memory an open request takes, with a small message and a small response.
 pub(crate) const REQUEST_BYTES: usize = 8 << 10;
 /// About how much memory an open stream takes, with its task and one watch.
-pub(crate) const STREAM_BYTES: usize = 24 << 10;
+pub(crate) const STREAM_BYTES: usize = 28 << 10;
 
 /// How often a connection is checked for a stall.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
