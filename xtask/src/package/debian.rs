@@ -14,6 +14,15 @@ use crate::cargo::workspace_root;
 /// The folders with documents. They keep their paths, because links and hints name those.
 const DOCUMENTS: [&str; 3] = ["docs", "docs/images", "docs/operations"];
 
+/// The pages for operators that are outside of those folders.
+const PAGES: [&str; 5] = [
+    "CHANGELOG.md",
+    "README.md",
+    "SECURITY.md",
+    "raft-cli/README.md",
+    "raft-kv/README.md",
+];
+
 /// Creates the package. The revision counts packages of the same version.
 pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
     let architecture = architecture()?;
@@ -102,6 +111,9 @@ fn add_documents(release: &Release, root: &Root, version: &str) -> Result<()> {
                 root.write(&name, read(entry.path())?)?;
             }
         }
+    }
+    for page in PAGES {
+        root.write(&format!("{folder}/{page}"), read(source.join(page))?)?;
     }
 
     root.write(
