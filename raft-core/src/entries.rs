@@ -90,7 +90,7 @@ impl Entries {
         }
     }
 
-    /// The same as `len`, but without looking at the entries.
+    /// Returns the number of entries like `len`, but without looking at the entries.
     #[inline]
     pub(crate) fn count(&self) -> usize {
         self.part.end().saturating_sub(self.part.start()) as usize

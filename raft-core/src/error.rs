@@ -234,7 +234,7 @@ pub enum TransferError {
 pub enum ReadError {
     /// This node is not the leader, and knows no leader to ask for a read index.
     NotLeader {
-        /// The leader, if this node knows one.
+        /// Always `None`, because a node that knows the leader asks it for the read index.
         leader: Option<NodeId>,
     },
     /// Too many reads are pending. Try again soon.

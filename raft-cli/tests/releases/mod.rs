@@ -64,7 +64,8 @@ async fn an_sqlite_database_stays_readable() {
     }
 }
 
-/// Also runs between releases, so that it works when it is needed.
+/// Writes the fixtures of this version. The test also runs between releases, so that it works when
+/// it is needed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; use cargo xtask test"]
 async fn this_version_writes_fixtures() {

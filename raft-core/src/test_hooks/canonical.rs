@@ -470,7 +470,7 @@ fn restart_reads(reads: &mut Reads, until: u64) {
     }
 }
 
-/// The same for the reads of a follower. Also forgets their ids.
+/// Lets all reads of a follower start now and fail at `until`, and forgets their ids.
 fn restart_forwarded_reads(reads: &mut ForwardedReads, until: u64) {
     reads.waiting.fill(0);
     for asked in &mut reads.asked {

@@ -209,7 +209,7 @@ pub enum KvError {
     ShareUsed {
         /// The name of the user.
         user: String,
-        /// The approximate size of its keys and values, in bytes.
+        /// The approximate size of the user's keys and values, in bytes.
         bytes: u64,
     },
 }

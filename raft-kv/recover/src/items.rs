@@ -26,7 +26,7 @@ pub(super) struct Items<'a, F: Files> {
 pub(super) struct Found {
     /// In the order of their ids.
     pub(super) items: Vec<Item>,
-    /// Those of them whose large values cannot be read.
+    /// The elements of `items` whose large values cannot be read.
     pub(super) unreadable: Vec<Item>,
     pub(super) corrected: Vec<FlippedBit>,
 }

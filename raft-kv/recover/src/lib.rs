@@ -40,8 +40,9 @@ pub use report::{OlderState, Recovered};
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-/// Creates the backup `out` from all that these directories have. They are locked meanwhile, and
-/// not changed.
+/// Builds the backup `out` from the data directories `dirs`, for disaster recovery after quorum
+/// loss. The directories are locked during the recovery, and are not changed. With `force`, the
+/// backup replaces an existing file.
 ///
 /// # Errors
 /// See [`RecoverError`].

@@ -13,9 +13,9 @@ use raft_node_recover::Report;
 pub struct Recovered {
     /// Which files and log entries the state was built from.
     pub report: Report,
-    /// The keys of that state which the backup lacks.
+    /// The keys of the recovered state that are missing from the backup.
     pub lost: LostKeys,
-    /// Set if the backup lacks keys, and an older state does not.
+    /// An older state without lost keys, if there is one and keys are missing from the backup.
     pub older: Option<OlderState>,
     /// The new backup.
     pub backup: Summary,
@@ -24,9 +24,9 @@ pub struct Recovered {
 /// A state that lacks no keys, but is older than the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OlderState {
-    /// Its last entry.
+    /// The last log entry that the older state includes.
     pub last: LogId,
-    /// The number of its keys.
+    /// The number of keys in the older state.
     pub keys: u64,
     /// The files of all later snapshots. Without them, a recovery begins with this state.
     pub later_snapshots: Vec<PathBuf>,

@@ -66,12 +66,12 @@ impl StoreMetrics {
             ),
             gauge(
                 &["raft_kv_history_limit_bytes"],
-                "Size limit on the history files (history_max, or less after the disk was full), above which the oldest are discarded",
+                "Size limit on the history files (--history-max, or less after the disk was full), above which the oldest revisions are discarded",
                 self.history_bytes_max,
             ),
             gauge(
                 &["raft_kv_history_oldest_revision"],
-                "Oldest revision that this node can read and watch; above the compacted one if the node has discarded revisions, or still fetches them",
+                "Oldest revision that this node can read and watch; above the compacted revision if the node has discarded revisions, or is still fetching them",
                 self.oldest_revision,
             ),
             gauge(
@@ -84,7 +84,7 @@ impl StoreMetrics {
             ),
             gauge(
                 &["raft_kv_share_used_percent"],
-                "The highest use of a share of the data by a user, in percent; at 100, the leader refuses new keys and longer values of this user",
+                "Highest usage of any per-user storage quota, in percent; at 100, the leader rejects that user's new keys and longer values",
                 self.share_percent,
             ),
             gauge(

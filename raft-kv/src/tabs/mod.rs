@@ -73,7 +73,8 @@ enum Error {
 }
 
 impl Error {
-    /// It does not depend on the data, because other sites may be able to tell statuses apart.
+    /// The HTTP status of the error. It does not depend on the data, because other sites may be
+    /// able to tell statuses apart.
     fn status(&self) -> StatusCode {
         match self {
             Self::Address(_) => StatusCode::BAD_REQUEST,

@@ -41,8 +41,8 @@ impl<F: Files> ReadOnly<F> {
         }
     }
 
-    /// Also returns wrong bytes for those that the disk cannot read. A bad sector then loses no
-    /// more data than any other damage.
+    /// Shows the files with wrong bytes in place of the bytes that the disk cannot read. A bad
+    /// sector then loses no more data than any other corruption.
     pub(crate) fn for_salvage(files: F) -> Self {
         ReadOnly {
             skips_bad_sectors: true,

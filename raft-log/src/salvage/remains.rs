@@ -310,7 +310,7 @@ struct Tail {
     /// The checksum of the last record.
     chain: u32,
     last: Option<RecordId>,
-    /// That of the current batch.
+    /// The metadata of the current batch.
     metadata: Option<Vec<u8>>,
 }
 

@@ -63,7 +63,7 @@ fn run(script: &str) -> String {
         if command.contains("raft-kv serve ") {
             let node = command.replace(" &", " > /dev/null 2>> nodes.log &");
             text.push_str(&format!("{node}\n"));
-        } else if command.starts_with("wait ") {
+        } else if command.contains("wait %") {
             text.push_str(&format!("{command} || true\n"));
         } else {
             text.push_str(&format!(

@@ -77,7 +77,7 @@ pub enum Refusal {
     /// Somebody else has changed the access document.
     #[error("another client has changed users or permissions; their version is {version} now")]
     AccessChanged {
-        /// The version in force.
+        /// The current version of the access document.
         version: u64,
     },
     /// The new access document omits a user of the previous document.

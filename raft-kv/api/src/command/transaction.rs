@@ -21,8 +21,8 @@ pub const PARTS_MAX: usize = 10_240;
 /// conditions are true, and another list otherwise. All changes get one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Transaction {
-    /// The conditions. Those of nested transactions are evaluated together with them, before the
-    /// first step.
+    /// The conditions that select the branch. The conditions of nested transactions are evaluated
+    /// at the same time, before the first step.
     #[serde(deserialize_with = "packed::list")]
     pub conditions: Vec<Condition>,
     /// The steps if all conditions are true. Each sees the changes of those before it.

@@ -29,7 +29,9 @@ pub enum LockError {
     #[error("stopped waiting for the lock")]
     GivenUp,
     /// The client's key was deleted, or its lease expired or was revoked, before it held the lock.
-    #[error("lost the place in the queue: the key was deleted or its lease expired")]
+    #[error(
+        "lost the place in the queue: the key was deleted, or its lease expired or was revoked"
+    )]
     Lost,
     /// A key without a lease is under the lock's name. It never expires, so the lock would never
     /// become free.

@@ -149,7 +149,7 @@ pub(super) struct Value<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// That of a [compacted](Item::compacted) item.
+    /// The value of a [compacted](Item::compacted) item.
     const COMPACTED: Self = Self {
         numbers: [0; 4],
         step: 0,

@@ -37,28 +37,28 @@ pub fn deadline_after(timeout: Duration) -> Instant {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// The time limit for a request, including all retries. The methods `timeout` and `until` of
-    /// a client override it. Default 5 s.
+    /// The timeout of a request, including all retries. The methods `timeout` and `until` of a
+    /// client override it. Default 5 s.
     pub timeout: Duration,
-    /// The time limit for opening a connection, including the handshake. It should be much shorter
-    /// than the timeout of requests, so that the client can try other nodes. Default 1 s. It grows
-    /// to up to four times as long if nodes are too far away for it.
+    /// The timeout for opening a connection, including the handshake. It should be much shorter
+    /// than the request timeout, so that the client can try other nodes. Default 1 s. The client
+    /// extends it up to fourfold if it is too short for the network latency.
     pub connect_timeout: Duration,
-    /// The limits and waiting times of the request machine.
+    /// The limits, timeouts and backoff with which the client sends and retries requests.
     pub machine: machine::Config,
-    /// The seed for random waiting times, which keep clients from retrying at the same moment. None
-    /// for a random seed.
+    /// The seed for the backoff jitter, which keeps clients from retrying at the same moment.
+    /// `None` for a random seed.
     pub seed: Option<u64>,
     /// Directory with the certificates of this client: `ca.crt`, `tls.crt` and `tls.key`. With it,
     /// all connections use TLS. Files that are replaced are used for new connections. Needs the
     /// feature `tls`.
     pub tls_dir: Option<PathBuf>,
-    /// A token, which proves who this client is instead of a certificate. Then `tls_dir` needs only
-    /// `ca.crt`.
+    /// A token, which authenticates the client without a client certificate. With a token,
+    /// `tls_dir` needs only `ca.crt`.
     pub token: Option<Token>,
-    /// Opens all connections, for nodes that use the transport of their program. Then the endpoints
-    /// are addresses of that transport, `tls_dir` has no effect, and the client acts as `admin`
-    /// unless it has a token.
+    /// Opens all connections, for nodes that use their application's custom transport. If this is
+    /// set, the endpoints are addresses of that transport, `tls_dir` has no effect, and the client
+    /// acts as `admin` unless it has a token.
     pub tunnels: Option<Tunnels>,
     /// For a client in the process of a node: whether only a common name proves its user.
     #[doc(hidden)]
@@ -81,14 +81,14 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Sets the time limit for a request.
+    /// Sets the timeout of a request, including all retries.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Options {
         self.timeout = timeout;
         self
     }
 
-    /// Sets the seed for random waiting times.
+    /// Sets the seed for the backoff jitter.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Options {
         self.seed = Some(seed);
@@ -109,7 +109,7 @@ impl Options {
         self
     }
 
-    /// Proves who this client is with a token.
+    /// Authenticates the client with a token.
     #[must_use]
     pub fn token(mut self, token: Token) -> Options {
         self.token = Some(token);
@@ -136,7 +136,7 @@ pub enum ConnectError {
     /// This process may not read the certificates or the key.
     #[error("cannot use TLS: {0}")]
     TlsPermission(String),
-    /// Others could read the token on its way.
+    /// A token was given without TLS, so others could read it in transit.
     #[error("a token needs TLS: also give the directory with the ca.crt of the cluster")]
     TokenWithoutTls,
 }

@@ -25,14 +25,15 @@ const PAUSE: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Comparison<Id = u64> {
-    /// The index of the entry.
+    /// The index of the log entry after which the members hashed their states.
     pub at: u64,
-    /// The hash of each member that has answered, by id. Empty if the states could not be compared,
-    /// but a member reports a difference.
+    /// The hash of each member that has responded, by id. Empty if the states could not be
+    /// compared, but a member reports replica divergence.
     pub hashes: Vec<(Id, u64)>,
-    /// The number of members that have not answered.
+    /// The number of members that have not responded.
     pub not_compared: usize,
-    /// The differences that the members have found by themselves, also between outputs.
+    /// The replica divergence that the members have detected by themselves, in their states or in
+    /// the outputs of commands.
     pub reported: Vec<Problem>,
 }
 
@@ -87,7 +88,7 @@ impl<Id> Comparison<Id> {
         !self.has_difference() && self.not_compared == 0
     }
 
-    /// Whether the members that have answered have different states, or report a difference.
+    /// Whether the members that have responded have different states, or report replica divergence.
     #[must_use]
     pub fn has_difference(&self) -> bool {
         !self.has_equal_states() || !self.reported.is_empty()

@@ -14,17 +14,17 @@ use serde::Serialize;
 
 use crate::Overview;
 
-/// What a node says about itself.
+/// The status that a node reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct NodeInfo<Id> {
     /// The id of the node.
     pub id: Id,
-    /// Its role.
+    /// The role of the node.
     pub role: NodeRole,
     /// The leader, if the node knows one.
     pub leader: Option<Id>,
-    /// The address of that leader.
+    /// The address of the leader, if the node knows one.
     pub leader_address: Option<String>,
     /// The current term.
     pub term: u64,
@@ -32,35 +32,40 @@ pub struct NodeInfo<Id> {
     pub commit: u64,
     /// The applied index.
     pub applied: u64,
-    /// The first index in its log. A snapshot has replaced the entries before it.
+    /// The first index in the node's log. A snapshot has replaced the earlier entries.
     pub first: u64,
-    /// The last index in its log.
+    /// The last index in the node's log.
     pub last: u64,
-    /// The index after which it has last hashed its state, to compare it with the others.
+    /// The log index at which the node last hashed its state to detect replica divergence.
     pub hashed: Option<u64>,
-    /// The shortest election timeout. The leader does not count on a member that is silent for longer.
+    /// The minimum election timeout. The leader does not count on a member that has not responded
+    /// for longer than this.
     pub election_timeout: Duration,
-    /// The name of its release.
+    /// The name of the release that the node runs.
     pub release: String,
-    /// The version of commands and state that is in force.
+    /// The cluster version: the version of commands and state that all members have agreed to use.
     pub cluster_version: u16,
-    /// The newest version that it supports.
+    /// The newest cluster version that the node supports.
     pub cluster_version_max: u16,
     /// The version of the toolkit's own formats that is in force.
     pub toolkit_version: u8,
-    /// On the leader: why a version in force is lower than the newest that it supports.
+    /// On the leader: why the cluster version or the toolkit version is lower than the newest
+    /// version that the leader supports.
     pub held_back: Option<String>,
-    /// The approximate size of the data. 0 if the node does not know it, or the client may not.
+    /// The approximate size of the data, in bytes. 0 if the node does not know the size, or the
+    /// client has no permission to see it.
     pub state_bytes: u64,
-    /// The limit on that size while this node leads.
+    /// The storage quota, in bytes, which limits `state_bytes` while this node is the leader.
     pub state_bytes_max: Option<u64>,
-    /// Whether it refuses new data, or would if it led. This is etcd's alarm NOSPACE.
+    /// Whether the node rejects new data, or would if it were the leader. This is etcd's NOSPACE
+    /// alarm.
     pub has_no_space: bool,
-    /// When the last backup was fetched from it since its start.
+    /// When a backup was last fetched from the node. `None` if none was since the node started.
     pub last_backup: Option<SystemTime>,
-    /// The members in its newest membership.
+    /// The members in the newest membership that the node knows.
     pub members: Vec<MemberInfo<Id>>,
-    /// What is wrong with it. Without a cluster, the first is what it waits for.
+    /// The problems of the node. If the node has not joined a cluster yet, the first problem says
+    /// what it is waiting for.
     pub problems: Vec<Problem>,
 }
 
@@ -70,46 +75,50 @@ pub struct NodeInfo<Id> {
 pub struct MemberInfo<Id> {
     /// The id of the member.
     pub id: Id,
-    /// The address at which the other nodes reach it.
+    /// The address at which the other nodes reach the member.
     pub address: String,
-    /// Whether it votes, or will.
+    /// Whether the member is a voter or a kind of learner.
     pub kind: MemberKind,
     /// Voters with a higher priority are preferred as the leader.
     pub priority: u8,
-    /// Identifies its data directory. None if the leader has not reached the node yet.
+    /// Identifies the member's data directory. `None` if the leader has not reached the node yet.
     pub incarnation: Option<u64>,
-    /// The last index that it is known to have. Only the leader knows one.
+    /// The highest log index that is known to be replicated on the member (`matchIndex` in the
+    /// paper). Only the leader reports it.
     pub match_index: Option<u64>,
-    /// The time since its last answer. Only a leader that it has answered knows this.
+    /// The time since the member last responded. Only the leader reports it, once the member has
+    /// responded to that leader.
     pub silent_for: Option<Duration>,
 }
 
-/// The part that a member has in the cluster.
+/// Whether a member is a voter or a kind of learner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 #[serde(rename_all = "lowercase")]
 pub enum MemberKind {
-    /// It counts towards a majority.
+    /// A voting member, which counts towards the quorum.
     Voter,
     /// A learner that becomes a voter when it has caught up.
     Promotable,
     /// A learner that may replace a dead voter.
     Standby,
-    /// It receives the log, and has no vote.
+    /// A non-voting member, which receives the log.
     Learner,
 }
 
-/// What all nodes have said at about the same time.
+/// The statuses of all nodes, collected at about the same time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct ClusterInfo<Id> {
-    /// The leader, if it has answered. Of several, it is the one with the highest term.
+    /// The leader, if it has responded. If several nodes claim leadership, this is the node with
+    /// the highest term.
     pub leader: Option<Id>,
-    /// The nodes that have answered, without those that the leader does not count as members.
+    /// The nodes that have responded, except for nodes that the leader does not count as members.
     pub nodes: BTreeMap<Id, NodeInfo<Id>>,
-    /// The addresses at which no node has answered.
+    /// The addresses at which no node has responded.
     pub unreachable: Vec<String>,
-    /// Why the cluster does not serve requests, or its members do not agree. Empty if they do.
+    /// The reasons why the cluster does not serve requests, or why its members disagree. Empty if
+    /// the cluster serves requests and its members agree.
     pub failures: Vec<String>,
     /// Everything that an operator should know, also while the cluster works.
     pub notes: Vec<String>,

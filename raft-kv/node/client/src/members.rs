@@ -18,9 +18,9 @@ pub struct MemberChange<Id>(Admin, PhantomData<Id>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JoinAs {
-    /// It votes as soon as it has caught up.
+    /// The new member becomes a voter as soon as it has caught up with the log.
     Voter,
-    /// It receives the log, and has no vote.
+    /// The new member stays a learner: it receives the log, but does not vote.
     Learner,
     /// A learner that replaces a dead voter automatically.
     Standby,
@@ -30,7 +30,7 @@ pub enum JoinAs {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Members<Id> {
-    /// Whether it was different before.
+    /// Whether the request changed the membership.
     pub changed: bool,
     /// All members.
     pub members: Vec<MemberInfo<Id>>,
@@ -41,8 +41,8 @@ impl<Id: Into<u64>> MemberChange<Id> {
         Self(request, PhantomData)
     }
 
-    /// Adds the node that runs at `address`, now or later. If a member with this id has lost its
-    /// disk, the node replaces it, and must run already.
+    /// Adds the node at `address`, which may be started later. If a member with this id has lost
+    /// its disk, the node replaces that member, and must already be running.
     pub fn add(id: Id, address: impl Into<String>, role: JoinAs) -> Self {
         Self::new(Admin::AddMember {
             id: id.into(),
@@ -66,8 +66,9 @@ impl<Id: Into<u64>> MemberChange<Id> {
         })
     }
 
-    /// Sets the priority of a member, which is 0 by default. When a voter with a higher priority
-    /// than the leader has kept up for ten election timeouts, the leader hands over to it.
+    /// Sets the leadership priority of a member, which is 0 by default. When a voter with a higher
+    /// priority than the leader has kept up with the log for ten election timeouts, the leader
+    /// transfers leadership to it.
     pub fn set_priority(id: Id, priority: u8) -> Self {
         Self::new(Admin::SetPriority {
             id: id.into(),
@@ -75,7 +76,7 @@ impl<Id: Into<u64>> MemberChange<Id> {
         })
     }
 
-    /// Changes the address of a member, which must already answer there.
+    /// Changes the address of a member, which must already respond at the new address.
     pub fn set_address(id: Id, address: impl Into<String>) -> Self {
         Self::new(Admin::UpdateMember {
             id: id.into(),
@@ -84,7 +85,7 @@ impl<Id: Into<u64>> MemberChange<Id> {
         })
     }
 
-    /// Removes a member. A majority of the remaining voters must answer.
+    /// Removes a member. A quorum of the remaining voters must be responding.
     pub fn remove(id: Id) -> Self {
         Self::new(Admin::RemoveMember {
             id: id.into(),
@@ -92,14 +93,15 @@ impl<Id: Into<u64>> MemberChange<Id> {
         })
     }
 
-    /// Lets no standby replace a voter for this time, at most a day. Zero ends a pause.
+    /// Pauses the automatic replacement of dead voters by standbys for `time`, which can be at most
+    /// a day. Zero ends a pause.
     pub fn pause_replacements(time: Duration) -> Self {
         let pause_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         Self::new(Admin::PauseReplacements { pause_ms })
     }
 
-    /// Sets whether to make the change regardless of which members answer. Then [`add`](Self::add)
-    /// also replaces a member that still runs.
+    /// Sets whether to make the change regardless of which members respond. A forced
+    /// [`add`](Self::add) also replaces a member that is still running.
     pub fn force(mut self, is_forced: bool) -> Self {
         if let Admin::AddMember { force, .. }
         | Admin::UpdateMember { force, .. }

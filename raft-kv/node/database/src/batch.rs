@@ -13,7 +13,8 @@ use crate::records::Ledger;
 /// A batch ends when its outputs have this size, because all of them stay in memory until then.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 
-/// The commands for one transaction of a [`Database`](crate::Database). There may be none.
+/// The committed commands that a [`Database`](crate::Database) applies in one transaction. A batch
+/// may be empty.
 pub struct Batch<'a> {
     pub(crate) ledger: &'a mut Ledger,
     pub(crate) cluster: ClusterId,
@@ -31,15 +32,16 @@ pub struct Command<'a> {
     pub bytes: &'a Bytes,
     /// The index of its log entry. It is the same on every node, and higher for each command.
     pub index: u64,
-    /// The version in force, see [`Database::release`](crate::Database::release).
+    /// The cluster version: the version of commands that all members have agreed to use. See
+    /// [`Database::release`](crate::Database::release).
     pub version: u16,
 }
 
-/// A change of the records that the node keeps in the database: what was applied, and the outputs
-/// that clients may still ask for. They need a table of their own.
+/// An update to the metadata that the node keeps in your database: the last applied entry, and the
+/// outputs that are cached for client retries. Store these key-value records in a separate table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Less than 2⁶³.
+    /// The key of the record, which is less than 2⁶³.
     pub key: u64,
     /// The new value. It is usually small, and at most about 2 MiB. None removes the key.
     pub value: Option<Vec<u8>>,
@@ -71,11 +73,13 @@ pub(crate) struct BatchReply {
 }
 
 impl Batch<'_> {
-    /// Passes each command to `apply`, which returns its output, of at most 2 MiB. A retry of an
-    /// earlier command is left out. Returns the records to store in the same transaction.
+    /// Passes each command to `apply`, which returns an output of at most 2 MiB. Retries of
+    /// commands that were already applied are skipped. Returns the node's metadata
+    /// [records](Record), which you must store in the same transaction.
     ///
-    /// `apply` may depend only on the command and the content. It must not use a clock or random
-    /// numbers, or depend on where a batch begins: that differs between nodes.
+    /// `apply` must be deterministic: it may depend only on the command and the database's content.
+    /// It must not use a clock or random numbers, or depend on batch boundaries, which differ
+    /// between nodes.
     ///
     /// # Errors
     /// The first error of `apply`. Then roll the transaction back.
@@ -86,8 +90,10 @@ impl Batch<'_> {
         self.run_part(|command| apply(command).map(ControlFlow::Continue))
     }
 
-    /// Like [`run`](Self::run), but returns after an output in `Break`. Store the records, commit,
-    /// and call this in further transactions until the batch [is complete](Self::is_complete).
+    /// Like [`run`](Self::run), but can split the batch into several transactions: it returns as
+    /// soon as `apply` returns its output in `ControlFlow::Break`. Store the records, commit, and
+    /// call this method again in a new transaction until the batch [is
+    /// complete](Self::is_complete).
     ///
     /// # Errors
     /// The first error of `apply`. Then roll the open transaction back.
@@ -103,7 +109,8 @@ impl Batch<'_> {
         failure.map_or(Ok(records), Err)
     }
 
-    /// Whether [`run_part`](Self::run_part) has returned the last records.
+    /// Returns whether [`run_part`](Self::run_part) has finished the batch and returned its last
+    /// records.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.outcome.is_complete

@@ -8,11 +8,12 @@ use raft_log::FileHandle;
 
 use crate::manifest::{FileEntry, check_files};
 
-/// The files of a [`Database`](crate::Database) at one moment. The node sends them to a member or
-/// into a backup, and opens a copy of them with the same engine.
+/// A snapshot of a [`Database`](crate::Database), as a set of files. The node sends them to another
+/// member or writes them to a backup. The copy is opened with the same storage engine.
 ///
-/// Their bytes must not change while the image exists. An engine that only appends to its files, or
-/// that can put off its checkpoints, needs no copy for that.
+/// The bytes in the image must not change while the image exists. A storage engine that only
+/// appends to its files, or that can postpone its checkpoints, can use its live files without
+/// copying them.
 #[derive(Default)]
 pub struct Image {
     files: Vec<(FileEntry, Arc<dyn FileHandle>)>,
@@ -27,9 +28,9 @@ impl Image {
         Self::default()
     }
 
-    /// Adds the first `bytes` bytes of an open file, such as a [`File`](std::fs::File). Its copy
-    /// gets this name: 1 to 255 letters, digits, `.`, `_` and `-`, with no `.` at the start. An
-    /// image has at most 65,536 files, and 4 TiB.
+    /// Adds the first `bytes` bytes of an open file, such as a [`File`](std::fs::File). `name` is
+    /// the file name of the copy: 1 to 255 letters, digits, `.`, `_` and `-`, with no `.` at the
+    /// start. An image is limited to 65,536 files and 4 TiB.
     #[must_use]
     pub fn with_file(mut self, name: &str, file: Arc<dyn FileHandle>, bytes: u64) -> Self {
         let name = name.to_owned();
@@ -37,7 +38,8 @@ impl Image {
         self
     }
 
-    /// Keeps a value until the image is dropped, such as one that keeps the files from changing.
+    /// Keeps `guard` alive until the image is dropped, for example a lock that keeps the files from
+    /// changing.
     #[must_use]
     pub fn with_guard(mut self, guard: impl Send + Sync + 'static) -> Self {
         self.guards.push(Box::new(guard));

@@ -65,11 +65,11 @@ pub fn unpack(state: &mut dyn Read, dir: &Path) -> io::Result<()> {
     read_files(read_form_and_list(state)?, state, &OsFiles, dir)
 }
 
-/// The last entry that a database has applied, according to its
-/// [records](crate::Database::records). None if it has none, or if they are corrupt.
+/// Returns the last entry that a database has applied, according to its metadata
+/// [records](crate::Database::records). Returns `None` if `records` is empty or corrupt.
 ///
 /// # Errors
-/// Another release has written the records.
+/// Fails if an incompatible release wrote the records.
 pub fn last_applied(records: Vec<(u64, Vec<u8>)>) -> io::Result<Option<LogId>> {
     if records.is_empty() {
         return Ok(None);

@@ -21,12 +21,12 @@ pub enum DirectoryError {
         /// The cause.
         source: OpenError,
     },
-    /// The directory is damaged, and was not repaired.
+    /// The data directory is corrupt, and was not repaired.
     #[error("data directory {} is corrupt: {damage}. {why}", dir.display())]
     Damaged {
         /// The data directory.
         dir: PathBuf,
-        /// The first damage that was found.
+        /// The first corruption that was found.
         damage: String,
         /// Why there was no repair, and what to do.
         why: NoRepair,
@@ -41,7 +41,7 @@ pub enum DirectoryError {
         /// The node that was started.
         given: NodeId,
     },
-    /// The directory contains another kind of state. It is unchanged.
+    /// The data directory belongs to a different kind of state machine. It is unchanged.
     #[error("data directory {} holds {stored}, but this node runs {given}; choose another directory", dir.display())]
     OtherKind {
         /// The data directory.
@@ -77,7 +77,8 @@ pub enum DirectoryError {
         /// The cause.
         source: std::io::Error,
     },
-    /// Other files lack parts of that snapshot, also after a repair.
+    /// The snapshot that precedes the log refers to data that is missing from other files, even
+    /// after a repair.
     #[error("data directory {}: the snapshot at {last}, which the log depends on, is incomplete: {source}; replace this node, using an empty directory", dir.display())]
     MissingParts {
         /// The data directory.
@@ -123,7 +124,7 @@ pub enum DirectoryError {
         dir: PathBuf,
         /// The initial members in the directory, as `ID=HOST:PORT,…`.
         initial_members: String,
-        /// The settings of this node.
+        /// The initial members in this node's settings.
         given: String,
     },
     /// The content of the log is invalid.

@@ -8,7 +8,7 @@ use raft_node_replica::FormedDisk;
 use raft_node_replica::convert::{self, entries};
 use raft_node_replica::wire::{self, Metadata};
 
-/// Why the content of an intact log does not belong to a node.
+/// Why a node cannot use the content of a log, although its checksums are correct.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiskError {
@@ -20,7 +20,7 @@ pub enum DiskError {
         /// What is wrong with it.
         source: DecodeError,
     },
-    /// The log lacks something that a node always writes together with the rest.
+    /// The log is inconsistent: it has only some of the values that a node always writes together.
     #[error("the log is inconsistent: it contains {0}")]
     Partial(&'static str),
     /// A membership could not be read.

@@ -14,11 +14,11 @@ use tracing::warn;
 use crate::directory::decode_identity;
 use crate::{DirectoryError, DiskError, members_file, recovered};
 
-/// Why a damaged data directory was not repaired.
+/// Why a corrupt data directory was not repaired.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoRepair {
-    /// Entries may be lost, and no other node can have them.
+    /// Log entries may be lost, and there is no other voter to fetch them from.
     #[error(
         "Entries after {kept} may be lost, and there is no other voter that could send them. No data was changed; restore a backup"
     )]
@@ -26,7 +26,8 @@ pub enum NoRepair {
         /// The last readable entry.
         kept: LogId,
     },
-    /// A file with entries is missing. Disks rarely do that, and the operator may still have it.
+    /// A log segment file is missing. Disk faults rarely remove a whole file, so the operator may
+    /// still be able to put it back.
     #[error(
         "A repair would give up the entries after {kept}. No data was changed; put the file back, or replace the node, using an empty directory"
     )]
@@ -34,7 +35,7 @@ pub enum NoRepair {
         /// The last readable entry.
         kept: LogId,
     },
-    /// The node cannot know in which terms it has voted.
+    /// The record of the node's votes is lost, so the node could vote twice in one term.
     #[error(
         "No file shows in which terms this node has voted. Nothing was changed; replace the node, using an empty directory. If no other node has the data, restore a backup"
     )]
@@ -45,7 +46,7 @@ pub enum NoRepair {
         .bytes.div_ceil(1 << 20)
     )]
     Full {
-        /// The space that is certainly enough.
+        /// An upper bound on the free space that the repair needs, in bytes.
         bytes: u64,
     },
     /// The files cannot be read or written, or do not belong together.

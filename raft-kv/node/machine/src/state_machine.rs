@@ -12,16 +12,17 @@ use raft_node_protocol::release::{FormatVersions, Release};
 /// must not use a clock, random numbers, the order of a hash map, or the settings of the node.
 ///
 /// The state is in memory. From time to time, the node writes it to a snapshot and compacts the
-/// log. After a restart, the node restores the snapshot into a new state machine and applies the
-/// entries after it. So a state machine that keeps its state in files would apply them twice. It
-/// has to implement `raft_node::database::Database` instead, as does one with slow commands.
+/// log. After a restart, the node restores the snapshot into a new state machine and replays the
+/// later entries. A state machine that persists its own state would apply these entries twice.
+/// Implement `raft_node::database::Database` instead if the state is on disk, or if commands are
+/// slow.
 ///
-/// Most programs implement [`State`](crate::State) instead, which needs no code for encodings,
+/// Most applications implement [`State`](crate::State) instead, which needs no code for encodings,
 /// snapshots and versions.
 pub trait StateMachine: Any + Send {
-    /// The result of a command, for the caller who proposed it. In a node it is
-    /// [`Encoded`](raft_node_protocol::wire::Encoded), because the node sends it and keeps it for
-    /// retries. The simulator accepts any type.
+    /// The result of a command, for the caller who proposed it. To run in a node, this type must be
+    /// [`Encoded`](raft_node_protocol::wire::Encoded), because the node sends outputs over the
+    /// network and caches them for retries. The simulator accepts any type.
     type Output: Send + 'static;
 
     /// Checks a command before the leader writes it to the log. Reject what [`apply`](Self::apply)
@@ -29,7 +30,7 @@ pub trait StateMachine: Any + Send {
     /// everything.
     ///
     /// # Errors
-    /// What is wrong with the command, in words.
+    /// Return a message that says why the command is invalid.
     fn validate(command: &[u8]) -> Result<(), String>
     where
         Self: Sized,
@@ -43,34 +44,34 @@ pub trait StateMachine: Any + Send {
     ///
     /// # Errors
     /// Return an [`ApplyError`] if this node cannot apply the command, for example because a newer
-    /// version wrote it. The node then stops *before* the command, because skipping it would make
-    /// this replica differ from the others forever. An invalid command is not such an error. Report
-    /// it in the [`Output`](Self::Output), which is the same on every node.
+    /// version wrote it. The node then stops *before* the command, because skipping it would cause
+    /// permanent replica divergence. An invalid command is not such an error. Report it in the
+    /// [`Output`](Self::Output), which is the same on every node.
     ///
     /// # Panics
-    /// A panic ends the node too, before the command. `raft_node::Exit` names the entry. If the
-    /// program is built with `panic = "abort"`, a panic ends the process at once.
+    /// A panic also stops the node before the command, and `raft_node::Exit` names the log entry.
+    /// With `panic = "abort"`, the process exits immediately.
     fn apply(&mut self, at: LogId, command: &Bytes) -> Result<Self::Output, ApplyError>;
 
     /// Called instead of [`apply`](Self::apply) for an entry that contains no command, such as a
     /// change of the membership. The default does nothing.
     ///
-    /// The indexes may still have gaps. Neither function is called for an entry that the client
-    /// sessions handle alone, such as the retry of an applied command.
+    /// The indexes may still have gaps. Neither `apply` nor `skip` is called for an entry that only
+    /// concerns client sessions, such as a deduplicated retry of an applied command.
     fn skip(&mut self, at: LogId) {
         let _ = at;
     }
 
-    /// The name of the program, and the newest version of commands and state that it
-    /// [supports](Release::version_max). Nodes tell it to each other when they connect. The default
-    /// is version 1, for state machines that never change.
+    /// Returns the name of the application, and the newest version of commands and state that it
+    /// [supports](Release::version_max). Nodes exchange both when they connect. The default is
+    /// version 1, for state machines that never change.
     fn release(&self) -> Release {
         Release::default()
     }
 
-    /// The version in force. It is part of the state, so it is the same on every node. Commands
-    /// that need a later version must not be proposed, and [`apply`](Self::apply) must return an
-    /// error for them.
+    /// Returns the cluster version: the version of commands and state that all members have agreed
+    /// to use. It is part of the state, so it is the same on every node. Commands that need a later
+    /// version must not be proposed, and [`apply`](Self::apply) must return an error for them.
     fn version(&self) -> u16 {
         1
     }
@@ -85,9 +86,9 @@ pub trait StateMachine: Any + Send {
         }
     }
 
-    /// The command that raises the version in force to `version`. The leader proposes it when all
-    /// members support that version. None if that version is in force already. The default returns
-    /// none, so the version never changes.
+    /// Returns the command that raises the [cluster version](Self::version) to `version`, or `None`
+    /// if the cluster has already reached it. The leader proposes the command when all members
+    /// support `version`. The default returns `None`, so the cluster version never changes.
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {
         let _ = version;
         None
@@ -95,41 +96,46 @@ pub trait StateMachine: Any + Send {
 
     /// Advances the time by `elapsed_ms` milliseconds of this node's clock, and returns commands
     /// for the leader to propose. `leading` is this node's term if it is the leader and has applied
-    /// an entry of its term, so that it has applied all entries of earlier leaders. Time in which
-    /// the node takes no requests, as in a pause of its process, hardly counts.
+    /// an entry of its term, so that it has applied all entries of earlier leaders. `elapsed_ms`
+    /// leaves out most of any time in which the node could not serve requests, such as a process
+    /// pause.
     ///
-    /// This is how something can expire by the leader's clock, but at the same log entry on all
-    /// nodes. A returned command may never be applied, and its output is discarded.
-    /// [`apply`](Self::apply) must not depend on anything that this function remembers. The default
-    /// does nothing.
+    /// Use `tick` for timeouts such as lease expiry: the leader's clock decides, and all nodes
+    /// apply the decision at the same log entry. A returned command may never be applied, and its
+    /// output is discarded. [`apply`](Self::apply) must not depend on anything that `tick` stores.
+    /// The default does nothing.
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
         let _ = (leading, elapsed_ms);
         Vec::new()
     }
 
-    /// A hash of the state that is cheap to compute. Members compare it all the time. The default
-    /// is none. Then they compare [`content_hash`](Self::content_hash) regularly.
+    /// Returns a hash of the state that is cheap to compute. Members compare it continuously to
+    /// detect replica divergence. With the default, `None`, they periodically compare
+    /// [`content_hash`](Self::content_hash) instead.
     fn state_hash(&self) -> Option<u64> {
         None
     }
 
-    /// A hash of the state that may take long. Another thread calls this, on a copy that it has
-    /// restored from a snapshot. With the default, members compare the bytes of their snapshots.
+    /// Returns a hash of the state that may be slow to compute, to detect replica divergence. A
+    /// background thread calls this on a copy restored from a snapshot. With the default, `None`,
+    /// members compare the bytes of their snapshots.
     fn content_hash(&self) -> Option<u64> {
         None
     }
 
-    /// A hash of the output of the last command. With the default, members compare its bytes, and
-    /// so does a node that replays its log after a restart.
+    /// Returns a hash of the last command's output. Members compare outputs to detect replica
+    /// divergence, and a restarted node compares the outputs of its log replay with the original
+    /// outputs. With the default, `None`, the comparison uses the bytes of the output.
     ///
-    /// Implement it if equal outputs can have different bytes, also between versions. Snapshots
-    /// contain recent outputs, so implement one of the two hashes of the state as well.
+    /// Implement this method if equal outputs can be encoded differently, including by different
+    /// versions. Snapshots contain recent outputs, so their bytes can then differ too: also
+    /// implement [`state_hash`](Self::state_hash) or [`content_hash`](Self::content_hash).
     fn output_hash(&self) -> Option<u64> {
         None
     }
 
-    /// Members compare their outputs and states only if this number is equal. The default is the
-    /// newest version that the program supports.
+    /// Identifies how outputs and states are hashed. Two members compare their hashes only if both
+    /// return the same number. The default is the newest version that the application supports.
     fn hash_format(&self) -> u64 {
         self.release().version_max.into()
     }
@@ -153,37 +159,39 @@ pub trait StateMachine: Any + Send {
         let _ = version;
     }
 
-    /// Whether the node should take no snapshot before the next version is in force, because
-    /// members with an older program could not read it. Backups do not wait. The default is for a
-    /// state machine that writes its snapshots in the version in force.
+    /// Returns whether the node should postpone snapshots until the [cluster
+    /// version](Self::version) rises, because members that are not upgraded yet could not read
+    /// them. Backups are not postponed. The default, `false`, suits a state machine that writes
+    /// snapshots in the format of the current cluster version.
     fn defers_snapshots(&self) -> bool {
         false
     }
 
-    /// Returns the current state, for another thread to write while this one applies further
-    /// commands. The node does nothing else until this returns, so clone only what is cheap to
-    /// clone, and share the rest with an [`Arc`](std::sync::Arc).
+    /// Captures the current state, for a background thread to write while the node applies further
+    /// commands. This call blocks the node, so clone only what is cheap to clone, and share the
+    /// rest with an [`Arc`](std::sync::Arc).
     ///
-    /// The written bytes must depend only on the state. Then the next leader can continue a
-    /// snapshot transfer that another one began.
+    /// The written bytes must depend only on the state, so that a new leader can resume a snapshot
+    /// transfer (InstallSnapshot) that the previous leader began.
     ///
-    /// The node [restores](Self::restore) the bytes, before it compacts its log or completes a
-    /// backup, and to compare members. So there must be memory for a second state.
+    /// The node verifies the snapshot by [restoring](Self::restore) it, before it compacts its log
+    /// or completes a backup. It also restores snapshots to compare the members' states. So allow
+    /// enough memory for a second copy of the state.
     fn snapshot(&self) -> StateSnapshot;
 
     /// Returns a new state machine with the same settings, which has applied nothing. The node
-    /// [restores](Self::restore) a snapshot into it while the current one still answers reads.
+    /// [restores](Self::restore) a snapshot into it while `self` still serves reads.
     ///
-    /// It must share no state with `self`, because the node also restores copies that it only
-    /// checks. The node refuses to restore into a state machine that is not empty. To share the
-    /// state with your application, use [`activate`](Self::activate).
+    /// The new state machine must share no state with `self`, because the node also restores
+    /// temporary copies to verify snapshots. The node refuses to restore into a state machine that
+    /// is not empty. To share the state with your application, use [`activate`](Self::activate).
     fn empty(&self) -> Self
     where
         Self: Sized;
 
-    /// Called once when this state machine becomes the live one, before it applies a command: at
-    /// the start of the node, and whenever a restored snapshot replaces the state. It is never
-    /// called on a copy that the node only checks.
+    /// Called once when the node begins to use this state machine, before it applies a command: at
+    /// startup, and whenever a restored snapshot replaces the state. It is never called on a
+    /// temporary copy that only verifies a snapshot.
     ///
     /// Publish the state to the rest of your application here. The node does nothing else until
     /// this returns. The default does nothing.
@@ -192,12 +200,13 @@ pub trait StateMachine: Any + Send {
     /// Reads the state that a [`StateSnapshot`] wrote after the entry `at`. Only called on a state
     /// machine that has applied nothing. It must read exactly the bytes that were written.
     ///
-    /// The node also restores copies that it only checks. So this must change nothing but `self`.
-    /// Return the errors of the reader: such a copy ends early after a full disk or a cancelled backup.
+    /// This method must change nothing but `self`, because the node also restores temporary copies
+    /// to verify snapshots. Propagate the errors of `from`: the input of such a copy ends early if
+    /// the disk is full or a backup is cancelled.
     ///
     /// # Errors
-    /// An error of the reader, which verifies the data, or invalid content. The node then stops. It
-    /// never continues with a part of the state.
+    /// Return an error if the content is invalid, or if `from`, which verifies the data, fails. The
+    /// node then stops. It never continues with a partially restored state.
     fn restore(&mut self, at: LogId, from: &mut dyn io::Read) -> io::Result<()>;
 }
 
@@ -211,8 +220,8 @@ pub struct StateSnapshot {
 }
 
 impl StateSnapshot {
-    /// Creates it from a function that writes the state. If the function returns an error, the node
-    /// logs it and takes another snapshot later.
+    /// Creates a snapshot from a function that writes the state. If the function fails, the node
+    /// logs the error and takes another snapshot later.
     pub fn new(write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static) -> Self {
         Self {
             write: Box::new(write),

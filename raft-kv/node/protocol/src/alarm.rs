@@ -15,17 +15,17 @@ pub struct Alarm {
     pub kind: AlarmKind,
 }
 
-/// What an alarm refuses. Reads are always answered.
+/// The kind of an alarm, which determines the writes that are rejected. Reads are always served.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum AlarmKind {
-    /// Puts and new leases.
+    /// The NOSPACE alarm: puts and new leases are rejected.
     NoSpace,
-    /// Everything that changes keys, leases or the history.
+    /// The CORRUPT alarm: every command that changes keys, leases or the history is rejected.
     Corrupt,
 }
 
 impl AlarmKind {
-    /// Its name in etcd.
+    /// The name of the alarm in etcd.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -6,7 +6,7 @@ use crate::release::RELEASE;
 use crate::wire::DecodeError;
 use crate::{AppError, Never, Problem};
 
-/// Why a request failed. "Not applied" means that it never will be.
+/// Why a request failed. A request that is described as "not applied" will never be applied.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RequestError<E = Never> {
@@ -24,11 +24,12 @@ pub enum RequestError<E = Never> {
         "the disk is full, on that node or on a majority; writes are refused until there is space"
     )]
     DiskFull,
-    /// The data of the cluster takes as much space as the leader allows. Commands that add data
-    /// are refused until some is deleted. The command was not applied.
+    /// The cluster has reached the leader's storage quota. Commands that add data are rejected
+    /// until some data is deleted. The command was not applied.
     #[error("the data has reached its size limit: delete keys, or raise the limit of every node")]
     StateFull,
-    /// The node has not joined a cluster yet. Says what it waits for. Not applied.
+    /// The node has not joined a cluster yet. The problem says what the node is waiting for. The
+    /// request was not applied.
     #[error("this node has not joined a cluster yet: {0}")]
     NotFormed(Box<Problem>),
     /// The node lost its leadership or is stopping. The command may have been applied, or may still
@@ -54,14 +55,15 @@ pub enum RequestError<E = Never> {
         /// The limit in bytes.
         max: u64,
     },
-    /// The client has not proven who it is, or its token has expired. Not applied.
+    /// The client has not authenticated, or its token has expired. The request was not applied.
     #[error("log in with a certificate or a token")]
     Unauthenticated,
-    /// The node has no access document, and does not serve this user. Not applied.
+    /// The node has no role-based access control, and does not serve this user. The request was not
+    /// applied.
     #[error("unknown user {0}")]
     UnknownUser(String),
-    /// An error that only the service of this protocol reports. Not applied, and a retry at once
-    /// does not help.
+    /// An error that is specific to the service, such as the key-value store. The request was not
+    /// applied, and an immediate retry does not help.
     #[error(transparent)]
     App(E),
     /// An operator's request does not fit the state of a node or of the membership. Not applied, and a
@@ -71,8 +73,8 @@ pub enum RequestError<E = Never> {
 }
 
 impl<E: AppError> RequestError<E> {
-    /// Whether access control refuses the request. A follower may do that only because it does not
-    /// know a new token or right yet.
+    /// Whether access control rejected the request. A follower may reject a valid request because
+    /// it has not yet learned of a new token or permission.
     pub fn is_denial(&self) -> bool {
         match self {
             Self::Unauthenticated | Self::UnknownUser(_) => true,
@@ -81,7 +83,8 @@ impl<E: AppError> RequestError<E> {
         }
     }
 
-    /// Whether the client may do nothing, because its user is not proven or not known.
+    /// Whether the client has no access at all, because it is unauthenticated or its user is
+    /// unknown.
     pub fn is_about_stranger(&self) -> bool {
         match self {
             Self::Unauthenticated | Self::UnknownUser(_) => true,

@@ -12,17 +12,17 @@ pub enum FileKind {
     Segment,
     /// The superblock of the log.
     Superblock,
-    /// A snapshot or a checkpoint.
+    /// A snapshot, or a checkpoint: a snapshot of the store that refers to data files.
     Snapshot,
-    /// A data file.
+    /// A data file, which contains keys and values of the store.
     Data,
-    /// A history file.
+    /// A history file, which contains past revisions of the store.
     History,
     /// The file `members`.
     Members,
     /// The files of a database.
     Database,
-    /// A kind of a newer release.
+    /// A kind of file that only a newer release knows.
     #[serde(other)]
     Unknown,
 }
@@ -39,7 +39,7 @@ impl FileKind {
         Self::Database,
     ];
 
-    /// The word for it in metrics and in JSON.
+    /// The name of this kind of file in metrics and in JSON.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -55,34 +55,35 @@ impl FileKind {
     }
 }
 
-/// The progress or the result of a check that an operator has started.
+/// The progress or the result of scrubbing that an operator has started. The node reads all its
+/// files to detect corruption.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FileCheck {
     /// Whether the node has read all its files. Repairs may take longer.
     pub has_read_all: bool,
-    /// The number of files that it has read.
+    /// The number of files that the node has read.
     pub files: u64,
-    /// The number of bytes that it has read.
+    /// The number of bytes that the node has read.
     pub bytes: u64,
-    /// The number of damaged files, including those that were known before the check.
+    /// The number of corrupt files, including files that were known to be corrupt before scrubbing.
     pub damaged: u64,
-    /// How many of them are repaired.
+    /// The number of corrupt files that have been repaired.
     pub repaired: u64,
-    /// Up to 100 of the damaged files. Those that are not repaired come first.
+    /// Up to 100 of the corrupt files. Unrepaired files come first.
     #[serde(deserialize_with = "packed::list")]
     pub damaged_files: Vec<DamagedFile>,
 }
 
-/// A file in which a node has found damage.
+/// A file in which a node has found corruption.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DamagedFile {
-    /// Its kind.
+    /// The kind of the file.
     pub kind: FileKind,
-    /// Its name in the data directory.
+    /// The name of the file in the data directory.
     pub name: String,
-    /// Its path and the first damage, in words.
+    /// A message with the path of the file and the first corruption in it.
     pub what: String,
-    /// Whether the node has replaced it, or no longer needs it.
+    /// Whether the node has replaced the file, or no longer needs it.
     pub is_repaired: bool,
 }

@@ -9,42 +9,42 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::packed;
 
-/// Something that an operator should know.
+/// A condition of a node or of the cluster that an operator should know about.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Problem {
-    /// What has happened, for programs.
+    /// The kind of the problem, for code to match on.
     #[serde(with = "packed::extensible")]
     pub kind: ProblemKind,
-    /// What has happened, for people.
+    /// A human-readable description of the problem.
     pub text: String,
-    /// What to type, if a program has said so.
+    /// What the operator can do about the problem, if an [`Advisor`] has supplied advice.
     pub advice: Option<String>,
 }
 
-/// The problems that a program can tell apart, with what its advice needs. `tls` is whether the
-/// cluster uses TLS.
+/// The kind of a [`Problem`], with the details that an [`Advisor`] needs. A field named `tls` says
+/// whether the cluster uses TLS.
 // The position of a variant is its number on the wire, so new ones come last.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// None of the others, or a kind that only a newer release knows.
+    /// A problem without a specific kind, or of a kind that only a newer release knows.
     #[default]
     Other,
-    /// The status of the nodes says more than this text.
+    /// The status of the nodes has more details than the text of the problem.
     DetailsInStatus,
     /// The disk is full. This raises the alarm NOSPACE.
     DiskFull,
-    /// A sync takes so long that writes are slow.
+    /// An fsync takes so long that writes are slow.
     DiskSlow,
     /// A disk operation does not return.
     DiskHangs,
     /// A task in the background has failed.
     TaskFailed,
-    /// A file is damaged, and is not repaired yet.
+    /// A file is corrupt, and has not been repaired yet.
     FileDamaged,
     /// The node has lost entries, and no other node has them.
     EntriesLost,
-    /// An entry reads a damaged value of which no node has a copy.
+    /// Applying a log entry requires a corrupt value, and no node has an intact copy.
     EntryNeedsLostValue,
     /// No node has a copy of the present value of a key.
     ValueLost,
@@ -52,23 +52,23 @@ pub enum ProblemKind {
     OldValueLost,
     /// No node has a copy of this revision of the history.
     HistoryLost { revision: u64 },
-    /// The data takes at least 80 % of its limit.
+    /// The data takes at least 80 % of the storage quota.
     StateNearLimit,
-    /// The data has reached its limit.
+    /// The data has reached the storage quota.
     StateFull,
-    /// A user has used at least 80 % of its share of the data.
+    /// A user has used at least 80 % of its storage quota.
     ShareNearLimit,
     /// A renewal of the certificates has failed.
     CertificatesUnused,
     /// The certificate of the node expires soon.
     CertificateExpires,
-    /// Access is closed, and the node has no TLS.
+    /// Authentication is enabled, but the node does not use TLS.
     NeedsTls,
-    /// The node has TLS, and is set to accept connections without it too.
+    /// The node uses TLS, but is configured to accept plaintext connections too.
     TlsMigration,
-    /// Only one of two nodes uses TLS, or one refuses the certificate of the other.
+    /// Only one of two nodes uses TLS, or one rejects the certificate of the other.
     TlsMismatch,
-    /// Another node has another list of initial members.
+    /// Another node has a different list of initial members.
     InitialMembersDiffer,
     /// Another node was not restored in the same way as this one.
     RestoredDifferently,
@@ -76,13 +76,13 @@ pub enum ProblemKind {
     InitialMembersOutdated,
     /// The node runs, and the membership does not contain it.
     NotAMember,
-    /// The node waits to be added.
+    /// The node is waiting to be added to the cluster.
     Joining {
         node: u64,
         address: String,
         voter: bool,
     },
-    /// A node must be started to join, before the request is possible.
+    /// The request is possible only after the new node has been started to join the cluster.
     MustJoin,
     /// The leader makes this change of the membership only if it is forced.
     NeedsForce,
@@ -92,9 +92,9 @@ pub enum ProblemKind {
     Unheard { node: u64 },
     /// The leader is much slower than most members.
     SlowLeader,
-    /// Standbys replace no voter at present.
+    /// The automatic replacement of dead voters by standbys is paused.
     ReplacementsPaused,
-    /// A member answers at this address, and the membership has another.
+    /// A member responds at `address`, but the membership lists a different address for it.
     MemberMoved { node: u64, address: String },
     /// A member has a new data directory, and may not have been started to join.
     MemberWiped { node: u64, address: String },
@@ -112,7 +112,8 @@ pub enum ProblemKind {
         address: String,
         tls: bool,
     },
-    /// An initial member does not answer. `cluster` lists all of them: `1=host:port,2=host:port`.
+    /// An initial member does not respond. `cluster` lists all initial members, as in
+    /// `1=host:port,2=host:port`.
     InitialMemberDown {
         node: u64,
         address: String,
@@ -130,27 +131,28 @@ pub enum ProblemKind {
     MemberUnwell { address: String },
     /// A member has not applied all committed entries.
     MemberBehind,
-    /// Two members have applied the same entries with different results.
+    /// Replica divergence: two members have applied the same entries with different results.
     DifferentData,
     /// An admin has raised an alarm.
     AlarmRaised,
     /// The history takes at least 80 % of its limit.
     HistoryNearLimit,
-    /// A user has used all of its share of the data.
+    /// A user has reached its storage quota.
     ShareUsed,
-    /// A backup needs a majority, and none answers.
+    /// A backup needs a quorum, but too few voters respond.
     BackupNeedsMajority,
-    /// A request is possible only if all nodes take nothing but TLS.
+    /// The request is possible only if no node accepts plaintext connections.
     NeedsTlsEverywhere,
     /// The node cannot hash its state, so the members cannot compare it.
     NotComparable,
     /// A command needs a version that is not in force yet.
     NeedsUpgrade,
-    /// The node has restarted, and waits for the other voters before it takes part.
+    /// The node has restarted. It waits for responses from the other voters before it takes part,
+    /// in case its own disk has lost writes.
     AwaitsVoters,
     /// The certificate of a client has only a common name, which the node was not told to trust.
     CommonNameIgnored,
-    /// So many voters have lost their data that the others are no quorum.
+    /// Quorum loss: so many voters have lost their data that the remaining voters are not a quorum.
     QuorumWiped,
     /// The node listens on a loopback address by accident.
     ListensOnLoopback,
@@ -166,7 +168,8 @@ impl ProblemKind {
         }
     }
 
-    /// If this makes a node unhealthy because of its disk: words for it that name no file and no data.
+    /// Describes a disk problem that makes a node unhealthy, without naming any file or data.
+    /// Returns `None` for all other problems.
     #[must_use]
     pub fn disk_fault(&self) -> Option<&'static str> {
         match self {
@@ -179,7 +182,7 @@ impl ProblemKind {
 }
 
 impl Problem {
-    /// A problem that no program needs to recognize.
+    /// Creates a problem of the kind [`ProblemKind::Other`].
     pub fn other(text: impl Into<String>) -> Self {
         ProblemKind::Other.with_text(text)
     }
@@ -227,15 +230,15 @@ impl From<&str> for Box<Problem> {
     }
 }
 
-/// Says what the operators of a program can type to solve a problem. Commands are in backticks. The
-/// default gives no advice.
+/// Supplies the advice that tells the operators of an application how to solve a problem. Commands
+/// in the advice are in backticks. The default advisor gives no advice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 // Settings can be compared. No decision depends on whether two advisors are equal.
 #[allow(unpredictable_function_pointer_comparisons)]
 pub struct Advisor(Option<fn(&ProblemKind) -> Option<String>>);
 
 impl Advisor {
-    /// Takes the advice from this function.
+    /// Creates an advisor that calls `advice` with the kind of each problem.
     #[must_use]
     pub const fn new(advice: fn(&ProblemKind) -> Option<String>) -> Self {
         Self(Some(advice))
@@ -247,7 +250,8 @@ impl Advisor {
         self.0.and_then(|advice| advice(kind))
     }
 
-    /// Adds advice to a problem that has none. That of the node's own program takes precedence.
+    /// Adds advice to a problem that has none. Advice that the reporting node has already added is
+    /// kept.
     #[must_use]
     pub fn advise(self, mut problem: Problem) -> Problem {
         if problem.advice.is_none() {

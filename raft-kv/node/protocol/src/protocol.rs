@@ -124,7 +124,7 @@ impl AppError for Never {
     }
 }
 
-/// The protocol of programs with their own state machine: commands and outputs are bytes.
+/// The protocol of applications with their own state machine: commands and outputs are bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Opaque;
 

@@ -16,18 +16,18 @@ pub struct Response<P: Protocol> {
     pub body: Result<Reply<P>, RequestError<P::Error>>,
 }
 
-/// The state of a node when it answered. Every response contains it.
+/// The header of every response, which describes the node at the time when it responded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Header {
     /// The cluster id; zeros before the cluster exists.
     pub cluster: [u8; 16],
     /// The id of the node.
     pub node: u64,
-    /// The revision of its state; 0 if the state machine has no revisions.
+    /// The revision of the node's state; 0 if the state machine has no revisions.
     pub revision: u64,
-    /// Its last applied index.
+    /// The index of the last log entry that the node has applied.
     pub applied: u64,
-    /// Its current term.
+    /// The node's current term.
     pub term: u64,
 }
 

@@ -4,18 +4,18 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a node replicates. Each kind has other files, so data directories, snapshots and backups
-/// record it, as one byte.
+/// The kind of state machine that a node replicates. Each kind has different files, so data
+/// directories, snapshots and backups record the kind, as one byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u8", into = "u8")]
 pub enum StateKind {
-    /// The state machine of a program, in memory.
+    /// An application's own state machine, in memory.
     Machine,
     /// The key-value store.
     Store,
     /// A state machine on disk.
     Database,
-    /// A kind of a newer release.
+    /// A kind of state machine that only a newer release knows.
     Unknown(u8),
 }
 

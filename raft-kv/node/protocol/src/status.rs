@@ -14,11 +14,13 @@ use crate::wire::packed;
 /// Whether a node shows its own state to clients: in stale reads, and on streams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Readability {
-    /// Not yet, because the state may be much older than before the start of the node.
+    /// The node does not serve stale reads or streams yet, because its state may be much older than
+    /// before it restarted.
     CatchingUp,
-    /// It does.
+    /// The node serves stale reads and streams.
     Readable,
-    /// Not any more, because the node knows that it was removed from the cluster.
+    /// The node no longer serves stale reads or streams, because it knows that it was removed from
+    /// the cluster.
     Removed,
 }
 
@@ -27,15 +29,15 @@ pub enum Readability {
 #[non_exhaustive]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRole {
-    /// It belongs to no cluster yet.
+    /// The node does not belong to a cluster yet.
     Forming,
-    /// It receives the log, and has no vote.
+    /// The node is a learner: it receives the log, but does not vote.
     Learner,
-    /// It is a voter that does not lead.
+    /// The node is a voter in the follower state.
     Follower,
-    /// It asks for votes.
+    /// The node is a candidate: it requests votes in a leader election.
     Candidate,
-    /// It leads.
+    /// The node is the leader.
     Leader,
     /// A role that only a newer release knows. No node sends this, so new roles come before it.
     #[default]
@@ -44,7 +46,7 @@ pub enum NodeRole {
 }
 
 impl NodeRole {
-    /// The word for it in tables and in JSON.
+    /// The name of the role in tables and in JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

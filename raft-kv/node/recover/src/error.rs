@@ -12,7 +12,7 @@ use raft_node_protocol::wire::DecodeError;
 const UNKNOWN_CLUSTER: &str = "it is so corrupt that no file shows its cluster";
 const NOT_FORMED: &str = "this node never joined a cluster, so it has nothing to recover";
 
-/// Why the recovery failed. The directories are unchanged.
+/// Why disaster recovery from data directories failed. The directories are unchanged.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
@@ -22,7 +22,7 @@ pub enum RecoverError {
     /// No file of a directory shows that it belongs to this cluster.
     #[error("{}: {UNKNOWN_CLUSTER}", .0.display())]
     UnknownCluster(PathBuf),
-    /// Damage has left nothing to begin with.
+    /// Corruption has left no state from which the recovery can start.
     #[error(
         "no state can be built from these directories: {0}; give the directories of all other nodes too, or restore a backup"
     )]
@@ -35,7 +35,7 @@ pub enum RecoverError {
         /// What is wrong.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// A directory contains another kind of state.
+    /// A directory belongs to a different kind of state machine.
     #[error("{}: it holds {stored}, and cannot be recovered as {expected}", dir.display())]
     OtherKind {
         /// The directory.
@@ -53,7 +53,7 @@ pub enum RecoverError {
         /// The cause.
         source: DecodeError,
     },
-    /// The node never joined a cluster.
+    /// The node that owns this directory never joined a cluster.
     #[error("{}: {NOT_FORMED}", .0.display())]
     NotFormed(PathBuf),
     /// The directories belong to different clusters.
@@ -68,7 +68,7 @@ pub enum RecoverError {
         /// The cluster of the other directory.
         other_cluster: ClusterId,
     },
-    /// The directories have two histories, which differ at this index.
+    /// Split brain: the directories have two histories, which diverge at this log index.
     #[error(
         "split brain: these directories have two histories, which differ at entry {0}, and both may have acknowledged writes; recover each directory alone, and compare the backups: see \"Halted nodes\" in docs/operations/recovery.md"
     )]

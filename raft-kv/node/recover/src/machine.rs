@@ -23,11 +23,13 @@ pub struct Recovered {
     pub backup: Summary,
 }
 
-/// Creates the backup `out` from all that these data directories have. They are locked meanwhile,
-/// and not changed. With `force`, the backup replaces an existing file.
+/// Builds the backup `out` from the snapshots and logs in the data directories `dirs`, for disaster
+/// recovery after quorum loss. The directories are locked during the call, and not changed. With
+/// `force`, the backup replaces an existing file.
 ///
-/// `machine` must not have applied anything. For a [`State`](raft_node_machine::State), it is
-/// `Machine::<T>::default()`. It gets a snapshot only if each block is intact in some directory.
+/// `machine` must not have applied anything. For a [`State`](raft_node_machine::State), pass
+/// `Machine::<T>::default()`. A snapshot is restored into `machine` only if each block of the
+/// snapshot is intact in at least one directory.
 ///
 /// # Errors
 /// See [`RecoverError`].

@@ -11,33 +11,35 @@ use raft_log::FlippedBit;
 pub struct Report {
     /// The directories that were used, in the order in which they were given.
     pub candidates: Vec<Candidate>,
-    /// The other directories, and the files that could not be used.
+    /// The directories and files that could not be used.
     pub unused: Vec<Unused>,
-    /// The last entry of the snapshot that the state began with. None if it began with entry 1.
+    /// The last entry of the snapshot from which recovery started. `None` if it replayed the log
+    /// from entry 1.
     pub snapshot: Option<LogId>,
     /// The last entry of the backup that is known to be committed.
     pub commit: Index,
-    /// The number of later entries in the backup. Each may or may not have been committed.
+    /// The number of entries in the backup after `commit`. Each may or may not have been committed.
     pub uncertain: u64,
-    /// The membership at its last entry.
+    /// The membership at the last entry of the backup.
     pub membership: Membership,
-    /// Set if the backup ends before the newest known entry.
+    /// The entries that the backup lacks, if it ends before the newest known entry.
     pub unapplied: Option<Unapplied>,
-    /// The flipped bits in files from which something was taken after a correction.
+    /// The flipped bits that the recovery corrected in order to use data from their files.
     pub corrected: Vec<FlippedBit>,
 }
 
-/// A data directory that was used.
+/// A data directory that the recovery used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The path.
     pub dir: PathBuf,
-    /// The member that it belongs to. None if no file shows it.
+    /// The member that the directory belongs to. `None` if no file identifies the member.
     pub member: Option<MemberId>,
-    /// The last entry that its log has had. None if damage may have destroyed any number of them.
+    /// The last entry that the directory's log has contained. `None` if corruption may have
+    /// destroyed an unknown number of entries.
     pub last: Option<LogId>,
-    /// Whether its log ends with an incomplete write. A crash leaves one, but so does damage to the
-    /// last acknowledged writes before a crash.
+    /// Whether the log ends with an incomplete (torn) write. A crash can leave a torn write, but
+    /// corruption of the last acknowledged writes before a crash looks the same.
     pub has_incomplete_write: bool,
 }
 
@@ -46,31 +48,31 @@ pub struct Candidate {
 pub struct Unused {
     /// The path.
     pub path: PathBuf,
-    /// The reason, in words.
+    /// Why the directory or file could not be used.
     pub why: String,
 }
 
-/// The entries after the end of a backup.
+/// The log entries that the recovery could not apply, which follow the last entry of the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unapplied {
-    /// The first of them.
+    /// The index of the first unapplied entry.
     pub first: Index,
-    /// Why it was not applied.
+    /// Why the entry at `first` was not applied.
     pub obstacle: Obstacle,
     /// The newest known entry.
     pub newest: LogId,
-    /// How many of them have a readable copy.
+    /// The number of unapplied entries that have a readable copy.
     pub readable: u64,
 }
 
 /// Why an entry was not applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// No directory has a readable copy of it.
+    /// No directory has a readable copy of the entry.
     Unreadable,
-    /// A copy is readable, but a later leader may have replaced it.
+    /// A copy of the entry is readable, but a later leader may have replaced the entry.
     Unproven,
-    /// Its effect depends on something that is lost.
+    /// The effect of the entry depends on data that is lost.
     NeedsLostData,
 }
 
@@ -88,11 +90,11 @@ impl Report {
         members.filter(move |&member| self.membership.is_voter(member) && !counts(member))
     }
 
-    /// Whether the files show that the backup has all committed entries: none is unapplied, and the
-    /// ends of a majority's logs are known (paper §5.4.1). False for a joint membership.
+    /// Whether the files show that the backup has all committed entries: no entry is unapplied, and
+    /// the end of the log is known for a quorum (paper §5.4.1). False during joint consensus.
     ///
     /// No file shows that a directory is an older copy, or that the last writes before a crash were
-    /// erased, by damage or by a start that took them for incomplete.
+    /// erased, by corruption or by a restart that treated them as incomplete.
     #[must_use]
     pub fn has_all_entries(&self) -> bool {
         self.unapplied.is_none()

@@ -456,10 +456,10 @@ pub enum Notice {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fatal {
-    /// It cannot take part in the cluster that it found.
+    /// The node found an existing cluster during bootstrap, and cannot take part in it.
     #[error(transparent)]
     CannotBootstrap(#[from] BootstrapError),
-    /// The core does not accept the first membership.
+    /// `raft-core` rejects the initial membership.
     #[error("the first membership is invalid: {0}")]
     Bootstrap(StartError),
     /// The state machine cannot apply an entry.
@@ -503,15 +503,16 @@ pub enum Fatal {
          The restored data is unchanged: free some space or repair the disk, then start the node again"
     )]
     NoInitialSnapshot(LogId),
-    /// The node has proof that the cluster has two histories. It does not start again until an
-    /// operator removes the file `halted` from its data directory.
+    /// The node has detected split brain: two histories with different committed entries. It does
+    /// not start again until an operator removes the file `halted` from its data directory.
     #[error("split brain: {0}. {HALTED}")]
     Forked(Fork),
-    /// A cluster that was restored from a backup has retired the cluster of this node. The node
-    /// does not start again until an operator removes the file `halted` from its data directory.
+    /// A cluster that was restored from a backup has replaced this node's cluster, and told this
+    /// node to halt. The node does not start again until an operator removes the file `halted` from
+    /// its data directory.
     #[error("{RETIRED} {by}. {HALTED}")]
     Retired {
-        /// The node of the restored cluster that has said so.
+        /// The node of the restored cluster that told this node to halt.
         by: NodeId,
     },
 }
@@ -540,20 +541,19 @@ pub enum Exit {
     /// The node was told to stop. Its log is closed cleanly.
     #[error("stopped")]
     Stopped,
-    /// The log failed. The node has acknowledged nothing since.
+    /// An operation on the write-ahead log failed. The node has acknowledged nothing since.
     #[error(
         "cannot use the log, so this node stopped; check the disk and start the node again: {0}"
     )]
     Log(String),
-    /// A sync has failed, so any file may lack what was written to it. The node has made nothing
-    /// durable since.
+    /// An fsync failed, so any file may have lost writes. The node has made nothing durable since.
     #[error("a sync failed, so this node stopped; check the disk and start the node again: {0}")]
     Sync(String),
-    /// An entry is damaged that the node has not applied. The next start repairs the log.
+    /// A log entry that the node has not yet applied is corrupt. The next start repairs the log.
     #[error("the log is corrupt, so this node stopped; start it again, which repairs the log: {0}")]
     Damaged(String),
-    /// The node cannot continue without parts of its state that are damaged here, and that the
-    /// other nodes no longer have. The next start repairs the directory.
+    /// The node needs parts of its state that are corrupt on its disk, and that the other nodes no
+    /// longer have. The next start repairs the data directory with a snapshot from the other nodes.
     #[error(
         "a data file is corrupt, so this node stopped; start it again, and it fetches a snapshot from the other nodes: {0}"
     )]

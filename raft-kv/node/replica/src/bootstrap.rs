@@ -62,11 +62,12 @@ pub enum Verdict {
     Join,
 }
 
-/// Why a node cannot start. An operator has to solve each of these.
+/// Why a node cannot bootstrap. Each of these errors needs action by an operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BootstrapError {
-    /// The cluster has a member with this node's id and another data directory.
+    /// The cluster knows this node's id with a different incarnation (the identity of a data
+    /// directory), so the original directory was lost or replaced.
     #[error(
         "node {} belongs to cluster {cluster} with incarnation {:x}, but this data directory has incarnation {:x}: the original \
          directory was lost or replaced, and a new one cannot vote under the old identity. Use the original directory. If it is \

@@ -35,22 +35,24 @@ const LOG_CACHE_BYTES_MAX: usize = 8 << 20;
 pub struct NodeConfig {
     /// Id of this node, at least 1.
     pub id: u64,
-    /// Address to listen on, as `host:port`. `[::]` means all addresses, also of IPv4, and also on
-    /// a machine without IPv6.
+    /// Address to listen on, as `host:port`. `[::]` means all IPv6 and IPv4 addresses, and works
+    /// even on a machine without IPv6.
     pub listen: String,
     /// Directory for the log and the snapshots. It is created if it does not exist. No other node
     /// may use it.
     pub data_dir: PathBuf,
-    /// The initial members with their addresses, including this node. They bootstrap the cluster if
-    /// the data directory is new. Later the list may be empty. Its addresses are tried when a
-    /// member does not answer at its address in the membership, so a cluster whose addresses have
-    /// all changed can start with a new list.
+    /// The initial members with their addresses, including this node, like etcd's
+    /// `--initial-cluster`. They bootstrap the cluster if the data directory is new. On later
+    /// starts, the list may be empty. The node falls back to these addresses when a member does not
+    /// respond at its address in the membership, so a cluster whose addresses have all changed can
+    /// start with a new list.
     pub cluster: BTreeMap<u64, String>,
     /// Address at which the other nodes reach this one, as `host:port`. The default is `listen`.
     /// They try it when the node does not answer at its address in the membership.
     pub advertise: Option<String>,
-    /// Further host names under which HTTP requests are answered. Without them, only IP addresses,
-    /// `localhost`, and the names of members and of the certificate are, against DNS rebinding.
+    /// Additional host names that the node accepts in HTTP requests. To prevent DNS rebinding, it
+    /// otherwise accepts only IP addresses, `localhost`, the host names of members, and the names
+    /// in its certificate.
     pub http_hosts: Vec<String>,
     /// Wait until a leader adds this node to its cluster, instead of bootstrapping one. Only used
     /// while the data directory is new. `cluster` then only supplies addresses, and need not list
@@ -62,69 +64,79 @@ pub struct NodeConfig {
     /// The interval of a leader's heartbeats. At most a third of the election timeout. Default 100
     /// ms.
     pub heartbeat: Duration,
-    /// How long a restarted node waits for silent voters, before it votes or follows a leader. They
-    /// may know writes that it has forgotten, after a rollback of its disk. A multiple of 10 ms, up
-    /// to an hour. Zero turns this protection off. The default is none: five election timeouts.
+    /// How long a restarted node waits for the other voters to respond before it votes or follows a
+    /// leader. The node queries them (the survey) to detect whether a rollback of its disk has lost
+    /// writes. A multiple of 10 ms, up to an hour. Zero disables this protection. The default,
+    /// `None`, means five election timeouts.
     pub survey_timeout: Option<Duration>,
-    /// How long a request of the node's handle may take, all attempts together. Its method
-    /// `timeout` overrides this. Default 10 s; an election takes one to two.
+    /// The timeout of a request through the node's handle, including all retries. The handle's
+    /// `timeout` method overrides it. Default 10 s; a leader election takes 1 to 2 s.
     pub request_timeout: Duration,
-    /// How long a voter has to be silent before a standby replaces it, while this node leads. The
-    /// next replacement waits four times as long. From 1 s to a day, but it counts as at least six
-    /// election timeouts. Default 15 minutes, which is longer than a reboot.
+    /// How long a voter must be unresponsive before a standby (a learner kept as a spare) replaces
+    /// it. The leader's setting applies. The next replacement waits four times as long. The range
+    /// is 1 s to a day, but the leader waits at least six election timeouts. Default 15 minutes,
+    /// which is longer than a reboot.
     pub replace_after: Duration,
-    /// Readmit a member that returns with an empty data directory, when its old incarnation has been
-    /// silent for this time. It joins as a learner, and gets its vote back when it has caught up.
-    /// Set this on all nodes. The limits are those of [`replace_after`](Self::replace_after). By
-    /// default, an operator has to add the node again.
+    /// Automatically readmit a voter that returns with an empty data directory, once its old
+    /// incarnation (the node with its previous directory) has been unresponsive for this long. The
+    /// member rejoins as a learner, and is promoted to voter when it has caught up. Set this on all
+    /// nodes. It has the same range as [`replace_after`](Self::replace_after). By default, an
+    /// operator has to add the node again.
     pub readmit_after: Option<Duration>,
-    /// The shortest time between two comparisons of the members' whole states, while this node
-    /// leads. A large state waits longer: 8 s for each MiB, up to a day. Default 1 minute. Outputs
-    /// are compared all the time, and so is the key-value store.
+    /// The minimum interval between comparisons of the members' full states, which detect replica
+    /// divergence. The leader's setting applies. The interval is longer for a large state: 8 s for
+    /// each MiB, up to a day. Default 1 minute. Command outputs and the state of the key-value
+    /// store are compared continuously.
     pub compare_interval: Duration,
     /// Addresses to use instead of those in the membership. Tests use this to put a proxy between
     /// nodes.
     pub dial_override: BTreeMap<u64, String>,
-    /// Take a snapshot and compact the log after this number of entries. At least 1. Default
-    /// 500,000. A restart replays up to that many. [`snapshot_bytes`](Self::snapshot_bytes)
-    /// may cause one earlier. With equal settings, all nodes take equal snapshots, which can repair
-    /// each other.
+    /// Take a snapshot and compact the log after this number of entries, like etcd's
+    /// `--snapshot-count`. At least 1. Default 500,000. A restart replays up to that many entries.
+    /// [`snapshot_bytes`](Self::snapshot_bytes) may trigger a snapshot earlier. With equal
+    /// settings, all nodes take identical snapshots, so a corrupt snapshot can be repaired from
+    /// another node's copy.
     pub snapshot_every: u64,
-    /// Take a snapshot after about this many bytes of entries. At least 1. Default 64 MiB. This
-    /// limit and [`snapshot_every`](Self::snapshot_every) grow in proportion if the last snapshot
-    /// was more than twice as large.
+    /// Take a snapshot after about this many bytes of entries. At least 1. Default 64 MiB. If the
+    /// last snapshot was more than twice this size, this limit and
+    /// [`snapshot_every`](Self::snapshot_every) grow in proportion to the snapshot.
     pub snapshot_bytes: usize,
     /// Number of entries before the snapshot that stay in the log, for followers that are slightly
     /// behind. They take at most a quarter of [`snapshot_bytes`](Self::snapshot_bytes). Default
     /// 5,000.
     pub snapshot_tail: u64,
-    /// Size of one log file, in bytes. Default 16 MiB. The first file has at most 512 KiB, and each
-    /// further one is twice as large, up to this size. The next file is always allocated ahead.
+    /// Size of a segment file of the write-ahead log (WAL), in bytes. Default 16 MiB. The first
+    /// segment has at most 512 KiB, and each new segment is twice as large, up to this size. The
+    /// next segment is always preallocated.
     pub segment_bytes: u64,
-    /// How often the node reads all its files, to find and replace damaged ones.
-    /// Default one day.
+    /// The scrubbing interval: how often the node reads all its files to detect and repair
+    /// corruption. Default one day.
     pub check_interval: Duration,
     /// Directory with the certificates of this node: `ca.crt`, `tls.crt` and `tls.key`. With it,
     /// all connections use TLS. Needs the feature `tls`.
     pub tls_dir: Option<PathBuf>,
-    /// With `tls_dir`, accept connections without TLS, too. For the time in which a running cluster
-    /// changes to TLS.
+    /// Accept plaintext connections although `tls_dir` is set. Use this while you migrate a running
+    /// cluster to TLS.
     pub tls_migrate: bool,
-    /// Let the common name of a client's certificate name its user, as in etcd, if the certificate
-    /// has none of our DNS names. A common name never makes a node or an administrator.
+    /// Use the common name (CN) of a client certificate as the user name, as etcd does, unless a
+    /// DNS name in the certificate already identifies a node or a user. A common name never
+    /// authenticates a node or an administrator.
     pub common_name_users: bool,
-    /// Listen on an address that other machines can reach, although there is no `tls_dir`. Everyone
-    /// who reaches it can then read and change everything.
+    /// Allow listening without TLS on an address that other machines can reach. Anyone who can
+    /// connect can then read and change everything.
     pub insecure: bool,
-    /// Use connections of the program, and open no port. `listen` is then the address of this node
-    /// in that transport. An address has up to 255 letters, digits and
-    /// `._:/@[]%+=-`. The node serves no HTTP. Never together with `tls_dir` or `insecure`.
+    /// Use connections that your application provides, and open no port. `listen` is then the
+    /// address of this node in that transport. An address has up to 255 letters, digits and
+    /// `._:/@[]%+=-`. The node serves no HTTP. This cannot be combined with `tls_dir` or
+    /// `insecure`.
     ///
-    /// If all nodes are in one process, start their addresses with `in-process/`. As on a loopback
-    /// address, a new cluster then does not wait for members of an older one on other machines.
+    /// If all nodes are in one process, start their addresses with `in-process/`. As with loopback
+    /// addresses, bootstrap then skips its wait for members of an existing cluster on other
+    /// machines.
     pub transport: Option<CustomTransport>,
-    /// Adds the flags and commands of the program to the problems in the log, in the status and on
-    /// the status page. By default, the node only says what has happened.
+    /// Adds hints, such as your application's flags and commands, to the problems that the node
+    /// reports in its log messages, status and web UI. By default, the node only says what
+    /// happened.
     pub advisor: Advisor,
 }
 
@@ -143,15 +155,15 @@ pub enum NodeConfigError {
     /// The list of initial members is invalid.
     #[error(transparent)]
     Cluster(#[from] InitialMembersError),
-    /// A duration is out of range, or not a multiple of a tick.
+    /// A duration is out of range, or not a multiple of the 10 ms tick.
     #[error("`{field}` is {given:?}; it must be a multiple of 10ms, at least 10ms and at most 1h")]
     Time {
         /// The name of the field.
         field: &'static str,
-        /// Its value.
+        /// The invalid duration.
         given: Duration,
     },
-    /// The core refuses the settings.
+    /// `raft-core` rejects the settings.
     #[error("{0}")]
     Core(ConfigError),
     /// The heartbeat interval is too long for the election timeout.
@@ -165,42 +177,42 @@ pub enum NodeConfigError {
         /// The heartbeat interval.
         heartbeat: Duration,
     },
-    /// A snapshot interval is 0.
+    /// `snapshot_every` or `snapshot_bytes` is 0.
     #[error(
         "`snapshot_every` and `snapshot_bytes` must be at least 1; leave them out to use the defaults"
     )]
     NoSnapshots,
-    /// The time before a replacement is out of range.
+    /// [`NodeConfig::replace_after`] is out of range.
     #[error("`replace_after` is {0:?}; it must be at least 1s and at most 24h")]
     ReplaceAfter(Duration),
-    /// The time before a readmission is out of range.
+    /// [`NodeConfig::readmit_after`] is out of range.
     #[error("`readmit_after` is {0:?}; it must be at least 1s and at most 24h")]
     ReadmitAfter(Duration),
     /// The size of the log files is invalid.
     #[error("`segment_bytes`: {0}")]
     Segments(#[from] raft_log::OptionsError),
-    /// Other machines can reach the address, and there is no TLS.
+    /// Other machines can reach the listen address, but neither `tls_dir` nor `insecure` is set.
     #[error(
         "{0} can be reached by others: set `tls_dir`, or `insecure` to let anyone read and change everything"
     )]
     Exposed(SocketAddr),
-    /// There is a directory with certificates, and connections should not be secure.
+    /// Both `tls_dir` and `insecure` are set.
     #[error(
         "use either `tls_dir` or `insecure`; while a cluster changes to TLS, replace `insecure` by `tls_migrate`"
     )]
     SecureAndInsecure,
-    /// Without certificates, there is no TLS to change to.
+    /// `tls_migrate` is set without `tls_dir`.
     #[error("`tls_migrate` needs `tls_dir`")]
     NothingToMigrateTo,
-    /// Without TLS, clients have no certificates.
+    /// `common_name_users` is set without `tls_dir`, so there are no client certificates.
     #[error("`common_name_users` needs `tls_dir`")]
     CommonNamesWithoutTls,
-    /// There is a transport of the program, and a setting for the security of the node's own port.
+    /// `transport` is combined with `tls_dir` or `insecure`, which apply only to a node's own port.
     #[error(
         "with `transport`, the program secures all connections; leave out `tls_dir` and `insecure`"
     )]
     TransportAndPort,
-    /// Two nodes that run have the same transport.
+    /// Another running node already uses this `transport`.
     #[error("`transport` belongs to a node that still runs; give each node its own")]
     TransportInUse,
     /// The certificates cannot be used.
@@ -242,8 +254,8 @@ impl NodeConfig {
         }
     }
 
-    /// The settings of node `id` in a cluster of these nodes. Use the same ids and addresses on
-    /// each of them. The defaults suit most networks.
+    /// Creates the settings of node `id`. `cluster` lists the ids and addresses of the initial
+    /// members, and must be the same on every node. The defaults suit most networks.
     #[must_use]
     pub fn new(
         id: u64,
@@ -328,8 +340,8 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Makes the checks of a start that need neither the port nor the data directory: those of
-    /// [`validate`](Self::validate), of the certificates, and of the address to listen on.
+    /// Like [`validate`](Self::validate), but also checks the certificates and the listen address.
+    /// It opens neither the port nor the data directory.
     ///
     /// # Errors
     /// The first problem that a start would report.

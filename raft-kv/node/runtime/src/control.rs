@@ -22,10 +22,10 @@ use crate::monitoring::status::ClusterView;
 use crate::monitoring::{Liveness, MonitorRequest, NodeState, SendRequest};
 use crate::port::security::NodeSecurity;
 
-/// Controls a running node and its cluster: status, members, leadership, and the end of the node.
+/// Controls a running node and its cluster: status, membership changes, leadership and shutdown.
 ///
-/// Every node accepts every request. Those of operators go to the leader. They are repeated until
-/// they succeed or their time is over, 10 s by default.
+/// You can call every method on any node, because administrative requests are sent on to the
+/// leader. They are retried until they succeed or time out, after 10 s by default.
 #[derive(Clone)]
 pub struct NodeControl<P: Protocol = Opaque> {
     pub(crate) node: Arc<Shared<P>>,
@@ -55,25 +55,28 @@ impl<P: Protocol> fmt::Debug for NodeControl<P> {
     }
 }
 
-/// Why a request to a node failed. Only after [`Unknown`](Self::Unknown) may it have had an effect.
+/// Why a request to a node failed. The request had no effect, unless the error is
+/// [`Unknown`](Self::Unknown), in which case it may have had one.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError<E: AppError = Never> {
-    /// The request is not possible. Nothing was changed, and trying again does not help.
+    /// The request was rejected. It had no effect, and retrying does not help.
     #[error("{0}")]
     Refused(RequestError<E>),
-    /// The request timed out, or the node stops. Nothing was changed, and nothing will be.
+    /// The request timed out, or the node is shutting down. The request had no effect and never
+    /// will, so it is safe to retry.
     #[error("not applied: {0}")]
     NotApplied(String),
-    /// The request timed out, the node has stopped, or the result was lost. A command may have been
-    /// applied, or may be applied later, but only once.
+    /// The outcome is unknown: the request timed out, the node has stopped, or the result was lost.
+    /// A command may have been applied, or may be applied later, but at most once.
     #[error("outcome unknown, it may have been done: {0}")]
     Unknown(String),
-    /// The command was only for this term, and this node does not lead in it. Nothing was changed,
-    /// and nothing will be.
+    /// `as_leader` tied the command to this term, and this node is not the leader in that term. The
+    /// command had no effect and never will.
     #[error("not applied: this node does not lead in term {}", .0.0)]
     NotLeader(Term),
-    /// This node has stopped, so it cannot read or wait. A command reports its outcome instead.
+    /// A read or a wait failed because this node has stopped. A command fails with
+    /// [`NotApplied`](Self::NotApplied) or [`Unknown`](Self::Unknown) instead.
     #[error("{}", describe_end(.0))]
     Stopped(Exit),
     /// The state has not met the condition of `wait_until` within this time.
@@ -88,22 +91,23 @@ fn describe_end(exit: &Exit) -> String {
     }
 }
 
-/// The node itself.
+/// Lifecycle and health of the local node.
 impl<P: Protocol> NodeControl<P> {
-    /// Tells the node to stop. [`ended`](Self::ended) waits for the end.
+    /// Begins a graceful shutdown. Call [`ended`](Self::ended) to wait until it is complete.
     ///
-    /// From now on, its handles refuse new commands with [`NodeError::NotApplied`]. Open ones get 3
-    /// s to finish. Then a leader transfers its leadership, and the node closes its log. A command
-    /// that is still open fails, with [`NodeError::Unknown`] if it may have reached a log. With the
-    /// default settings, all this takes at most 9 s.
+    /// From now on, the node's handles reject new commands with [`NodeError::NotApplied`].
+    /// In-flight commands get 3 s to finish. Then a leader transfers its leadership, and the node
+    /// closes its log. A command that is still in flight fails, with [`NodeError::Unknown`] if it
+    /// may have reached a log. With the default settings, the shutdown takes at most 9 s.
     ///
-    /// `/readyz` fails at once. The node still serves others while it waits for open commands.
+    /// The readiness probe `/readyz` fails immediately. The node still serves peers and clients
+    /// while it waits for in-flight commands.
     pub fn stop(&self) {
         self.node.lifecycle.stop();
     }
 
-    /// Waits until the node has stopped, and says why. Without a call of [`stop`](Self::stop), a
-    /// node stops only after an error, so end the process then.
+    /// Waits until the node has stopped, and returns the reason. Unless you called
+    /// [`stop`](Self::stop), the reason is an error, and your process should exit.
     pub async fn ended(&self) -> Exit {
         self.node.lifecycle.ended().await
     }
@@ -117,7 +121,7 @@ impl<P: Protocol> NodeControl<P> {
     /// Waits until this node leads, without a time limit.
     ///
     /// # Errors
-    /// Why the node has stopped.
+    /// Returns the reason for the exit if the node stops before it becomes the leader.
     pub async fn leadership(&self) -> Result<Leadership, Exit> {
         let is_stopping = self.node.lifecycle.watch_stop();
         match Leadership::wait(self.watch_cluster(), is_stopping).await {
@@ -126,8 +130,8 @@ impl<P: Protocol> NodeControl<P> {
         }
     }
 
-    /// The address on which the node listens. It is `0.0.0.0:0` with a
-    /// [`transport`](crate::NodeConfig::transport) of the program.
+    /// Returns the address on which the node listens, or `0.0.0.0:0` with a custom
+    /// [`transport`](crate::NodeConfig::transport).
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.node.local_addr
@@ -139,19 +143,22 @@ impl<P: Protocol> NodeControl<P> {
         self.node.security.reload().await;
     }
 
-    /// Reports that the program cannot write a file of its own, such as an audit log. For 15 s, the
-    /// status shows `why`, and `/health` fails. The metrics count a failure of the task `files`.
+    /// Reports that your application cannot write one of its own files, such as an audit log. For
+    /// 15 s, the status shows `why`, and `/health` fails. The metrics count a failure of the task
+    /// `files`.
     pub fn report_file_failure(&self, why: String) {
         self.node.files.report_failure(why);
     }
 
-    /// Whether the node loop works, as at `/livez`. If not, only a restart helps.
+    /// Returns whether the node's event loop is running, like the liveness probe `/livez`. If it is
+    /// not, only a restart helps.
     #[must_use]
     pub fn is_live(&self) -> bool {
         self.exit().is_none() && self.node.liveness.is_live()
     }
 
-    /// The state of the node in a few words, such as `follows node 2`. None if it has stopped.
+    /// Describes the node in a few words, such as `follows node 2`. Returns `None` if it has
+    /// stopped.
     pub async fn summary(&self) -> Option<String> {
         let (answer, state) = oneshot::channel();
         (self.node.monitor)(MonitorRequest::State(answer));
@@ -166,7 +173,7 @@ impl<P: Protocol> NodeControl<P> {
     }
 }
 
-/// The cluster. `raft-cli` can do all this, too.
+/// Cluster administration. `raft-cli` offers the same operations.
 impl<P: Protocol> NodeControl<P> {
     /// The status of this node.
     ///
@@ -178,7 +185,7 @@ impl<P: Protocol> NodeControl<P> {
         Ok(node_info(&status))
     }
 
-    /// The status of all members that answer.
+    /// Returns the status of every member that responds.
     ///
     /// # Errors
     /// The node has stopped.
@@ -197,12 +204,13 @@ impl<P: Protocol> NodeControl<P> {
         self.node.view.clone()
     }
 
-    /// Adds the node that runs at `address` with [`joining`](crate::NodeConfig::joining), now or
-    /// later. It votes as soon as it has caught up. If a member with this id lost its disk, the
-    /// node replaces it, and must run already. Returns all members.
+    /// Adds a member. Start the new node at `address` with [`joining`](crate::NodeConfig::joining),
+    /// before or after this call. It becomes a voter as soon as it has caught up. To replace a
+    /// member that lost its disk, use the same id, and start the new node first. Returns all
+    /// members.
     ///
     /// # Errors
-    /// See [`NodeError`]. It is refused if a member with this id still answers.
+    /// See [`NodeError`]. The request is rejected if a member with this id still responds.
     pub async fn add_member(
         &self,
         id: impl Into<NodeId>,
@@ -212,10 +220,11 @@ impl<P: Protocol> NodeControl<P> {
         Ok(self.change_members(add).await?.members)
     }
 
-    /// Removes a member. Returns the others.
+    /// Removes a member, and returns the remaining members.
     ///
     /// # Errors
-    /// See [`NodeError`]. It is refused if the remaining voters had no majority that answers.
+    /// See [`NodeError`]. The request is rejected if too few of the remaining voters respond to
+    /// form a quorum.
     pub async fn remove_member(
         &self,
         id: impl Into<NodeId>,
@@ -224,7 +233,8 @@ impl<P: Protocol> NodeControl<P> {
         Ok(self.change_members(remove).await?.members)
     }
 
-    /// Changes the address of a member, which must already answer there. Returns all members.
+    /// Changes the address of a member, like `etcdctl member update`. The member must already
+    /// respond at the new address. Returns all members.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -237,8 +247,8 @@ impl<P: Protocol> NodeControl<P> {
         Ok(self.change_members(update).await?.members)
     }
 
-    /// Changes the membership. It is safe to repeat a change, because it does nothing if it is
-    /// already in force.
+    /// Changes the membership. The call is idempotent: repeating a change that has already taken
+    /// effect does nothing.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -249,8 +259,8 @@ impl<P: Protocol> NodeControl<P> {
         self.admin(self.client().change_members(change)).await
     }
 
-    /// Transfers leadership to a member, or to the most suitable one. Returns its id. It leads a
-    /// moment later.
+    /// Transfers leadership to the member `to`, or to the most suitable member if `to` is `None`.
+    /// Returns the id of the target, which becomes the leader shortly afterwards.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -263,8 +273,8 @@ impl<P: Protocol> NodeControl<P> {
         self.admin(transfer).await.map(NodeId)
     }
 
-    /// Reports on the last check of this node's files that was asked for. With `start`, the node
-    /// starts a check first, unless one is in progress.
+    /// Reports on the last requested scrub, which checks this node's files for corruption. If
+    /// `start` is true, the node first starts a scrub, unless one is in progress.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -288,8 +298,9 @@ impl<P: Protocol> NodeControl<P> {
         }
     }
 
-    /// Waits until this node finds that its outputs or its state differ from those of another
-    /// member. The node goes on working. Returns none if it ends without a difference.
+    /// Waits until this node detects replica divergence: its outputs or its state differ from
+    /// another member's. The node keeps running. Returns `None` if the node stops without having
+    /// detected divergence.
     pub async fn diverged(&self) -> Option<Divergence> {
         let mut view = self.watch_cluster();
         let view = view.wait_for(|view| view.divergence.is_some()).await.ok()?;

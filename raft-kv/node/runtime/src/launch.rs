@@ -594,11 +594,11 @@ pub enum StartError {
     /// The node cannot listen on its address. The message names a field of [`NodeConfig`].
     #[error("{0}; {advice}", advice = listen_advice(.0))]
     Listen(#[from] BindError),
-    /// The program's types could not read a snapshot of their initial state.
+    /// The application's state type cannot decode a snapshot of its own initial state.
     #[error(transparent)]
     State(#[from] StateError),
-    /// With this build, commands in the log have other outputs than with the previous one. The
-    /// previous build can still use the data directory.
+    /// Replaying the log with this build produces different outputs than the previous build did.
+    /// The previous build can still use the data directory.
     #[error(
         "this build would change results that clients have seen: {divergence}. Nothing was changed. \
          If you are upgrading, start the previous build again, keep what `apply` does for old commands, and give the new rule a new command. \
@@ -608,7 +608,7 @@ pub enum StartError {
     ChangedOutputs {
         /// Where the outputs began to differ.
         divergence: Divergence,
-        /// The file with the hashes of the earlier outputs. Without it, the node starts.
+        /// The file with the hashes of the earlier outputs. Deleting it lets the node start.
         file: PathBuf,
     },
     /// A thread cannot be started.

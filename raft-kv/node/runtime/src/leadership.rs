@@ -7,9 +7,10 @@ use crate::monitoring::status::ClusterView;
 
 /// One term in which this node is the leader.
 ///
-/// A leader that is partitioned or paused learns of its successor only later, so two nodes may
-/// believe for a while that they lead. Send the leader's commands through a handle from
-/// `as_leader`, and give the [fencing token](Self::fencing_token) to other systems.
+/// A leader that is partitioned or paused learns of its successor only later, so two nodes may both
+/// believe for a while that they are the leader. Send leader-only commands through a handle from
+/// `as_leader`, which ties them to this term. Pass the [fencing token](Self::fencing_token) to
+/// external systems, so that they can reject a stale leader.
 #[derive(Clone, Debug)]
 pub struct Leadership {
     term: Term,
@@ -35,14 +36,15 @@ impl Leadership {
         })
     }
 
-    /// The term. Each later leader of this cluster has a higher one.
+    /// Returns the term of this leadership. Each later leader of this cluster has a higher term.
     #[must_use]
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// A number that is higher for each later leader, also in a restored or a new cluster, whose
-    /// terms begin at 1 again. For that, most nodes need a correct clock when they are set up.
+    /// Returns a fencing token: a number that is higher for each later leader. The token is the
+    /// term plus the cluster's creation time, so it also rises in a restored or new cluster, whose
+    /// terms restart at 1. That requires most nodes to have a correct clock when they are set up.
     #[must_use]
     pub fn fencing_token(&self) -> u64 {
         self.view.borrow().created_at.saturating_add(self.term.0)

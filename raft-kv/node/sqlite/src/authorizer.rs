@@ -15,7 +15,7 @@ const SCHEMA_PRAGMAS: [&str; 7] = [
     "table_list",
     "table_xinfo",
 ];
-/// Those that it may use without a value.
+/// The pragmas that a query may use without a value.
 const FILE_PRAGMAS: [&str; 5] = [
     "application_id",
     "freelist_count",

@@ -264,7 +264,7 @@ pub(crate) fn check_column_names(statement: &rusqlite::Statement<'_>) -> Result<
     Ok(())
 }
 
-/// Also those in strings and comments.
+/// Splits SQL into words, including the words in strings and comments.
 pub(crate) fn words(sql: &str) -> impl Iterator<Item = &str> {
     sql.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_')
 }

@@ -54,7 +54,7 @@ pub(crate) struct Files {
 /// The committed frames of the WAL.
 struct Frames {
     total: u64,
-    /// Those that the main file has.
+    /// The number of frames that have been copied to the main file.
     copied: u64,
     was_blocked: bool,
 }

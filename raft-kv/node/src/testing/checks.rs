@@ -16,12 +16,13 @@ const FILLING_MAX: u64 = 1000;
 const COMPARISON_ATTEMPTS: u32 = 5;
 const COMPARISON_PAUSE: Duration = Duration::from_millis(200);
 
-/// Checks. All of them fail if a node has ended by itself.
+/// Checks across all running nodes. Each check fails if a node has stopped unexpectedly.
 impl Cluster {
     /// Checks that the nodes can take a [`snapshot`](Self::snapshot), and then
-    /// [compares](Self::compare) them.
+    /// [compares](Self::compare) their states.
     ///
-    /// There is no snapshot if the test has [turned them off](Self::without_snapshots).
+    /// The snapshot is skipped if the test has [disabled snapshots](Self::without_snapshots), or if
+    /// no node can reach a majority of the members.
     ///
     /// # Errors
     /// The snapshot or the comparison has failed.
@@ -33,8 +34,9 @@ impl Cluster {
     /// Checks that all running nodes have the same state, as `raft-cli check` does.
     ///
     /// # Errors
-    /// They differ, or one of them could not be compared. States of different forms cannot be, so
-    /// finish such an upgrade first, for example with [`start_all`](Self::start_all).
+    /// Fails if the replicas have diverged, or if a node could not be compared. Nodes whose state
+    /// types differ cannot be compared, so first finish an upgrade that changes the type, for
+    /// example with [`start_all`](Self::start_all).
     pub async fn compare(&self) -> Result<(), ClusterError> {
         let mut why = String::new();
         for _ in 0..COMPARISON_ATTEMPTS {
@@ -58,19 +60,19 @@ impl Cluster {
         Err(ClusterError::NotCompared(why))
     }
 
-    /// Waits for a leader that reaches a majority, and returns its id.
+    /// Waits for a leader that can reach a quorum, and returns its id.
     ///
     /// # Errors
-    /// There is none in time.
+    /// Fails if there is no such leader before the timeout.
     pub async fn leader(&self) -> Result<NodeId, ClusterError> {
         Ok(self.find_leader().await?.0)
     }
 
-    /// Fills the log with entries that change no state, until the nodes have replaced all earlier
-    /// entries by a snapshot.
+    /// Forces a snapshot and log compaction. It appends entries that change no state until the
+    /// nodes have compacted all entries from before this call.
     ///
-    /// Members that do not reach the leader fetch that snapshot later. During an upgrade, the nodes
-    /// with the new version take none, as in production.
+    /// Members that cannot reach the leader fetch the snapshot later. During a rolling upgrade, the
+    /// upgraded nodes take no snapshot, as in production.
     ///
     /// # Errors
     /// A node cannot take the snapshot, or there is no leader.

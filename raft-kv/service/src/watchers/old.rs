@@ -126,10 +126,10 @@ pub(super) struct OldWatchers<C> {
     queue: BTreeSet<(Bytes, u64, Option<WatchId<C>>)>,
     turns: u64,
     last_user: Bytes,
-    /// Those whose changes cannot be read at present.
+    /// The watchers whose changes cannot be read at present.
     stalled: BTreeSet<WatchId<C>>,
     retry_at_ms: u64,
-    /// Those of them whose time for another try has come.
+    /// The stalled watchers that are due for a retry.
     retrying: BTreeSet<WatchId<C>>,
     /// The watcher for which the thread reads, with its turn.
     reading: Option<(WatchId<C>, u64)>,

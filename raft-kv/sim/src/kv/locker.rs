@@ -67,7 +67,7 @@ pub(super) struct Locker {
     pub(super) watches: QueueWatches,
     keep_at: Time,
     keeping: bool,
-    /// It does not renew its lease any more, and waits until it expires.
+    /// Whether the client has stopped renewing its lease, and waits until the lease expires.
     pub(super) forsakes: bool,
     let_go_at: Time,
     pub(super) asked: u64,

@@ -54,7 +54,9 @@ pub enum MoveError {
         why: String,
     },
     /// The users and roles of etcd cannot be read.
-    #[error("{0}; log in as a user with the role root, or use --without-users")]
+    #[error(
+        "{0}; to copy users, log in to etcd 3.5 or later with the role root, or else use --without-users"
+    )]
     Users(Box<MoveError>),
     /// The store cannot hold a key or a lease of etcd.
     #[error("cannot move {what}: {why}; remove it from etcd, and run the command again")]

@@ -279,7 +279,7 @@ fn summary(moved: &Moved) -> String {
     );
     if moved.expired_keys > 0 {
         let expired = counted(moved.expired_keys, "key");
-        text += &format!("left out {expired}, whose leases have expired meanwhile\n");
+        text += &format!("left out {expired}, whose leases have expired or been revoked\n");
     }
     text
 }

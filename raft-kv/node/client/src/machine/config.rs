@@ -7,73 +7,79 @@ use bytes::Bytes;
 /// The longest waiting time. It is so short that sums and multiples of such times cannot overflow.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Which node a client asks first for a linearizable read of the state.
+/// Which node a client asks first for a linearizable read.
 ///
-/// The answer is the same: a follower gets the commit index from the leader, and waits until it has
-/// applied it. If the follower lags or fails, the client asks the leader.
+/// Follower reads are linearizable too: the follower gets the commit index from the leader
+/// (ReadIndex), and waits until it has applied that index. If the follower lags or fails, the
+/// client asks the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReadFrom {
     /// The leader. The client needs only one connection.
     Leader,
-    /// All nodes in turn, so that more nodes serve more reads.
+    /// All nodes in round-robin order, so that more nodes serve more reads.
     AllNodes,
-    /// The first endpoint, for example because it is the nearest one. Streams prefer it too.
+    /// The first endpoint, for example because it is the nearest. Streams, such as watches, prefer
+    /// it too.
     FirstEndpoint,
 }
 
-/// Limits and waiting times. The defaults are for a local network and an election timeout of about
-/// a second. A time above a day counts as a day.
+/// The limits, timeouts and backoff of a client. The defaults are for a local network and an
+/// election timeout of about a second. Durations are capped at one day.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
-    /// The name of the user, for the commands. It must be the user of the connections. Default
-    /// empty, for connections without TLS.
+    /// The user name that the client puts in its commands. It must be the user that the connections
+    /// authenticate as. Default empty, for connections without TLS.
     pub user: Bytes,
-    /// The most open requests. Further ones fail at once with
+    /// The maximum number of pending requests. Further requests fail at once with
     /// [`Cause::Busy`](crate::Cause::Busy). Default 16,384.
     pub requests_max: usize,
-    /// The most requests that are sent to the leader and not answered. Others wait. Default 1,024.
+    /// The maximum number of requests in flight to the leader. Further requests wait.
+    /// Default 1,024.
     pub in_flight_max: usize,
-    /// The most bytes of commands in those requests, though one request is always sent, and
-    /// reads do not wait for it. It must be lower than the size of a connection's queue. Default
-    /// 4 MiB.
+    /// The maximum size of the commands in flight to the leader, in bytes. One request can always
+    /// be sent, and the limit does not delay reads. It must be lower than the size of a
+    /// connection's queue. Default 4 MiB.
     pub in_flight_bytes_max: usize,
-    /// The largest distance between the newest write of the session and the oldest unanswered one.
-    /// It must be lower than the limit of the nodes. Default 1,000.
+    /// The maximum difference between the sequence numbers of the session's newest write and its
+    /// oldest write without a response. It must be lower than the limit of the nodes.
+    /// Default 1,000.
     pub session_window: u64,
-    /// If the leader does not answer open requests for this time, the client also asks the other
-    /// nodes who leads. A shorter time causes more such requests under load. A longer time delays
-    /// the failover. Default 500 ms.
+    /// If the leader does not respond to pending requests for this time, the client also asks the
+    /// other nodes who the leader is. A shorter time causes more such requests under load. A longer
+    /// time delays failover. Default 500 ms.
     pub suspect_after: Duration,
-    /// A stale read is sent to another node if it is not answered within this time. Default 500 ms.
+    /// A stale read is sent to another node if it gets no response within this time.
+    /// Default 500 ms.
     pub stale_retry_after: Duration,
     /// Which node is asked first for a linearizable read. Default [`ReadFrom::Leader`].
     pub read_from: ReadFrom,
-    /// If a follower does not answer a linearizable read within this time, or half of the read's
-    /// time limit, the leader is asked. A follower that has answered nothing for this whole time
-    /// gets no such reads for five times as long. Default 1 s.
+    /// If a follower does not respond to a linearizable read within this time, or half of the
+    /// read's timeout, the client asks the leader. A follower that has sent no response at all for
+    /// this time gets no linearizable reads for five times as long. Default 1 s.
     pub pass_on_after: Duration,
     /// Whether the client asks a node to forward its connection to a member that it cannot reach,
     /// and expects that an endpoint may be a load balancer. Default true.
     pub forwarding: bool,
-    /// The first and the longest wait between two rounds of asking all nodes who leads. Default 10
-    /// ms and 250 ms.
+    /// The initial and maximum backoff between rounds of leader discovery, in which the client asks
+    /// all nodes who the leader is. Default 10 ms and 250 ms.
     pub seek_wait: (Duration, Duration),
-    /// The first and the longest wait after a node was busy. Default 5 ms and 500 ms.
+    /// The initial and maximum backoff after a node was busy. Default 5 ms and 500 ms.
     pub busy_wait: (Duration, Duration),
     /// A connection to a node that is not the leader is closed when it is unused for this time,
     /// unless it is the only one. Default 10 s.
     pub idle_close: Duration,
-    /// The first and the longest wait before a client without open requests reconnects. Default 500
-    /// ms and 10 s.
+    /// The initial and maximum backoff before a client without pending requests reconnects.
+    /// Default 500 ms and 10 s.
     pub reconnect_wait: (Duration, Duration),
-    /// A client connects to another node after a random time between half of this and all of it. A
-    /// node that was removed or partitioned does not learn the new addresses of the members.
-    /// Default 60 s.
+    /// How often the client connects to another node to refresh the addresses of the members. This
+    /// is needed because a removed or partitioned node does not learn new addresses. Each interval
+    /// is random, between half of this time and all of it. Default 60 s.
     pub refresh_every: Duration,
-    /// The most bytes of a stream that wait for the caller, plus one message. Beyond that, the
-    /// stream pauses until the caller has taken half of them. Default 1 MiB.
+    /// The maximum number of bytes that a stream, such as a watch, buffers for the caller, plus one
+    /// message. Beyond that, the stream pauses until the caller has consumed half of the buffer.
+    /// Default 1 MiB.
     pub stream_bytes_max: usize,
     /// If an endpoint with streams sends nothing for this time, the client asks for its status. If
     /// it does not answer or knows no leader for three times as long, the streams move to another

@@ -6,7 +6,7 @@ use super::extension::{Extension, Message, Read};
 use super::streams::StreamKey;
 use crate::failure::Failure;
 
-/// Identifies a request of a machine.
+/// Identifies a request that was submitted to the client's state machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestKey(pub(super) u64);
 
@@ -122,8 +122,9 @@ pub enum Output<P: Protocol, X: Extension<P> = ()> {
         /// The expected cluster id; zeros to accept any.
         cluster: [u8; 16],
     },
-    /// Also try to open a connection through another node, unless the direct attempt succeeds soon.
-    /// Use the first that opens. Report a failure only when both have failed.
+    /// Try to open a connection through another node, in addition to the direct attempt, unless
+    /// that attempt succeeds soon. Use the first connection that opens. Report a failure only when
+    /// both have failed.
     Forward {
         /// The connection of an earlier [`Connect`](Output::Connect), which is not open yet.
         connection: ConnectionId,

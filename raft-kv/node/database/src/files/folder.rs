@@ -19,7 +19,7 @@ use raft_log::Files;
 /// have failed, and the cache may show what the disk lacks.
 pub(super) const SYNC_MARK: &str = "raft-sync-in-progress";
 
-/// The name of the directory with the files of the engine, in the data directory.
+/// The name of the subdirectory of the data directory that holds the storage engine's files.
 pub const DATABASE_DIR: &str = "database";
 
 #[derive(Clone, Debug)]

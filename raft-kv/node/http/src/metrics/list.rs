@@ -199,12 +199,12 @@ pub(super) const METRICS: &[Metric] = &[
             "raft_kv_quota_used_bytes",
             "etcd_mvcc_db_total_size_in_bytes",
         ],
-        "Size of all keys and values; at least the quota while the store or the disk is full, or an admin has raised the alarm NOSPACE",
+        "Size of all keys and values; reported as at least the storage quota during a NOSPACE alarm (quota reached, disk full, or raised by an admin)",
         |all| one(all.node.node.quota_use().used_bytes),
     ),
     gauge(
         &["raft_kv_quota_bytes", "etcd_server_quota_backend_bytes"],
-        "state_max; without that limit, missing until the disk is full",
+        "Storage quota (--state-max); if no quota is set, missing except during a NOSPACE alarm, when it is the size of the data",
         |all| {
             let limit = Some(all.node.node.quota_use().limit_bytes).filter(|max| *max > 0);
             limit.into_iter().flat_map(one).collect()
@@ -215,12 +215,12 @@ pub(super) const METRICS: &[Metric] = &[
             "raft_kv_state_bytes",
             "etcd_mvcc_db_total_size_in_use_in_bytes",
         ],
-        "Size of all keys and values, in memory or not; at least state_max while the store is full",
+        "Size of all keys and values, in memory or on disk; at least the storage quota while the store is full",
         |all| one(all.node.node.state_bytes),
     ),
     gauge(
         &["raft_kv_state_limit_bytes"],
-        "Limit on the size of all keys and values (state_max), above which a leader refuses new keys and longer values; missing if there is none",
+        "Storage quota (--state-max), above which the leader rejects new keys and longer values; missing if no quota is set",
         |all| {
             let limit = Some(all.node.node.state_max).filter(|max| *max > 0);
             limit.into_iter().flat_map(one).collect()
@@ -268,7 +268,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_slow_member_seconds"],
-        "On the leader: how long a member waits for each sync, or for a CPU in each second, if it is much slower than a majority; otherwise 0",
+        "On the leader, for a member that is much slower than a majority: its fsync latency (cause disk) or its CPU wait per second (cause processor); otherwise 0",
         |all| {
             let node = &all.node.node;
             let members = node.members.iter().filter(|_| node.is_leader());
@@ -279,7 +279,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_processor_wait_ratio"],
-        "Share of the last second in which this node was stopped or waited for a CPU",
+        "Fraction of the last second in which this process was paused or waited for a CPU",
         |all| {
             vec![Sample::percent(
                 String::new(),
@@ -289,7 +289,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_sessions"],
-        "Client sessions in the store",
+        "Client sessions, which deduplicate retried writes",
         |all| one(all.node.sessions as u64),
     ),
     gauge(
@@ -369,17 +369,17 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_diverged_members"],
-        "Members whose outputs or state have diverged from this node; 1 if only its own replay differs",
+        "Number of members whose state or command results differ from this node's (replica divergence); also 1 if this node got different results when it replayed its log",
         |all| one(all.node.diverged_members as u64),
     ),
     gauge(
         &["raft_kv_compared_index"],
-        "The newest entry after which the whole state was compared with another member",
+        "Log index at which this node last compared the hash of its state with another member",
         |all| one(all.node.compared_index),
     ),
     gauge(
         &["raft_kv_state_not_comparable"],
-        "1 while this node cannot hash its state, or a member hashes in another way",
+        "1 while states cannot be checked for replica divergence: this node cannot hash its state, or a member uses a different hash format",
         |all| one(u64::from(!all.node.is_comparable)),
     ),
     gauge(
@@ -394,7 +394,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     counter(
         &["raft_kv_budget_shortages_total"],
-        "Times that a client had used up its share of a budget",
+        "Times that a client was rejected or delayed because it had used up its share of a memory budget",
         |all| budgets(all, |budget| budget.shortages),
     ),
     gauge(

@@ -20,7 +20,7 @@ pub enum BackupError {
         /// The file.
         file: PathBuf,
     },
-    /// A pipe has ended without a byte, or the input is a terminal.
+    /// The input is an empty pipe or a terminal.
     #[error("{}: no backup has arrived; check the command before the pipe, and that docker or kubectl has -i and no -t. A pipe holds only one backup", file.display())]
     NoInput {
         /// The pipe.
@@ -31,12 +31,12 @@ pub enum BackupError {
     Wrapped {
         /// The file.
         file: PathBuf,
-        /// Its format.
+        /// The format that was detected.
         what: &'static str,
         /// The command that writes its content to standard output.
         command: &'static str,
     },
-    /// The file is damaged or incomplete, or not a backup.
+    /// The file is corrupt, truncated, or not a backup.
     #[error("{}: corrupt or not a backup: at byte {offset}: {what}; use another copy, unless this one is only encrypted or compressed", file.display())]
     Damaged {
         /// The file.
@@ -66,7 +66,7 @@ pub enum BackupError {
         /// The file.
         file: PathBuf,
     },
-    /// The file is a database of SQLite. Only a program with that engine can check it.
+    /// The file is a plain SQLite database. Only an application that includes SQLite can verify it.
     #[error("{}: it is an ordinary SQLite file; a program creates a cluster from it with `raft_sqlite::restore`", file.display())]
     SqliteFile {
         /// The file.
@@ -128,7 +128,7 @@ impl BackupError {
         })
     }
 
-    /// Whether the caller has named the wrong files, as opposed to damaged ones.
+    /// Returns whether the caller passed the wrong input, as opposed to a corrupt backup.
     #[must_use]
     pub fn is_misnamed(&self) -> bool {
         matches!(

@@ -85,8 +85,7 @@ pub struct Summary {
     pub bytes: u64,
     /// The CRC-32C of the whole file.
     pub checksum: u32,
-    /// The hash of the state. For a database, it is one of its
-    /// files instead.
+    /// The hash of the state. For a database, this is the hash of the database files.
     pub state_hash: u64,
 }
 

@@ -16,8 +16,8 @@ use crate::{SessionTable, StateSnapshot, hash_of_snapshot};
 /// 2⁶², so no cluster lives long enough to reach their end.
 pub const RESTORED_NUMBERS_END: u64 = 1 << 61;
 
-/// A restored cluster cannot start at this revision: it would exceed the highest possible one, or
-/// repeat revisions of the old cluster.
+/// The revision jump (the increase of the revision in a restore) is out of range: the restored
+/// cluster would exceed the maximum revision, or reuse revisions of the old cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a revision jump of {jump} is not possible: it must be at least 1, and no index or revision may reach 2^61"

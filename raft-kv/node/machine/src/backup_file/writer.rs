@@ -84,7 +84,8 @@ enum Target {
 }
 
 impl BackupWriteError {
-    /// Whether another path would help.
+    /// Returns whether the output path is unsuitable, so that the caller should choose another
+    /// path.
     #[must_use]
     pub fn is_misnamed(&self) -> bool {
         matches!(

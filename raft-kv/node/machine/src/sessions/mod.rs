@@ -55,7 +55,7 @@ pub struct Sessions<S> {
 pub struct AppliedCommand {
     /// The command, as the state machine got it.
     pub command: Bytes,
-    /// Its output.
+    /// The encoded output of the command.
     pub output: Bytes,
 }
 

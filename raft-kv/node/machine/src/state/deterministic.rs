@@ -29,7 +29,7 @@ use crate::hash::{Shape, hash_value};
 /// ```
 ///
 /// # Panics
-/// If the copies differ. The message has the number of the command, from 1.
+/// Panics if the two copies diverge. The message names the command by its position, counted from 1.
 #[track_caller]
 pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Command>) {
     let mut running = T::default();
@@ -68,12 +68,13 @@ pub fn assert_deterministic<T: State>(commands: impl IntoIterator<Item = T::Comm
 /// Call it in a test, with commands that reach all code of the old [`State::apply`]. Keep the old
 /// state in a module of the test.
 ///
-/// It applies the commands to both versions. After each one, [`State::convert`] must turn the old
-/// state into the new one. The old version must also be able to read each command as the new one
-/// writes it, unless [`State::needs`] holds it back.
+/// It applies the commands to both versions. After each command, [`State::convert`] must turn the
+/// old state into the new state. The old version must also be able to decode each command as the
+/// new version encodes it, unless [`State::needs`] says that the command requires the new version.
 ///
 /// # Panics
-/// If the outputs or the states differ. The message has the number of the command, from 1.
+/// Panics if the outputs or the states differ. The message names the command by its position,
+/// counted from 1.
 #[track_caller]
 pub fn assert_convertible<Old: State, New: State>(
     commands: impl IntoIterator<Item = Old::Command>,

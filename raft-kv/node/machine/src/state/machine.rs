@@ -37,7 +37,8 @@ const ENCODE_MAX: Duration = Duration::from_millis(250);
 const CONVERTED_BYTES: usize = 1 << 20;
 const REPEATS_MAX: usize = 24;
 
-/// The state machine of a [`State`]. `raft-kv-sim` can test it in simulated clusters.
+/// The adapter that runs a [`State`] as a [`StateMachine`]. `raft-kv-sim` can test it in simulated
+/// clusters.
 #[derive(Debug)]
 pub struct Machine<T> {
     state: T,
@@ -52,10 +53,10 @@ pub struct Machine<T> {
     output_shape: Shape,
 }
 
-/// A state that an older version of the program has written. See [`State::convert`].
+/// A state that an older version of the application wrote. See [`State::convert`].
 #[derive(Clone, Copy, Debug)]
 pub struct OldState<'a> {
-    /// The version that has written it.
+    /// The [`State::VERSION`] that wrote the state.
     pub version: u16,
     pub(super) encoded: &'a [u8],
 }
@@ -73,10 +74,10 @@ impl StateError {
 }
 
 impl OldState<'_> {
-    /// Decodes the state as the type that it had in its version.
+    /// Decodes the state as `Old`, the state type of the version that wrote it.
     ///
     /// # Errors
-    /// This type would lose or change a part of the state.
+    /// Fails if decoding as `Old` would lose or change a part of the state.
     pub fn decode<Old: Serialize + DeserializeOwned>(&self) -> Result<Old, StateError> {
         decode(Subject::of_stored_state::<Old>(self.encoded), self.encoded)
     }
@@ -123,7 +124,7 @@ impl<T: State> Machine<T> {
     /// Checks that a snapshot of this state could be read again.
     ///
     /// # Errors
-    /// The type of the state does not read what it writes.
+    /// Fails if the state type cannot deserialize what it serializes.
     pub fn verify(&self) -> Result<(), StateError> {
         verify::<T>(Subject::State, &encode(Subject::State, &self.state)?)
     }
@@ -131,7 +132,7 @@ impl<T: State> Machine<T> {
     /// Encodes a command for the log.
     ///
     /// # Errors
-    /// It is nested too deeply, or would not be decoded as the same value.
+    /// Fails if the command is nested too deeply, or would not decode to the same value.
     pub fn encode_command(command: &T::Command) -> Result<Bytes, StateError> {
         let mut encoded = encode(Subject::Command, command)?;
         verify::<T::Command>(Subject::Command, &encoded)?;
@@ -139,7 +140,8 @@ impl<T: State> Machine<T> {
         Ok(encoded.into())
     }
 
-    /// Decodes a command from the log. None if it only raises the version.
+    /// Decodes a command from the log. Returns `None` if the entry only raises the cluster version,
+    /// or cannot be decoded.
     pub fn decode_command(command: &[u8]) -> Option<T::Command> {
         match command.split_last() {
             Some((&COMMAND, command)) => decode(Subject::Command, command).ok(),
@@ -163,7 +165,7 @@ impl<T: State> Machine<T> {
     /// Decodes the output of a command.
     ///
     /// # Errors
-    /// It has another type, or could not be encoded.
+    /// Fails if the output has a different type, or if the node could not encode it.
     pub fn decode_output(output: &[u8]) -> Result<T::Output, StateError> {
         match output.split_first() {
             Some((&NO_OUTPUT, why)) => Err(StateError::new(String::from_utf8_lossy(why))),

@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 pub use deterministic::{assert_convertible, assert_deterministic};
 pub use machine::{Machine, OldState, StateError};
 
-/// The state of a program, which is the same on every node. The guide of `raft-node` has a
-/// complete program.
+/// A replicated state machine whose state, commands and outputs are serde types. The guide of
+/// `raft-node` has a complete example.
 ///
 /// All nodes apply the same commands in the same order, and must reach the same state. So
 /// [`apply`](Self::apply) may use only the state and the command. It must not use a clock, random
@@ -25,30 +25,32 @@ pub use machine::{Machine, OldState, StateError};
 /// # Types
 ///
 /// Commands, outputs and snapshots are encoded as CBOR, with the names of fields and variants. So
-/// `serde_json::Value`, `flatten`, `untagged` and `skip_serializing_if` work. A node reads each
-/// snapshot and backup back. If that fails, it keeps its log, and reports the reason.
+/// `serde_json::Value`, `flatten`, `untagged` and `skip_serializing_if` work. A node verifies each
+/// snapshot and backup by decoding it. If that fails, the node does not compact its log, and
+/// reports the reason.
 ///
-/// A command or an output can have almost 2 MiB. Prefer `Bytes` to a `Vec<u8>`, which
-/// takes up to twice its size. A command can be nested 128 levels deep, a state or an output 256.
+/// An encoded command or output is limited to just under 2 MiB. Prefer `Bytes` to a `Vec<u8>`,
+/// which takes up to twice its size when encoded. A command can be nested 128 levels deep, and a
+/// state or an output 256 levels.
 ///
 /// # Changed types
 ///
-/// A node reads what was stored, or stops with a message that names the difference. Then nothing is
-/// lost: start the program that has written the data.
+/// After you change a type, a node either decodes the stored data or stops with a message that
+/// names the mismatch. If it stops, no data is lost: restart it with the build that wrote the data.
 ///
 /// | edit | stored data is |
 /// | --- | --- |
 /// | reorder fields or variants; add a variant | read |
 /// | add a field | read if it is an `Option`, or has `#[serde(default)]` |
 /// | rename a field or a variant | read with `#[serde(alias = "old")]`, but not inside `flatten`, `tag` or `untagged` |
-/// | remove a field or a variant | refused if it occurs, unless the field is `None` |
+/// | remove a field or a variant | rejected if it occurs, unless the field is `None` |
 /// | wrap a type in an `Option` or a newtype | read |
 /// | change the width of a number | read if every value fits |
 /// | `HashMap` to `BTreeMap`, `HashSet` to `BTreeSet`, or back | read |
-/// | one of those to a `Vec`, an `IndexMap` or another collection | refused in the state, unless [`convert`](Self::convert) chooses the order |
-/// | any other type, such as a set for a list, or a float for an integer | refused |
+/// | a map or a set to a `Vec`, an `IndexMap` or another collection | rejected in the state, unless [`convert`](Self::convert) chooses the order |
+/// | any other type, such as a set for a list, or a float for an integer | rejected |
 ///
-/// No encoding can notice a new meaning of the same data:
+/// A node cannot detect a change that keeps the encoded data but alters its meaning:
 ///
 /// - another unit, such as milliseconds for seconds, another default, or another effect;
 /// - swapped elements of a tuple, or untagged variants, that have the same form;
@@ -56,60 +58,67 @@ pub use machine::{Machine, OldState, StateError};
 ///
 /// # New versions
 ///
-/// Raise [`VERSION`](Self::VERSION) whenever you change one of the types. Otherwise a new command
-/// may reach nodes with the old program, which stop until they are upgraded. Follow these rules:
+/// Raise [`VERSION`](Self::VERSION) whenever you change the type of the state, the commands or the
+/// outputs. Otherwise a new command may reach nodes that run the old version, and they stop until
+/// they are upgraded. Follow these rules:
 ///
-/// 1. Keep the commands of the version before readable, because the log may still contain them. Say
-///    in [`needs`](Self::needs) which version brought each command, or has last changed it.
+/// 1. Keep the commands of the previous version decodable, because the log may still contain them.
+///    Return from [`needs`](Self::needs) the version that introduced or last changed each command.
 /// 2. Change the state as you like, and let [`convert`](Self::convert) read the old form.
-/// 3. Old commands must do the same as before, and have the same outputs. Nodes convert the state
-///    at different times, and a node without a snapshot begins with the new default. So the
-///    converted state must always be the one that the new program reaches with the same commands.
-///    [`assert_convertible`] tests this, with the old type in a module of its own.
-///    That holds for bug fixes too, so give a changed rule a new command. A new build refuses to
-///    start if a command in its log has another output than before.
+/// 3. Keep the effects and outputs of old commands. Nodes convert the state at different log
+///    indexes, and a node without a snapshot replays the log from the new default state. So the
+///    converted state must always equal the state that the new version reaches with the same
+///    commands. [`assert_convertible`] tests this, with the old type in a module of its own. The
+///    rule covers bug fixes too, so add a new command for changed behavior. A new build refuses to
+///    start if replaying its log produces different outputs than before.
 ///
-/// Then restart one node after the other with the new program. New commands wait until all members
-/// run it, also learners and members that are down. If one takes longer than its timeout, it fails
-/// with `NodeError::NotApplied`. Until then, nodes with the new program take no snapshots, because
-/// old programs could not read them. Afterwards each node takes one. So a version has to convert
-/// only the one before it, and those of the backups that you keep.
+/// Then do a rolling upgrade: restart one node at a time with the new version. New commands wait
+/// until all members run that version, including learners and members that are down. A command that
+/// times out while it waits fails with `NodeError::NotApplied`.
+///
+/// During the upgrade, upgraded nodes take no snapshots, because the old version could not read
+/// them. Afterwards each node takes a snapshot in the new format. So `convert` only has to support
+/// the previous version, and the versions of the backups that you keep.
 ///
 /// The guide of `raft-node` shows a second version of a program, and a test of the upgrade.
 pub trait State: Default + Serialize + DeserializeOwned + Send + 'static {
-    /// What can be done with the state. Make it an enum, even with one variant: no other type can
-    /// get new commands later.
+    /// An operation on the state, which is replicated as a log entry. Make it an enum, even with
+    /// one variant, because only an enum lets you add commands later.
     type Command: Serialize + DeserializeOwned + Send;
     /// The result of a command.
     type Output: Serialize + DeserializeOwned + Send;
 
-    /// The version of the types and of `apply`. The first one is 1.
+    /// The version of the state, command and output types, and of `apply`. Versions start at 1.
     const VERSION: u16 = 1;
 
-    /// Applies a command. Report an invalid command in the output.
+    /// Applies a committed command. It must be deterministic. Report an invalid command in the
+    /// output.
     ///
     /// # Panics
-    /// A panic ends every node before this command. The corrected program applies it, so do not
-    /// send it again. Correct all nodes in the same way, without a new [`VERSION`](Self::VERSION).
+    /// A panic stops every node before this command takes effect. The command stays in the log, and
+    /// a fixed build applies it, so do not send it again. Deploy the same fix to all nodes, without
+    /// raising [`VERSION`](Self::VERSION).
     ///
-    /// `Replicated::apply` and `ended` return the log entry and the message of the panic. With
-    /// `panic = "abort"`, the process ends at once instead, and everything else is the same.
+    /// `Replicated::apply` and `ended` report the log entry and the panic message. With
+    /// `panic = "abort"`, the process exits immediately instead, and you recover in the same way.
     fn apply(&mut self, command: Self::Command) -> Self::Output;
 
-    /// The first version that knows this command. The default is [`VERSION`](Self::VERSION), so all
-    /// commands of an upgraded node wait until every member runs the new program.
+    /// Returns the first version that supports `command`. The default is
+    /// [`VERSION`](Self::VERSION), so during a rolling upgrade all commands of an upgraded node
+    /// wait until every member is upgraded.
     fn needs(command: &Self::Command) -> u16 {
         let _ = command;
         Self::VERSION
     }
 
-    /// Converts the state of an older version. The default decodes it as the present type.
+    /// Migrates a state that an older version wrote. The default decodes it as the current type.
     ///
-    /// The node calls it several times, and refuses results that differ. So sort what you take
-    /// from a `HashMap` or a `HashSet`.
+    /// The conversion must be deterministic: the node runs it several times, and rejects results
+    /// that differ. So sort any items that you take from a `HashMap` or a `HashSet`.
     ///
     /// # Errors
-    /// The node does not start, and changes nothing.
+    /// Return an error if the old state cannot be converted. The node then does not start, and
+    /// leaves its data unchanged.
     fn convert(old: &OldState<'_>) -> Result<Self, StateError> {
         old.decode()
     }

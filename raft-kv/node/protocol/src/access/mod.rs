@@ -6,15 +6,16 @@ mod token;
 pub use caller::{Caller, HELLO_BYTES_MAX, decode_hello, encode_common_name_hello, encode_hello};
 pub use token::{Token, TokenHash};
 
-/// The user who may do everything. It always exists, and cannot be removed or restricted.
+/// The built-in user with full access. It always exists, and cannot be removed or restricted.
 pub const ADMIN: &str = "admin";
 
-/// The user for monitoring. While access is closed, it may see the pages of a node, which show how
-/// much data there is. It has no other rights than those granted to it.
+/// The user for monitoring. While authentication is enabled, it may see the web UI of a node, which
+/// shows how much data is stored. Any other permission must be granted to it.
 pub const MONITOR: &str = "monitor";
 
-/// The user for backups. While access is closed, it may save a backup if it may read all keys.
-/// Other readers may not, because a backup also has the hashes of all passwords and tokens.
+/// The user for backups. While authentication is enabled, it may save a backup if it has permission
+/// to read all keys. Other readers may not, because a backup also contains the hashes of all
+/// passwords and tokens.
 pub const BACKUP: &str = "backup";
 
 /// Whether a user may see how much data there is while access is closed. Others could learn the

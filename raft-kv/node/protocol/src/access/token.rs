@@ -16,7 +16,7 @@ const PREFIX: &str = "rkv_";
 const SECRET_LETTERS: usize = 43;
 const ALPHABET: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
-/// A token. Its `Debug` output does not contain the secret.
+/// An authentication token. Its `Debug` output does not contain the secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     text: String,
@@ -62,7 +62,7 @@ impl Token {
         }
     }
 
-    /// Reads a token, with or without spaces and newlines around it. None if the text is not a
+    /// Parses a token, ignoring spaces and newlines around it. Returns `None` if the text is not a
     /// token.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {

@@ -236,13 +236,13 @@ impl Encoded {
         std::iter::once(&self.first).chain(&self.rest)
     }
 
-    /// All bytes in one piece. They are copied if there is more than one chunk.
+    /// Returns all bytes in one buffer. They are copied if there is more than one chunk.
     #[must_use]
     pub fn whole(&self) -> Bytes {
         self.start(usize::MAX)
     }
 
-    /// The first bytes in one piece, at most this number.
+    /// Returns at most the first `bytes_max` bytes, in one buffer.
     pub fn start(&self, bytes_max: usize) -> Bytes {
         // Usually the first chunk is enough, and nothing is copied.
         if self.rest.is_empty() || self.first.len() >= bytes_max {

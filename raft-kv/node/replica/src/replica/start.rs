@@ -174,7 +174,7 @@ pub enum ReplicaError {
     /// The list of nodes for the bootstrap is invalid.
     #[error(transparent)]
     InitialMembers(#[from] InitialMembersError),
-    /// The first membership on the disk belongs to another cluster than the directory.
+    /// The stored initial membership and the data directory have different cluster ids.
     #[error(
         "the data directory belongs to cluster {stored}, but its first membership to cluster {found}"
     )]
@@ -184,7 +184,7 @@ pub enum ReplicaError {
         /// The cluster according to the first membership.
         found: ClusterId,
     },
-    /// No core has ever written what the disk contains.
+    /// The persistent Raft state is inconsistent: `raft-core` cannot have written it.
     #[error("the content of the data directory is inconsistent: {0}")]
     Recover(#[from] RecoverError),
 }

@@ -165,7 +165,7 @@ pub struct StreamRequest<S: Service> {
     pub protocol: ProtocolVersion,
     /// Holds the request's share of the quotas until it is processed, even if it gets no response.
     pub responder: Responder<ProtocolOf<S>>,
-    /// Those of its connection, unless that has ended meanwhile.
+    /// The streams of the request's connection, unless the connection has closed meanwhile.
     pub streams: Weak<S::Streams>,
 }
 

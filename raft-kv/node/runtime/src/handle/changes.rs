@@ -10,11 +10,12 @@ use raft_node_machine::AppliedCommand;
 use raft_node_protocol::Readability;
 use tokio::sync::{broadcast, watch};
 
-/// The commands that a node applies after the read of `follow`.
+/// The stream that `follow` returns: the commands that the node applies after `follow` has read the
+/// state.
 ///
-/// The stream ends if there may be a gap: the caller took too long for the last 256 commands, a
-/// snapshot has replaced the state, or the node has stopped or was removed. Then call `follow`
-/// again.
+/// The stream ends whenever it might miss a command: the caller has fallen more than 256 commands
+/// behind, a snapshot has replaced the state, or the node has stopped or was removed. Then call
+/// `follow` again.
 pub struct Changes {
     /// None after the end.
     poll: Option<Box<PollNext>>,
@@ -63,8 +64,8 @@ impl Changes {
         }
     }
 
-    /// Waits for the next command. None at the end of the stream. If the future is dropped, no
-    /// command is lost.
+    /// Waits for the next command, or returns `None` at the end of the stream. This method is
+    /// cancel safe: dropping the future loses no command.
     pub async fn next(&mut self) -> Option<AppliedCommand> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

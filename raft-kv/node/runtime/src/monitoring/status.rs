@@ -13,9 +13,9 @@ use raft_node_replica::{Backend, Divergence, Replica, convert, standbys};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterView {
-    /// The leader, if this node knows one. A node that has ended knows none.
+    /// The current leader. `None` if this node knows no leader, or has stopped.
     pub leader: Option<NodeId>,
-    /// The address of that leader.
+    /// The address of the current leader, if known.
     pub leader_address: Option<String>,
     /// Whether this node is the leader, as far as it knows. See [`Leadership`](crate::Leadership).
     pub is_leader: bool,
@@ -25,9 +25,9 @@ pub struct ClusterView {
     pub(crate) created_at: u64,
     /// The addresses of the members, from the last committed membership.
     pub members: BTreeMap<NodeId, String>,
-    /// The version of commands and state that is in force.
+    /// The cluster version: the version of commands and state that all members have agreed to use.
     pub version: u16,
-    /// How this node differs from other members, if it does.
+    /// The replica divergence that this node has detected, if any.
     pub divergence: Option<Divergence>,
 }
 

@@ -44,7 +44,7 @@ pub(super) struct Problems {
     lost_entries: Option<Problem>,
     /// Since when it has waited for these entries without a leader, and whether that was logged.
     no_sender: Option<(u64, bool)>,
-    /// Those that were logged. The status asks the backend itself.
+    /// The problems of the backend that were logged. The status asks the backend itself.
     backend: Vec<Problem>,
     /// Why the node of an unstarted member is refused.
     cannot_join: Option<String>,

@@ -12,12 +12,13 @@ use crate::config::NodeConfigError;
 /// Limit on the tunnels that wait for their handshake to begin.
 const BACKLOG: usize = 128;
 
-/// Lets a node use connections of the program, instead of a port of its own. Put a clone into
-/// [`NodeConfig::transport`](crate::NodeConfig::transport), and keep one to
-/// [`accept`](Self::accept) connections. Each node needs its own.
+/// Lets a node use your application's connections instead of its own port. Put a clone into
+/// [`NodeConfig::transport`](crate::NodeConfig::transport), and keep another clone to
+/// [`accept`](Self::accept) connections. Each node needs its own transport.
 ///
-/// The program authenticates the other side in both directions, and encrypts the streams if the
-/// network is not trusted. The node checks all that it receives, and limits its connections.
+/// Your application must authenticate the peer of both incoming and outgoing connections, and
+/// encrypt the streams if the network is not trusted. The node validates everything that it
+/// receives, and limits its connections.
 #[derive(Clone, Debug)]
 pub struct CustomTransport {
     pub(crate) tunnels: Tunnels,
@@ -26,11 +27,12 @@ pub struct CustomTransport {
 }
 
 impl CustomTransport {
-    /// `open` opens a tunnel to the node at an address of the membership, such as
-    /// `10.0.0.2:8080/orders`. The program there passes its end to [`accept`](Self::accept).
+    /// Creates a transport. The node calls `open` with a member's address, such as
+    /// `10.0.0.2:8080/orders`, to get a connection ([`Tunnel`]) to that member. The application at
+    /// that address passes its end of the connection to [`accept`](Self::accept).
     ///
-    /// `open` runs in the runtime that starts the node. After an error, or after two heartbeats but
-    /// at least half a second, the node tries again.
+    /// `open` runs in the tokio runtime that starts the node. The node retries if `open` fails or
+    /// times out. The timeout is two heartbeat intervals, but at least half a second.
     pub fn new<F>(open: impl Fn(String) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = io::Result<Tunnel>> + Send + 'static,
@@ -41,10 +43,11 @@ impl CustomTransport {
         }
     }
 
-    /// Passes a connection to the node, and returns at once. The connection is closed if the node
-    /// does not run, or if 128 others wait. The other side then tries again.
+    /// Passes an incoming connection to the node, without blocking. The connection is closed if the
+    /// node is not running, or if 128 connections are already queued. The peer then retries.
     ///
-    /// A node may do everything. Of the users, only `admin` may use a node of `raft-node`.
+    /// A peer that the tunnel identifies as a node has full access. If the peer is a user, a node
+    /// of `raft-node` serves it only if that user is `admin`.
     pub fn accept(&self, tunnel: Tunnel) {
         let node = self.node().clone();
         if node.is_none_or(|node| node.try_send(tunnel).is_err()) {

@@ -182,7 +182,7 @@ pub(crate) struct Connections {
     clients: Arc<()>,
     peers: Arc<()>,
     bulk: Arc<()>,
-    /// Those without TLS, of all roles.
+    /// Counts the connections without TLS, of all roles.
     plain: Arc<()>,
     received: Mutex<BTreeMap<u64, Arc<AtomicU64>>>,
 }

@@ -20,7 +20,7 @@ use crate::config::{NodeConfig, NodeConfigError};
 use crate::threads::marker_file::MarkerFile;
 
 const NEEDS_TLS: &str = "authentication is enabled, so nobody can connect without TLS; \
-    if it was disabled while the node was stopped, remove the file access-closed from \
+    if authentication was disabled while the node was stopped, remove the file access-closed from \
     its data directory";
 
 /// The file in the data directory that exists while access is closed. After a start, the node may

@@ -137,7 +137,7 @@ fn fill_until_reported(load: &mut Load, victims: &[usize]) -> Result<()> {
     Ok(())
 }
 
-/// Also takes the space that the nodes free meanwhile.
+/// Keeps the disks of the victims full, by taking any space that the nodes free.
 fn keep_full(load: &Load, victims: &[usize]) -> Result<()> {
     let start = Instant::now();
     while start.elapsed() < FULL_FOR {

@@ -45,7 +45,7 @@ struct Scope<'a> {
 struct Expansion<'a> {
     grammar: &'a Grammar,
     tables: &'a [Table],
-    /// Also serves if there is no table of the wanted kind.
+    /// The table that `new` selects. It is also the fallback if no table is of the wanted kind.
     new_table: &'a Table,
     random: &'a mut Rng,
     sql: String,

@@ -13,7 +13,7 @@ use crate::to_sql::NEEDS_UTF8;
 
 pub(super) struct Run {
     pub(super) plain: Plain,
-    /// Those of the leader.
+    /// The outputs of the leader.
     pub(super) outputs: Vec<Output>,
     /// Applies each command at once, in a batch of its own, and never restarts.
     leader: Replica,

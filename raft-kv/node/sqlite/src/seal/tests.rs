@@ -87,7 +87,7 @@ impl Disk {
         }
     }
 
-    /// The same before the note was complete.
+    /// A copy of these files in which the note is not complete yet.
     fn interrupted(&self) -> Self {
         let mut note = Note::decode(&self.note).unwrap();
         note.is_complete = false;

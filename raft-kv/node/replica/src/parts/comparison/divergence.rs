@@ -5,21 +5,22 @@ use std::ops::RangeInclusive;
 
 use raft_core::NodeId;
 
-/// This node and other members have applied the same entries with different results.
+/// Replica divergence: this node and other members applied the same entries with different results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Divergence {
-    /// The members that differ from this node. Empty if this node differs from itself: after a
-    /// restart, its log has given other outputs than before.
+    /// The members that diverge from this node. Empty if the node found the divergence in its own
+    /// log replay, which produced different outputs than before the restart.
     pub members: Vec<NodeId>,
-    /// The log entries between which the first difference began.
+    /// The range of log indexes in which the divergence began.
     pub entries: RangeInclusive<u64>,
-    /// Whether the outputs of commands have differed. Otherwise, only the states have.
+    /// Whether command outputs have diverged. If false, only the states have diverged.
     pub has_different_outputs: bool,
-    /// Whether a majority of the voters agree with each other, and not with this node. It is not
-    /// ready then, and transfers leadership. A copy of a database and its source count as one.
+    /// Whether a quorum of the voters agree with each other, and not with this node. If so, this
+    /// node fails its readiness check and transfers leadership. A member that copied its database
+    /// from another member counts as one voter together with that member.
     pub is_outvoted: bool,
-    /// The entry at which this node has copied its database from another member, if it has.
+    /// The log index at which this node copied its database from another member, if it did.
     pub copied_at: Option<u64>,
 }
 
