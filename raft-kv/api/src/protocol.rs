@@ -163,7 +163,7 @@ pub struct AccessReply {
     #[serde(with = "packed::shared")]
     pub document: Bytes,
     /// While authentication is disabled: the requests that would be denied if it were enabled, by
-    /// user. Covers only the responding node, since the last change of the document.
+    /// user. Covers only the responding node, and omits requests that have been permitted since.
     #[serde(deserialize_with = "packed::list")]
     pub would_refuse: Vec<WouldRefuse>,
     /// For how long the node has counted the requests in `would_refuse`, in milliseconds.

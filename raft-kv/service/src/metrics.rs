@@ -66,7 +66,7 @@ impl StoreMetrics {
             ),
             gauge(
                 &["raft_kv_history_limit_bytes"],
-                "Size limit on the history files (--history-max, or less after the disk was full), above which the oldest revisions are discarded",
+                "Size limit on the history files (as configured, or less after the disk was full), above which the oldest revisions are discarded",
                 self.history_bytes_max,
             ),
             gauge(

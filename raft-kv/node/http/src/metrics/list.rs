@@ -204,7 +204,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_quota_bytes", "etcd_server_quota_backend_bytes"],
-        "Storage quota (--state-max); if no quota is set, missing except during a NOSPACE alarm, when it is the size of the data",
+        "Storage quota; if no quota is set, missing except during a NOSPACE alarm, when it is the size of the data",
         |all| {
             let limit = Some(all.node.node.quota_use().limit_bytes).filter(|max| *max > 0);
             limit.into_iter().flat_map(one).collect()
@@ -220,7 +220,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         &["raft_kv_state_limit_bytes"],
-        "Storage quota (--state-max), above which the leader rejects new keys and longer values; missing if no quota is set",
+        "Storage quota, above which the leader rejects new keys and longer values; missing if no quota is set",
         |all| {
             let limit = Some(all.node.node.state_max).filter(|max| *max > 0);
             limit.into_iter().flat_map(one).collect()
