@@ -594,10 +594,10 @@ function drawRings() {
 
 // By the number of the message in wire_format.rs: name, shape, and its place in an exchange.
 const MESSAGES = {
-  1: ["Would you vote for me?", "vote", 0], 2: ["answer", "answer", 1], 3: ["Vote for me?", "vote", 2], 4: ["answer", "answer", 3],
-  5: ["new entries", "append", 0], 6: ["answer", "answer", 1], 7: ["heartbeat", "heartbeat", 0], 8: ["answer", "answer", 1],
-  9: ["snapshot", "append", 0], 10: ["“Start an election”", "vote", 0], 13: ["“You were removed”", "answer", 1],
-  14: ["What have I missed?", "vote", 0], 15: ["answer", "answer", 1],
+  1: ["PreVote", "vote", 0], 2: ["response", "answer", 1], 3: ["RequestVote", "vote", 2], 4: ["response", "answer", 3],
+  5: ["AppendEntries", "append", 0], 6: ["response", "answer", 1], 7: ["heartbeat", "heartbeat", 0], 8: ["response", "answer", 1],
+  9: ["InstallSnapshot", "append", 0], 10: ["TimeoutNow", "vote", 0], 13: ["not a member", "answer", 1],
+  14: ["survey", "vote", 0], 15: ["response", "answer", 1],
 };
 const TRAVEL_MS = 420;
 const FRAME_MS = 50;
