@@ -334,6 +334,38 @@ fn a_watch_does_not_pause_within_a_revision() {
     );
 }
 
+/// A node refuses every request of a revoked token, also the request to end a watch.
+#[test]
+fn a_closed_watch_keeps_no_connection_open_if_its_end_is_refused() {
+    let (mut script, _) = Script::led(&["a:1", "b:1"]);
+    let b = script.up("b:1");
+    let key = script.watch(1);
+    let (id, _) = script.begun(b);
+
+    script.machine.close_stream(script.now, key);
+    script.answer(b, id, Err(RequestError::Unauthenticated));
+
+    let idle_close = Config::default().idle_close;
+    script.advance(idle_close.as_millis().try_into().unwrap());
+    assert!(script.disconnects.contains(&b));
+}
+
+#[test]
+fn the_end_of_a_watch_is_requested_again_after_a_temporary_refusal() {
+    let mut script = Script::new(&["a:1"]);
+    let key = script.watch(1);
+    let a = script.up("a:1");
+    script.machine.close_stream(script.now, key);
+    script.drain();
+
+    let is_unwatch = |it: &Request| matches!(it, Request::App(KvRequest::Unwatch { .. }));
+    let (id, _) = script.take(a, is_unwatch).unwrap();
+    script.answer(a, id, Err(RequestError::NotNow("later".into())));
+
+    script.advance(500);
+    assert!(script.take(a, is_unwatch).is_some());
+}
+
 #[test]
 fn a_watch_leaves_a_node_without_a_leader() {
     let mut script = Script::new(&["a:1", "b:1"]);

@@ -286,9 +286,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             _ => None,
         };
         let Purpose::Stream(key) = attempt.purpose else {
-            // The stream is ending. The next attempt receives these changes again.
-            if kind == Some(StreamReply::Ended) {
-                self.drop_attempt(request_id);
+            match (response.body, kind) {
+                (Err(RequestError::Busy | RequestError::NotNow(_)), _) => {
+                    self.close_later(now, request_id);
+                }
+                // No confirmation follows a refusal, such as that of a revoked token.
+                (Err(_), _) | (Ok(_), Some(StreamReply::Ended)) => {
+                    self.drop_attempt(request_id);
+                }
+                // The stream is ending. The next attempt receives these changes again.
+                (Ok(_), _) => {}
             }
             return;
         };
@@ -444,10 +451,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         refused: Option<RequestError<P::Error>>,
     ) {
         let Purpose::Stream(key) = purpose else {
-            self.hold_streams(now);
-            // Sent later. Otherwise the node would send changes forever.
-            self.streams.to_close.insert(request_id);
-            return;
+            return self.close_later(now, request_id);
         };
 
         self.drop_attempt(request_id);
@@ -548,6 +552,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 request: Request::App(X::Stream::stop(id)),
             });
         }
+    }
+
+    /// Repeats the request to end a stream after a delay. Otherwise the node would send changes
+    /// forever.
+    fn close_later(&mut self, now: Time, id: u64) {
+        self.hold_streams(now);
+        self.streams.to_close.insert(id);
     }
 
     fn end_stream(&mut self, key: StreamKey, cause: Cause<P::Error>) {
