@@ -253,12 +253,16 @@ impl<A: App> World<A> {
             elections
         };
 
-        let returns = self.replacements.returns;
-        let end = self.now() + timeout * 30;
-        self.run_until(end)?;
+        let start = self.now();
+        self.run_until(start + timeout * 30)?;
         let since = self.checks.elections() - elections;
-        // A return to a preferred voter is an election on purpose. L13 checks that these end.
-        if since > self.replacements.returns - returns {
+        // A return to a preferred voter is an election on purpose, also if it began just before
+        // this wait. L13 checks that these end.
+        let is_return = |election: usize| {
+            let mut returns = self.replacements.returns.iter();
+            returns.any(|&(at, before)| before == election && at + timeout >= start)
+        };
+        if !(elections..elections + since).all(is_return) {
             return Err(Violation {
                 invariant: "L1 a leader stays",
                 what: format!("{since} elections without faults"),

@@ -39,6 +39,20 @@ fn good(report: &Report) {
     assert!(report.acknowledged >= 200, "seed {seed} did too little");
 }
 
+/// In the first run, a client stayed at a removed node that had refused to end its watches. In the
+/// second, the check L1 counted a planned leadership transfer as an election without a cause.
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn orchestrated_runs_that_once_failed_pass() {
+    for seed in [734_842_170, 734_842_196] {
+        let setup = Setup {
+            is_orchestrated: true,
+            ..Setup::draw(seed)
+        };
+        good(&run_kv(&setup, false));
+    }
+}
+
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn runs_without_faults_have_no_violations() {

@@ -24,8 +24,8 @@ pub(crate) struct Replacements {
     pub(crate) answers: Vec<(Time, usize, MemberId)>,
     /// When each replacement began, and its entry. The entry may have been truncated since.
     begun: Vec<(Time, LogId)>,
-    /// How often a leader has begun a transfer to a voter with a higher priority.
-    pub(crate) returns: usize,
+    /// When each transfer to a voter with a higher priority began, and after how many elections.
+    pub(crate) returns: Vec<(Time, usize)>,
 }
 
 pub(super) fn host_of(member: MemberId) -> usize {

@@ -66,7 +66,10 @@ impl<A: App> World<A> {
             Notice::PartsRepaired { .. } => self.hit(Mark::ValuesRepaired),
             Notice::Replacing { voter, .. } => return self.check_replacement(host, *voter),
             Notice::Readmitting { old, .. } => return self.check_giving_up(host, *old),
-            Notice::ReturningLeadership { .. } => self.replacements.returns += 1,
+            Notice::ReturningLeadership { .. } => {
+                let begun = (self.now(), self.checks.elections());
+                self.replacements.returns.push(begun);
+            }
             Notice::VersionRaised { .. } => self.hit(Mark::VersionRaised),
             Notice::Wiped { .. } => self.hit(Mark::WipedKeptOut),
             _ => {}
