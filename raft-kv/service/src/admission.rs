@@ -167,8 +167,10 @@ fn check_common_name(
         _ => Ok(()),
     })?;
 
-    // The rules of this node may be from before the user became an administrator.
-    if !observed.has_caught_up {
+    // The rules of this node may be from before the user became an administrator. Ending a watch
+    // needs no permission.
+    let ends_watch = matches!(request, Request::App(KvRequest::Unwatch { .. }));
+    if !observed.has_caught_up && !ends_watch {
         return Err(RequestError::NotNow(MAY_LACK_USERS.into()));
     }
     Ok(())

@@ -111,6 +111,22 @@ fn a_client_lets_a_load_balancer_choose_again_if_its_node_is_cut_off() {
     assert!(stays_without_leader("a:1"));
 }
 
+/// A node that was cut off before its restart treats a user with a common name like this.
+#[test]
+fn a_client_lets_a_load_balancer_choose_again_if_its_node_keeps_refusing_its_status() {
+    let mut script = Script::new(&["balancer:1"]);
+    script.put(10_000);
+    let connection = script.up("balancer:1");
+
+    for _ in 0..30 {
+        script.advance(100);
+        if let Some((id, _)) = script.take(connection, |it| matches!(it, Request::Status)) {
+            script.answer(connection, id, Err(RequestError::NotNow("later".into())));
+        }
+    }
+    assert!(script.disconnects.contains(&connection));
+}
+
 #[test]
 fn a_token_that_is_rejected_for_a_second_is_an_authentication_error() {
     let mut script = Script::new(&["a:1"]);

@@ -182,6 +182,27 @@ fn every_request_is_checked_for_every_user() {
 }
 
 #[test]
+fn a_common_name_can_end_a_watch_before_the_node_has_caught_up() {
+    let admission = Admission {
+        caller: &Caller {
+            by_common_name: true,
+            ..caller("web")
+        },
+        rules: &KvRules(Node::open().backend.machine.rules().clone()),
+        observed: Observed {
+            has_caught_up: false,
+            ..observed(false)
+        },
+    };
+
+    let status = admission.authorize(&Request::Status);
+    assert!(matches!(status, Err(RequestError::NotNow(_))));
+
+    let unwatch = Request::App(KvRequest::Unwatch { request: 1 });
+    assert!(admission.authorize(&unwatch).is_ok());
+}
+
+#[test]
 fn a_common_name_cannot_administer_while_access_is_open() {
     let node = Node::open();
     let web = Caller {

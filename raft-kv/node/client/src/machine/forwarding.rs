@@ -9,7 +9,7 @@
 //! election, each attempt of each client would cost the remaining nodes a TLS handshake.
 
 use raft_node_protocol::wire::ProtocolVersion;
-use raft_node_protocol::{NodeStatus, Protocol};
+use raft_node_protocol::{MemberStatus, Protocol};
 
 use super::endpoint::{Endpoint, EndpointIndex, Link, Route};
 use super::{ConnectionId, Extension, Machine, Output, Time};
@@ -84,12 +84,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Closes the connection to a node that has been cut off for a while, if its endpoint may be a
-    /// load balancer. The next connection can then lead to another node.
+    /// load balancer. The next connection can then lead to another node. `members` are from the
+    /// node's status, if it has given one.
     pub(super) fn leave_if_cut_off(
         &mut self,
         now: Time,
         index: EndpointIndex,
-        status: &NodeStatus,
+        members: &[MemberStatus],
     ) {
         let lacks_leader = self.leader.is_none();
         let Some(endpoint) = self.endpoints.get_mut(index) else {
@@ -99,10 +100,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
 
-        let is_member = status
-            .members
-            .iter()
-            .any(|it| it.address == endpoint.address);
+        let is_member = members.iter().any(|it| it.address == endpoint.address);
         // A follower of 0.1.0 knows the leader, but cannot forward a connection to it.
         let is_dead_end = lacks_leader && endpoint.protocol < ProtocolVersion::V3;
         let is_useful = endpoint.proved_at == now && !is_dead_end;

@@ -65,7 +65,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         match (attempt.purpose, response.body) {
             (Purpose::Probe, Ok(Reply::Status(status))) => {
                 self.on_status(now, attempt.endpoint, connection, &status);
-                self.leave_if_cut_off(now, attempt.endpoint, &status);
+                self.leave_if_cut_off(now, attempt.endpoint, &status.members);
+            }
+            // A node that has not caught up since its start may be unable to authenticate the user.
+            (Purpose::Probe, Err(error @ RequestError::NotNow(_))) => {
+                self.on_refusal(attempt.endpoint, error);
+                self.leave_if_cut_off(now, attempt.endpoint, &[]);
             }
             (Purpose::Probe, Err(error)) => self.on_refusal(attempt.endpoint, error),
             (Purpose::Register, Ok(Reply::Session(SessionReply::Registered { session }))) => {
@@ -139,7 +144,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (Ask::Status { .. }, Reply::Status(status)) => {
                 // The answer also shows who leads.
                 self.on_status(now, attempt.endpoint, attempt.connection, &status);
-                self.leave_if_cut_off(now, attempt.endpoint, &status);
+                self.leave_if_cut_off(now, attempt.endpoint, &status.members);
                 self.complete(
                     key,
                     End::Replied {
