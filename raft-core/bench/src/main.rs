@@ -103,7 +103,7 @@ fn propose<N: Node>(cluster: &mut Cluster<N>, batch: usize, time: Duration) -> R
 }
 
 /// The measured sides. All are compared with the second one.
-const SIDES: [&str; 3] = ["raft-core", "raft-rs", "raft-rs, as it comes"];
+const SIDES: [&str; 3] = ["raft-core", "raft-rs", "raft-rs, untuned"];
 
 /// A cluster of one side.
 enum Side {
