@@ -16,7 +16,7 @@ use raft_node::{
 };
 use tokio::task::JoinSet;
 
-use crate::nodes::{self, WAIT_TIMEOUT, found, stop_node};
+use crate::nodes::{self, WAIT_TIMEOUT, found, soon, stop_node};
 
 /// Remembers the last commands, and counts all of them.
 #[derive(Default)]
@@ -106,9 +106,31 @@ async fn write(nodes: &Nodes, lines: usize) {
     }
 }
 
+/// Proposes commands until all nodes have compacted the entry `index`, and returns their number.
+///
+/// No fixed number is enough. A node skips snapshots while it writes one, and a leader keeps more
+/// entries if it has recently heard from a follower that lacks them.
+async fn write_until_compacted(nodes: &Nodes, index: u64) -> usize {
+    let mut written = 0;
+    soon(async {
+        for node in nodes.values() {
+            while node.status().await.unwrap().first <= index {
+                write(nodes, 10).await;
+                written += 10;
+            }
+        }
+    })
+    .await;
+    written
+}
+
 /// Waits until the status of a node is as wanted.
-async fn until(node: &NodeHandle<Lines>, is_wanted: impl Fn(&NodeInfo) -> bool) -> NodeInfo {
-    found(async || node.status().await.ok().filter(&is_wanted)).await
+#[track_caller]
+fn until(
+    node: &NodeHandle<Lines>,
+    is_wanted: impl Fn(&NodeInfo) -> bool,
+) -> impl Future<Output = NodeInfo> {
+    found(async move || node.status().await.ok().filter(&is_wanted))
 }
 
 async fn start(config: &NodeConfig) -> NodeHandle<Lines> {
@@ -134,19 +156,19 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
     let had = away.status().await.unwrap().last;
     stop_node(&away).await;
 
-    // Far more than the log retains.
-    write(&nodes, 1000).await;
-    for node in nodes.values() {
-        until(node, |status| status.first > 800).await;
-    }
+    let mut written = 50 + write_until_compacted(&nodes, 800).await;
     nodes.insert(3, start(&configs[2]).await);
-    let back = until(&nodes[&3], |status| status.applied > 1050).await;
+    let back = until(&nodes[&3], |status| status.applied > written as u64).await;
     assert!(back.first > had + 1, "{back:?}");
 
     // The log before the snapshot is removed, and no incomplete file remains.
-    write(&nodes, 200).await;
+    written += write_until_compacted(&nodes, back.applied).await;
     for config in &configs {
         let is_tidy = async || {
+            // Only the next snapshot removes what the last one has kept for a slow follower.
+            write(&nodes, 1).await;
+            written += 1;
+
             let names = files(&config.data_dir);
             let count = |end| names.iter().filter(|name| name.ends_with(end)).count();
             count(".seg") < 12 && count(".tmp") == 0
@@ -160,9 +182,10 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
         nodes.insert(config.id, start(config).await);
     }
     write(&nodes, 1).await;
+    written += 1;
     for node in nodes.values() {
         let read = node.read(|lines| (lines.count, lines.last.len()));
-        assert_eq!(read.await, Ok((1251, 1251)));
+        assert_eq!(read.await, Ok((written as u64, written.min(KEPT))));
     }
     stop_all(nodes).await;
 }
@@ -177,19 +200,17 @@ async fn a_leader_replaces_a_damaged_snapshot() {
     write(&nodes, 50).await;
     let away = nodes.remove(&3).unwrap();
     stop_node(&away).await;
-    write(&nodes, 500).await;
-    for node in nodes.values() {
-        until(node, |status| {
-            let taking = files(&configs[status.id.0 as usize - 1].data_dir);
-            status.first > 300 && !taking.iter().any(|name| name.ends_with(".tmp"))
-        })
-        .await;
+    write_until_compacted(&nodes, 300).await;
+    for config in &configs[..2] {
+        let is_incomplete = |name: &String| name.ends_with(".tmp");
+        nodes::until(async || !files(&config.data_dir).iter().any(is_incomplete)).await;
     }
+
     // Any of them may lead.
     spoil(&configs[0].data_dir);
     spoil(&configs[1].data_dir);
     nodes.insert(3, start(&configs[2]).await);
-    until(&nodes[&3], |status| status.applied > 500).await;
+    until(&nodes[&3], |status| status.applied > 300).await;
     stop_all(nodes).await;
 }
 
@@ -213,16 +234,15 @@ fn spoil(dir: &Path) {
 async fn a_node_with_a_damaged_snapshot_receives_that_of_the_leader() {
     let home = tempfile::tempdir().unwrap();
     let (configs, nodes) = start_all(home.path()).await;
-    write(&nodes, 300).await;
-    until(&nodes[&1], |status| status.first > 1).await;
+    let written = write_until_compacted(&nodes, 200).await as u64;
     stop_all(nodes).await;
     spoil(&configs[0].data_dir);
     let mut nodes = BTreeMap::new();
     for config in &configs {
         nodes.insert(config.id, start(config).await);
     }
-    until(&nodes[&1], |status| status.applied > 300).await;
-    assert_eq!(nodes[&1].read(|lines| lines.count).await, Ok(300));
+    until(&nodes[&1], |status| status.applied > written).await;
+    assert_eq!(nodes[&1].read(|lines| lines.count).await, Ok(written));
     stop_all(nodes).await;
 }
 
@@ -232,10 +252,7 @@ async fn a_node_with_a_damaged_snapshot_receives_that_of_the_leader() {
 async fn a_missing_snapshot_can_be_put_back() {
     let home = tempfile::tempdir().unwrap();
     let (configs, nodes) = start_all(home.path()).await;
-    write(&nodes, 300).await;
-    for node in nodes.values() {
-        until(node, |status| status.first > 1).await;
-    }
+    let written = write_until_compacted(&nodes, 200).await as u64;
     stop_all(nodes).await;
     let mut nodes = BTreeMap::new();
     for config in &configs {
@@ -251,8 +268,8 @@ async fn a_missing_snapshot_can_be_put_back() {
         move_snapshots(home.path(), &config.data_dir);
         nodes.insert(config.id, start(config).await);
     }
-    until(&nodes[&1], |status| status.applied > 300).await;
-    assert_eq!(nodes[&1].read(|lines| lines.count).await, Ok(300));
+    until(&nodes[&1], |status| status.applied > written).await;
+    assert_eq!(nodes[&1].read(|lines| lines.count).await, Ok(written));
     stop_all(nodes).await;
 }
 

@@ -73,6 +73,7 @@ async fn a_wait_outlasts_a_burst_and_a_snapshot_that_replaces_the_state() {
         }
         cluster.isolate(3);
         join_all((0..1000).map(|_| nodes[0].apply(1))).await;
+        cluster.snapshot().await.unwrap();
         cluster.heal();
     });
     assert_eq!(results, [Ok(()), Ok(()), Ok(())]);

@@ -101,6 +101,8 @@ fn the_log_stays_within_its_limits() {
         for (most, id) in most.iter_mut().zip(1..) {
             most.look(&mut cluster, id);
         }
+        // This limits the writes during a snapshot, as `LOG_BYTES_MAX` assumes.
+        cluster.assert_nothing_unfinished();
     });
     for (most, id) in most.iter().zip(1..) {
         most.assert_memory_bounded(id, VALUE_BYTES);

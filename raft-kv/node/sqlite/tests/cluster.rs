@@ -47,6 +47,7 @@ async fn nodes_agree_after_a_restart_and_after_an_image() {
     for start in [20, 40, 60] {
         insert(&nodes, start..start + 20).await;
     }
+    cluster.snapshot().await.unwrap();
     nodes.push(cluster.start(3, Sqlite::start).await.unwrap());
 
     nodes[0] = cluster.start(1, Sqlite::start).await.unwrap();
