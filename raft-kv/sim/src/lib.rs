@@ -13,9 +13,8 @@
 //! - [`scripted`] has a node that the tests of raft-kv drive step by step.
 //!
 //! In a run of the key-value store, three to six clients read and write single keys. In half of the
-//! runs, up to eight more clients use transactions, leases, locks and watches. For single keys, the
-//! checker searches for an order of the operations. For all others, it takes the order from the
-//! log.
+//! runs, up to eight more clients use transactions, leases, locks and watches. The linearizability
+//! checker takes the order of the operations from the log.
 
 #![allow(
     clippy::indexing_slicing,

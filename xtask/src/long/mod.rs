@@ -40,7 +40,7 @@ pub struct Arguments {
     /// Also run the parts that have passed on this commit
     #[arg(long)]
     again: bool,
-    /// Number of seeds for the part `sim`; the other random parts grow in proportion
+    /// Number of seeds for the part `sim`; other parts with many seeds grow in proportion
     #[arg(long, value_name = "N", default_value = "2000", value_parser = clap::value_parser!(u64).range(100..=10_000_000))]
     seeds: u64,
     /// First seed [default: that of a failed or interrupted attempt, or else a random one]
