@@ -14,8 +14,8 @@ use crate::workload::{
 
 /// The heading of the tables.
 pub const CONFIGURATION: &str = "raft-rs is 0.7.0 with protobuf-codec, MemStorage, a logger that discards all, check_quorum and pre_vote. \
-     As it is best here: all commands of a batch in one MsgPropose, which shares them, and skip_bcast_commit, so that the commit index \
-     rides with the next append, as in raft-core. As it comes: RawNode::propose for each command, and its own setting of skip_bcast_commit";
+     Tuned: all commands of a batch in one MsgPropose, which shares them, and skip_bcast_commit, so that the commit index \
+     rides with the next append, as in raft-core. Untuned: RawNode::propose for each command, and its own setting of skip_bcast_commit";
 
 /// With `PLAIN`, raft-rs has its default settings. Otherwise, it has the fastest ones for this
 /// benchmark.
