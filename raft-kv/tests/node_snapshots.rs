@@ -196,21 +196,29 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leader_replaces_a_damaged_snapshot() {
     let home = tempfile::tempdir().unwrap();
-    let (configs, mut nodes) = start_all(home.path()).await;
+    let (mut configs, mut nodes) = start_all(home.path()).await;
     write(&nodes, 50).await;
     let away = nodes.remove(&3).unwrap();
     stop_node(&away).await;
-    write_until_compacted(&nodes, 300).await;
-    for config in &configs[..2] {
-        let is_incomplete = |name: &String| name.ends_with(".tmp");
-        nodes::until(async || !files(&config.data_dir).iter().any(is_incomplete)).await;
+    let written = 50 + write_until_compacted(&nodes, 300).await as u64;
+
+    // From now on, only a repair takes a snapshot.
+    stop_all(nodes).await;
+    let mut nodes = Nodes::new();
+    for config in &mut configs[..2] {
+        config.snapshot_every = u64::MAX;
+        nodes.insert(config.id, start(config).await);
+    }
+    for node in nodes.values() {
+        assert_eq!(node.read(|lines| lines.count).await, Ok(written));
     }
 
     // Any of them may lead.
     spoil(&configs[0].data_dir);
     spoil(&configs[1].data_dir);
     nodes.insert(3, start(&configs[2]).await);
-    until(&nodes[&3], |status| status.applied > 300).await;
+    until(&nodes[&3], |status| status.first > written).await;
+    assert_eq!(nodes[&3].read(|lines| lines.count).await, Ok(written));
     stop_all(nodes).await;
 }
 

@@ -101,7 +101,7 @@ fn the_log_stays_within_its_limits() {
         for (most, id) in most.iter_mut().zip(1..) {
             most.look(&mut cluster, id);
         }
-        // This limits the writes during a snapshot, as `LOG_BYTES_MAX` assumes.
+        // `LOG_BYTES_MAX` assumes few writes during a snapshot, so wait for one that is slow.
         cluster.assert_nothing_unfinished();
     });
     for (most, id) in most.iter().zip(1..) {
