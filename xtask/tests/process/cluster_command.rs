@@ -287,7 +287,8 @@ fn scripts_and_the_next_run() {
         let mut cluster = ClusterCommand::start(&folder, port, &arguments);
         let status = cluster.wait();
         let output: Vec<String> = cluster.output.iter().collect();
-        (status.code(), output.join("\n"), cluster.errors())
+        let errors: String = cluster.errors.iter().map(|line| line + "\n").collect();
+        (status.code(), output.join("\n"), errors)
     };
     let (status, _, errors) = run("cli put a 1\ncli member remove 3\n\nkill 7\ncli put b 2\n");
     assert_eq!(status, Some(1));
