@@ -61,6 +61,18 @@ impl Checker {
         self.open.retain(|&(node, _)| node != id);
     }
 
+    /// An old copy has replaced the disk `before` of a member.
+    pub fn note_rollback(&mut self, member: MemberId, before: Disk) {
+        self.damaged.push((member, before));
+
+        // Only the node itself counts its own vote. So that vote has no effect after the end of its
+        // campaign, unless the node has won.
+        self.votes.retain(|&(voter, term), candidate| {
+            let has_won = self.leaders.get(&term) == Some(&member.node.0);
+            voter != member || *candidate != member || has_won
+        });
+    }
+
     /// I12, I13: a message reports only what is on disk.
     pub fn check_send(&mut self, node: &Node, envelope: &Envelope) {
         let state = node.disk.hard_state;

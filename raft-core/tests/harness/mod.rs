@@ -334,7 +334,7 @@ impl Cluster {
         let member = node.member();
         let before = std::mem::replace(&mut node.disk, copy.disk);
 
-        self.checker.damaged.push((member, before));
+        self.checker.note_rollback(member, before);
         // A real driver draws a seed at each start.
         self.config.seed = self.config.seed.wrapping_add(1);
     }
