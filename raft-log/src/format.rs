@@ -481,12 +481,7 @@ impl Checkpoint {
 
         let base = record_id(0)?;
         let last = record_id(16)?;
-        // Compacted entries are the start of the log: their last index and term are not higher than
-        // those of the log's last entry.
-        let ordered = base == last || (base.index < last.index && base.term <= last.term);
-        // Index and term are both 0 if there is no such entry. One 0 alone is damage.
-        let is_half_zero = |id: RecordId| (id.index == 0) != (id.term == 0);
-        if !ordered || is_half_zero(base) || is_half_zero(last) {
+        if !are_valid_bounds(base, last) {
             return None;
         }
 
@@ -498,6 +493,16 @@ impl Checkpoint {
             metadata,
         })
     }
+}
+
+/// Whether a log can have `base` as its last compacted entry, and `last` as its last entry.
+pub(crate) fn are_valid_bounds(base: RecordId, last: RecordId) -> bool {
+    // Compacted entries are the start of the log: their last index and term are not higher than
+    // those of the log's last entry.
+    let ordered = base == last || (base.index < last.index && base.term <= last.term);
+    // Index and term are both 0 if there is no such entry. One 0 alone is damage.
+    let is_half_zero = |id: RecordId| (id.index == 0) != (id.term == 0);
+    ordered && !is_half_zero(base) && !is_half_zero(last)
 }
 
 #[cfg(test)]

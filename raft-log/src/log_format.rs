@@ -257,7 +257,8 @@
 //!      newest of checkpoint, compaction record and mark that replaces the log: the last compacted
 //!      entry must have the index and the term that this record states. Else: *corrupt*.
 //!      Truncations may lower the index of the last compacted entry meanwhile, even below the real
-//!      one. Its term is then unknown and not compared.
+//!      one. Its term is then unknown and not compared. The stated term must not be higher than
+//!      that of the next entry, and must be 0 exactly if the stated index is 0. Else: *corrupt*.
 //!    - **Every other segment**: the checkpoint must agree with the previous segment: chain,
 //!      watermark = the end of its last complete batch, last entry (its term only if it is known),
 //!      last compacted entry, snapshot, metadata. Else: *corrupt*, in the previous segment if the

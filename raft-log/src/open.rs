@@ -347,7 +347,7 @@ pub(crate) fn examine<F: Files>(
         return Ok(None);
     };
 
-    check_base(segment_dir, &superblock.facts, recovered.index.base, base)?;
+    check_base(segment_dir, &superblock.facts, &recovered.index, base)?;
     // Both agree, but a truncation may have made the term in the index unknown.
     recovered.index.base = base;
     Ok(Some(recovered))

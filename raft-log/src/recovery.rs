@@ -15,7 +15,7 @@ use crate::error::{Damage, Failure, OpenError};
 use crate::files::Files;
 use crate::format::{
     Checkpoint, Content, HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordType,
-    SegmentHeader, terminator_end,
+    SegmentHeader, are_valid_bounds, terminator_end,
 };
 use crate::index::{Index, Staged};
 use crate::open_files::SegmentInfo;
@@ -182,12 +182,15 @@ pub(crate) fn recover<F: Files>(
 
 /// Compares the last compacted entry that follows from reading all records with the one that the
 /// newest checkpoint or compaction record contains. A difference means that entries are missing.
+///
+/// Its term must also fit the next entry. Otherwise, the log could write an invalid checkpoint.
 pub(crate) fn check_base<F: Files>(
     segment_dir: &SegmentDir<F>,
     facts: &SuperblockFacts,
-    found: RecordId,
+    index: &Index,
     stated: RecordId,
 ) -> Result<(), OpenError> {
+    let found = index.base;
     let file = segment_dir
         .dir
         .join(crate::segment::segment_name(facts.segment_first));
@@ -199,7 +202,8 @@ pub(crate) fn check_base<F: Files>(
         return Err(OpenError::corrupt(&file, 0, Some(from), damage));
     }
 
-    if !agrees(found, stated) {
+    let next = index.term(from).map(|term| RecordId { index: from, term });
+    if !agrees(found, stated) || !are_valid_bounds(stated, next.unwrap_or(stated)) {
         let offset = HEADER_BYTES.into();
         return Err(OpenError::corrupt(
             &file,
