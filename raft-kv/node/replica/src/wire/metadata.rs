@@ -173,8 +173,13 @@ pub fn decode_node_info(bytes: Bytes) -> Result<(Release, String), DecodeError> 
     let name = String::from_utf8_lossy(&name);
     let name: String = name.chars().filter(|c| !c.is_control()).collect();
 
+    // An invalid address counts as none.
     let length = usize::from(reader.u16()?);
-    let address = String::from_utf8_lossy(&reader.take(length)?).into_owned();
+    let address = reader.take(length)?;
+    let address = match std::str::from_utf8(&address) {
+        Ok(address) if length <= ADDRESS_BYTES_MAX => address.to_owned(),
+        _ => String::new(),
+    };
 
     let mut release = Release::new(release::clip(&name), version_max);
     // Release 0.1.0 sends nothing more.

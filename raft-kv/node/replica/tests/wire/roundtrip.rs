@@ -7,7 +7,7 @@ use raft_core::{
     AppendResult, Boot, ClusterId, Entry, Envelope, HardState, Incarnation, Index, LogId, MemberId,
     Message, NodeId, Payload, RequestId, Sender, Snapshot, Term,
 };
-use raft_node_machine::wire::{RestoredState, SnapshotFile, cluster_id};
+use raft_node_machine::wire::{ADDRESS_BYTES_MAX, RestoredState, SnapshotFile, cluster_id};
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::wire::{self, BootstrapMessage, Formed, Hello, Metadata};
@@ -301,4 +301,20 @@ fn the_release_of_a_newer_node_can_be_read() {
         read.name.starts_with("a[31m") && read.name.len() <= 64,
         "{read:?}"
     );
+}
+
+#[test]
+fn an_address_that_no_node_would_send_counts_as_none() {
+    let too_long = vec![b'a'; ADDRESS_BYTES_MAX + 1];
+    let not_utf8 = b"\xff:1".to_vec();
+
+    for address in [too_long, not_utf8] {
+        // The format, the version, and an empty name.
+        let mut bytes = vec![1, 1, 0, 0];
+        bytes.extend(u16::try_from(address.len()).unwrap().to_le_bytes());
+        bytes.extend(address);
+
+        let (_, decoded) = wire::decode_node_info(bytes.into()).unwrap();
+        assert_eq!(decoded, "");
+    }
 }
