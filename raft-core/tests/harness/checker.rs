@@ -61,15 +61,14 @@ impl Checker {
         self.open.retain(|&(node, _)| node != id);
     }
 
-    /// An old copy has replaced the disk `before` of a member.
-    pub fn note_rollback(&mut self, member: MemberId, before: Disk) {
+    /// An old copy has replaced the disk `before` of a member. No disk has a term after `latest`.
+    pub fn note_rollback(&mut self, member: MemberId, before: Disk, latest: Term) {
         self.damaged.push((member, before));
 
-        // Only the node itself counts its own vote. So that vote has no effect after the end of its
-        // campaign, unless the node has won.
+        // The rollback ends a campaign that no other node has stored. Nobody can count the node's
+        // vote for itself any more.
         self.votes.retain(|&(voter, term), candidate| {
-            let has_won = self.leaders.get(&term) == Some(&member.node.0);
-            voter != member || *candidate != member || has_won
+            voter != member || *candidate != member || term <= latest
         });
     }
 

@@ -334,7 +334,10 @@ impl Cluster {
         let member = node.member();
         let before = std::mem::replace(&mut node.disk, copy.disk);
 
-        self.checker.note_rollback(member, before);
+        let terms = self.nodes.values().map(|node| node.disk.hard_state.term);
+        let latest = terms.max().unwrap();
+        self.checker.note_rollback(member, before, latest);
+
         // A real driver draws a seed at each start.
         self.config.seed = self.config.seed.wrapping_add(1);
     }
