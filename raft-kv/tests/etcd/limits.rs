@@ -103,7 +103,8 @@ async fn a_message_that_is_too_large_fails_alone() {
     assert!(served.next::<LeaseKeepAliveResponse>().await.unwrap().ttl > 0);
 }
 
-/// The number of requests that the store has answered.
+/// The number of requests that the store has answered. A node caches its metrics for a second, so
+/// only the first call is sure to be up to date.
 fn store_requests(cluster: &Processes) -> usize {
     let metrics = block_in_place(|| get(&cluster.address(1), "/metrics")).body;
     (metrics.lines())
@@ -161,8 +162,8 @@ async fn sorted_lists_take_turns_and_are_refused_above_64_mib() {
 
     // A list asks the store to sort, and then reads each key. Only a list that has waited for its
     // turn reads the first key twice. The bystander adds a few requests.
-    let repeated = store_requests(&cluster) - requests_before - LISTS * (1 + KEYS);
-    assert!(repeated >= LISTS / 2, "{repeated} lists have waited");
+    let without_waiting = requests_before + LISTS * (1 + KEYS);
+    until(async || store_requests(&cluster) >= without_waiting + LISTS / 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
