@@ -200,19 +200,24 @@ impl TestProgram {
         let mut process = Process::start(&mut command)?;
 
         let output = process.stdout.take().expect("it is a pipe");
-        let (sender, failures) = mpsc::channel();
+        let (sender, lines) = mpsc::channel();
         thread::spawn(move || show(output, &sender));
         let status = process.wait(options.timeout.unwrap_or(Duration::MAX));
         let status = status.with_context(|| format!("a test of {} hangs", self.package))?;
 
         // A process that a test has left behind may keep the pipe open.
-        let next = || failures.recv_timeout(Duration::from_secs(5)).ok();
-        let failed: Vec<String> = std::iter::from_fn(next).collect();
+        let next = || lines.recv_timeout(Duration::from_secs(5)).ok();
+        let output: String = std::iter::from_fn(next).collect();
+
+        // The output of a whole CI run is long, so the error repeats why the tests have failed.
+        let (names, panics): (Vec<_>, String) = (failures_in(&output).into_iter())
+            .map(|failure| (failure.test, failure.panic))
+            .unzip();
         ensure!(
             status.success(),
-            "the tests of {} ended with {status}. To repeat those that failed:\n  {}",
+            "the tests of {} ended with {status}.\n{panics}To repeat those that failed:\n  {}",
             self.package,
-            self.command_for(&failed, options)
+            self.command_for(&names, options)
         );
         Ok(())
     }
@@ -229,17 +234,72 @@ impl TestProgram {
     }
 }
 
-/// Shows the output of a test program, and sends the names of the tests that have failed.
-fn show(output: impl Read, failures: &Sender<String>) -> io::Result<()> {
+/// A test that has failed.
+#[derive(Debug, PartialEq)]
+struct Failure {
+    test: String,
+    /// The place of its first panic and the first line of the message. Empty without a panic.
+    panic: String,
+}
+
+/// The failures that the output of a test program reports.
+fn failures_in(output: &str) -> Vec<Failure> {
+    let reports = output.split("\n---- ").skip(1);
+    let reports = reports.filter_map(|report| report.split_once(" stdout ----\n"));
+
+    let failures = reports.map(|(test, printed)| {
+        let panic = printed
+            .lines()
+            .skip_while(|it| !it.contains(" panicked at "));
+        Failure {
+            test: test.to_owned(),
+            panic: panic.take(2).flat_map(|line| ["  ", line, "\n"]).collect(),
+        }
+    });
+    failures.collect()
+}
+
+/// Shows the output of a test program, and sends a copy of each line.
+fn show(output: impl Read, lines: &Sender<String>) -> io::Result<()> {
     for line in BufReader::new(output).split(b'\n') {
         let line = String::from_utf8_lossy(&line?).into_owned();
         println!("{line}");
 
-        let heading = line.strip_prefix("---- ");
-        if let Some(name) = heading.and_then(|rest| rest.strip_suffix(" stdout ----")) {
-            // Nobody listens after a timeout.
-            let _ = failures.send(name.to_owned());
-        }
+        // Nobody listens after a timeout.
+        let _ = lines.send(line + "\n");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_has_only_its_own_panic() {
+        let output = "\
+failures:
+
+---- returns stdout ----
+Error: refused
+
+---- panics stdout ----
+seed 7
+thread 'panics' panicked at a.rs:1:2:
+too few
+the log of node 1
+";
+        let expected = [
+            ("returns", ""),
+            (
+                "panics",
+                "  thread 'panics' panicked at a.rs:1:2:\n  too few\n",
+            ),
+        ];
+        let expected = expected.map(|(test, panic)| Failure {
+            test: test.into(),
+            panic: panic.into(),
+        });
+        assert_eq!(failures_in(output), expected);
+    }
 }
