@@ -27,7 +27,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # Two parts need the commit of the newest release.
+          # Two parts need the commit of the previous release.
           fetch-depth: 0
       # The checkout belongs to a user outside of the container, which git refuses otherwise.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"

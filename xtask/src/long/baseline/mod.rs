@@ -15,8 +15,8 @@ use anyhow::{Context, Result, bail};
 use crate::checks::passes;
 use crate::{cargo, git};
 
-/// The commit of the newest release, 0.1.0. It is the default baseline.
-pub(super) const NEWEST_RELEASE: &str = "7e4c4556";
+/// The commit of the previous release, 0.1.0. It is the default baseline.
+pub(super) const PREVIOUS_RELEASE: &str = "7e4c4556";
 
 /// Returns the short hash of the commit with this name.
 fn find(name: &str) -> Result<String> {
