@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use xtask_fixtures::certificates::Authority;
 use xtask_fixtures::free_ports;
 use xtask_http::Http;
-use xtask_process::hermetic_command;
+use xtask_process::{Signal, hermetic_command};
 
 use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, found, patient, patient_network, soon, until};
 use crate::tls::{self, Nodes};
@@ -611,6 +611,13 @@ async fn only_monitors_see_how_much_data_there_is() {
     .await;
     soon(admin.put("/secret", "value")).await.unwrap();
     let address = &nodes.cluster[&1];
+    // The node may apply the changes a moment later, and measures its directory in the background.
+    until(async || {
+        let status = raw::status(&admin, address).await;
+        status.is_ok_and(|it| it.state_bytes > 0 && it.disk_bytes > 0)
+    })
+    .await;
+
     let sees = async |name: &str| {
         let certificate = nodes.ca.user(name);
         let client = nodes.client(Some(certificate.clone()));
@@ -680,8 +687,11 @@ async fn a_token_is_never_written_down() {
     while let Some(chunk) = soon(backup.next()).await.unwrap() {
         saved.extend_from_slice(&chunk);
     }
-    sleep(Duration::from_millis(100)).await;
-    node.kill().unwrap();
+
+    // A clean stop writes the rest of the log.
+    node.signal(Signal::TERM).unwrap();
+    node.wait(WAIT_TIMEOUT).unwrap();
+
     let secret = token.secret().rsplit_once('_').unwrap().1;
     assert!(contains(&saved, "worker") && !contains(&saved, secret));
     assert!(has_text(&data, "worker") && !has_text(&data, secret));

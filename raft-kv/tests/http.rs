@@ -103,8 +103,8 @@ async fn the_json_status_extends_that_of_the_command_line() {
     .await;
     let expected = expected.as_object().unwrap();
 
-    let answer = spawn_blocking(move || get(&address, "/status.json")).await;
-    let answer = answer.unwrap();
+    let is_measured = |answer: &Answer| !answer.body.contains(r#""disk_bytes":null"#);
+    let answer = until(&address, "/status.json", is_measured).await;
     assert_eq!(answer.status, 200);
     assert!(answer.head.contains("content-type: application/json"));
     let mut row: Value = serde_json::from_str(&answer.body).unwrap();

@@ -54,7 +54,11 @@ async fn a_single_node_is_a_cluster() {
     assert_eq!(found.kv.unwrap().value, "world");
     assert_eq!(found.header.revision, written.revision);
     assert!(found.header.applied >= written.header.applied);
-    let status = raw::status(&client, &nodes.cluster[&1]).await.unwrap();
+
+    // The node measures its directory in the background.
+    let status = async || raw::status(&client, &nodes.cluster[&1]).await.unwrap();
+    until(async || status().await.disk_bytes > 0).await;
+    let status = status().await;
     assert_eq!((status.role, status.keys()), (NodeRole::Leader, Some(1)));
     assert!(is_well(&status), "{status:?}");
     assert_eq!((status.members.len(), status.first, status.boot), (1, 1, 1));

@@ -250,12 +250,11 @@ async fn a_follower_without_space_for_a_snapshot_says_so() {
     cluster.start(follower);
     let words = "No space left on device";
     cluster.shows(follower, words, &failing("receive")).await;
-    let leader = cluster.leader().await;
-    let problems = cluster.status(leader).await.problems_text();
-    assert!(
-        problems.contains("the disk of the follower is full"),
-        "{problems}"
-    );
+    until(async || {
+        let problems = cluster.status(cluster.leader().await).await.problems_text();
+        problems.contains("the disk of the follower is full")
+    })
+    .await;
 
     #[cfg(feature = "etcd")]
     cluster.shows_etcd_that_it_is_behind(follower).await;

@@ -265,9 +265,8 @@ fn a_node_from_another_backup_is_reported() {
         restore(&cluster, id, file).success().unwrap();
     }
     cluster.start_all().unwrap();
-    cluster.wait_for_status(
-        "node 3 was started for a different cluster: it was restored from another backup",
-    );
+    let why = "node 3 was started for a different cluster: it was restored from another backup";
+    cluster.wait_for_row(1, why, |row| row.to_string().contains(why));
     assert!(cluster.client().leader().is_err());
     // The problem is not a missing majority, because all nodes run.
     let health = cluster.client().run(&["health"]).unwrap();

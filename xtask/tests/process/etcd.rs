@@ -219,6 +219,9 @@ fn a_flood_of_requests_causes_no_election() {
             .map(|member| member["term"].clone())
             .collect()
     };
+    for id in cluster.ids() {
+        cluster.wait_for_row(id, "it to catch up", |row| row["lag"] == 0);
+    }
     let term = terms(&cluster);
     let [memory, _] = peak_memory_bytes(&mut cluster, leader);
     let ends = AtomicBool::new(false);

@@ -77,12 +77,16 @@ fn quiet_watches_queued_locks_and_mirrors_go_on_after_a_snapshot() {
     wait_for_output(&cluster, "queue", "\n\nPUT\njob/");
 
     cluster.node(away).unwrap().kill().unwrap();
+    let next = cluster.commit() + 1;
     put(&mut shell, "quiet", "second");
     // The replicated state has 16 MiB of history.
     let value = LargeValue::new(512 << 10);
     for _ in 0..44 {
         put(&mut shell, "busy", &value.argument());
     }
+    cluster.wait_for_row(leader, "a compaction", |row| {
+        row["first"].as_u64() > Some(next)
+    });
     cluster.start(away).unwrap();
     wait_for_output(&cluster, "watch", "second");
     wait_for_output(&cluster, "copy", "second");

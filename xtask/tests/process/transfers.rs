@@ -19,9 +19,23 @@ fn one_far_behind() -> (TestCluster, u8) {
     let flags = [("--snapshot-bytes", "1MiB"), ("--segment-bytes", "1MiB")];
     let mut cluster = started_with(3, T, &flags);
     let away = cluster.follower();
-    cluster.kill(away);
-    write(&cluster, "large");
+    leave_behind(&mut cluster, away, "large");
     (cluster, away)
+}
+
+/// Kills a follower, and writes so much that no other log has the entries that it lacks.
+fn leave_behind(cluster: &mut TestCluster, away: u8, prefix: &str) {
+    cluster.kill(away);
+    // A leader keeps the entries for a follower that it has heard from recently.
+    cluster.wait_for_row(away, "the leader to miss it", |row| {
+        row["answers_leader"] == false
+    });
+
+    let next = cluster.commit() + 1;
+    write(cluster, prefix);
+    for id in cluster.ids().into_iter().filter(|id| *id != away) {
+        cluster.wait_for_row(id, "a compaction", |row| row["first"].as_u64() > Some(next));
+    }
 }
 
 /// Fills the store with values that a transfer cannot compress.
@@ -73,8 +87,7 @@ fn an_interrupted_transfer_continues() {
     // If each connection restarted the transfer, this would be at least 1.5 times as much.
     assert!(passed < STORE_BYTES * 3 / 2, "{passed} bytes");
 
-    cluster.kill(away);
-    write(&cluster, "more");
+    leave_behind(&mut cluster, away, "more");
     let leader = cluster.leader();
     cluster.start(away).unwrap();
     wait_passed(&cluster, away, random.u64(STORE_BYTES / 8..=STORE_BYTES));
