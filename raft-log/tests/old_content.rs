@@ -130,6 +130,39 @@ fn a_checkpoint_that_contradicts_the_segment_before_is_found() {
     }
 }
 
+/// The log would copy such a term into its next checkpoint, and could not read that.
+#[test]
+fn a_compaction_with_an_impossible_term_is_found() {
+    let disk = SimDisk::new();
+    let first = segment(1);
+    let mut log = open(&disk);
+    append(&mut log, 100).unwrap();
+    append(&mut log, 100).unwrap();
+    let place = used(&content(&disk, &first)).next_multiple_of(8);
+    log.compact(1).unwrap();
+    drop(log);
+
+    let with_term = |term: u64| {
+        let disk = disk.fork();
+        disk.rot(&first, |bytes| {
+            let (checksums, fields) = bytes[place..place + 48].split_at_mut(8);
+            let before = crc32c::crc32c(fields);
+            fields[32..].copy_from_slice(&term.to_le_bytes());
+
+            // A change has the same effect on a CRC with any seed. Both checksums of a record
+            // without a payload are equal.
+            let crc = u32::from_le_bytes(checksums[..4].try_into().unwrap());
+            let crc = crc ^ before ^ crc32c::crc32c(fields);
+            checksums.copy_from_slice(&crc.to_le_bytes().repeat(2));
+        });
+        last_or_damage(&disk)
+    };
+    assert_eq!(with_term(1), Ok(2));
+    for term in [0, 2] {
+        assert_eq!(with_term(term), Err((first.clone(), Damage::Checkpoint)));
+    }
+}
+
 /// A write was lost, so an old record is still at the start of this boot. The record itself is
 /// valid there. But the next one does not continue it. F-L7.
 #[test]
