@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, Sender};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
@@ -206,7 +206,9 @@ impl TestProgram {
         let status = status.with_context(|| format!("a test of {} hangs", self.package))?;
 
         // A process that a test has left behind may keep the pipe open.
-        let next = || lines.recv_timeout(Duration::from_secs(5)).ok();
+        let deadline = Instant::now() + Duration::from_secs(5);
+        let time_left = || deadline.checked_duration_since(Instant::now());
+        let next = || lines.recv_timeout(time_left()?).ok();
         let output: String = std::iter::from_fn(next).collect();
 
         // The output of a whole CI run is long, so the error repeats why the tests have failed.
