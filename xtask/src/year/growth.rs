@@ -24,6 +24,11 @@ const HEAP_TOLERANCE_KIB: f64 = 128.0;
 const WAL: &str = "data.sqlite-wal";
 const WAL_BYTES_USUAL: u64 = 10 << 20;
 
+/// A snapshot transfer puts the whole store into one data file, which stays as long as one of its
+/// values is current: the store tolerates that much garbage. So the disk usage alternates between
+/// two levels, for many minutes each. Of the largest data file, only what exceeds this is judged.
+const DATA_FILE_BYTES_USUAL: u64 = 8 << 20;
+
 /// What a node uses at one moment.
 #[derive(Clone, Copy)]
 pub(super) struct Usage {
@@ -31,6 +36,7 @@ pub(super) struct Usage {
     descriptors: u64,
     threads: u64,
     disk_bytes: u64,
+    largest_data_file_bytes: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -87,8 +93,23 @@ impl Usage {
             descriptors: usage::descriptors(pid)?,
             threads: usage::threads(pid)?,
             disk_bytes: bytes_in(data_dir),
+            largest_data_file_bytes: largest_data_file_bytes(data_dir),
         })
     }
+
+    /// The part of the usage that must not grow.
+    fn judged(mut self) -> Usage {
+        let usual = self.largest_data_file_bytes.min(DATA_FILE_BYTES_USUAL);
+        self.disk_bytes = self.disk_bytes.saturating_sub(usual);
+        self
+    }
+}
+
+fn largest_data_file_bytes(data_dir: &Path) -> u64 {
+    let entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
+    let files = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("data-"));
+    let sizes = files.filter_map(|entry| Some(entry.metadata().ok()?.len()));
+    sizes.max().unwrap_or(0)
 }
 
 /// Leaves out the files that the node removes meanwhile.
@@ -118,7 +139,7 @@ pub(super) fn judge(samples: &[Sample]) -> Result<()> {
     for resource in &RESOURCES {
         for node in resource.nodes {
             let name = format!("{} of n{node}", resource.name);
-            let amounts = of_node(*node).map(|sample| (resource.amount)(&sample.usage));
+            let amounts = of_node(*node).map(|sample| (resource.amount)(&sample.usage.judged()));
             let levels = levels(amounts.collect(), 25)?;
             verdict = verdict.and(judge_levels(&name, levels, resource.tolerance));
         }
@@ -181,6 +202,7 @@ mod tests {
                     descriptors: amount,
                     threads: amount,
                     disk_bytes: amount << 20,
+                    largest_data_file_bytes: 0,
                 };
                 let mut sample = Sample {
                     at: Duration::from_secs(minute * 60),
@@ -204,6 +226,19 @@ mod tests {
     #[test]
     fn caches_and_peaks_are_no_growth() {
         verdict(|_, _| {}).unwrap();
+    }
+
+    /// Seed 332269980 had such a file during most of its last third.
+    #[test]
+    fn the_data_file_of_one_transfer_is_no_growth() {
+        fn add_files(sample: &mut Sample, count: u64, mib: u64) {
+            sample.usage.disk_bytes += (count * mib) << 20;
+            sample.usage.largest_data_file_bytes = (count.min(1) * mib) << 20;
+        }
+
+        verdict(|it, minute| add_files(it, minute / 40, 7)).unwrap();
+        assert_fails("Disk", |it, minute| add_files(it, minute / 20, 7));
+        assert_fails("Disk", |it, minute| add_files(it, 1, minute / 2));
     }
 
     #[test]
