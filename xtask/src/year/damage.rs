@@ -34,6 +34,10 @@ pub(super) const SNAPSHOTS: FileKind = FileKind {
     label: "snapshot",
     has_name: |name| name.ends_with(".snap"),
 };
+pub(super) const DATA_FILES: FileKind = FileKind {
+    label: "data",
+    has_name: |name| name.starts_with("data-") && !name.contains('.'),
+};
 pub(super) const MEMBERS: FileKind = FileKind {
     label: "members",
     has_name: |name| name == "members",

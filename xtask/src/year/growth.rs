@@ -12,6 +12,7 @@ use anyhow::{Result, ensure};
 use xtask_process::usage;
 
 use super::cluster::{NEVER_REPLACED, NEVER_STOPPED};
+use super::damage::DATA_FILES;
 
 /// With fewer samples in a third, its level would be an accident.
 const SAMPLES_MIN: usize = 10;
@@ -24,9 +25,9 @@ const HEAP_TOLERANCE_KIB: f64 = 128.0;
 const WAL: &str = "data.sqlite-wal";
 const WAL_BYTES_USUAL: u64 = 10 << 20;
 
-/// A snapshot transfer puts the whole store into one data file, which stays as long as one of its
-/// values is current: the store tolerates that much garbage. So the disk usage alternates between
-/// two levels, for many minutes each. Of the largest data file, only what exceeds this is judged.
+/// A repair may copy the whole store into one data file, which the keys that never change then keep
+/// in use: the store tolerates that much garbage. So the disk usage alternates between two levels,
+/// for many minutes each. Of the largest data file, only what exceeds this size is judged.
 const DATA_FILE_BYTES_USUAL: u64 = 8 << 20;
 
 /// What a node uses at one moment.
@@ -107,7 +108,7 @@ impl Usage {
 
 fn largest_data_file_bytes(data_dir: &Path) -> u64 {
     let entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
-    let files = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("data-"));
+    let files = entries.filter(|entry| (DATA_FILES.has_name)(&entry.file_name().to_string_lossy()));
     let sizes = files.filter_map(|entry| Some(entry.metadata().ok()?.len()));
     sizes.max().unwrap_or(0)
 }
@@ -230,7 +231,7 @@ mod tests {
 
     /// Seed 332269980 had such a file during most of its last third.
     #[test]
-    fn the_data_file_of_one_transfer_is_no_growth() {
+    fn the_data_file_of_one_repair_is_no_growth() {
         fn add_files(sample: &mut Sample, count: u64, mib: u64) {
             sample.usage.disk_bytes += (count * mib) << 20;
             sample.usage.largest_data_file_bytes = (count.min(1) * mib) << 20;
@@ -239,6 +240,15 @@ mod tests {
         verdict(|it, minute| add_files(it, minute / 40, 7)).unwrap();
         assert_fails("Disk", |it, minute| add_files(it, minute / 20, 7));
         assert_fails("Disk", |it, minute| add_files(it, 1, minute / 2));
+    }
+
+    #[test]
+    fn an_unfinished_file_is_not_the_largest_data_file() {
+        let folder = tempfile::tempdir().unwrap();
+        for (name, bytes) in [("data-1", 1), ("data-2", 2), ("data-3.received", 3)] {
+            fs::write(folder.path().join(name), vec![0; bytes]).unwrap();
+        }
+        assert_eq!(largest_data_file_bytes(folder.path()), 2);
     }
 
     #[test]

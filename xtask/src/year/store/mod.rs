@@ -54,10 +54,7 @@ const FILE_KINDS: [FileKind; 5] = [
     damage::SEGMENTS,
     damage::SNAPSHOTS,
     damage::MEMBERS,
-    FileKind {
-        label: "data",
-        has_name: |name| name.starts_with("data-") && !name.contains('.'),
-    },
+    damage::DATA_FILES,
     FileKind {
         label: "history",
         has_name: |name| name.starts_with("history-") && !name.contains('.'),
