@@ -12,11 +12,11 @@ use raft_net_tcp::{AdmitAll, Listener, Local, ProcessIdentity};
 use raft_node_protocol::release::Release;
 use raft_node_replica::Fatal;
 use raft_node_replica::bootstrap::BootstrapError;
-use raft_node_replica::wire::encode_node_info;
+use raft_node_replica::wire::{NodeInfo, encode_node_info};
 use xtask_fixtures::free_ports::{addresses, port};
 
 use crate::nodes::{
-    Nodes, client_of, is_well, patient, patient_network, refusal, soon, stop, until,
+    Nodes, SHORT_TIMEOUT, client_of, is_well, patient, patient_network, refusal, soon, stop, until,
 };
 
 /// Asks the node at an address for its status until `what` is true for its error.
@@ -204,7 +204,10 @@ pub(crate) async fn new_node_2(address: &str) -> Listener {
     };
     let release = Release::new("new", CLUSTER_VERSION_MAX);
     let local = move || Local {
-        application: encode_node_info(&release, ""),
+        application: encode_node_info(&NodeInfo {
+            release: release.clone(),
+            ..NodeInfo::default()
+        }),
         ..Local::new(PROTOCOL, identity)
     };
     let listener = Listener::bind(address, patient_network(), local, AdmitAll);
@@ -311,7 +314,7 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     second.node.data_dir = nodes.home.path().join("second");
     let second = Server::start(second).await.unwrap();
     let address = second.local_addr().to_string();
-    let expected = "already belongs to a cluster, and expects node 2 at another address";
+    let expected = "another process already runs as node 2";
     // The node learns it when it has connected to one of the others.
     until_it_says(&client, &address, |error| error.contains(expected)).await;
     // They must not take the real member for lost.
@@ -359,14 +362,12 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
     nodes.stop_all().await;
 }
 
-/// The address that the node announces does not work either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn an_unreachable_node_reports_how_to_set_its_address() {
     let (mut nodes, client) = Nodes::working(3).await;
     let mut moved = nodes.config(3);
     moved.node.listen = "127.0.0.1:0".to_owned();
-    moved.node.advertise = Some("127.0.0.1:1".to_owned());
     let address = nodes.run(moved).await;
     let expected = format!(
         "no member can reach this node at {}, its address in the membership",
@@ -414,7 +415,7 @@ async fn correct(client: &Client, address: &str, moved: u64, to: &str) {
 /// With two voters, every commit needs both, also that of the corrected address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
-async fn a_member_with_a_wrong_address_stays_connected() {
+async fn a_wrong_address_needs_force_and_is_corrected_with_a_dial_override() {
     let (mut nodes, client) = Nodes::working(2).await;
     let wrong = addresses(1)[&1].clone();
     let refused = refusal(&client, update(2, &wrong)).await;
@@ -427,18 +428,29 @@ async fn a_member_with_a_wrong_address_stays_connected() {
         address: wrong,
         force: true,
     };
-    raw::admin(&client, forced).await.unwrap();
-    nodes.stop_all().await;
-    nodes.start_all(without_list).await;
-    correct(&client, &nodes.cluster[&1], 2, &nodes.cluster[&2]).await;
+    // The change cuts node 2 off, so it may never be committed.
+    until(async || {
+        let _ = raw::admin(&client.timeout(SHORT_TIMEOUT), forced.clone()).await;
+        let status = raw::status(&client, &nodes.cluster[&1]).await.unwrap();
+        status.members[1].address != nodes.cluster[&2]
+    })
+    .await;
+
+    let mut config = nodes.config(1);
+    config.node.dial_override = nodes.cluster.clone();
+    nodes.run(config).await;
+    raw::admin(&client, update(2, &nodes.cluster[&2]))
+        .await
+        .unwrap();
+    nodes.again(1).await;
     client.put("k", "w").await.unwrap();
     until_well(&client, &nodes.cluster[&1]).await;
     nodes.stop_all().await;
 }
 
-/// With two voters, there is no leader until one finds the other at its new address.
+/// With two voters, there is no leader until one is given the new address of the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_at_a_new_address_is_found_and_the_others_show_the_command() {
+async fn without_a_quorum_the_member_list_gives_the_address_of_a_moved_node() {
     let (mut nodes, client) = Nodes::working(2).await;
     let elsewhere = addresses(1).remove(&1).unwrap();
     let address = elsewhere.replace("127.0.0.1", "localhost");
@@ -446,6 +458,14 @@ async fn a_node_at_a_new_address_is_found_and_the_others_show_the_command() {
     moved.node.listen = elsewhere;
     moved.node.advertise = Some(address.clone());
     nodes.run(moved).await;
+    let ignored = format!("ignoring a process at {address} that claims to be node 2");
+    until_it_says(&client, &nodes.cluster[&1], |error| {
+        error.contains(&ignored)
+    })
+    .await;
+
+    nodes.cluster.insert(2, address.clone());
+    nodes.again(1).await;
     correct(&client, &nodes.cluster[&1], 2, &address).await;
     until_well(&client, &nodes.cluster[&1]).await;
     nodes.stop_all().await;
@@ -522,8 +542,8 @@ impl FoundedOnLocalhost {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_bootstrapped_on_localhost_can_add_a_second_node() {
     let mut cluster = FoundedOnLocalhost::start(None).await;
-    cluster.until_both_vote().await;
     correct(&cluster.client, &cluster.two, 1, &cluster.one).await;
+    cluster.until_both_vote().await;
     until_well(&cluster.client, &cluster.two).await;
     cluster.nodes.stop_all().await;
 }

@@ -367,6 +367,17 @@ pub trait Policy: Send + Sync + 'static {
         Err(Refusal::WrongCertificate { message })
     }
 
+    /// Accepts or rejects a connection from a node that is connected already. A listener calls this
+    /// after `admit`, for each open connection with the same node id.
+    ///
+    /// By default, the new connection is accepted, because the old one may be broken. It then
+    /// replaces the old one if both have the same role and incarnation. Reject it to keep a second
+    /// process with the node's identity from displacing the first.
+    fn admit_duplicate(&self, remote: &Hello, connected: &Hello) -> Result<(), Refusal> {
+        let _ = (remote, connected);
+        Ok(())
+    }
+
     /// Whether a node always gets a slot for its connection. All others share the slots of
     /// [`RoleConfig::connections_max`](crate::RoleConfig::connections_max). By default, no node is
     /// known.

@@ -571,13 +571,12 @@ fn decide(
     }
 
     let connection = task.connection();
-    let policy = &acceptor.policy;
+    let policy = &*acceptor.policy;
     let mut slot = None;
     let admit = |hello: &Hello| {
         // First, because a node that is refused must not end the connection of another process.
         policy.admit(hello)?;
-        let is_known = policy.knows(hello);
-        slot = Some(acceptor.slots.take(hello, is_known, &acceptor.config)?);
+        slot = Some(acceptor.slots.take(hello, policy, &acceptor.config)?);
         Ok(())
     };
 

@@ -46,6 +46,15 @@ impl Names {
         self.resolve_with(name, look_up).await
     }
 
+    /// Sets the last good answer for a name that has never been resolved.
+    pub(crate) fn seed(&self, name: &str, resolved: SocketAddr) {
+        self.entry(name).send_modify(|name| {
+            if name.addresses.is_err() {
+                name.addresses = Ok(vec![resolved]);
+            }
+        });
+    }
+
     async fn resolve_with(
         &self,
         name: &str,
@@ -150,6 +159,20 @@ mod tests {
         assert_eq!(names.resolve_with(NAME, fails).await, Ok(at(1)));
         until_idle(&names).await;
         assert_eq!(names.resolve_with(NAME, || Ok(vec![])).await, Ok(at(1)));
+    }
+
+    #[tokio::test]
+    async fn a_seeded_answer_is_used_only_until_a_lookup_succeeds() {
+        let names = Names::new();
+        let fails = || Err(io::ErrorKind::TimedOut.into());
+        names.seed(NAME, at(1)[0]);
+        assert_eq!(names.resolve_with(NAME, fails).await, Ok(at(1)));
+
+        until_idle(&names).await;
+        names.resolve_with(NAME, || Ok(at(2))).await.unwrap();
+        until_idle(&names).await;
+        names.seed(NAME, at(1)[0]);
+        assert_eq!(names.resolve_with(NAME, fails).await, Ok(at(2)));
     }
 
     #[tokio::test]

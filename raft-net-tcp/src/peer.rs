@@ -3,13 +3,11 @@
 //! Each connection has its own task and queue, so a peer that does not answer delays no other, and
 //! bulk data delays no heartbeat. No error ends the attempts to connect.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -25,9 +23,6 @@ use crate::peer_log::{PeerLog, STABLE_AFTER};
 use crate::refusal::Refusal;
 use crate::send_queue::{Overflow, SendQueue};
 use crate::transport::Security;
-
-/// How often the name of a node is looked up while the node answers only at another address.
-const RESOLVE_EVERY: Duration = Duration::from_secs(2);
 
 /// The connection for bulk data may fail this often in a row before the main one has noticed that
 /// the node is gone. That one then reports it.
@@ -47,18 +42,9 @@ pub struct Peer {
     queue: Arc<SendQueue>,
     bulk_queue: Arc<SendQueue>,
     wants_bulk: watch::Sender<bool>,
-    addresses: watch::Sender<Addresses>,
+    address: watch::Sender<String>,
     status: watch::Receiver<PeerStatus>,
     bulk_status: watch::Receiver<PeerStatus>,
-}
-
-/// Where to dial a peer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Addresses {
-    /// The regular address.
-    first: String,
-    /// Tried if the node does not answer at the regular address.
-    others: Vec<String>,
 }
 
 /// The state of the connection to one node.
@@ -131,10 +117,7 @@ impl Peer {
         // The task could only repeat this error forever.
         dial.config.validate()?;
 
-        let (addresses, dialled) = watch::channel(Addresses {
-            first: address.into(),
-            others: Vec::new(),
-        });
+        let (address, dialled) = watch::channel(address.into());
         let mut bulk_dial = dial.clone();
         bulk_dial.role = Role::PeerBulk;
         let main = Task::new(dial, overflow, dialled.clone(), seed);
@@ -146,7 +129,7 @@ impl Peer {
             queue: main.queue.clone(),
             bulk_queue: bulk.queue.clone(),
             wants_bulk,
-            addresses,
+            address,
             status: main.statuses.subscribe(),
             bulk_status: bulk.statuses.subscribe(),
         };
@@ -207,22 +190,21 @@ impl Peer {
         }
     }
 
-    /// Changes the node's regular address and its alternative addresses.
-    ///
-    /// If the regular address changes, the current connection ends, unless it was made to the new
-    /// one. A connection to an alternative address ends when the node answers at the regular
-    /// address.
-    pub fn set_addresses(&self, first: impl Into<String>, others: Vec<String>) {
-        let addresses = Addresses {
-            first: first.into(),
-            others,
-        };
+    /// Changes the node's address. A connection to the previous address ends.
+    pub fn set_address(&self, address: impl Into<String>) {
+        let address = address.into();
         // Without a change there is no notification, because that would restart an attempt.
-        self.addresses.send_if_modified(|current| {
-            let changed = *current != addresses;
-            *current = addresses;
+        self.address.send_if_modified(|current| {
+            let changed = *current != address;
+            *current = address;
             changed
         });
+    }
+
+    /// Supplies an earlier answer for the node's host name, such as [`PeerInfo::remote`] from before
+    /// a restart. This process uses it until a lookup of that name succeeds.
+    pub fn seed_name_cache(&self, resolved: SocketAddr) {
+        NAMES.seed(&self.address.borrow(), resolved);
     }
 
     /// The current status, with notifications of changes.
@@ -269,40 +251,25 @@ type Connected = (ConnectionTask, PeerInfo);
 struct Task {
     dial: Dial,
     queue: Arc<SendQueue>,
-    addresses: watch::Receiver<Addresses>,
+    address: watch::Receiver<String>,
     statuses: watch::Sender<PeerStatus>,
     pause: Pause,
     /// The time limit of the next attempt.
     connect_timeout: Duration,
-    /// A task for each of the other addresses, so that a dead address delays no other.
-    searches: JoinSet<(Connected, Duration)>,
-    searched: Vec<String>,
-    /// The address that has a head start. The next attempt goes only there, because two connections
-    /// that reach the node together close each other.
-    preferred: Option<String>,
     log: PeerLog,
-    /// For bulk data: the status of the main connection, which finds the node and reports outages.
+    /// For bulk data: the status of the main connection, which reports outages.
     main: Option<watch::Receiver<PeerStatus>>,
 }
 
 impl Task {
-    fn new(
-        dial: Dial,
-        overflow: Overflow,
-        addresses: watch::Receiver<Addresses>,
-        seed: u64,
-    ) -> Task {
-        let preferred = Some(addresses.borrow().first.clone());
+    fn new(dial: Dial, overflow: Overflow, address: watch::Receiver<String>, seed: u64) -> Task {
         Task {
             // It outlives each connection, so frames can be sent before the first one exists.
             queue: Arc::new(SendQueue::new(dial.config.role(dial.role), overflow)),
-            addresses,
+            address,
             statuses: watch::Sender::default(),
             pause: Pause::new(dial.config.backoff.clone(), seed),
             connect_timeout: dial.config.connect_timeout,
-            searches: JoinSet::new(),
-            searched: Vec::new(),
-            preferred,
             log: PeerLog::default(),
             main: None,
             dial,
@@ -310,34 +277,13 @@ impl Task {
     }
 
     async fn run(mut self) {
-        while let Some(addresses) = self.next_addresses().await {
-            let has_head_start = self.preferred.is_some();
-            if has_head_start && !addresses.others.is_empty() {
-                // The other addresses wait for this attempt.
-                let head_start_max = 2 * self.dial.config.connect_timeout;
-                self.connect_timeout = self.connect_timeout.min(head_start_max);
-            }
-            let address = match self.preferred.take() {
-                Some(preferred) if addresses.others.contains(&preferred) => preferred,
-                None if self.searched != addresses.others => {
-                    self.search_at(addresses.others);
-                    addresses.first.clone()
-                }
-                _ => addresses.first.clone(),
-            };
-
+        while let Some(address) = self.next_address().await {
             let attempt = tokio::select! {
                 attempt = attempt(&self.dial, &address, &mut self.connect_timeout) => attempt,
-                Some(Ok((found, limit))) = self.searches.join_next() => {
-                    self.connect_timeout = limit;
-                    Ok(found)
-                }
-                changed = self.addresses.changed() => match changed {
+                changed = self.address.changed() => match changed {
                     Ok(()) => {
                         // Earlier failures say nothing about a new address.
-                        if self.addresses.borrow().first != addresses.first {
-                            self.log.moved();
-                        }
+                        self.log.moved();
                         self.connect_timeout = self.dial.config.connect_timeout;
                         continue;
                     }
@@ -348,12 +294,9 @@ impl Task {
 
             let error = match attempt {
                 Ok((mut task, info)) => {
-                    self.search_at(Vec::new());
                     let since = Instant::now();
                     let remote = info.remote;
-                    let found_at = info.address.clone();
                     let end = self.connected(&mut task, info).await;
-                    self.preferred = Some(self.preferred_after(&end, found_at, has_head_start));
                     let reason = self.close(task, end).await;
                     // After a short connection, the pauses continue to grow. Otherwise a node that
                     // accepts and then refuses would be tried without end.
@@ -372,47 +315,21 @@ impl Task {
         }
     }
 
-    /// The address that gets the head start after a connection to `address` has ended.
-    fn preferred_after(&self, end: &End, address: String, had_head_start: bool) -> String {
-        let regular = self.addresses.borrow().first.clone();
-        match end {
-            End::Moved => regular,
-            // Otherwise, an address that closes each connection would be the only one to be tried.
-            End::Closed(_) if had_head_start => regular,
-            End::Closed(_) | End::Outdated | End::PeerDropped => address,
-        }
-    }
-
-    /// Replaces the searches by those at these addresses.
-    fn search_at(&mut self, addresses: Vec<String>) {
-        let search = |address: &String| search(self.dial.clone(), address.clone());
-        self.searches = addresses.iter().map(search).collect();
-        self.searched = addresses;
-    }
-
-    /// Where to connect next. Bulk data goes where the main connection has found the node. None if
-    /// the `Peer` was dropped.
-    async fn next_addresses(&mut self) -> Option<Addresses> {
-        let Some(main) = &mut self.main else {
-            // Marks them as seen, so that only later changes interrupt the attempt.
-            return Some(self.addresses.borrow_and_update().clone());
-        };
-
-        loop {
-            if let Some(found) = &main.borrow_and_update().connected {
-                self.addresses.mark_unchanged();
-                return Some(Addresses {
-                    first: found.address.clone(),
-                    others: Vec::new(),
-                });
-            }
-
-            main.changed().await.ok()?;
-            if main.borrow().connected.is_none() {
-                // Another attempt has failed, so these frames are outdated too.
-                self.queue.clear();
+    /// Where to connect next. The connection for bulk data first waits for the main connection.
+    /// Returns `None` if the `Peer` was dropped.
+    async fn next_address(&mut self) -> Option<String> {
+        if let Some(main) = &mut self.main {
+            while main.borrow_and_update().connected.is_none() {
+                main.changed().await.ok()?;
+                if main.borrow().connected.is_none() {
+                    // Another attempt has failed, so these frames are outdated too.
+                    self.queue.clear();
+                }
             }
         }
+
+        // Marks the address as seen, so that only a later change interrupts the attempt.
+        Some(self.address.borrow_and_update().clone())
     }
 
     /// Uses a connection until it is closed, or must be replaced by one to another address.
@@ -448,19 +365,16 @@ impl Task {
         let mut is_stable = false;
         let dial = self.dial.clone();
         let mut outdated = std::pin::pin!(dial.transport.outdated(&info.security));
-        let regular = self.addresses.borrow().first.clone();
-        let mut renamed = std::pin::pin!(rename(&dial, &info, regular, &self.statuses));
-        let mut replace = std::pin::pin!(replaceable(&dial, &mut self.addresses, &info.address));
+        let mut moved = std::pin::pin!(self.address.changed());
         loop {
             tokio::select! {
                 reason = &mut run => break End::Closed(reason),
-                replace = &mut replace => break match replace {
+                moved = &mut moved => break match moved {
                     Ok(()) => End::Moved,
                     Err(_) => End::PeerDropped,
                 },
                 // The connection may no longer be secure, for example because a CA was removed.
                 () = &mut outdated => break End::Outdated,
-                never = &mut renamed => match never {},
                 // The condition is necessary, because a future must not be polled after its
                 // end.
                 () = &mut stable, if !is_stable => {
@@ -531,49 +445,13 @@ impl Task {
     async fn wait(&mut self) -> Result<(), watch::error::RecvError> {
         tokio::select! {
             // The result is an error if the `Peer` was dropped during the pause.
-            () = sleep(self.pause.next()) => self.addresses.has_changed().map(drop),
-            changed = self.addresses.changed() => {
+            () = sleep(self.pause.next()) => self.address.has_changed().map(drop),
+            changed = self.address.changed() => {
                 // The pause was for the old address.
                 self.pause.reset();
                 self.log.moved();
                 changed
             }
-        }
-    }
-}
-
-/// Reports a connection under the regular address, once that name leads to the same socket. Until
-/// then, a name server may have had the earlier address of the node.
-async fn rename(
-    dial: &Dial,
-    info: &PeerInfo,
-    regular: String,
-    statuses: &watch::Sender<PeerStatus>,
-) -> Infallible {
-    let is_name = dial.transport.uses_tcp() && regular.parse::<SocketAddr>().is_err();
-    if is_name && regular != info.address {
-        let leads_here = |found: Vec<SocketAddr>| found.contains(&info.remote);
-        while !NAMES.resolve(&regular).await.is_ok_and(leads_here) {
-            sleep(RESOLVE_EVERY).await;
-        }
-
-        let renamed = PeerInfo {
-            address: regular,
-            ..info.clone()
-        };
-        statuses.send_modify(|status| status.connected = Some(Arc::new(renamed)));
-    }
-    std::future::pending().await
-}
-
-/// Tries another address than the regular one until the node answers there. The regular one has a
-/// head start. Also returns the time limit that suits this address.
-async fn search(dial: Dial, address: String) -> (Connected, Duration) {
-    let mut limit = dial.config.connect_timeout;
-    loop {
-        sleep(dial.config.backoff.max).await;
-        if let Ok(connected) = attempt(&dial, &address, &mut limit).await {
-            return (connected, limit);
         }
     }
 }
@@ -618,39 +496,6 @@ async fn connect(dial: &Dial, address: &str, limit: Duration) -> Result<Connecte
     Ok((task, info))
 }
 
-/// Returns when a connection to `address` must be replaced by one to the regular address. Returns
-/// an error if the `Peer` was dropped.
-async fn replaceable(
-    dial: &Dial,
-    addresses: &mut watch::Receiver<Addresses>,
-    address: &str,
-) -> Result<(), watch::error::RecvError> {
-    let mut first = addresses.borrow().first.clone();
-    loop {
-        tokio::select! {
-            changed = addresses.changed() => {
-                changed?;
-                let now = addresses.borrow().first.clone();
-                // A connection that already leads to the new address stays.
-                if now != first && now != address {
-                    return Ok(());
-                }
-                first = now;
-            }
-            // The node may answer at its regular address again, for example after a restart.
-            () = sleep(STABLE_AFTER), if first != address => {
-                // Only a test. The caller then connects in the usual way.
-                let limit = dial.config.handshake_timeout;
-                if let Ok((mut task, _)) = connect(dial, &first, limit).await {
-                    task.connection().close();
-                    tokio::spawn(task.linger());
-                    return Ok(());
-                }
-            }
-        }
-    }
-}
-
 /// The reason why the other side has refused the connection, if it has.
 fn refusal(error: &PeerError) -> Option<&Refusal> {
     match error {
@@ -676,7 +521,7 @@ fn is_local(error: &PeerError) -> bool {
 enum End {
     /// It was closed.
     Closed(CloseReason),
-    /// One to the regular address must replace it.
+    /// The node has a new address.
     Moved,
     /// It may no longer be secure.
     Outdated,

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::config::NetworkConfig;
-use crate::handshake::{Hello, ProcessIdentity, Role};
+use crate::handshake::{Hello, Policy, Role};
 use crate::refusal::Refusal;
 use crate::sync::lock;
 
@@ -49,8 +49,7 @@ pub(crate) struct Slots {
 
 #[derive(Debug)]
 struct NodeSlot {
-    role: Role,
-    identity: ProcessIdentity,
+    hello: Hello,
     is_known: bool,
     /// Dropping it ends the connection. It is closed when the connection has ended.
     connection: oneshot::Sender<Infallible>,
@@ -58,7 +57,7 @@ struct NodeSlot {
 
 impl NodeSlot {
     fn is_of(&self, remote: &Hello) -> bool {
-        self.role == remote.role && self.identity.node == remote.identity.node
+        self.hello.role == remote.role && self.hello.identity.node == remote.identity.node
     }
 }
 
@@ -75,7 +74,7 @@ impl Slots {
     pub(crate) fn take(
         &self,
         remote: &Hello,
-        is_known: bool,
+        policy: &dyn Policy,
         config: &NetworkConfig,
     ) -> Result<Slot, Refusal> {
         let role = remote.role;
@@ -86,27 +85,26 @@ impl Slots {
             return Ok(Slot::Client { _permit });
         }
 
+        let is_known = policy.knows(remote);
         let mut nodes = lock(&self.nodes);
         nodes.retain(|slot| !slot.connection.is_closed());
 
-        let is_earlier = |slot: &NodeSlot| {
-            slot.is_of(remote) && slot.identity.incarnation == remote.identity.incarnation
-        };
-        // Two processes run on copies of one data directory. Only one may speak for the node. A
-        // lower boot by itself is no reason to refuse: the node may have been rolled back.
-        if let Some(earlier) = nodes.iter().find(|slot| is_earlier(slot))
-            && earlier.identity.boot > remote.identity.boot
-        {
-            let seen = earlier.identity.boot;
-            return Err(Refusal::StaleBoot { seen });
+        for slot in nodes.iter() {
+            if slot.hello.identity.node == remote.identity.node {
+                policy.admit_duplicate(remote, &slot.hello)?;
+            }
         }
+
+        let is_earlier = |slot: &NodeSlot| {
+            slot.is_of(remote) && slot.hello.identity.incarnation == remote.identity.incarnation
+        };
         // Dropping the slot of the earlier connection ends it.
         nodes.retain(|slot| !is_earlier(slot));
 
         let same_node = nodes.iter().filter(|slot| slot.is_of(remote)).count();
         let unknown = nodes
             .iter()
-            .filter(|slot| slot.role == role && !slot.is_known);
+            .filter(|slot| slot.hello.role == role && !slot.is_known);
         if same_node >= INCARNATIONS_MAX {
             // A node can make up any number of incarnations. Its oldest connection gives way, so
             // that it cannot take the slots of other nodes.
@@ -119,8 +117,7 @@ impl Slots {
 
         let (connection, taken) = oneshot::channel();
         nodes.push(NodeSlot {
-            role,
-            identity: remote.identity,
+            hello: remote.clone(),
             is_known,
             connection,
         });

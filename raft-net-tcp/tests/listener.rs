@@ -153,9 +153,25 @@ async fn the_wrong_node_is_refused() {
     until(|| listener.stats().refused > 0).await;
 }
 
+/// Lets no other process replace the one that is connected.
+struct KeepsFirstProcess;
+
+impl Policy for KeepsFirstProcess {
+    fn admit(&self, _: &Hello) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    fn admit_duplicate(&self, remote: &Hello, connected: &Hello) -> Result<(), Refusal> {
+        if remote.identity == connected.identity {
+            return Ok(());
+        }
+        Err(Refusal::TooManyConnections { role: remote.role })
+    }
+}
+
 #[tokio::test]
-async fn a_lower_boot_is_refused_only_while_the_higher_one_is_connected() {
-    let mut listener = listen(1, patient_network()).await;
+async fn a_policy_can_reject_a_second_process_while_the_first_is_connected() {
+    let mut listener = listen_on("127.0.0.1:0", 1, patient_network(), KeepsFirstProcess).await;
     let to = address(&listener);
     let with_boot = |boot| {
         connect_with(
@@ -167,11 +183,15 @@ async fn a_lower_boot_is_refused_only_while_the_higher_one_is_connected() {
             &to,
         )
     };
-    let higher = (with_boot(5).await.unwrap(), listener.accept().await);
+    let first = with_boot(3).await.unwrap();
+    let mut accepted = listener.accept().await;
     let reason = refused(with_boot(4).await);
-    assert_eq!(reason, CloseReason::Remote(Refusal::StaleBoot { seen: 5 }));
+    let refusal = Refusal::TooManyConnections { role: Role::Peer };
+    assert_eq!(reason, CloseReason::Remote(refusal));
+    first.sender.try_send(1, 0, "still open").unwrap();
+    soon(accepted.receiver.recv()).await.unwrap();
 
-    drop(higher);
+    drop((first, accepted));
     soon(async {
         while with_boot(4).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;

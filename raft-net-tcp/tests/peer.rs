@@ -99,7 +99,7 @@ async fn another_node_at_the_address() {
     assert_eq!(wrong.stats().accepted, 0);
 
     let mut right = listen(2, patient_network()).await;
-    peer.set_addresses(address(&right), vec![]);
+    peer.set_address(address(&right));
     let mut link = soon(right.accept()).await;
     status(&peer, connected).await;
     peer.try_send(1, 5, "to node 2").unwrap();
@@ -113,7 +113,7 @@ async fn a_peer_that_moves_is_followed() {
     let peer = spawn(address(&old), 1);
     let mut before = soon(old.accept()).await;
     status(&peer, connected).await;
-    peer.set_addresses(address(&new), vec![]);
+    peer.set_address(address(&new));
     assert_eq!(
         soon(before.receiver.recv()).await,
         Err(CloseReason::Remote(Refusal::Finished))
@@ -122,103 +122,6 @@ async fn a_peer_that_moves_is_followed() {
     status(&peer, |status| status.connections == 2 && connected(status)).await;
     peer.try_send(1, 1, "here").unwrap();
     frame_with(&mut after, 1).await;
-}
-
-/// If a node is not at its first address, the peer tries the others.
-#[tokio::test]
-async fn a_peer_is_tried_at_other_addresses() {
-    let first = free_address();
-    let third = listen(3, patient_network()).await;
-    let mut other = listen(2, patient_network()).await;
-    let peer = spawn(first, 2);
-    let others = vec![address(&third), address(&other)];
-    peer.set_addresses(first.to_string(), others.clone());
-    let mut link = soon(other.accept()).await;
-    let seen = status(&peer, connected).await;
-    assert_eq!(seen.connected.unwrap().address, address(&other));
-
-    // The connection stays open when its address becomes the first one.
-    peer.set_addresses(address(&other), vec![first.to_string()]);
-    peer.try_send(1, 7, "here").unwrap();
-    frame_with(&mut link, 7).await;
-
-    peer.set_addresses(first.to_string(), others);
-    soon(other.accept()).await;
-    let mut back = listen_on(&first.to_string(), 2, patient_network(), AdmitAll).await;
-    soon(back.accept()).await;
-    status(&peer, |status| {
-        let connected = status.connected.as_ref();
-        connected.is_some_and(|peer| peer.address == first.to_string())
-    })
-    .await;
-}
-
-/// The attempts at both addresses reach the node together, and the later one replaces the other.
-#[tokio::test]
-async fn a_peer_with_two_other_addresses_gets_a_connection_that_lasts() {
-    let mut listener = listen(1, patient_network()).await;
-    let dead = free_address();
-    let peer = spawn(dead, 1);
-    peer.set_addresses(dead.to_string(), vec![address(&listener).to_string(); 2]);
-
-    let lasts = async {
-        loop {
-            let mut link = listener.accept().await;
-            tokio::select! {
-                _ = link.receiver.recv() => {}
-                () = tokio::time::sleep(Duration::from_millis(500)) => return,
-            }
-        }
-    };
-    soon(lasts).await;
-}
-
-#[tokio::test]
-async fn a_head_start_stays_short_after_many_timeouts() {
-    const CONNECT_TIMEOUT: Duration = Duration::from_millis(50);
-    ignore_stalls();
-    let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let regular = hole.local_addr().unwrap().to_string();
-    let other = free_address().to_string();
-    let mut config = patient_network();
-    config.connect_timeout = CONNECT_TIMEOUT;
-    let peer = spawn_peer(&regular, Dial::new(config, Role::Peer, local(9)));
-    peer.set_addresses(regular, vec![other.clone()]);
-    status(&peer, |status| status.failures >= 3).await;
-
-    // The other address answers once, and is then a black hole too.
-    let server = tokio::net::TcpListener::bind(&other).await.unwrap();
-    let (mut stream, _) = soon(server.accept()).await.unwrap();
-    answer_once(&mut stream).await;
-    status(&peer, connected).await;
-    drop(stream);
-
-    let seen = status(&peer, |status| status.failures >= 2).await;
-    let Some(PeerError::Connect(ConnectError::Silent { address, after })) = seen.last_error else {
-        panic!("{seen:?}");
-    };
-    assert_eq!(address, other);
-    assert!(after <= 2 * CONNECT_TIMEOUT, "{after:?}");
-}
-
-#[tokio::test]
-async fn an_address_that_closes_each_connection_does_not_hide_the_regular_one() {
-    ignore_stalls();
-    let regular = free_address().to_string();
-    let mut other = listen(1, patient_network()).await;
-    let peer = spawn(&regular, 1);
-    peer.set_addresses(&regular, vec![address(&other)]);
-    let link = soon(other.accept()).await;
-    let mut healthy = listen_on(&regular, 1, patient_network(), AdmitAll).await;
-    drop(link);
-
-    for _ in 0..5 {
-        tokio::select! {
-            link = other.accept() => drop(link),
-            _ = soon(healthy.accept()) => return,
-        }
-    }
-    panic!("the regular address was not dialled");
 }
 
 /// Ends a connection on demand, as TLS does when a CA is removed.
@@ -240,17 +143,17 @@ impl Transport for Rotating {
 }
 
 #[tokio::test]
-async fn an_outdated_connection_is_replaced_at_the_same_address() {
-    let dead = free_address().to_string();
-    let other = listen(1, patient_network()).await;
+async fn an_outdated_connection_is_replaced() {
+    let listener = listen(1, patient_network()).await;
     let transport = Arc::new(Rotating(Notify::new()));
-    let peer = spawn_peer(&dead, dial_node(Role::Peer, 1).transport(transport.clone()));
-    peer.set_addresses(dead, vec![address(&other)]);
+    let peer = spawn_peer(
+        address(&listener),
+        dial_node(Role::Peer, 1).transport(transport.clone()),
+    );
     status(&peer, connected).await;
 
     transport.0.notify_one();
 
-    // An attempt at the dead address would have left its error.
     let seen = status(&peer, |status| status.connections == 2).await;
     let error = seen.last_error.unwrap();
     assert!(matches!(error, PeerError::Closed { .. }), "{error}");

@@ -8,6 +8,7 @@
 
 mod nodes;
 
+mod copies;
 #[cfg(feature = "database")]
 mod database;
 mod divergence;

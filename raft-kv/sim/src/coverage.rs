@@ -79,8 +79,8 @@ marks! {
     ForgettingProved,
     /// A node went on without a voter or its log, after the timeout of its survey.
     SurveyTimedOut,
-    /// A node refused a lower boot of a node whose earlier process still seemed to be connected.
-    LowerBootRefused,
+    /// A node refused a restarted peer, whose earlier process still seemed to be connected.
+    SecondProcessRefused,
     /// A node received everything that it had lost to damage.
     ClaimEnded,
     /// All voters had lost entries, and repaired each other without a leader.

@@ -194,23 +194,29 @@ fn a_node_with_outdated_addresses_is_found_by_the_leader() {
     same_state(&world, &[3, 4, 5]);
 }
 
-/// Only this node can win. The node whose vote it needs still has its old address.
+/// A node that still has the old address cannot tell the moved node from a copy.
 #[test]
-fn a_candidate_that_has_moved_is_found_by_a_node_that_was_down() {
+fn a_node_that_was_down_learns_of_a_move_only_from_a_member_that_has_not_moved() {
     for moves in 1..=2 {
         let (mut world, _) = formed(3);
         world.crash(3);
         let moving = member(&world, moves);
-        world.moved.insert(moves, "elsewhere:1".into());
         change(
             &mut world,
             ChangeStep::Context(moving, "elsewhere:1".into()),
         );
         world.run(LONG);
+        world.moved.insert(moves, "elsewhere:1".into());
         world.crash(3 - moves);
         world.start(3);
         world.run(LONG);
-        assert_eq!(world.leader(), Some(moves));
+        assert_eq!(world.leader(), None);
+
+        world.start(3 - moves);
+        world.run(LONG);
+        world.crash(3 - moves);
+        world.run(LONG);
+        assert!(world.leader().is_some());
         same_state(&world, &[moves, 3]);
     }
 }

@@ -62,7 +62,7 @@ fn handshake_policy() -> Arc<HandshakePolicy> {
         },
         boot: Boot(1),
     };
-    let handshake = HandshakePolicy::new(identity, Release::default());
+    let handshake = HandshakePolicy::new(identity, Release::default(), 1);
 
     // No token is valid.
     let admits = |caller: &Caller| caller.token.is_none() && caller.user != "removed";

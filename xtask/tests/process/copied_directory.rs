@@ -1,83 +1,190 @@
-//! Data directories that were copied, or restored to an earlier state. Such a node has
-//! forgotten its votes and acknowledgements. The others refuse it while a later boot is connected.
+//! Copies of data directories run beside their originals. See `docs/addresses.md`.
 
-use std::fs;
-use std::path::Path;
+use std::path::PathBuf;
 
-use xtask::local::{Echo, Journal, Node, free_port};
+use xtask::local::{Client, Echo, Journal, Node, free_port};
+use xtask::writers::Writers;
+use xtask_fixtures::directory_copy::DirectoryCopy;
 
-use crate::harness::{TestCluster, binaries, started, wait_for_text};
+use crate::harness::{
+    T, TestCluster, WAIT_TIMEOUT, binaries, election_arguments, started, wait_for_text,
+};
 
-const REFUSED: &str = "an older copy of its data directory";
+/// Both sides log this while the original is connected.
+const REJECTED: &str = "another process already runs as node";
+/// The members log this while the original is not connected.
+const IGNORED: &str = "that claims to be node";
 
-/// Copies a directory like `cp -r`.
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
-    for file in fs::read_dir(from).unwrap() {
-        let file = file.unwrap();
-        fs::copy(file.path(), to.join(file.file_name())).unwrap();
+/// A copy of a node's data directory, with an address of its own.
+struct CopiedNode {
+    id: u8,
+    dir: PathBuf,
+    address: String,
+    process: Node,
+}
+
+impl CopiedNode {
+    /// Copies the directory during a restart. So the first start of the copy has the same boot
+    /// number as the original, and later ones have higher numbers.
+    fn of(cluster: &mut TestCluster, id: u8) -> Self {
+        let port = free_port().unwrap();
+        let dir = cluster.path(&format!("copy-{port}"));
+        cluster.stop(id);
+        DirectoryCopy::take(&cluster.data_dir(id)).write_to(&dir);
+        start_and_catch_up(cluster, id);
+
+        Self {
+            id,
+            dir,
+            address: format!("127.0.0.1:{port}"),
+            process: Node::new(Journal::new(id, Echo::Off)),
+        }
+    }
+
+    /// Starts or restarts the copy. No partition of the original cluster affects it.
+    fn start(&mut self, members: &str) {
+        if self.process.pid().is_some() {
+            self.process.kill().unwrap();
+        }
+
+        let mut arguments = vec![
+            "serve".to_owned(),
+            "--exit-with-stdin".to_owned(),
+            format!("--id={}", self.id),
+            format!("--listen={}", self.address),
+            format!("--data-dir={}", self.dir.display()),
+            format!("--cluster={members}"),
+        ];
+        arguments.extend(election_arguments(T));
+        self.process = Node::new(Journal::new(self.id, Echo::Off));
+        self.process.start(&binaries().server, &arguments).unwrap();
+    }
+
+    fn wait_for_log(&self, words: &str) {
+        self.process
+            .journal
+            .wait_for_line(words, WAIT_TIMEOUT)
+            .unwrap();
+    }
+
+    fn client(&self) -> Client {
+        Client::new(&binaries().client, vec![self.address.clone()]).with_timeout(WAIT_TIMEOUT)
     }
 }
 
-fn restart(cluster: &mut TestCluster, id: u8) {
-    cluster.stop(id);
+fn start_and_catch_up(cluster: &mut TestCluster, id: u8) {
     cluster.start(id).unwrap();
     cluster.wait_for_row(id, "it to be back", |row| row["lag"] == 0);
 }
 
-/// Starts a second process with the options of a node, but another address and directory.
-fn start_beside(cluster: &TestCluster, id: u8, directory: &Path) -> Node {
-    let port = free_port().unwrap();
-    let mut arguments = cluster.serve_arguments(id);
-    for (option, value) in [
-        ("--listen", format!("127.0.0.1:{port}")),
-        ("--data-dir", directory.to_str().unwrap().to_owned()),
-    ] {
-        let at = arguments.iter().position(|word| word == option).unwrap();
-        arguments[at + 1] = value;
+/// Isolates, kills and restarts each original under load, and checks that nothing is lost.
+fn assert_survives_faults(cluster: &mut TestCluster) {
+    let writers = Writers::start(&cluster.client(), "load-", 2).unwrap();
+    for id in cluster.ids() {
+        cluster.isolate(id).unwrap();
+        writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
+        cluster.kill(id);
+        cluster.network().heal();
+        writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
+        cluster.start(id).unwrap();
     }
-    let mut node = Node::new(Journal::new(id, Echo::Off));
-    node.start(&binaries().server, &arguments).unwrap();
-    node
+
+    writers.check(&cluster.client()).unwrap();
+    cluster.assert_equal();
+    cluster.all_well().unwrap();
 }
 
-/// Copies the directory of a follower, which then starts two more times. F-M10.
+/// Known fault F-M10.
 #[test]
-fn an_older_copy_is_refused_beside_its_original_and_repaired_in_its_place() {
+fn copies_with_an_unchanged_configuration_do_not_disturb_the_originals() {
     let mut cluster = started(3);
-    cluster.put("before", "1");
-    let original = cluster.follower();
-    cluster.stop(original);
-    let dir = cluster.data_dir(original);
-    let old = cluster.path("old");
-    let beside = cluster.path("beside");
-    copy(&dir, &old);
-    copy(&dir, &beside);
-    cluster.start(original).unwrap();
-    cluster.wait_for_row(original, "it to be back", |row| row["lag"] == 0);
-    restart(&mut cluster, original);
+    let members = cluster.bootstrap_list();
+    let mut copies = [1, 1, 2, 3].map(|id| CopiedNode::of(&mut cluster, id));
 
-    // A copy runs next to the original, which still counts: with the other follower down, it
-    // completes the majority.
-    let mut copied = start_beside(&cluster, original, &beside);
-    wait_for_text(REFUSED, || Ok(copied.journal.lines().join("\n")));
-    let leader = cluster.leader();
-    let ids = cluster.ids();
-    let other = ids.into_iter().find(|id| ![leader, original].contains(id));
-    let other = other.unwrap();
-    cluster.kill(other);
+    // These starts have lower, equal and higher boot numbers than the originals.
+    for _ in 0..2 {
+        for copy in &mut copies {
+            copy.start(&members);
+            copy.wait_for_log(REJECTED);
+        }
+    }
+    cluster.wait_for_log(2, REJECTED);
+
+    assert_survives_faults(&mut cluster);
+}
+
+#[test]
+fn copies_with_a_history_of_their_own_do_not_halt_the_originals() {
+    let mut cluster = started(3);
+    let mut copies = [1, 2, 3].map(|id| CopiedNode::of(&mut cluster, id));
+    let [one, two, three] = copies.each_ref().map(|copy| copy.address.clone());
+    for copy in &mut copies {
+        copy.start(&format!("1={one},2={two},3={three}"));
+    }
+
+    // The copies do not send their clients to the originals, even before they have a leader.
+    cluster.put("owner", "original");
+    copies[0].client().json(&["put", "owner", "copy"]).unwrap();
+    assert_eq!(cluster.get("owner"), "original");
+
+    // Now a quorum of the copies takes the original of node 3 for its third member.
+    let mixed = format!("1={one},2={two},3={}", cluster.endpoint(3));
+    for copy in &mut copies[..2] {
+        copy.start(&mixed);
+        copy.wait_for_log(REJECTED);
+    }
+
+    assert_survives_faults(&mut cluster);
+    assert_eq!(cluster.get("owner"), "original");
+}
+
+#[test]
+fn a_copy_does_not_complete_the_quorum_while_its_original_is_down() {
+    let mut cluster = started(3);
+    let mut copy = CopiedNode::of(&mut cluster, 3);
+    cluster.kill(3);
+    copy.start(&cluster.bootstrap_list());
+    cluster.wait_for_log(1, IGNORED);
+    copy.wait_for_log("no member can reach this node");
+
+    cluster.kill(2);
+    let put = cluster.client().run(&["put", "k", "v"]).unwrap();
+    assert!(put.success().is_err());
+
+    // The original takes its connections back from the copy.
+    cluster.start(3).unwrap();
+    cluster.put("k", "w");
+    copy.wait_for_log(REJECTED);
+}
+
+#[test]
+fn member_update_rejects_a_copy_while_its_original_runs() {
+    let mut cluster = started(3);
+    let mut copy = CopiedNode::of(&mut cluster, 3);
+    copy.start(&cluster.bootstrap_list());
+    copy.wait_for_log(REJECTED);
+
+    wait_for_text("still runs at its old address", || {
+        let update = cluster
+            .client()
+            .run(&["member", "update", "3", &copy.address])?;
+        Ok(update.success().unwrap_err().to_string())
+    });
+}
+
+#[test]
+fn an_old_copy_at_the_address_of_the_member_is_repaired() {
+    let mut cluster = started(3);
+    cluster.stop(3);
+    let old = DirectoryCopy::take(&cluster.data_dir(3));
+    start_and_catch_up(&mut cluster, 3);
     cluster.put("since", "2");
-    copied.kill().unwrap();
-    cluster.start(other).unwrap();
-    cluster.wait_for_row(other, "it to be back", |row| row["lag"] == 0);
 
-    // A copy replaces the original. It is repaired, and then completes the majority.
-    cluster.stop(original);
-    fs::remove_dir_all(&dir).unwrap();
-    copy(&old, &dir);
-    cluster.start(original).unwrap();
-    cluster.wait_for_row(original, "it to be back", |row| row["lag"] == 0);
-    cluster.kill(other);
+    cluster.stop(3);
+    old.roll_back();
+    start_and_catch_up(&mut cluster, 3);
+
+    cluster.kill(2);
     cluster.put("after", "3");
     assert_eq!(cluster.get("since"), "2");
 }

@@ -54,6 +54,16 @@ export RAFT_TLS_DIR="$folder/certs/admin"
 export RAFT_ENDPOINTS=raft-kv-1.raft-kv:7101,raft-kv-2.raft-kv:7101,raft-kv-3.raft-kv:7101
 check_probes
 "$client" --timeout 60s put old 1
+# A node restarts at its address while no name can be resolved.
+until [ "$(grep -c ^resolved "$folder/3/data/node/addresses")" = 2 ]; do
+  test "$SECONDS" -lt 300
+  sleep 0.1
+done
+: > "$folder/hosts"
+kill $!
+wait $!
+pod 3 &
+timeout 60 sh -c "until curl -skf -m 1 https://10.0.1.3:7101$ready; do sleep 0.1; done"
 if ip address add fd00::ff/64 nodad dev pods; then
   use_network fd00:: /64 nodad
 else

@@ -14,6 +14,7 @@
 
 #![allow(missing_docs)]
 
+mod addresses_file;
 mod backend_files;
 mod check;
 mod directory;
@@ -39,6 +40,7 @@ pub mod verify;
 mod watched_files;
 mod worker;
 
+pub use addresses_file::SavedAddresses;
 pub use backend_files::{
     BackendFiles, BackendWorker, CheckDepth, LoadError, MissingParts, StateReader, StateSource,
     TakeError,

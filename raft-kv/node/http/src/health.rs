@@ -166,6 +166,13 @@ fn follows_leader(state: &NodeState) -> Verdict {
         return Err(format!("no leader for {}", words(state.same_leader_for)));
     }
 
+    // Once this node is ready, an orchestrator may stop the leader, and rely on these two.
+    if let Some(voter) = state.voter_yet_to_connect {
+        return Err(format!(
+            "the node has just started; node {voter} has not reached it yet"
+        ));
+    }
+
     match state.behind_for {
         Some(late) if late <= BEHIND_MAX || is_busy(state) => Ok(()),
         Some(late) => Err(format!("entries are applied {} late", words(late))),
@@ -355,6 +362,7 @@ mod tests {
             is_blocked: false,
             is_outvoted: false,
             readability: Readability::Readable,
+            voter_yet_to_connect: None,
             stopping: false,
         }
     }

@@ -461,6 +461,7 @@ mod tests {
                 is_blocked: false,
                 is_outvoted: false,
                 readability: Readability::Readable,
+                voter_yet_to_connect: None,
                 stopping: false,
             },
             health: overview.health(),

@@ -11,13 +11,15 @@ use raft_node_machine::wire::{SnapshotFile, decode_payload, encode_payload};
 use raft_node_protocol::release::Release;
 use raft_node_protocol::wire::DecodeError;
 
-use crate::wire::{self, MemberContext, Metadata};
+use crate::wire::{self, MemberContext, Metadata, NodeInfo};
 
-/// The release and the address of the node at the other end of a connection. The address may be
-/// empty.
-pub fn node_info(hello: &raft_net_tcp::Hello) -> (Release, String) {
+/// What the node at the other end of a connection says about itself.
+pub fn node_info(hello: &raft_net_tcp::Hello) -> NodeInfo {
     let info = wire::decode_node_info(hello.application.clone());
-    info.unwrap_or_else(|_| (Release::unknown(), String::new()))
+    info.unwrap_or_else(|_| NodeInfo {
+        release: Release::unknown(),
+        ..NodeInfo::default()
+    })
 }
 
 /// The address of a member, which this crate stores in its context in the membership.

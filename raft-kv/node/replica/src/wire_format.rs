@@ -131,14 +131,15 @@
 //! | 4 + *n* | 2 | length of the address, *m*; at most 1024 |
 //! | 6 + *n* | *m* | where other nodes reach it, `host:port` |
 //! | 6 + *n* + *m* | 1 | the newest toolkit version that it supports; 1 if it is missing, as in release 0.1.0 |
+//! | 7 + *n* + *m* | 8 | the process id, a random number for each start; missing up to release 0.2.0 |
 //!
 //! A later version begins with the same fields. A reader ignores everything after them, as in the
 //! handshake itself, because an older release may read it. A node that sends nothing, or nothing
 //! readable, supports version 1, as every release does.
 //!
 //! The address is the advertised one, or else the one on which the node listens. If its host
-//! is `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. Other nodes try
-//! this address when the node does not answer at its address in the membership.
+//! is `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. Only releases up to
+//! 0.2.0 dial this address. `docs/addresses.md` explains the process id.
 //!
 //! A restored cluster retires its predecessor in the handshake too. It connects as a client, with
 //! the id of the old cluster and the blob `retire`. It rejects old nodes with application code 6.

@@ -43,12 +43,12 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// The initial members with their addresses, including this node, like etcd's
     /// `--initial-cluster`. They bootstrap the cluster if the data directory is new. On later
-    /// starts, the list may be empty. The node falls back to these addresses when a member does not
-    /// respond at its address in the membership, so a cluster whose addresses have all changed can
-    /// start with a new list.
+    /// starts, the list may be empty. If you change a member's entry, the node dials that address
+    /// until the member's address in the membership changes. So members that have moved can find
+    /// each other without a quorum.
     pub cluster: BTreeMap<u64, String>,
     /// Address at which the other nodes reach this one, as `host:port`. The default is `listen`.
-    /// They try it when the node does not answer at its address in the membership.
+    /// They name it in their advice if the node does not answer at its address in the membership.
     pub advertise: Option<String>,
     /// Additional host names that the node accepts in HTTP requests. To prevent DNS rebinding, it
     /// otherwise accepts only IP addresses, `localhost`, the host names of members, and the names
@@ -88,8 +88,8 @@ pub struct NodeConfig {
     /// each MiB, up to a day. Default 1 minute. Command outputs and the state of the key-value
     /// store are compared continuously.
     pub compare_interval: Duration,
-    /// Addresses to use instead of those in the membership. Tests use this to put a proxy between
-    /// nodes.
+    /// Addresses at which this node dials members, whatever the membership and `cluster` say, for
+    /// example through a proxy. Clients are not told about them.
     pub dial_override: BTreeMap<u64, String>,
     /// Take a snapshot and compact the log after this number of entries, like etcd's
     /// `--snapshot-count`. At least 1. Default 500,000. A restart replays up to that many entries.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Identity, Index, Membership, NodeId, Raft};
+use raft_core::{Identity, Index, NodeId};
 use raft_net_tcp::{BindError, Listener, Secured};
 use raft_node_disk::{
     BackendFiles, Directory, DirectoryError, LoadedState, WatchedFiles, fetch, outputs_file,
@@ -33,6 +33,7 @@ use crate::monitoring::Liveness;
 use crate::node_loop::inbox::{Inbox, inbox};
 use crate::node_loop::publisher::Publisher;
 use crate::node_loop::{NodeLoop, Parts};
+use crate::peers::address_book::{AddressBook, read_saved};
 use crate::peers::routes::Routes;
 use crate::peers::{Dialer, Peers};
 use crate::port::Port;
@@ -299,6 +300,7 @@ impl<S: Service> Listening<S> {
             http_ended,
             self.handshakes,
             self.security,
+            self.dialer.handshake.clone(),
             inbox,
             clients,
         );
@@ -331,7 +333,6 @@ fn run<S: Service>(
     if !is_local(config, local_addr) {
         replica.hold_bootstrap();
     }
-    log_list_differences(config, replica.raft().map(Raft::membership));
 
     let (inbox, arrivals) = inbox();
     let dir = &config.data_dir;
@@ -351,12 +352,14 @@ fn run<S: Service>(
     let http_ended = listening.serve_http(config, &inbox, &liveness, &local);
     let (port, dialer) = listening.accept(http_ended, &inbox, &clients);
 
+    let (peers, address_writer) = peers::<S>(config, &replica, dialer.clone(), &files);
     let parts = Parts {
         advisor: config.advisor,
         notices: retirement::send_notices(&predecessors, config, &dialer, &port.security),
         port,
-        handshake: dialer.handshake.clone(),
-        peers: peers(config, replica.identity(), dialer),
+        handshake: dialer.handshake,
+        peers,
+        address_writer,
         removed: recall_removal(config, &mut replica),
         replica,
         service,
@@ -431,7 +434,7 @@ fn handshake_policy<S: Service>(
     clients: &Arc<Clients<S>>,
     is_restored: bool,
 ) -> HandshakePolicy {
-    let mut policy = HandshakePolicy::new(replica.identity(), replica.release().clone());
+    let mut policy = HandshakePolicy::new(replica.identity(), replica.release().clone(), random());
     if is_restored && S::Files::KIND == StateKind::Store {
         policy = policy.with_restored_store();
     }
@@ -538,23 +541,29 @@ fn check_initial_members(
     })
 }
 
-/// Logs how `--cluster` differs from the membership. The membership takes precedence.
-fn log_list_differences(config: &NodeConfig, membership: Option<&Membership>) {
-    let members = membership.map(addresses).unwrap_or_default();
+/// Logs how `--cluster` differs from the membership, and which addresses the node uses.
+fn log_list_differences(config: &NodeConfig, members: &NodeAddresses, moved: &NodeAddresses) {
+    let listed = initial_members_of(config);
     let differs = |(node, address): (&NodeId, &String)| members.get(node) != Some(address);
     // The membership is empty before the cluster exists, and on a node that has just joined.
-    if !members.is_empty() && initial_members_of(config).iter().any(differs) {
-        let problem = ProblemKind::InitialMembersOutdated.with_text(
-            "`cluster` differs from the membership and does not change it; \
-             its addresses are only a fallback",
-        );
-        info!(
-            membership = format_addresses(&members),
-            cluster = format_addresses(&initial_members_of(config)),
-            "{}",
-            config.advisor.advise(problem)
-        );
+    if members.is_empty() || !listed.iter().any(differs) {
+        return;
     }
+
+    let used = if moved.is_empty() {
+        "the addresses in the membership".to_owned()
+    } else {
+        format!("the changed entries {}", format_addresses(moved))
+    };
+    let problem = ProblemKind::InitialMembersOutdated.with_text(format!(
+        "`cluster` differs from the membership and does not change it; this node uses {used}"
+    ));
+    info!(
+        membership = format_addresses(members),
+        cluster = format_addresses(&listed),
+        "{}",
+        config.advisor.advise(problem)
+    );
 }
 
 /// Formats addresses like `--cluster`.
@@ -565,16 +574,35 @@ fn format_addresses(initial_members: &NodeAddresses) -> String {
     each.collect::<Vec<_>>().join(",")
 }
 
-/// The connections to the other nodes.
-fn peers(config: &NodeConfig, Identity { member, boot, .. }: Identity, dialer: Dialer) -> Peers {
-    // Pauses between attempts differ from node to node, so that nodes do not retry in step.
-    let seed = member.incarnation.0 ^ boot.0;
-    Peers::new(
-        member.node,
-        dialer,
+/// Creates the connections to the other nodes, and the task that saves their addresses.
+fn peers<S: Service>(
+    config: &NodeConfig,
+    replica: &ReplicaOf<S>,
+    dialer: Dialer,
+    files: &WatchedFiles,
+) -> (Peers, JoinHandle<()>) {
+    let saved = read_saved(&config.data_dir);
+    let current = replica.member_addresses();
+    let initial = replica
+        .initial_membership()
+        .map(addresses)
+        .unwrap_or_default();
+    let book = AddressBook::new(
         initial_members_of(config),
-        seed,
-        config.readmit_after.is_some(),
+        saved.as_ref(),
+        &current,
+        &initial,
+    );
+    log_list_differences(config, &current, &book.replacements(&current));
+    let writer = tokio::spawn(book.keep_saved(saved, files.clone(), config.data_dir.clone()));
+
+    // Pauses between attempts differ from node to node, so that nodes do not retry in step.
+    let Identity { member, boot, .. } = replica.identity();
+    let seed = member.incarnation.0 ^ boot.0;
+    let readmits = config.readmit_after.is_some();
+    (
+        Peers::new(member.node, dialer, book, seed, readmits),
+        writer,
     )
 }
 

@@ -59,6 +59,7 @@ pub use launch::{Application, StartError};
 pub use leadership::Leadership;
 pub use monitoring::status::{ClusterView, Inspection, status_of_node};
 pub use peers::incoming::{decode_frame, disconnected_event};
+pub use peers::verification::{UnverifiedConnection, VerifiedPeers};
 pub use port::custom::CustomTransport;
 pub use port::handshake::{Admits, HandshakePolicy, MAY_LACK_USERS, SharedHandshakePolicy};
 pub use port::http::{HttpPort, ServeHttp};

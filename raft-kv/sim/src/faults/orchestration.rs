@@ -27,7 +27,7 @@ impl<A: App> World<A> {
         };
 
         let node = convert::member_from_net(&hello.identity);
-        let (release, _) = convert::node_info(hello);
+        let release = convert::node_info(hello).release;
         let boot = Boot(hello.identity.boot);
         process.replica.on_node_without_cluster(node, boot, release);
         self.schedule_round(host);

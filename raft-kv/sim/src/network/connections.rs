@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft_core::Boot;
 use raft_kv_api::wire::DecodeError;
 use raft_net_tcp::{
     CloseReason, Connection, Event as NetEvent, Frame, Hello, Policy, Refusal, Role,
@@ -12,7 +11,7 @@ use raft_net_tcp::{
 use raft_node_protocol::wire::kind;
 use raft_node_replica::wire::decode_envelope;
 use raft_node_replica::{PeerEvent, convert};
-use raft_node_runtime::{decode_frame, disconnected_event};
+use raft_node_runtime::{UnverifiedConnection, decode_frame, disconnected_event};
 
 use crate::app::{App, ClientRequest, OutgoingFrame};
 use crate::coverage::Mark;
@@ -242,26 +241,71 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// Refuses a node while it is connected with a higher boot number, as the real listener does.
-    /// That one also closes earlier connections. Here they stay, and deliver late messages.
-    fn check_boot(&mut self, listener: Endpoint, hello: &Hello) -> Result<(), Refusal> {
-        let new = hello.identity;
-        let links = self
-            .net
+    /// Asks the policy about each open connection of the same node, as the real listener does. That
+    /// one also closes earlier connections. Here they stay, and deliver late messages.
+    fn check_duplicates(
+        &self,
+        host: usize,
+        policy: &impl Policy,
+        hello: &Hello,
+    ) -> Result<(), Refusal> {
+        self.net
             .links
             .values()
-            .filter(|link| link.role == hello.role);
-        let seen = links
             .map(|link| &link.acceptor)
-            .filter(|end| end.endpoint == listener && end.machine.is_some())
-            .filter_map(|end| end.remote)
-            .filter(|known| (known.node, known.incarnation) == (new.node, new.incarnation))
-            .map(|known| known.boot)
-            .find(|&boot| boot > new.boot);
-        let Some(seen) = seen else { return Ok(()) };
+            .filter(|end| end.endpoint == Endpoint::Host(host) && end.machine.is_some())
+            .filter_map(|end| end.peer.as_ref())
+            .filter(|connected| connected.identity.node == hello.identity.node)
+            .try_for_each(|connected| policy.admit_duplicate(hello, connected))
+    }
 
-        self.hit(Mark::LowerBootRefused);
-        Err(Refusal::StaleBoot { seen })
+    /// Another node has connected. Its messages are held back until it is verified.
+    fn on_peer_accepted(&mut self, host: usize, id: LinkId, hello: &Hello) {
+        if let Some(link) = self.net.links.get_mut(&id) {
+            link.acceptor.peer = Some(hello.clone());
+            link.acceptor.unverified = Some(UnverifiedConnection::new(hello.clone()));
+        }
+
+        let connected = PeerEvent::Connected {
+            from: convert::member_from_net(&hello.identity),
+            address: None,
+        };
+        self.queue_peer_event(host, connected);
+        self.release_verified(host);
+    }
+
+    /// Delivers the held messages of the peers that a node has verified.
+    fn release_verified(&mut self, host: usize) {
+        let Some(process) = &self.hosts[host].process else {
+            return;
+        };
+
+        let verified = process.handshake.0.verified();
+        let mut events = Vec::new();
+        for link in self.net.links.values_mut() {
+            let end = &mut link.acceptor;
+            if end.endpoint == Endpoint::Host(host)
+                && end.machine.is_some()
+                && end
+                    .peer
+                    .as_ref()
+                    .is_some_and(|peer| verified.contains(peer))
+                && let Some(unverified) = end.unverified.take()
+            {
+                events.extend(unverified.into_events());
+            }
+        }
+
+        for event in events {
+            self.queue_peer_event(host, event);
+        }
+    }
+
+    fn queue_peer_event(&mut self, host: usize, event: PeerEvent) {
+        if let Some(process) = &mut self.hosts[host].process {
+            process.inbox.heard.push(event);
+            self.schedule_round(host);
+        }
     }
 
     /// Lets a node accept or refuse a connection. Clients accept every node.
@@ -271,8 +315,11 @@ impl<A: App> World<A> {
         };
         let local = process.handshake.0.local();
         let mut admitted = process.handshake.admit(hello);
-        if side == Side::Acceptor && admitted.is_ok() {
-            admitted = self.check_boot(Endpoint::Host(host), hello);
+        if side == Side::Acceptor && hello.role != Role::Client && admitted.is_ok() {
+            admitted = self.check_duplicates(host, &process.handshake, hello);
+            if admitted.is_err() {
+                self.hit(Mark::SecondProcessRefused);
+            }
         }
 
         let now = self.local(Endpoint::Host(host));
@@ -317,6 +364,12 @@ impl<A: App> World<A> {
             (Side::Dialer, Endpoint::Host(host)) => {
                 self.peer_open(host, id);
                 self.report_connection(host, hello);
+                if let Some(process) = &self.hosts[host].process
+                    && hello.role == Role::Peer
+                {
+                    process.handshake.0.verified().record(hello);
+                    self.release_verified(host);
+                }
             }
             (Side::Dialer, Endpoint::Client(client)) => {
                 let cluster = hello.identity.cluster;
@@ -331,19 +384,8 @@ impl<A: App> World<A> {
                     ),
                 });
             }
-            // Not through the inbox: the node has to know this before it handles the first message
-            // on the connection.
             (Side::Acceptor, Endpoint::Host(host)) if hello.role != Role::Client => {
-                if let Some(process) = &mut self.hosts[host].process {
-                    let (release, address) = convert::node_info(hello);
-                    let info = PeerEvent::NodeInfo {
-                        from: convert::member_from_net(&hello.identity),
-                        boot: Boot(hello.identity.boot),
-                        release,
-                        address: Some(address),
-                    };
-                    info.pass_to(&mut process.replica);
-                }
+                self.on_peer_accepted(host, id, hello);
             }
             (Side::Acceptor, Endpoint::Host(host)) => {
                 self.answer(host, |app, replica, sim| app.accepted(replica, id, sim))?;
@@ -355,15 +397,15 @@ impl<A: App> World<A> {
     }
 
     fn on_frame(&mut self, id: LinkId, side: Side, frame: Frame) -> Checked {
-        let Some(link) = self.net.links.get(&id) else {
+        let Some(link) = self.net.links.get_mut(&id) else {
             return Ok(());
         };
 
-        let end = link.end_ref(side);
-        let endpoint = end.endpoint;
+        let role = link.role;
+        let end = link.end(side);
         let remote = end.remote.unwrap_or_default();
 
-        match (endpoint, self.role_of(id)) {
+        match (end.endpoint, role) {
             (Endpoint::Stranger, _) => Ok(()),
             (Endpoint::Client(client), _) => {
                 self.with_app(|app, sim| app.answered(client, id, frame, sim))
@@ -372,13 +414,14 @@ impl<A: App> World<A> {
             // Nodes send messages only on the connections that they opened.
             (Endpoint::Host(_), _) if side == Side::Dialer => Ok(()),
             (Endpoint::Host(host), _) => {
-                match decode_frame(&remote, frame.clone()) {
-                    Ok(heard) => {
-                        if let Some(process) = &mut self.hosts[host].process {
-                            process.inbox.heard.push(heard);
-                        }
-                        self.schedule_round(host);
-                    }
+                let from = convert::member_from_net(&remote);
+                let event = match &mut end.unverified {
+                    Some(unverified) => unverified.hold(frame.clone()),
+                    None => decode_frame(&remote, frame.clone())
+                        .map(|message| PeerEvent::Message { from, message }),
+                };
+                match event {
+                    Ok(event) => self.queue_peer_event(host, event),
                     // A replayed message of an earlier process does not match the handshake.
                     Err(_) if is_valid_envelope(frame) => self.close_end(id, side),
                     Err(error) => return Err(undecodable(error)),
@@ -437,19 +480,13 @@ impl<A: App> World<A> {
 
     /// Tells a node that another node closed its connection.
     fn report_farewell(&mut self, id: LinkId, side: Side, reason: &CloseReason) {
-        let end = self.net.links.get(&id).map(|link| link.end_ref(side));
-        let Some((Endpoint::Host(host), Some(remote))) = end.map(|end| (end.endpoint, end.remote))
-        else {
-            return;
-        };
-
-        if side == Side::Acceptor
-            && self.role_of(id) != Role::Client
-            && let Some(heard) = disconnected_event(&remote, reason)
-            && let Some(process) = &mut self.hosts[host].process
+        if let Some(end) = self.net.links.get(&id).map(|link| link.end_ref(side))
+            && let Endpoint::Host(host) = end.endpoint
+            && let Some(peer) = &end.peer
+            && end.unverified.is_none()
+            && let Some(event) = disconnected_event(&peer.identity, reason)
         {
-            process.inbox.heard.push(heard);
-            self.schedule_round(host);
+            self.queue_peer_event(host, event);
         }
     }
 

@@ -37,7 +37,9 @@ impl<A: App> World<A> {
         let end = |endpoint| End {
             endpoint,
             machine: None,
+            peer: None,
             remote: None,
+            unverified: None,
             timer: None,
         };
         let link = Link {

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use raft_core::NodeId;
-use raft_net_tcp::{Connection, ProcessIdentity, Role};
+use raft_net_tcp::{Connection, Hello, ProcessIdentity, Role};
+use raft_node_runtime::UnverifiedConnection;
 
 use crate::event_queue::Time;
 
@@ -85,8 +86,12 @@ pub(crate) struct End {
     /// The state machine of this end. `None` after the connection is closed or the process has
     /// ended.
     pub(crate) machine: Option<Connection>,
+    /// The handshake of a peer that has connected.
+    pub(crate) peer: Option<Hello>,
     /// The identity of the other end, after the handshake.
     pub(crate) remote: Option<ProcessIdentity>,
+    /// The held messages of a peer that has connected, until it is verified.
+    pub(crate) unverified: Option<UnverifiedConnection>,
     /// The time of the scheduled timer.
     pub(crate) timer: Option<Time>,
 }

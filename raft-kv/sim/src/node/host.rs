@@ -312,6 +312,7 @@ impl<A: App> World<A> {
         let handshake = SharedHandshakePolicy(Arc::new(HandshakePolicy::new(
             replica.identity(),
             replica.release().clone(),
+            self.hosts[host].epoch,
         )));
         handshake.0.announce(address(host));
 

@@ -443,6 +443,11 @@ impl World {
         let said = self.hosts.get(&from).and_then(|host| host.live.as_ref());
         let said = said.map(|live| (live.replica.identity(), live.replica.release().clone()));
         let address = self.moved.get(&from).cloned();
+        let dialled = self
+            .hosts
+            .get(&to)
+            .and_then(|host| host.peers.get(&NodeId(from)));
+        let is_verified = address.is_none() || address.as_ref() == dialled;
         let address = address.unwrap_or_else(|| format!("host{from}:1"));
         let Some(live) = self.hosts.get_mut(&to).and_then(|host| host.live.as_mut()) else {
             return true;
@@ -452,20 +457,29 @@ impl World {
         if let Some((who, release)) = said
             && self.connected.insert([(from, who.boot.0), (to, boot)])
         {
-            let info = PeerEvent::NodeInfo {
-                from: who.member,
-                boot: who.boot,
+            let from = who.member;
+            let address = Some(address);
+            PeerEvent::Connected { from, address }.pass_to(&mut live.replica);
+            let boot = who.boot;
+            PeerEvent::Verified {
+                from,
+                boot,
                 release,
-                address: Some(address),
-            };
-            info.pass_to(&mut live.replica);
+            }
+            .pass_to(&mut live.replica);
         }
 
         let message = PeerMessage::decode(packet.kind, packet.body).unwrap();
         let is_append = matches!(&message, PeerMessage::Raft(envelope)
             if matches!(envelope.message, Message::AppendRequest { .. }));
         if !(is_append && self.without_appends.contains(&to)) {
-            live.replica.receive_message(packet.from, message);
+            let from = packet.from;
+            let event = if is_verified {
+                PeerEvent::Message { from, message }
+            } else {
+                PeerEvent::Unverified { from, message }
+            };
+            event.pass_to(&mut live.replica);
         }
         true
     }

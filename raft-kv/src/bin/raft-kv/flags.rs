@@ -226,15 +226,15 @@ pub(crate) struct Flags {
     /// Directory for this node's data; created if it does not exist
     #[arg(long, value_name = "DIR", env = "RAFT_KV_DATA_DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Initial members for bootstrapping a cluster, including this node. After the bootstrap, these
-    /// are fallback addresses for members that are unreachable
+    /// Initial members for bootstrapping a cluster, including this node. After the bootstrap, change
+    /// an entry to tell this node that the member has moved
     #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_CLUSTER")]
     pub(crate) cluster: Option<Addresses>,
     /// With an empty data directory, wait for `raft-cli member add`, and never bootstrap a new
     /// cluster. Ignored once the node has data
     #[arg(long, env = "RAFT_KV_JOIN", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) join: bool,
-    /// Address to advertise to the other members, if it differs from the listen address
+    /// Address at which the other members reach this node, if it differs from the listen address
     #[arg(long, value_name = "HOST:PORT", env = "RAFT_KV_ADVERTISE")]
     pub(crate) advertise: Option<String>,
     /// Additional host names to accept for the JSON API, metrics and the web UI, such as the name
@@ -314,13 +314,8 @@ pub(crate) struct Flags {
     /// non-loopback address without --tls-dir
     #[arg(long, env = "RAFT_KV_INSECURE", action = ArgAction::SetTrue, value_parser = BoolishValueParser::new())]
     pub(crate) insecure: bool,
-    /// Connect to nodes at these addresses instead of their own; for tests
-    #[arg(
-        long,
-        hide = true,
-        value_name = "ID=HOST:PORT,…",
-        env = "RAFT_KV_DIAL_OVERRIDE"
-    )]
+    /// Dial members at these addresses, whatever the membership and --cluster say
+    #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_DIAL_OVERRIDE")]
     pub(crate) dial_override: Option<Addresses>,
     /// Print new entries of the log as JSON lines, with keys but without values. Under load, some
     /// are skipped

@@ -78,7 +78,7 @@ fn decode_small(input: &[u8]) -> Option<()> {
     let info = round_trip(
         input,
         |it| wire::decode_node_info(it).ok(),
-        |(release, address)| wire::encode_node_info(release, address),
+        wire::encode_node_info,
     );
     let context = round_trip(
         input,
@@ -133,7 +133,11 @@ fn small_seeds() -> Vec<Vec<u8>> {
 
     let mut seeds = vec![
         encode_hello("web", Some(&Token::derived("web", &[7; _]))),
-        wire::encode_node_info(&Release::default(), "a:1"),
+        wire::encode_node_info(&wire::NodeInfo {
+            release: Release::default(),
+            address: "a:1".to_owned(),
+            process_id: Some(1),
+        }),
         context.encode(),
         wire::encode_inventory(&inventory),
         ids.encoded().clone(),

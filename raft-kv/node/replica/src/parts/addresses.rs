@@ -43,7 +43,7 @@ pub(crate) struct Addresses {
     peers: NodeAddresses,
     learned: LearnedAddresses,
     former_members: BTreeMap<NodeId, FormerMember>,
-    /// Nodes that answer at another address than the one in the membership.
+    /// The configured addresses that replace those in the membership.
     moved: NodeAddresses,
 }
 
@@ -264,7 +264,7 @@ mod tests {
     use raft_core::ChangeStep;
 
     use super::*;
-    use crate::parts::strangers::listens_to;
+    use crate::parts::strangers::{accepts_unverified_announcement, listens_to};
     use crate::parts::testing::{Actions, Cluster, TIMEOUT, member, node, summary, voters};
 
     fn started(local: &LocalNode) -> Addresses {
@@ -296,6 +296,22 @@ mod tests {
         addresses.tick(2 * TIMEOUT, &local, &mut out);
         assert!(addresses.is_former_member(NodeId(4)));
         assert!(!listens_to(NodeId(4), &addresses, &local));
+    }
+
+    #[test]
+    fn an_unverified_process_can_introduce_a_new_member_but_move_no_known_one() {
+        let mut local = node(1);
+        let grown = announced(&[1, 2, 4], &local);
+        assert!(!accepts_unverified_announcement(member(4), &grown, &local));
+
+        local.tick(5 * TIMEOUT);
+        assert!(accepts_unverified_announcement(member(4), &grown, &local));
+        assert!(!accepts_unverified_announcement(member(2), &grown, &local));
+
+        let at = |id, address: &'static str| (member(id), address.into());
+        let current = Membership::of_voters([at(1, "n1"), at(2, "copy"), at(4, "n4")]).unwrap();
+        let copied = Formed { current, ..grown };
+        assert!(!accepts_unverified_announcement(member(4), &copied, &local));
     }
 
     #[test]

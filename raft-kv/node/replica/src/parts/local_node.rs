@@ -222,7 +222,7 @@ impl LocalNode {
     }
 
     /// The membership, also if damage has removed it from the log.
-    fn known_membership(&self) -> Option<&Membership> {
+    pub(crate) fn known_membership(&self) -> Option<&Membership> {
         self.lost_membership().or(self.raft().map(Raft::membership))
     }
 

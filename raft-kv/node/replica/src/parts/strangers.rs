@@ -28,10 +28,12 @@
 //! | a handshake as a node | members connect to its former address for a while, for the answers |
 //! | a handshake as a client, or HTTP | the same as without a certificate (`security.rs`) |
 
-use raft_core::{Envelope, Message, NodeId};
+use raft_core::{Envelope, MemberId, Message, NodeId, Raft};
 
 use super::LocalNode;
 use super::addresses::Addresses;
+use crate::bootstrap::Formed;
+use crate::convert;
 
 /// After this number of election timeouts without a leader, a node listens to all nodes. Members
 /// that know the leader would have announced it by then.
@@ -66,6 +68,28 @@ pub(crate) fn listens_to(node: NodeId, addresses: &Addresses, local: &LocalNode)
     // Only a later membership can have added a removed node again.
     let was_removed = status.membership.removed().contains(&node);
     is_announced && (!was_removed || learned.at > status.membership_at)
+}
+
+/// Whether to take addresses from a process that this node has not verified, and that may be a
+/// copy. Without that, a node could never find members that were added while it was offline.
+pub(crate) fn accepts_unverified_announcement(
+    from: MemberId,
+    announced: &Formed,
+    local: &LocalNode,
+) -> bool {
+    let known = match local.known_membership() {
+        Some(known) if known.contains(local.me()) => known,
+        // A node that is being added knows no addresses, or only those of old memberships.
+        _ => return local.raft().and_then(Raft::leader).is_none(),
+    };
+
+    // Copies that have formed a cluster of their own announce their new addresses.
+    let moves_known_member = known.members().any(|(member, context)| {
+        announced.current.members().any(|(other, other_context)| {
+            other == member && convert::address(other_context) != convert::address(context)
+        })
+    });
+    local.is_leaderless_for(LEADERLESS_TIMEOUTS) && !known.contains(from) && !moves_known_member
 }
 
 /// Whether to pass a message to the core. Only the question for a vote of a node that may not

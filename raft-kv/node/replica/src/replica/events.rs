@@ -13,25 +13,38 @@ use raft_node_protocol::FileKind;
 use raft_node_protocol::release::Release;
 
 use super::Replica;
-use crate::bootstrap::NodeAddresses;
+use crate::bootstrap::{BootstrapMessage, NodeAddresses};
 use crate::parts::{Outbox, strangers};
 use crate::wire::{FetchRequestId, PeerMessage, PingMessage};
 use crate::{Backend, Exit, Fatal, Notice, convert};
 
 /// An event from a connection of another node. `from` is the node that its handshake named.
+///
+/// A process is *verified* when it has answered at the address of its member. Until then, it may
+/// run on a copy of the member's data directory. See `docs/addresses.md`.
 pub enum PeerEvent {
+    /// A process has connected, and says that it is at `address`.
+    Connected {
+        from: MemberId,
+        address: Option<String>,
+    },
+    /// A message of a process that is not verified.
+    Unverified {
+        from: MemberId,
+        message: PeerMessage,
+    },
+    /// The process is verified. This event comes before its first [`Message`](Self::Message).
+    Verified {
+        from: MemberId,
+        boot: Boot,
+        release: Release,
+    },
+    /// A message of a verified process.
     Message {
         from: MemberId,
         message: PeerMessage,
     },
-    /// The release and the address of a node that has connected.
-    NodeInfo {
-        from: MemberId,
-        boot: Boot,
-        release: Release,
-        address: Option<String>,
-    },
-    /// The connection from the node has ended.
+    /// The connection from a verified process has ended.
     Disconnected { from: MemberId },
 }
 
@@ -296,22 +309,24 @@ impl PeerEvent {
     /// Passes the message to the replica.
     pub fn pass_to<B: Backend, W, R>(self, replica: &mut Replica<B, W, R>) {
         match self {
-            Self::Message { from, message } => replica.receive_message(from, message),
-            Self::NodeInfo {
-                from,
-                boot,
-                release,
-                address: _,
-            } => {
+            Self::Connected { from, address: _ } => {
                 replica.on_node_connected(from);
-                replica.upgrade.on_connected(from, boot);
-                replica.hear_release(from, boot, release);
                 replica.addresses.connect_for_a_while(
                     from.node,
                     &replica.local,
                     &mut replica.actions,
                 );
             }
+            Self::Unverified { from, message } => replica.receive_unverified(from, message),
+            Self::Verified {
+                from,
+                boot,
+                release,
+            } => {
+                replica.upgrade.on_connected(from, boot);
+                replica.hear_release(from, boot, release);
+            }
+            Self::Message { from, message } => replica.receive_message(from, message),
             Self::Disconnected { from } => replica.peer_left(from),
         }
     }
@@ -342,8 +357,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Sets the nodes that answer at another address than the one in the membership. Clients are
-    /// sent to that address.
+    /// Sets the configured addresses that replace those in the membership. Clients are sent there.
     pub fn set_moved(&mut self, moved: NodeAddresses) {
         self.addresses.set_moved(moved);
     }
@@ -390,6 +404,27 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 self.comparisons
                     .receive(from, &report, &self.backend, &mut self.local);
             }
+        }
+    }
+
+    /// Handles a message of a process that may be a copy. It matters only if this node does not know
+    /// the sender's address, and so cannot verify it.
+    fn receive_unverified(&mut self, from: MemberId, message: PeerMessage) {
+        match message {
+            PeerMessage::Bootstrap(BootstrapMessage::Formed(formed))
+                if strangers::accepts_unverified_announcement(from, &formed, &self.local) =>
+            {
+                self.receive_bootstrap(from, BootstrapMessage::Formed(formed));
+            }
+            // A sole voter may have been rolled back to the time before the cluster grew.
+            PeerMessage::Raft(envelope) => {
+                if let Some(core) = self.local.raft_mut()
+                    && core.membership().member(from.node).is_none()
+                {
+                    core.overhear(&envelope);
+                }
+            }
+            _ => {}
         }
     }
 

@@ -133,13 +133,25 @@ pub fn decode_identity(bytes: Bytes) -> Result<DirectoryIdentity, DecodeError> {
     Ok(identity)
 }
 
-/// Encodes the release of a node and its address, for the application's part of the handshake. The
-/// address may be empty: then the node does not say where it is.
+/// What a node says about itself in the application's part of the handshake.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeInfo {
+    pub release: Release,
+    /// Where the node believes that others reach it. It may be empty.
+    pub address: String,
+    /// A random number for each start, which tells a node from a copy of its data directory.
+    /// Releases up to 0.2.0 send none.
+    pub process_id: Option<u64>,
+}
+
+/// Encodes the application's part of a node's handshake.
 #[must_use]
-pub fn encode_node_info(release: &Release, address: &str) -> Bytes {
+pub fn encode_node_info(info: &NodeInfo) -> Bytes {
+    let release = &info.release;
+    let address = info.address.as_str();
     let name = release::clip(&release.name);
 
-    let mut out = Vec::with_capacity(7 + name.len() + address.len());
+    let mut out = Vec::with_capacity(15 + name.len() + address.len());
     out.put_u8(VERSION);
     out.put_u16_le(release.version_max);
     // The length is at most 64.
@@ -153,15 +165,18 @@ pub fn encode_node_info(release: &Release, address: &str) -> Bytes {
     out.put_slice(address.as_bytes());
 
     out.put_u8(release.toolkit_version_max);
+    if let Some(process_id) = info.process_id {
+        out.put_u64_le(process_id);
+    }
     out.into()
 }
 
-/// Decodes the release and the address of the node at the other end of a connection. That node may
-/// run any later release, so every version is accepted, and additional fields are ignored.
+/// Decodes the application's part of a node's handshake. That node may run any later release, so
+/// every version is accepted, and additional fields are ignored.
 ///
 /// # Errors
 /// What is wrong with the bytes.
-pub fn decode_node_info(bytes: Bytes) -> Result<(Release, String), DecodeError> {
+pub fn decode_node_info(bytes: Bytes) -> Result<NodeInfo, DecodeError> {
     let mut reader = Reader::part("node information", bytes);
     reader.u8()?;
 
@@ -184,5 +199,9 @@ pub fn decode_node_info(bytes: Bytes) -> Result<(Release, String), DecodeError> 
     let mut release = Release::new(release::clip(&name), version_max);
     // Release 0.1.0 sends nothing more.
     release.toolkit_version_max = reader.u8().unwrap_or(FormatVersions::FIRST.toolkit);
-    Ok((release, address))
+    Ok(NodeInfo {
+        release,
+        address,
+        process_id: reader.u64().ok(),
+    })
 }

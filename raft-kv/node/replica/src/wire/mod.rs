@@ -37,7 +37,7 @@ pub use inventory::{
     EntryRun, INVENTORY_MAX, Inventory, ListedSnapshot, decode_inventory, encode_inventory,
 };
 pub use metadata::{
-    decode_fallback, decode_identity, decode_metadata, decode_node_info, encode_fallback,
+    NodeInfo, decode_fallback, decode_identity, decode_metadata, decode_node_info, encode_fallback,
     encode_identity, encode_metadata, encode_node_info,
 };
 pub use peer_message::PeerMessage;

@@ -265,18 +265,28 @@ fn the_context_of_a_member_begins_with_its_address() {
 fn the_release_of_a_newer_node_can_be_read() {
     let mut release = Release::new("1.2.0", 513);
     release.toolkit_version_max = 9;
-    let bytes = wire::encode_node_info(&release, "b:2");
-    assert_eq!(hex(&bytes), "01010205312e322e300300623a3209");
+    let info = wire::NodeInfo {
+        release,
+        address: "b:2".to_owned(),
+        process_id: Some(0xa1b2),
+    };
+    let bytes = wire::encode_node_info(&info);
+    assert_eq!(
+        hex(&bytes),
+        "01010205312e322e300300623a3209b2a1000000000000"
+    );
 
-    let of_0_1_0 = wire::decode_node_info(bytes.slice(..bytes.len() - 1));
-    assert_eq!(of_0_1_0.unwrap().0.toolkit_version_max, 1);
+    let of_0_2_0 = wire::decode_node_info(bytes.slice(..bytes.len() - 8)).unwrap();
+    assert_eq!(of_0_2_0.release, info.release);
+    assert_eq!(of_0_2_0.process_id, None);
+    let of_0_1_0 = wire::decode_node_info(bytes.slice(..bytes.len() - 9)).unwrap();
+    assert_eq!(of_0_1_0.release.toolkit_version_max, 1);
 
     let mut later = bytes.to_vec();
     later[0] = 7;
     later.extend_from_slice(b"more");
     for bytes in [bytes, later.into()] {
-        let expected = (release.clone(), "b:2".to_owned());
-        assert_eq!(wire::decode_node_info(bytes), Ok(expected));
+        assert_eq!(wire::decode_node_info(bytes), Ok(info.clone()));
     }
     for cut in [
         "",
@@ -295,8 +305,11 @@ fn the_release_of_a_newer_node_can_be_read() {
         );
     }
     // The name is written to this node's log and to terminals.
-    let loud = Release::new(format!("a\x1b[31m{}", "é".repeat(100)), 1);
-    let (read, _) = wire::decode_node_info(wire::encode_node_info(&loud, "")).unwrap();
+    let loud = wire::encode_node_info(&wire::NodeInfo {
+        release: Release::new(format!("a\x1b[31m{}", "é".repeat(100)), 1),
+        ..info
+    });
+    let read = wire::decode_node_info(loud).unwrap().release;
     assert!(
         read.name.starts_with("a[31m") && read.name.len() <= 64,
         "{read:?}"
@@ -314,7 +327,7 @@ fn an_address_that_no_node_would_send_counts_as_none() {
         bytes.extend(u16::try_from(address.len()).unwrap().to_le_bytes());
         bytes.extend(address);
 
-        let (_, decoded) = wire::decode_node_info(bytes.into()).unwrap();
-        assert_eq!(decoded, "");
+        let decoded = wire::decode_node_info(bytes.into()).unwrap();
+        assert_eq!(decoded.address, "");
     }
 }

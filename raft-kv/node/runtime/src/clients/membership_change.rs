@@ -9,6 +9,7 @@ use raft_node_replica::wire::MemberContext;
 use raft_node_replica::{NotApplied, convert, pause_replacements};
 
 use crate::peers::FoundNode;
+use crate::peers::verification::Process;
 
 /// A change that an operator asks for.
 #[derive(Clone, Debug)]
@@ -73,20 +74,19 @@ type Planned = Result<Option<MembershipChange>, NotApplied>;
 
 impl MemberCommand {
     /// Computes the change from the status of the leader. A member that has been silent for
-    /// `unreachable_after_ticks` does not count as reachable. `is_connected` tells whether the
-    /// leader has a connection to another member.
+    /// `unreachable_after_ticks` does not count as reachable. `process_of` returns the process at
+    /// a member's address, if it is the leader, or the leader is connected to it.
     pub(crate) fn plan(
         &self,
         status: &Status,
         unreachable_after_ticks: u64,
-        is_connected: impl Fn(NodeId) -> bool,
+        process_of: impl Fn(NodeId) -> Option<Process>,
     ) -> Planned {
         let now = &status.membership;
         let answers = |node| answers(status, node, unreachable_after_ticks);
 
         // A member that has just stopped was heard a moment ago, but is no longer connected.
-        let me = status.identity.member.node;
-        let runs = |node| node == me || answers(node) && is_connected(node);
+        let runs = |node| answers(node) && process_of(node).is_some();
 
         match self {
             Self::Add {
@@ -124,7 +124,9 @@ impl MemberCommand {
                 let change = update(now, *id, address)?;
                 // A member that already has this address need not answer there.
                 if let (Some(_), Some(node)) = (&change, node) {
-                    check_found(now, node.clone()?.member, address)?;
+                    let found = node.clone()?;
+                    check_found(now, found.member, address)?;
+                    check_not_copy(&found, process_of(found.member.node), address)?;
                 }
                 Ok(change)
             }
@@ -172,6 +174,26 @@ fn check_found(now: &Membership, found: MemberId, address: &str) -> Result<(), N
             ),
         ),
     }
+}
+
+/// Refuses to give a member's address to a copy while the `original` still runs.
+fn check_not_copy(
+    found: &FoundNode,
+    original: Option<Process>,
+    address: &str,
+) -> Result<(), NotApplied> {
+    if original.is_none_or(|original| original == found.process) {
+        return Ok(());
+    }
+
+    // Refuse it only for now: the original may have just been stopped.
+    let node = found.member.node;
+    not_now(
+        ProblemKind::NeedsForce,
+        &format!(
+            "node {node} still runs at its old address, so the process at {address} is a copy; stop one of them"
+        ),
+    )
 }
 
 /// `keeps` tells whether a member must not be replaced, because it still answers.

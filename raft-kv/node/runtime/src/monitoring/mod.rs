@@ -69,6 +69,8 @@ pub struct NodeState {
     /// Whether a majority has other results than this node.
     pub is_outvoted: bool,
     pub readability: Readability,
+    /// Shortly after the start: a running voter that has not connected to this node.
+    pub voter_yet_to_connect: Option<raft_core::NodeId>,
     /// Whether the node was told to stop.
     pub stopping: bool,
 }

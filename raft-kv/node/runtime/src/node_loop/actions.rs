@@ -4,9 +4,10 @@ use raft_core::{Event, PersistJob};
 use raft_log::OsFiles;
 use raft_log::writer::SubmitError;
 use raft_node_disk::restored_state;
-use raft_node_replica::{Action, Exit, Notice, PeerMessage};
+use raft_node_replica::bootstrap::NodeAddresses;
+use raft_node_replica::{Action, CommittedMembers, Exit, Notice, PeerMessage};
 
-use super::{ActionOf, NodeLoop, log};
+use super::{ActionOf, NodeLoop, Parts, log};
 use crate::clients::requests::ClientRead;
 use crate::service::Service;
 
@@ -25,25 +26,8 @@ impl<S: Service> NodeLoop<S> {
             // If the writer has stopped, the next start compacts the log.
             Action::CompactLog { up_to } => drop(self.parts.threads.writer.compact(up_to.0)),
             Action::RetireSegments => self.parts.threads.writer.retire_segments(),
-            Action::Peers(nodes) => {
-                // First, because the handshakes of the new connections need this list.
-                let replica = &self.parts.replica;
-                let members = replica.member_addresses();
-                self.parts
-                    .handshake
-                    .update(replica.identity(), Some(members));
-                // Only the settings could be wrong, and they were checked at the start.
-                if let Err(error) = self.parts.peers.update(&nodes) {
-                    tracing::error!(%error, "cannot connect to peers");
-                }
-            }
-            Action::Members(members) => {
-                self.checks.note_members(self.parts.replica.ticks());
-                // Clients need the members to find another node if theirs is removed.
-                self.parts.clients.announce_members(members.for_clients());
-                let view = &self.parts.publisher.view;
-                view.send_modify(|view| view.members = members.addresses);
-            }
+            Action::Peers(nodes) => self.set_peers(&nodes),
+            Action::Members(members) => self.on_members_committed(members),
             Action::Written { waiter, at, output } => {
                 waiter.done(self.header(), Ok((at, output)));
             }
@@ -58,6 +42,42 @@ impl<S: Service> NodeLoop<S> {
             Action::Fatal(why) => return Err(Exit::Fatal(why)),
         }
         Ok(())
+    }
+
+    fn set_peers(&mut self, nodes: &NodeAddresses) {
+        let Parts {
+            replica,
+            handshake,
+            peers,
+            ..
+        } = &mut self.parts;
+        // First, because the handshakes of the new connections need this list.
+        handshake.update(replica.identity(), Some(replica.member_addresses()));
+
+        // Only the settings could be wrong, and they were checked at the start.
+        if let Err(error) = peers.update(nodes) {
+            tracing::error!(%error, "cannot connect to peers");
+        }
+        replica.set_moved(peers.moved_nodes().clone());
+    }
+
+    fn on_members_committed(&mut self, mut members: CommittedMembers) {
+        let Parts { replica, peers, .. } = &self.parts;
+        self.checks.note_members(replica.ticks());
+        peers
+            .address_book
+            .on_committed(&members.addresses, &replica.member_addresses());
+
+        for (node, address) in &mut members.addresses {
+            if let Some(moved) = peers.moved_nodes().get(node) {
+                address.clone_from(moved);
+            }
+        }
+
+        // Clients need the members to find another node if theirs is removed.
+        self.parts.clients.announce_members(members.for_clients());
+        let view = &self.parts.publisher.view;
+        view.send_modify(|view| view.members = members.addresses);
     }
 
     fn persist(&mut self, job: PersistJob) -> Result<(), Exit> {

@@ -68,6 +68,9 @@ impl<S: Service> NodeLoop<S> {
         } = threads;
 
         let ends_by = self.ends_by.unwrap_or_else(|| Instant::now() + CLOSE_MAX);
+        drop(self.parts.peers);
+        let _ = timeout_at(ends_by, self.parts.address_writer).await;
+
         let left = ends_by.saturating_duration_since(Instant::now());
         let exit = close_within(left, move || writer.close()).await;
 

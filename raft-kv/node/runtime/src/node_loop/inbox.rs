@@ -25,16 +25,6 @@ pub(crate) struct QueuedPeerEvent {
     pub _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl QueuedPeerEvent {
-    /// An event that occurs once for each connection, and so needs no permit.
-    pub(crate) fn small(event: PeerEvent) -> Self {
-        Self {
-            event,
-            _permit: None,
-        }
-    }
-}
-
 /// An event from the process of the node.
 #[allow(
     clippy::large_enum_variant,

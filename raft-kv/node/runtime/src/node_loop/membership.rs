@@ -27,7 +27,13 @@ impl<S: Service> NodeLoop<S> {
     /// Returns the proposal to wait for, or the outcome if nothing was proposed.
     fn propose_change(&mut self, change: &MemberCommand) -> Result<ProposalId, ChangeOutcome> {
         let unreachable_after_ticks = self.parts.clients.unreachable_after_ticks;
-        let is_connected = |node| self.parts.peers.found(node).is_some();
+        let me = self.parts.replica.identity().member.node;
+        let process_of = |node| {
+            if node == me {
+                return Some(self.parts.handshake.process());
+            }
+            Some(self.parts.peers.found(node)?.process)
+        };
         let replica = &mut self.parts.replica;
         if let MemberCommand::Add { node, .. } = change {
             // The cluster must not raise its version beyond that of the new member.
@@ -47,7 +53,7 @@ impl<S: Service> NodeLoop<S> {
             return Err(ChangeOutcome::InProgress);
         }
 
-        let planned = change.plan(&status, unreachable_after_ticks, is_connected);
+        let planned = change.plan(&status, unreachable_after_ticks, process_of);
         let Some(change) = planned.map_err(ChangeOutcome::NotMade)? else {
             return Err(ChangeOutcome::Done {
                 changed: false,

@@ -13,6 +13,7 @@ mod counts;
 mod damage;
 mod failures;
 mod health;
+mod inbound_peers;
 pub(crate) mod inbox;
 mod load;
 mod log;
@@ -39,7 +40,7 @@ use raft_node_replica::{
     Action, DiskEvent, Exit, FoundDamage, PeerEvent, PeerMessage, WithSessions, WriteFailure,
 };
 use tokio::sync::oneshot;
-use tokio::task::yield_now;
+use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, sleep_until};
 
 use crate::clients::Clients;
@@ -61,6 +62,7 @@ use counts::Counts;
 use damage::DamagedFiles;
 use failures::Failures;
 use health::Health;
+use inbound_peers::InboundPeers;
 use inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
 use load::Load;
 use problems::Problems;
@@ -85,6 +87,8 @@ pub(crate) struct Parts<S: Service> {
     pub(crate) arrivals: InboxReceivers<S>,
     pub(crate) clients: Arc<Clients<S>>,
     pub(crate) peers: Peers,
+    /// The task that writes the file `addresses`. It ends after `peers` was dropped.
+    pub(crate) address_writer: JoinHandle<()>,
     pub(crate) handshake: Arc<HandshakePolicy>,
     pub(crate) files: WatchedFiles,
     pub(crate) reader: Reader<WatchedFiles>,
@@ -130,6 +134,7 @@ pub(crate) struct NodeLoop<S: Service> {
     damage: DamagedFiles,
     watchdog: Watchdog,
     health: Health,
+    inbound_peers: InboundPeers,
     counts: Counts,
     load: Load,
     /// As of the last sample.
@@ -164,6 +169,7 @@ impl<S: Service> NodeLoop<S> {
             failures: Failures::default(),
             watchdog: Watchdog::default(),
             health: Health::default(),
+            inbound_peers: InboundPeers::default(),
             counts: Counts::default(),
             load: Load::default(),
             state_size: StateSize::default(),
@@ -386,16 +392,7 @@ impl<S: Service> NodeLoop<S> {
                 self.health.hear(envelope);
                 self.counts.heard(envelope);
             }
-            // Neither a node that uses the id of another member nor a removed one may choose what
-            // this node connects to.
-            PeerEvent::NodeInfo {
-                from,
-                address: Some(address),
-                ..
-            } if !self.is_impostor(*from) && !self.parts.replica.is_former_member(from.node) => {
-                self.parts.peers.announced(from.node, address.clone());
-            }
-            _ => {}
+            event => self.track_inbound_peer(event),
         }
 
         message.pass_to(&mut self.parts.replica);

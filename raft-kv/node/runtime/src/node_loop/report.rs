@@ -1,6 +1,6 @@
 //! What a node reports about itself: its status, its metrics, and problems with other nodes.
 
-use raft_core::{Index, MemberId, Raft, RoleName, Term};
+use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use raft_node_protocol::{NodeStatus, Problem, ProblemKind, Readability, Reply, days_until};
 use raft_node_replica::ticks::tick_times;
 use raft_node_replica::unstarted::{UNSTARTED, started_members};
@@ -59,7 +59,7 @@ impl<S: Service> NodeLoop<S> {
 
         let wait = self.parts.processor.wait();
         self.parts.replica.set_processor_wait(wait);
-        self.parts.replica.set_moved(self.parts.peers.moved_nodes());
+        self.poll_inbound_peers();
         for node in self.parts.peers.connected_without_cluster() {
             let replica = &mut self.parts.replica;
             replica.on_node_without_cluster(node.member, node.boot, node.release);
@@ -89,6 +89,8 @@ impl<S: Service> NodeLoop<S> {
             self.parts
                 .replica
                 .set_connected(self.parts.peers.connected().collect());
+
+            self.parts.peers.save_resolved_names();
 
             let clients = &self.parts.clients;
             let size = self
@@ -204,6 +206,13 @@ impl<S: Service> NodeLoop<S> {
         node.disk_bytes = disk_bytes;
         self.parts.service.add_status(&mut node, backend, viewer);
 
+        // Clients dial these addresses. If this node is a copy, the membership has the originals.
+        for member in &mut node.members {
+            if let Some(address) = self.parts.peers.moved_nodes().get(&NodeId(member.id)) {
+                member.address.clone_from(address);
+            }
+        }
+
         for problem in node.problems.iter_mut().chain(&mut node.replacements) {
             problem.advice = self.parts.advisor.advice(&problem.kind);
         }
@@ -240,6 +249,7 @@ impl<S: Service> NodeLoop<S> {
             is_blocked: replica.backend().status().is_blocked,
             is_outvoted: replica.divergence().is_some_and(|it| it.is_outvoted),
             readability: replica.readability(),
+            voter_yet_to_connect: self.voter_yet_to_connect(),
             stopping: self.is_stopping,
         }
     }
@@ -348,6 +358,7 @@ impl<S: Service> NodeLoop<S> {
                 "no other member answers; if they have moved, start node {me} with their new addresses"
             )));
         }
+        problems.extend(self.unverified_processes());
         problems.extend(self.quorum_wiped());
         problems.extend(self.survey_wait());
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
@@ -401,13 +412,6 @@ impl<S: Service> NodeLoop<S> {
             "this node has restarted, and waits for {}, in case its own disk has lost writes",
             nodes.join(" and ")
         )))
-    }
-
-    /// Whether the membership has another incarnation of this node.
-    pub(super) fn is_impostor(&self, from: MemberId) -> bool {
-        let raft = self.parts.replica.raft();
-        let known = raft.and_then(|raft| raft.membership().member(from.node));
-        known.is_some_and(|member| member.incarnation != from.incarnation)
     }
 
     /// Why the cluster that this node waits for may never be formed, if there is a sign of that.

@@ -2,16 +2,17 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raft_core::Boot;
 use raft_net_tcp::{CloseReason, Frame, HEADER_BYTES, Link, Refusal};
 use raft_node_protocol::wire::DecodeError;
 use raft_node_replica::{PeerEvent, PeerMessage, convert};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tracing::warn;
 
+use super::verification::{Process, UnverifiedConnection, VerifiedPeers};
 use crate::config::check_address;
 use crate::node_loop::inbox::QueuedPeerEvent;
 
@@ -19,66 +20,117 @@ use crate::node_loop::inbox::QueuedPeerEvent;
 /// is not read.
 const PEER_BYTES_MAX: u32 = 16 << 20;
 
-/// Passes the messages of a peer to the node loop until the connection ends or a message cannot be
-/// decoded.
+/// Passes the messages of a peer to the node loop until the connection ends, a message cannot be
+/// decoded, or another process answers at the peer's address.
 pub(crate) async fn serve_peer(
-    mut link: Link,
-    peers: mpsc::Sender<QueuedPeerEvent>,
-    received: &AtomicU64,
+    link: Link,
+    verified: &VerifiedPeers,
+    events: mpsc::Sender<QueuedPeerEvent>,
+    received_bytes: &AtomicU64,
 ) {
-    // First, because the replica has to know the release before it hears anything else of this
-    // boot.
-    let event = node_info(&link.hello, link.remote);
-    if peers.send(QueuedPeerEvent::small(event)).await.is_err() {
-        return;
-    }
-
-    let Some(reason) = forward_frames(&mut link, &peers, received).await else {
-        return;
+    let process = Process::of(&link.hello);
+    let mut incoming = Incoming {
+        link,
+        events,
+        received_bytes,
+        capacity: Arc::new(Semaphore::new(PEER_BYTES_MAX as usize)),
     };
 
-    if let Some(event) = disconnected_event(&link.hello.identity, &reason) {
-        // This fails only if the node has stopped.
-        let _ = peers.send(QueuedPeerEvent::small(event)).await;
+    if incoming
+        .hold_until(verified.until_verified(process))
+        .await
+        .is_some()
+    {
+        tokio::select! {
+            biased;
+            () = verified.until_superseded(process) => {}
+            _ = incoming.forward() => {}
+        }
     }
 }
 
-/// Passes frames on until the connection ends. Returns the reason, or none if this side ended it.
-async fn forward_frames(
-    link: &mut Link,
-    peers: &mpsc::Sender<QueuedPeerEvent>,
-    received: &AtomicU64,
-) -> Option<CloseReason> {
-    // Limits the memory of messages that wait. When it is full, nothing is read, and TCP slows the
-    // peer down.
-    let capacity = Arc::new(Semaphore::new(PEER_BYTES_MAX as usize));
+/// A connection from a peer. Its methods return `None` when the connection or the node has ended.
+struct Incoming<'a> {
+    link: Link,
+    events: mpsc::Sender<QueuedPeerEvent>,
+    received_bytes: &'a AtomicU64,
+    /// Limits the memory of messages that wait. When it is used up, nothing is read, and TCP slows
+    /// the peer down.
+    capacity: Arc<Semaphore>,
+}
 
-    loop {
-        let frames = match link.receiver.recv_many().await {
-            Ok(frames) => frames,
-            Err(reason) => return Some(reason),
-        };
-        let bytes = frames.iter().map(|frame| HEADER_BYTES + frame.body.len());
-        received.fetch_add(bytes.sum::<usize>() as u64, Ordering::Relaxed);
+impl Incoming<'_> {
+    /// Holds the messages back until the process is verified, and then delivers them.
+    async fn hold_until(&mut self, verified: impl Future<Output = ()>) -> Option<()> {
+        self.send(connected_event(&self.link.hello, self.link.remote), 0)
+            .await?;
 
-        for frame in frames {
-            let permit = reserve(&capacity, frame.body.len()).await;
-            match decode_frame(&link.hello.identity, frame) {
-                Ok(event) => {
-                    let queued = QueuedPeerEvent {
-                        event,
-                        _permit: permit,
-                    };
-                    peers.send(queued).await.ok()?;
-                }
-                Err(error) => {
-                    // Returning closes the connection. The peer connects again, with a longer
-                    // back-off each time.
-                    warn!(who = %link.hello.identity, remote = %link.remote, %error, "cannot decode a frame from a peer");
-                    return None;
-                }
+        let mut unverified = UnverifiedConnection::new(self.link.hello.clone());
+        let mut verified = pin!(verified);
+        loop {
+            let frames = tokio::select! {
+                biased;
+                () = &mut verified => break,
+                frames = self.receive() => frames.ok()?,
+            };
+            for frame in frames {
+                let bytes = frame.body.len();
+                let event = self.log_if_malformed(unverified.hold(frame))?;
+                self.send(event, bytes).await?;
             }
         }
+
+        for event in unverified.into_events() {
+            self.send(event, 0).await?;
+        }
+        Some(())
+    }
+
+    /// Delivers the messages of a verified process, and then the end of its connection.
+    async fn forward(&mut self) -> Option<()> {
+        let identity = self.link.hello.identity;
+        let from = convert::member_from_net(&identity);
+        loop {
+            let frames = match self.receive().await {
+                Ok(frames) => frames,
+                Err(reason) => return self.send(disconnected_event(&identity, &reason)?, 0).await,
+            };
+            for frame in frames {
+                let bytes = frame.body.len();
+                let message = self.log_if_malformed(decode_frame(&identity, frame))?;
+                self.send(PeerEvent::Message { from, message }, bytes)
+                    .await?;
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Result<Vec<Frame>, CloseReason> {
+        let frames = self.link.receiver.recv_many().await?;
+        let bytes: usize = frames
+            .iter()
+            .map(|frame| HEADER_BYTES + frame.body.len())
+            .sum();
+        self.received_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+        Ok(frames)
+    }
+
+    /// Queues an event for the node loop, as soon as there is capacity for its `bytes`.
+    async fn send(&self, event: PeerEvent, bytes: usize) -> Option<()> {
+        let _permit = reserve(&self.capacity, bytes).await;
+        self.events
+            .send(QueuedPeerEvent { event, _permit })
+            .await
+            .ok()
+    }
+
+    /// A malformed frame ends the connection. The peer connects again, with a growing backoff.
+    fn log_if_malformed<T>(&self, decoded: Result<T, DecodeError>) -> Option<T> {
+        if let Err(error) = &decoded {
+            let Link { hello, remote, .. } = &self.link;
+            warn!(who = %hello.identity, %remote, %error, "cannot decode a frame from a peer");
+        }
+        decoded.ok()
     }
 }
 
@@ -88,19 +140,17 @@ async fn reserve(capacity: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemapho
     capacity.clone().acquire_many_owned(bytes).await.ok()
 }
 
-/// The release and the address that a peer's handshake contains.
-fn node_info(hello: &raft_net_tcp::Hello, remote: SocketAddr) -> PeerEvent {
-    let (release, address) = convert::node_info(hello);
+/// The event for a new connection, with the address that the peer reports for itself.
+fn connected_event(hello: &raft_net_tcp::Hello, remote: SocketAddr) -> PeerEvent {
+    let address = convert::node_info(hello).address;
     let address = if remote == raft_net_tcp::Tunnel::NO_ADDRESS {
         check_address(&address, false).is_ok().then_some(address)
     } else {
         peer_address(address, remote.ip())
     };
 
-    PeerEvent::NodeInfo {
+    PeerEvent::Connected {
         from: convert::member_from_net(&hello.identity),
-        boot: Boot(hello.identity.boot),
-        release,
         address,
     }
 }
@@ -112,7 +162,7 @@ fn peer_address(address: String, remote: IpAddr) -> Option<String> {
         Ok(all) if all.ip().is_unspecified() => {
             Some(SocketAddr::new(remote.to_canonical(), all.port()).to_string())
         }
-        // The text comes from the network, and this node will connect to it.
+        // The text comes from the network, and goes into the log.
         _ => check_address(&address, true).is_ok().then_some(address),
     }
 }
@@ -145,7 +195,7 @@ pub fn disconnected_event(
 pub fn decode_frame(
     named: &raft_net_tcp::ProcessIdentity,
     frame: Frame,
-) -> Result<PeerEvent, DecodeError> {
+) -> Result<PeerMessage, DecodeError> {
     let from = convert::member_from_net(named);
     let message = PeerMessage::decode(frame.kind, frame.body)?;
 
@@ -160,7 +210,7 @@ pub fn decode_frame(
         });
     }
 
-    Ok(PeerEvent::Message { from, message })
+    Ok(message)
 }
 
 #[cfg(test)]

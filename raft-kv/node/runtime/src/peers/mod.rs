@@ -1,8 +1,10 @@
 //! Connections to the other nodes. Each carries messages in one direction only. This node opens
 //! those for its own messages, and opens them again when they end.
 
+pub(crate) mod address_book;
 pub(crate) mod incoming;
 pub(crate) mod routes;
+pub(crate) mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,17 +13,20 @@ use std::sync::Arc;
 
 use raft_core::{Boot, Incarnation, MemberId, NodeId};
 use raft_net_tcp::{
-    CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, Refusal, Role, Transport,
+    CloseReason, ConnectError, Dial, Overflow, Peer, PeerError, PeerInfo, PeerStatus, Refusal,
+    Role, Transport,
 };
-use raft_node_machine::wire::MEMBERS_MAX;
 use raft_node_protocol::release::{ProtocolVersion, Release};
 use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::{PeerMessage, convert};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tracing::trace;
 
+use self::address_book::AddressBook;
 use self::routes::{Destination, Routes};
+use self::verification::Process;
 use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 
 /// More failures of the connection for bulk data are a problem of their own. Fewer may be from an
@@ -59,6 +64,7 @@ impl Dialer {
 pub(crate) struct FoundNode {
     pub(crate) member: MemberId,
     pub(crate) boot: Boot,
+    pub(crate) process: Process,
     pub(crate) release: Release,
     /// Whether its data directory belongs to a cluster already.
     pub(crate) has_cluster: bool,
@@ -67,11 +73,11 @@ pub(crate) struct FoundNode {
 impl FoundNode {
     /// The node that has sent this handshake.
     pub(crate) fn of(hello: &raft_net_tcp::Hello) -> Self {
-        let (release, _) = convert::node_info(hello);
         Self {
             member: convert::member_from_net(&hello.identity),
             boot: Boot(hello.identity.boot),
-            release,
+            process: Process::of(hello),
+            release: convert::node_info(hello).release,
             has_cluster: hello.identity.has_cluster(),
         }
     }
@@ -87,10 +93,9 @@ pub(crate) struct Peers {
     peers: BTreeMap<NodeId, Peer>,
     /// Addresses in the membership.
     addresses: NodeAddresses,
-    /// Addresses that the nodes announced themselves.
-    announced: NodeAddresses,
-    /// Addresses in `--cluster`.
-    listed: NodeAddresses,
+    /// The addresses in the setting `cluster` that replace those in the membership.
+    moved: NodeAddresses,
+    pub(crate) address_book: AddressBook,
     /// On the leader: the members that are not bound to a data directory yet.
     unstarted: BTreeSet<NodeId>,
     /// Totals of the connections that this node has closed.
@@ -119,7 +124,7 @@ impl Peers {
     pub(crate) fn new(
         me: NodeId,
         dialer: Dialer,
-        listed: NodeAddresses,
+        address_book: AddressBook,
         seed: u64,
         readmits: bool,
     ) -> Self {
@@ -130,8 +135,8 @@ impl Peers {
             readmits,
             peers: BTreeMap::new(),
             addresses: NodeAddresses::new(),
-            announced: NodeAddresses::new(),
-            listed,
+            moved: NodeAddresses::new(),
+            address_book,
             unstarted: BTreeSet::new(),
             closed: BTreeMap::new(),
             seen: BTreeMap::new(),
@@ -145,23 +150,27 @@ impl Peers {
         nodes: &NodeAddresses,
     ) -> Result<(), raft_net_tcp::NetworkConfigError> {
         self.peers.retain(|node, _| nodes.contains_key(node));
-        self.announced.retain(|node, _| nodes.contains_key(node));
+        self.dialer
+            .handshake
+            .verified()
+            .retain(|node| nodes.contains_key(node));
         self.addresses = nodes.clone();
+        self.moved = self.address_book.replacements(nodes);
 
         for &node in nodes.keys().filter(|node| **node != self.me) {
-            if !self.peers.contains_key(&node) {
-                let peer = self.dial(node)?;
-                self.peers.insert(node, peer);
+            let address = self.address(node).expect("each node has an address");
+            if let Some(peer) = self.peers.get(&node) {
+                peer.set_address(address);
+            } else {
+                self.peers.insert(node, self.dial(node, address)?);
             }
-            // Also for a known node, because its address may have changed.
-            self.update_addresses(node);
         }
 
         let destination = |(node, address): (&NodeId, &String)| match self.peers.get(node) {
             Some(peer) => (address.clone(), Destination::Peer(*node, peer.status())),
             None => (address.clone(), Destination::Here),
         };
-        let members = nodes.iter().map(destination).collect();
+        let members = nodes.iter().chain(&self.moved).map(destination).collect();
         self.dialer.routes.set_members(members);
         Ok(())
     }
@@ -177,7 +186,6 @@ impl Peers {
         }
 
         for node in nodes.difference(&self.unstarted) {
-            self.announced.remove(node);
             if let Some(peer) = self.peers.remove(node) {
                 self.closed.entry(*node).or_default().add(&peer);
             }
@@ -187,52 +195,51 @@ impl Peers {
         self.update(&self.addresses.clone())
     }
 
-    /// Remembers an address that a node has announced.
-    pub(crate) fn announced(&mut self, node: NodeId, address: String) {
-        // A node that waits to join accepts connections from any node, so limit the number of
-        // addresses.
-        let fits = self.announced.len() < MEMBERS_MAX || self.announced.contains_key(&node);
-        if fits && self.announced.get(&node) != Some(&address) {
-            self.announced.insert(node, address);
-            self.update_addresses(node);
-        }
+    /// The one address at which this node dials a peer.
+    pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
+        let address = self.moved.get(&node).or(self.addresses.get(&node))?;
+        Some(self.dialer.routes.override_of(node).unwrap_or(address))
     }
 
-    /// Updates the addresses that the connections to a node try.
-    ///
-    /// An address is only a hint, because the handshake proves the identity. So a wrong address in
-    /// the membership disconnects no node that can be reached at another one. But an
-    /// unstarted member has no identity yet: only its address tells it from a removed node.
-    fn update_addresses(&self, node: NodeId) {
-        let (Some(first), Some(peer)) = (self.address(node), self.peers.get(&node)) else {
+    /// The addresses in the setting `cluster` that replace those in the membership.
+    pub(crate) fn moved_nodes(&self) -> &NodeAddresses {
+        &self.moved
+    }
+
+    /// Saves where the host names of the peers lead, for a restart while DNS is down.
+    pub(crate) fn save_resolved_names(&self) {
+        if !self.dialer.transport.uses_tcp() {
             return;
-        };
-
-        let mut others: Vec<String> = Vec::new();
-        // An override is used alone, so that no connection bypasses the proxy of a test.
-        if self.dialer.routes.override_of(node).is_none() && !self.unstarted.contains(&node) {
-            // An address that works is kept, even if no list contains it.
-            let connected = peer.status().borrow().connected.clone();
-            let answers_at = connected.map(|to| to.address.clone());
-            let known = [self.announced.get(&node), self.listed.get(&node)];
-            for address in known.into_iter().flatten().cloned().chain(answers_at) {
-                if address != first && !others.contains(&address) {
-                    others.push(address);
-                }
-            }
         }
 
-        peer.set_addresses(first, others);
+        let names = self.peers.iter().filter_map(|(node, peer)| {
+            let name = self
+                .address(*node)
+                .filter(|address| !is_ip_address(address))?;
+            let connected = peer.status().borrow().connected.clone();
+            Some((
+                name,
+                connected
+                    .filter(|to| to.address == name)
+                    .map(|to| to.remote),
+            ))
+        });
+        self.address_book.set_resolved(names);
     }
 
-    /// The address to try first.
-    fn address(&self, node: NodeId) -> Option<&str> {
-        let in_membership = self.addresses.get(&node).map(String::as_str);
-        self.dialer.routes.override_of(node).or(in_membership)
+    /// Uses the saved answer for a peer's host name, if the peer has connected and reports that it
+    /// is still there. Without that sign, a copy of this node would dial the original cluster.
+    pub(crate) fn restore_resolved_name(&self, node: NodeId, reported_address: &str) {
+        if let Some(peer) = self.peers.get(&node)
+            && let Some(name) = self.address(node)
+            && let Some(resolved) = self.address_book.resolved(name)
+            && reported_address.parse() == Ok(resolved)
+        {
+            peer.seed_name_cache(resolved);
+        }
     }
 
-    fn dial(&self, node: NodeId) -> Result<Peer, raft_net_tcp::NetworkConfigError> {
-        let address = self.address(node).unwrap_or_default();
+    fn dial(&self, node: NodeId, address: &str) -> Result<Peer, raft_net_tcp::NetworkConfigError> {
         let dial = self
             .dialer
             .dial(Role::Peer)
@@ -242,6 +249,7 @@ impl Peers {
         let peer = Peer::spawn(address, dial, Overflow::DropOldest, self.seed ^ node.0)?;
         // Any node may become the leader, and then sends appends at once.
         peer.open_bulk();
+        tokio::spawn(record_answers(peer.status(), self.dialer.handshake.clone()));
         Ok(peer)
     }
 
@@ -287,17 +295,6 @@ impl Peers {
             Some(status.connected.as_ref()?.address.clone())
         });
         addresses.collect()
-    }
-
-    /// Nodes that answer at another address than that in the membership, with this address.
-    pub(crate) fn moved_nodes(&self) -> NodeAddresses {
-        let moved = self.peers.iter().filter_map(|(&node, peer)| {
-            let status = peer.status();
-            let status = status.borrow();
-            let at = &status.connected.as_ref()?.address;
-            (self.address(node) != Some(at)).then(|| (node, at.clone()))
-        });
-        moved.collect()
     }
 
     /// Nodes that have connected since the last call and belong to no cluster. Each connection
@@ -361,26 +358,11 @@ impl Peers {
         problems
     }
 
-    /// Describes a member that answers at another address than that in the membership.
+    /// Describes a member that answers at a configured address, which the membership lacks.
     fn describe_moved(&self, node: NodeId, peer: &Peer) -> Option<Problem> {
-        let status = peer.status();
-        let status = status.borrow();
-        let at = status.connected.as_ref()?.address.as_str();
-        let address = self.address(node)?;
-
-        if at == address {
-            return None;
-        }
-
-        // Name servers cache the old address of a restarted pod. Its new one is temporary too, so
-        // it must not replace the name.
-        let is_ip = |address: &str| address.parse::<SocketAddr>().is_ok();
-        let is_in_dns = !is_ip(address) && !address.starts_with("localhost:");
-        if is_ip(at) && is_in_dns {
-            return Some(Problem::other(format!(
-                "node {node} answers at {at}, but {address} does not resolve to that yet; check the name if this lasts"
-            )));
-        }
+        connected_identity(peer)?;
+        let at = self.moved.get(&node)?;
+        let address = self.addresses.get(&node)?;
 
         let kind = ProblemKind::MemberMoved {
             node: node.0,
@@ -408,9 +390,10 @@ impl Peers {
         Some(FoundNode::of(&status.connected.as_ref()?.hello))
     }
 
-    /// Like [`found`](Self::found), but only if the connection leads to this address, or to its
-    /// override.
+    /// Like [`found`](Self::found), but only if the connection leads to this address, or to the
+    /// configured address that replaces it.
     pub(crate) fn found_at(&self, node: NodeId, address: &str) -> Option<FoundNode> {
+        let address = self.moved.get(&node).map_or(address, String::as_str);
         let address = self.dialer.routes.override_of(node).unwrap_or(address);
         let status = self.peers.get(&node)?.status();
         let status = status.borrow();
@@ -490,6 +473,25 @@ impl Peers {
             ))
         }
     }
+}
+
+/// Verifies each process that answers the connection to a peer, until the peer is dropped.
+async fn record_answers(mut status: watch::Receiver<PeerStatus>, policy: Arc<HandshakePolicy>) {
+    let mut recorded = 0;
+    while let Ok(status) = status
+        .wait_for(|status| status.connections > recorded)
+        .await
+    {
+        recorded = status.connections;
+        if let Some(answer) = &status.last_connected {
+            policy.verified().record(&answer.hello);
+        }
+    }
+}
+
+/// Whether an address has an IP address instead of a host name.
+pub(crate) fn is_ip_address(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_ok()
 }
 
 /// Why there is no connection to a peer. Leaves out the address, which the status shows already.

@@ -33,7 +33,7 @@ pub(crate) struct Routes {
     transport: Arc<dyn Transport>,
     /// See [`NodeConfig::dial_override`](crate::NodeConfig::dial_override).
     overrides: BTreeMap<u64, String>,
-    /// By the addresses in the membership.
+    /// By the addresses in the membership, and by those that replace them.
     members: Mutex<BTreeMap<String, Destination>>,
 }
 

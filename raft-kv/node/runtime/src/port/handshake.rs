@@ -14,8 +14,9 @@ use raft_node_protocol::release::{ProtocolVersion, Release};
 use raft_node_protocol::wire;
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::convert;
-use raft_node_replica::wire::encode_node_info;
+use raft_node_replica::wire::{NodeInfo, encode_node_info};
 
+use crate::peers::verification::{Process, VerifiedPeers};
 use crate::retirement;
 
 /// Refusal code: the node is not a member.
@@ -36,6 +37,9 @@ const OTHER_FIRST_REVISION: u16 = 5;
 /// Refusal code: the refusing node belongs to a cluster that has retired the other node's cluster.
 pub(crate) const RETIRED: u16 = 6;
 
+/// Refusal code: another process answers at the address of this member.
+const NOT_AT_MEMBER_ADDRESS: u16 = 7;
+
 /// What a node says instead of a denial, until it has caught up after its start.
 pub const MAY_LACK_USERS: &str = "this node has not caught up yet, and may not know your user, token or permissions; try again soon";
 
@@ -51,6 +55,8 @@ pub type Admits = Box<dyn Fn(&Caller) -> bool + Send + Sync>;
 pub struct HandshakePolicy {
     /// The release that this node runs.
     release: Release,
+    process_id: u64,
+    verified: VerifiedPeers,
     admits: Admits,
     may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether this node has started with a restored store that had no cluster yet.
@@ -69,7 +75,8 @@ struct PolicyState {
 }
 
 impl HandshakePolicy {
-    pub fn new(identity: Identity, release: Release) -> Self {
+    /// Creates the policy of a node. `process_id` must be different for each start.
+    pub fn new(identity: Identity, release: Release, process_id: u64) -> Self {
         let state = PolicyState {
             identity,
             address: String::new(),
@@ -77,6 +84,8 @@ impl HandshakePolicy {
         };
         Self {
             release,
+            process_id,
+            verified: VerifiedPeers::default(),
             admits: Box::new(|_| false),
             may_lack_users: Box::new(|| false),
             has_restored_store: false,
@@ -139,9 +148,24 @@ impl HandshakePolicy {
     pub fn local(&self) -> Local {
         let state = self.state();
         Local {
-            application: encode_node_info(&self.release, &state.address),
+            application: encode_node_info(&NodeInfo {
+                release: self.release.clone(),
+                address: state.address.clone(),
+                process_id: Some(self.process_id),
+            }),
             ..Local::new(wire::PROTOCOL, convert::identity_to_net(state.identity))
         }
+    }
+
+    /// The process of this node.
+    pub(crate) fn process(&self) -> Process {
+        let identity = self.state().identity;
+        Process::new(identity.member, identity.boot, Some(self.process_id))
+    }
+
+    /// The processes that speak for the other members.
+    pub fn verified(&self) -> &VerifiedPeers {
+        &self.verified
     }
 
     /// Sets the address that later handshakes contain.
@@ -282,6 +306,21 @@ impl Policy for SharedHandshakePolicy {
         Ok(())
     }
 
+    fn admit_duplicate(&self, remote: &Hello, connected: &Hello) -> Result<(), Refusal> {
+        let verified = &self.0.verified;
+        if verified.contains(remote) || !verified.contains(connected) {
+            return Ok(());
+        }
+
+        let node = remote.identity.node;
+        Err(Refusal::Application {
+            code: NOT_AT_MEMBER_ADDRESS,
+            message: format!(
+                "another process already runs as node {node}, at that member's address; if the rejected process is a copy or has a wrong id, stop it"
+            ),
+        })
+    }
+
     fn knows(&self, remote: &Hello) -> bool {
         let node = NodeId(remote.identity.node);
         self.0.state().members.contains_key(&node)
@@ -316,7 +355,7 @@ mod tests {
 
     /// The policy of node 1. The members are nodes 1 and 2.
     fn handshake(cluster: ClusterId) -> SharedHandshakePolicy {
-        let handshake = HandshakePolicy::new(identity(cluster, 1, 1), Release::default());
+        let handshake = HandshakePolicy::new(identity(cluster, 1, 1), Release::default(), 1);
         let members = [1, 2].map(|node| (NodeId(node), format!("host{node}:1")));
         handshake.update(identity(cluster, 1, 1), Some(members.into()));
         SharedHandshakePolicy(std::sync::Arc::new(handshake))
@@ -342,7 +381,7 @@ mod tests {
     fn without_a_certificate_a_client_needs_a_valid_token() {
         let valid = Token::generate("web").unwrap();
         let known = valid.hash();
-        let policy = HandshakePolicy::new(identity(OURS, 1, 1), Release::default());
+        let policy = HandshakePolicy::new(identity(OURS, 1, 1), Release::default(), 1);
         let policy = policy.with_clients(Box::new(move |caller| caller.token == Some(known)));
         let policy = SharedHandshakePolicy(std::sync::Arc::new(policy));
         let admits = |application| {
@@ -388,7 +427,7 @@ mod tests {
         assert_eq!(admits(&handshake, identity(OURS, 2, 1)), Ok(()));
         assert!(admits(&handshake, identity(OURS, 9, 1)).is_err());
         // A node that waits to join knows no members, so it accepts all nodes.
-        let joins = HandshakePolicy::new(identity(ClusterId::UNKNOWN, 4, 1), Release::default());
+        let joins = HandshakePolicy::new(identity(ClusterId::UNKNOWN, 4, 1), Release::default(), 1);
         let joins = SharedHandshakePolicy(std::sync::Arc::new(joins));
         assert_eq!(admits(&joins, identity(OURS, 9, 1)), Ok(()));
     }
@@ -408,6 +447,28 @@ mod tests {
         let other = admits(&handshake, identity(ClusterId([2; 16]), 2, 1));
         assert!(matches!(other, Err(Refusal::WrongCluster { .. })));
         assert!(admits(&handshake, identity(OURS, 1, 1)).is_err());
+    }
+
+    #[test]
+    fn only_a_verified_process_displaces_the_connection_of_a_verified_process() {
+        let policy = handshake(OURS);
+        let start = |boot, process_id| {
+            let node = identity(OURS, 2, boot);
+            let local = HandshakePolicy::new(node, Release::default(), process_id).local();
+            hello(Role::Peer, node, local.application)
+        };
+        let original = start(5, 100);
+        policy.0.verified().record(&original);
+        assert_eq!(policy.admit_duplicate(&original, &original), Ok(()));
+
+        for copy in [start(4, 101), start(5, 102), start(6, 103)] {
+            assert!(policy.admit_duplicate(&copy, &original).is_err());
+            assert_eq!(policy.admit_duplicate(&original, &copy), Ok(()));
+        }
+
+        let rolled_back = start(2, 104);
+        policy.0.verified().record(&rolled_back);
+        assert_eq!(policy.admit_duplicate(&rolled_back, &original), Ok(()));
     }
 
     #[test]

@@ -25,6 +25,7 @@ use crate::peers::incoming::serve_peer;
 use crate::retirement::RetirementNotice;
 use crate::service::Service;
 use crate::threads::runtime::RuntimeThread;
+use handshake::HandshakePolicy;
 use security::NodeSecurity;
 
 /// The open port of a node.
@@ -48,6 +49,7 @@ impl Port {
         http_ended: Option<oneshot::Receiver<Infallible>>,
         handshakes: Option<Arc<RuntimeThread>>,
         security: Arc<NodeSecurity>,
+        policy: Arc<HandshakePolicy>,
         inbox: &Inbox<S>,
         clients: &Arc<Clients<S>>,
     ) -> Self {
@@ -59,6 +61,7 @@ impl Port {
             listener,
             stop,
             security.clone(),
+            policy,
             inbox.clone(),
             clients.clone(),
             connections.clone(),
@@ -109,6 +112,7 @@ async fn accept<S: Service>(
     mut listener: Listener,
     mut stop: oneshot::Receiver<Infallible>,
     security: Arc<NodeSecurity>,
+    policy: Arc<HandshakePolicy>,
     inbox: Inbox<S>,
     clients: Arc<Clients<S>>,
     connections: Arc<Connections>,
@@ -147,12 +151,13 @@ async fn accept<S: Service>(
             Role::Peer | Role::PeerBulk => {
                 let received = connections.received_from(link.hello.identity.node);
                 let peers = inbox.peers.clone();
+                let policy = policy.clone();
                 let node = peers.clone();
                 let peer = link.security.clone();
                 let outdated = async move { security.transport.outdated(&peer).await };
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = serve_peer(link, peers, &received) => {}
+                        () = serve_peer(link, policy.verified(), peers, &received) => {}
                         () = close_when(outdated, sender) => {}
                         // The node has stopped, but the process may go on. The peer has to notice
                         // it, also if it sends no messages.

@@ -1,0 +1,157 @@
+//! Tracks which peers have connected to this node, for its log, its status and its readiness. See
+//! [`verification`](crate::peers::verification) for the decision whose messages count.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raft_core::NodeId;
+use raft_node_protocol::{Problem, ProblemKind};
+use raft_node_replica::PeerEvent;
+use tracing::warn;
+
+use super::NodeLoop;
+use crate::peers::is_ip_address;
+use crate::service::Service;
+
+/// An unverified process is reported after this number of election timeouts, and forgotten when it
+/// has been silent for twice as long.
+const UNVERIFIED_TIMEOUTS: u64 = 2;
+
+/// How long after its start a node's readiness may wait for voters to connect: 35 seconds, because
+/// Kubernetes caches a name for 30.
+const READINESS_WAIT_TICKS: u64 = 3_500;
+
+/// What is known about the connections that other nodes have opened.
+#[derive(Debug, Default)]
+pub(super) struct InboundPeers {
+    unverified: BTreeMap<NodeId, UnverifiedProcess>,
+    /// The nodes from which a verified process has connected since the start.
+    verified: BTreeSet<NodeId>,
+    /// Whether the node's readiness no longer waits for connections.
+    has_finished_waiting: bool,
+}
+
+/// A process that has connected with the id of a peer, but does not answer at the peer's address.
+#[derive(Debug)]
+struct UnverifiedProcess {
+    /// The address that it reports for itself.
+    address: String,
+    first_heard: u64,
+    last_heard: u64,
+    is_reported: bool,
+}
+
+impl<S: Service> NodeLoop<S> {
+    /// Records who connects, and who is verified.
+    pub(super) fn track_inbound_peer(&mut self, event: &PeerEvent) {
+        let now = self.parts.replica.ticks();
+        let inbound = &mut self.inbound_peers;
+        match event {
+            PeerEvent::Connected {
+                from,
+                address: Some(address),
+            } if self.parts.peers.address(from.node).is_some() => {
+                self.parts.peers.restore_resolved_name(from.node, address);
+
+                let earlier = inbound.unverified.get(&from.node);
+                let process = UnverifiedProcess {
+                    address: address.clone(),
+                    first_heard: earlier.map_or(now, |earlier| earlier.first_heard),
+                    last_heard: now,
+                    is_reported: earlier.is_some_and(|earlier| earlier.is_reported),
+                };
+                inbound.unverified.insert(from.node, process);
+            }
+            PeerEvent::Unverified { from, .. } => {
+                if let Some(process) = inbound.unverified.get_mut(&from.node) {
+                    process.last_heard = now;
+                }
+            }
+            PeerEvent::Verified { from, .. } => {
+                inbound.unverified.remove(&from.node);
+                inbound.verified.insert(from.node);
+            }
+            _ => {}
+        }
+    }
+
+    /// Logs the processes that have stayed unverified, and forgets those that are gone.
+    pub(super) fn poll_inbound_peers(&mut self) {
+        let replica = &self.parts.replica;
+        let now = replica.ticks();
+        let timeout = UNVERIFIED_TIMEOUTS * u64::from(replica.election_timeout_ticks());
+
+        let unverified = &mut self.inbound_peers.unverified;
+        unverified.retain(|node, process| {
+            now - process.last_heard < 2 * timeout && !replica.is_former_member(*node)
+        });
+        for (&node, process) in unverified {
+            if !process.is_reported
+                && process.last_heard - process.first_heard >= timeout
+                && let Some(expected) = self.parts.peers.address(node)
+            {
+                process.is_reported = true;
+                let problem = describe_unverified(node, &process.address, expected);
+                warn!("{}", self.parts.advisor.advise(problem));
+            }
+        }
+
+        if now >= READINESS_WAIT_TICKS
+            || (replica.has_caught_up() && self.voter_yet_to_connect().is_none())
+        {
+            self.inbound_peers.has_finished_waiting = true;
+        }
+    }
+
+    /// Describes the processes that have stayed unverified.
+    pub(super) fn unverified_processes(&self) -> impl Iterator<Item = Problem> {
+        self.inbound_peers
+            .unverified
+            .iter()
+            .filter(|(_, process)| process.is_reported)
+            .filter_map(|(&node, process)| {
+                let expected = self.parts.peers.address(node)?;
+                Some(describe_unverified(node, &process.address, expected))
+            })
+    }
+
+    /// After the start: a running voter that has not connected to this node. It may still resolve
+    /// this node's name to an earlier IP address, so the two could not form a quorum yet.
+    pub(super) fn voter_yet_to_connect(&self) -> Option<NodeId> {
+        let inbound = &self.inbound_peers;
+        if inbound.has_finished_waiting {
+            return None;
+        }
+
+        let membership = self.parts.replica.raft()?.membership();
+        let voter = self.parts.peers.connected_member(|member| {
+            membership.is_voter(member) && !inbound.verified.contains(&member.node)
+        })?;
+        Some(voter.node)
+    }
+}
+
+/// Says that a process at `address` claims to be a node that this one dials at `expected`.
+fn describe_unverified(node: NodeId, address: &str, expected: &str) -> Problem {
+    let what = format!(
+        "ignoring a process at {address} that claims to be node {node}, because it does not answer at {expected}; if it is a copy, stop it"
+    );
+    if address == expected {
+        return Problem::other(format!("{what}; otherwise, check the network"));
+    }
+
+    // The IP address of a pod is temporary, so it must not replace the name.
+    let is_in_dns = !is_ip_address(expected) && !expected.starts_with("localhost:");
+    if is_in_dns && is_ip_address(address) {
+        return Problem::other(format!(
+            "{what}; otherwise, check what that name resolves to"
+        ));
+    }
+
+    let kind = ProblemKind::MemberMoved {
+        node: node.0,
+        address: address.to_owned(),
+    };
+    kind.with_text(format!(
+        "{what}; if the member has moved there for good, change its address (without a quorum, in `cluster`)"
+    ))
+}

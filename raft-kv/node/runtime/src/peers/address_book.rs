@@ -1,0 +1,211 @@
+//! Decides when an address in the setting `cluster` replaces the one in the membership, and
+//! remembers where host names have led. See `docs/addresses.md`.
+//!
+//! The address that an operator gave last counts. So a changed entry of `cluster` replaces the
+//! membership's address, until that address changes in turn.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use raft_node_disk::{SavedAddresses, WatchedFiles};
+use raft_node_replica::bootstrap::NodeAddresses;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tracing::warn;
+
+/// The pause after the file could not be written.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// What a node knows about the addresses of the members, apart from the membership.
+pub(crate) struct AddressBook {
+    /// The setting `cluster`.
+    listed: NodeAddresses,
+    saved: watch::Sender<SavedAddresses>,
+}
+
+impl AddressBook {
+    /// Compares the setting `cluster`, `listed`, with the one that the `previous` start has saved.
+    /// `current` and `initial` are the addresses in the node's newest and first membership.
+    pub(crate) fn new(
+        listed: NodeAddresses,
+        previous: Option<&SavedAddresses>,
+        current: &NodeAddresses,
+        initial: &NodeAddresses,
+    ) -> Self {
+        let mut saved = previous.cloned().unwrap_or_default();
+        for (node, address) in &listed {
+            let is_newer = match previous {
+                Some(previous) => previous.listed.get(node) != Some(address),
+                // An entry cannot be older than the member's first address.
+                None => current.get(node) == initial.get(node),
+            };
+            saved.listed.insert(*node, address.clone());
+            if !is_newer {
+                continue;
+            }
+
+            match current.get(node) {
+                Some(old) if old != address => saved.replaced.insert(*node, old.clone()),
+                _ => saved.replaced.remove(node),
+            };
+        }
+
+        Self {
+            listed,
+            saved: watch::Sender::new(saved),
+        }
+    }
+
+    /// The entries of `cluster` that replace addresses of the `current` membership.
+    pub(crate) fn replacements(&self, current: &NodeAddresses) -> NodeAddresses {
+        let mut replacements = NodeAddresses::new();
+        for (node, replaced) in &self.saved.borrow().replaced {
+            if current.get(node) == Some(replaced)
+                && let Some(address) = self.listed.get(node)
+            {
+                replacements.insert(*node, address.clone());
+            }
+        }
+        replacements
+    }
+
+    /// Ends the replacements whose addresses the membership has given up for good. `committed` may
+    /// be an old membership that the node replays, so it counts only where `current` agrees.
+    pub(crate) fn on_committed(&self, committed: &NodeAddresses, current: &NodeAddresses) {
+        self.change(|saved| {
+            saved.replaced.retain(|node, replaced| {
+                current.get(node) == Some(replaced) || current.get(node) != committed.get(node)
+            });
+        });
+    }
+
+    /// Where an address with a host name has last led, also before this start.
+    pub(super) fn resolved(&self, address: &str) -> Option<SocketAddr> {
+        self.saved.borrow().resolved.get(address).copied()
+    }
+
+    /// Records where the host names of the members lead. `None` keeps the last answer for a name.
+    pub(super) fn set_resolved<'a>(
+        &self,
+        names: impl Iterator<Item = (&'a str, Option<SocketAddr>)>,
+    ) {
+        let resolved = names
+            .filter_map(|(name, socket)| Some((name.to_owned(), socket.or(self.resolved(name))?)))
+            .collect();
+        self.change(|saved| saved.resolved = resolved);
+    }
+
+    fn change(&self, change: impl FnOnce(&mut SavedAddresses)) {
+        self.saved.send_if_modified(|saved| {
+            let before = saved.clone();
+            change(saved);
+            *saved != before
+        });
+    }
+
+    /// Keeps the file current, which contains `on_disk` now. Ends after the book was dropped.
+    pub(crate) fn keep_saved(
+        &self,
+        mut on_disk: Option<SavedAddresses>,
+        files: WatchedFiles,
+        dir: PathBuf,
+    ) -> impl Future<Output = ()> + use<> {
+        let mut changes = self.saved.subscribe();
+        async move {
+            let mut has_warned = false;
+            loop {
+                let saved = changes.borrow_and_update().clone();
+                if on_disk.as_ref() != Some(&saved) {
+                    match write(saved.clone(), files.clone(), dir.clone()).await {
+                        Ok(()) => on_disk = Some(saved),
+                        Err(_) if has_warned => {}
+                        Err(error) => {
+                            has_warned = true;
+                            let path = SavedAddresses::path(&dir);
+                            warn!(%error, "cannot write {}; trying again each second", path.display());
+                        }
+                    }
+                }
+
+                if let Ok(Err(_)) = timeout(RETRY_AFTER, changes.changed()).await {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Reads what the previous start has saved. An unreadable file counts as missing.
+pub(crate) fn read_saved(dir: &Path) -> Option<SavedAddresses> {
+    SavedAddresses::read(dir).unwrap_or_else(|error| {
+        warn!(%error, "cannot read {}; replacing it", SavedAddresses::path(dir).display());
+        None
+    })
+}
+
+async fn write(saved: SavedAddresses, files: WatchedFiles, dir: PathBuf) -> io::Result<()> {
+    spawn_blocking(move || saved.write(&files, &dir)).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::NodeId;
+
+    use super::*;
+
+    fn at(address: &str) -> NodeAddresses {
+        [(NodeId(2), address.to_owned())].into()
+    }
+
+    /// Starts a node in a cluster whose member 2 was first at `a`.
+    fn start(listed: &str, current: &str, previous: Option<AddressBook>) -> AddressBook {
+        let saved = previous.map(|book| book.saved.borrow().clone());
+        AddressBook::new(at(listed), saved.as_ref(), &at(current), &at("a"))
+    }
+
+    #[test]
+    fn an_outdated_list_replaces_nothing() {
+        for listed in ["a", "b"] {
+            for previous in [None, Some(start(listed, listed, None))] {
+                assert!(
+                    start(listed, "c", previous)
+                        .replacements(&at("c"))
+                        .is_empty()
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn without_the_file_the_list_replaces_an_initial_address() {
+        assert_eq!(start("b", "a", None).replacements(&at("a")), at("b"));
+    }
+
+    #[test]
+    fn a_changed_entry_survives_a_restart_and_the_replay_of_old_memberships() {
+        let changed = start("a", "b", Some(start("b", "b", None)));
+        let restarted = start("a", "b", Some(changed));
+        restarted.on_committed(&at("a"), &at("b"));
+        restarted.on_committed(&at("b"), &at("b"));
+        assert_eq!(restarted.replacements(&at("b")), at("a"));
+    }
+
+    #[test]
+    fn a_member_update_ends_the_replacement_for_good_once_it_is_committed() {
+        let book = start("b", "a", None);
+        assert!(book.replacements(&at("c")).is_empty());
+
+        book.on_committed(&at("a"), &at("c"));
+        assert_eq!(book.replacements(&at("a")), at("b"));
+
+        book.on_committed(&at("c"), &at("c"));
+        assert!(
+            start("b", "a", Some(book))
+                .replacements(&at("a"))
+                .is_empty()
+        );
+    }
+}
