@@ -11,7 +11,7 @@
 //! | --- | --- |
 //! | `cluster nodes=3` | start nodes with empty logs and a given membership |
 //! | `cluster logs="1,1;1,2;" terms="2;2;2"` | the same with these logs and current terms; a log is a list of terms from index 1 on |
-//! | `bootstrap nodes=3` | bootstrap a cluster, with its membership in entry 1@1 |
+//! | `bootstrap nodes=3 [learners=0]` | bootstrap a cluster of this many voters and learners, with its membership in entry 1@1 |
 //! | `campaign N` | let time pass on N until it starts an election |
 //! | `elect N` | repeat this, and deliver all messages, until N is the leader |
 //! | `tick N [TICKS]` | let time pass on N, one tick after the other (default: 1) |
@@ -74,13 +74,14 @@
 //! ## Messages written by hand
 //!
 //! KIND is a name from `harness/handwritten.rs`, such as `append`, `heartbeat`, `vote`, `prevote`,
-//! `read`, `snapshot`, `timeout-now` and `not-a-member`. The names of responses end in
+//! `read`, `snapshot`, `survey`, `timeout-now` and `not-a-member`. The names of responses end in
 //! `-response`. For `not-a-member`, `last` is the entry of the committed membership.
 //!
 //! - `prev`, `last`, `hint`, `commit` and `match_index` default to 0, `boot` and `id` to 1.
 //! - `incarnation` is decimal and defaults to the number of the sender.
 //! - `granted=no` refuses a vote. `transfer=yes` marks a vote request as part of a leadership
 //!   transfer.
+//! - `cluster=other` makes the sender a node of another cluster.
 //! - `overheard=yes` passes the message to `Raft::overhear` instead of `Raft::receive`.
 //!
 //! ## Expected values
@@ -90,6 +91,7 @@
 //! - a field of the status, such as `role`, `term`, `commit` or `config`;
 //! - `member_role`: the role of the node in its membership (`voter`, `learner`, `promotable` or
 //!   `none`);
+//! - `deadline_in`: how many ticks the driver may sleep;
 //! - the name of an event, such as `Removed`. The value is how often the event occurred.
 //!
 //! `Script::expect` has the complete list.
@@ -227,13 +229,14 @@ impl Script {
             .map(|terms| terms.split(';').map(parse).collect::<Res<Vec<u64>>>())
             .transpose()?;
         let nodes = args.take_key("nodes").map(parse::<u64>).transpose()?;
-        args.reject_next()?;
         self.cluster = Some(if command.name == "bootstrap" {
-            Cluster::founded(config, nodes.unwrap_or(3))
+            let learners = args.take_key("learners").map_or(Ok(0), parse)?;
+            Cluster::bootstrap(config, nodes.unwrap_or(3), learners)
         } else {
             let logs = logs.unwrap_or_else(|| vec![Vec::new(); nodes.unwrap_or(3) as usize]);
             Cluster::scripted(config, &logs, &terms.unwrap_or_default())
         });
+        args.reject_next()?;
         self.cluster().checker.allows_forks = allows_forks;
         Ok(String::new())
     }
@@ -434,6 +437,7 @@ impl Script {
         let id = number("id", 1)?;
         let granted = args.take_key("granted").is_none_or(|text| text != "no");
         let transfer = args.take_key("transfer").is_some_and(|text| text == "yes");
+        let is_other_cluster = args.take_key("cluster") == Some("other");
         let is_overheard = args.take_key("overheard") == Some("yes");
         let mut entry_id = |key: &str| args.take_key(key).map_or(Ok(LogId::ZERO), log_id);
         let last = entry_id("last")?;
@@ -475,6 +479,9 @@ impl Script {
         envelope.from.member.incarnation = Incarnation(incarnation);
         envelope.from.boot = Boot(boot);
         envelope.to = crate::harness::member(to);
+        if is_other_cluster {
+            envelope.cluster = raft_core::ClusterId([9; 16]);
+        }
         let cluster = self.cluster();
         if kind == "snapshot" {
             let ids = (1..=last.index.0).map(|index| LogId::new(index, last.term.0));
@@ -667,6 +674,7 @@ impl Script {
                 ("awaited", Some(raft)) => {
                     crate::harness::list(raft.awaited_voters().iter().map(|voter| voter.node))
                 }
+                ("deadline_in", Some(raft)) => raft.ticks_until_deadline().to_string(),
                 ("outcomes", _) => node.outcomes.len().to_string(),
                 ("outcome", _) => match node.outcomes.last_key_value() {
                     Some((_, raft_core::Outcome::Committed(at))) => at.to_string(),

@@ -53,6 +53,7 @@ pub fn handwritten(kind: &str, id: RequestId, fields: Fields) -> Option<Message>
         "vote" => Message::VoteRequest { id, last, transfer },
         "timeout-now" => Message::TimeoutNow { id, slow: None },
         "not-a-member" => Message::NotAMember { id, at: last },
+        "survey" => Message::SurveyRequest { id },
         "read" => Message::ReadRequest { id },
         "read-response" => Message::ReadResponse {
             id,

@@ -171,16 +171,22 @@ impl Cluster {
 
     /// Bootstraps a cluster with the nodes 1 to `count`.
     pub fn founded(config: Config, count: u64) -> Self {
+        Self::bootstrap(config, count, 0)
+    }
+
+    /// Bootstraps a cluster with this many voters and learners. The voters have the lower ids.
+    pub fn bootstrap(config: Config, voters: u64, learners: u64) -> Self {
+        let ids = 1..=voters + learners;
+        let mut parts = membership(ids.clone()).to_parts();
+        parts.voters.retain(|node| node.0 <= voters);
+        let first = Membership::from_parts(parts).unwrap();
+
         let mut cluster = Self::empty(config, None);
-        for id in 1..=count {
+        for id in ids {
             let mut node = Node::new(id, Disk::default());
             node.boot = 1;
-            let raft = Raft::bootstrap(
-                cluster.config.clone(),
-                node.identity(),
-                membership(1..=count),
-            )
-            .unwrap();
+            let raft =
+                Raft::bootstrap(cluster.config.clone(), node.identity(), first.clone()).unwrap();
             node.raft = Some(raft);
             cluster.nodes.insert(id, node);
             cluster.drain(id);
