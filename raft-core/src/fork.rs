@@ -79,11 +79,13 @@ impl Raft {
     /// Stops a sole voter if the envelope shows an election or a commit that it had no part in.
     #[inline]
     pub(crate) fn stop_if_superseded(&mut self, envelope: &Envelope) {
-        if self.membership().voters().len() == 1 && self.is_superseded_by(envelope) {
+        let membership = self.membership();
+        if membership.is_only_voter(self.me()) && self.is_superseded_by(envelope) {
             self.stop_forked(self.fork_with(envelope));
         }
     }
 
+    /// Whether the envelope proves a fork to this node, which must be the sole voter.
     fn is_superseded_by(&self, envelope: &Envelope) -> bool {
         let (entry, commit) = match &envelope.message {
             Message::AppendRequest { prev, commit, .. } => (*prev, *commit),
@@ -95,9 +97,7 @@ impl Raft {
         // A node that receives its log again passes through memberships that are long gone.
         let has_whole_log = self.claim.is_none() && self.survey.accepts(self.log.last());
         let membership = self.membership();
-        let decides_alone = has_whole_log
-            && membership.is_only_voter(self.me())
-            && self.memberships.current_at().index <= self.commit;
+        let decides_alone = has_whole_log && self.memberships.current_at().index <= self.commit;
         // If a removed node leads, then its history is the outdated one.
         if !decides_alone || membership.removed().contains(&envelope.from.member.node) {
             return false;

@@ -333,7 +333,8 @@ impl Membership {
     /// Whether this member needs no other vote to win an election.
     #[must_use]
     pub fn is_only_voter(&self, id: MemberId) -> bool {
-        self.is_voter(id) && self.0.voters.len() == 1 && self.0.outgoing.is_empty()
+        // This runs for every message, so the cheap checks come first.
+        self.0.voters.len() == 1 && self.0.outgoing.is_empty() && self.is_voter(id)
     }
 
     /// The voters in ascending order. During joint consensus, these are the new voters.
