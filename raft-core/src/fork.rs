@@ -7,6 +7,48 @@
 //! The proof does not say which history has the quorum. The leader may be an old copy that counts
 //! by an outdated membership, and must not stop the healthy majority. So a follower first only
 //! refuses that leader. It stops when its own history can no longer have a quorum.
+//!
+//! # States
+//!
+//! | state | the node follows | a snapshot or a repair may replace its log |
+//! | --- | --- | --- |
+//! | `Undisputed` | any leader | yes |
+//! | `Disputed` | any leader but the disputed one in its term | after a commit in a later term |
+//! | `Forked` | nobody: it rejects all messages, and never campaigns | no |
+//!
+//! An *opponent* is a member that is known to have the other history. "Running" stands for
+//! `Undisputed` or `Disputed`.
+//!
+//! | from | event | to |
+//! | --- | --- | --- |
+//! | running | a sole voter hears of an election or a commit that it had no part in | `Forked` |
+//! | running | proof from a member, not the sole voter, in the first membership | `Forked` |
+//! | `Undisputed` | any other proof | `Disputed` |
+//! | `Disputed` | any other proof, from another leader or term | a new `Disputed` |
+//! | `Disputed` | a message of the disputed leader: the node asks the other members | unchanged |
+//! | `Disputed` | no quorum is left without the opponents | `Forked` |
+//! | `Disputed` | a leader that the node follows has all its committed entries | `Undisputed` |
+//!
+//! If no quorum is left without the disputed leader alone, this node may have missed that the
+//! cluster has grown. It then stops only when each other member is an opponent, or has reported a
+//! log that is no newer than its own.
+//!
+//! The core does not store the state, so every start is `Undisputed`. See [`Effect::Forked`] for
+//! what the driver has to do.
+//!
+//! # Example
+//!
+//! Five voters have changed their membership once. 4@2 is the entry with index 4 and term 2.
+//! `tests/golden/fork_dispute_step_by_step.txt` runs these steps.
+//!
+//! 1. Nodes 1, 2 and 3 commit 4@2. Then node 1 crashes, and node 2 is disconnected.
+//! 2. Node 3 is rolled back, and forgets 4@2. Nodes 3 and 4 elect node 5, which commits 4@3.
+//! 3. Node 2 reconnects, and receives an append that shows 4@3 as committed. That is the proof.
+//!    Node 2 becomes `Disputed`, with node 5 as its only opponent.
+//! 4. At the next heartbeat of node 5, node 2 asks nodes 1, 3 and 4 for their logs.
+//! 5. Node 3 reports 4@3, and becomes an opponent. Nodes 1, 2 and 4 could still be a quorum.
+//! 6. Node 4 reports 4@3 too. Nodes 1 and 2 are no quorum, so node 2 becomes `Forked`. Its log
+//!    keeps 4@2 for the operator.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -240,6 +282,8 @@ impl Raft {
     /// Ends a dispute if another leader has `entry`, and that implies all that is committed here.
     #[inline]
     pub(crate) fn end_dispute_if_continued(&mut self, entry: LogId) {
+        // The first check is the fast path of every append. It also keeps `Forked` final, without
+        // relying on `check_envelope`.
         if matches!(self.history, History::Disputed { .. })
             && entry.index >= self.commit
             && entry.term == self.last_committed().term
