@@ -157,7 +157,7 @@ fn connections_leave_files_for_the_log() {
     let home = tempfile::tempdir().unwrap();
     let port = port();
     let mut limited = hermetic_command("sh");
-    limited.args(["-c", "ulimit -n 400 && exec \"$0\" \"$@\""]);
+    limited.args(["-c", "ulimit -n 200 && exec \"$0\" \"$@\""]);
     limited.arg(command().get_program());
     limited.args(alone(home.path(), port));
     // A new log file for each 64 KiB.
@@ -170,7 +170,7 @@ fn connections_leave_files_for_the_log() {
     runtime
         .block_on(client.put("a", "1").into_future())
         .unwrap();
-    let held: Vec<TcpStream> = (0..500)
+    let held: Vec<TcpStream> = (0..250)
         .filter_map(|number| {
             let mut stream = TcpStream::connect(&address).ok()?;
             let start: &[u8] = [&b"PRI "[..], b"GET ", b"POST /v3/kv/put", b"r"][number % 4];

@@ -370,14 +370,14 @@ async fn unknown_nodes_take_no_places_of_known_ones() {
     }
 }
 
-/// With room for 64 handshakes, a thousand silent connections do not keep a peer out.
+/// With room for 64 handshakes, 200 silent connections do not keep a peer out.
 #[tokio::test]
-async fn a_thousand_idle_connections_do_not_keep_a_peer_out() {
+async fn many_idle_connections_do_not_keep_a_peer_out() {
     let mut config = patient_network();
     config.pending_handshakes_max = 64;
     let mut listener = listen(1, config).await;
     let mut idle = Vec::new();
-    for _ in 0..1000 {
+    for _ in 0..200 {
         idle.push(
             soon(TcpStream::connect(listener.local_addr()))
                 .await

@@ -15,7 +15,6 @@ const LEAVES: [&str; 3] = [
 
 /// Tests that try thousands of cases, or need a fast machine. They are too slow under an emulator.
 const SLOW: [&str; 15] = [
-    "a_thousand_idle_connections",
     "bulk_does_not_delay_heartbeats",
     "crash",
     "damage",
@@ -23,6 +22,7 @@ const SLOW: [&str; 15] = [
     "hostile::",
     "killed_then_power_lost",
     "lying_disk::",
+    "many_idle_connections",
     "model::",
     "partial_partitions::",
     "random",
