@@ -1,6 +1,11 @@
 //! `watch -- COMMAND`.
 #![cfg(unix)]
 
+use std::process::Stdio;
+
+use xtask_fixtures::timeouts::WAIT_TIMEOUT;
+use xtask_process::Process;
+
 use crate::common::{Ran, World, command, run, words};
 
 /// Runs a script for the changes under `a`, from the first one on.
@@ -33,6 +38,30 @@ fn the_command_may_read_or_ignore_a_large_value() {
 
     assert!(watch(&world, "1", "cat").exits(0).out == value);
     watch(&world, "1", "true").ok("");
+}
+
+#[test]
+fn the_command_gets_the_whole_value_after_the_watch_is_killed() {
+    let world = World::new(1);
+    let value = "x".repeat(1_000_000);
+    let put = world.run(command().args(["put", "a", "-"]), &value);
+    put.exits(0);
+
+    let mut watch = world.command(&words("watch a --initial -- sh -c"));
+    watch.arg("kill -9 $PPID; wc -c").stdout(Stdio::piped());
+    let watch = Process::start(&mut watch).unwrap();
+    let counted = watch.finish(WAIT_TIMEOUT).unwrap().stdout;
+    assert_eq!(String::from_utf8_lossy(&counted).trim(), "1000000");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_value_needs_no_temporary_directory() {
+    let world = World::new(1);
+    world.cli(&words("put a secret")).exits(0);
+
+    let mut watch = world.command(&words("watch a --initial --count 1 -- cat /dev/stdin"));
+    run(watch.env("TMPDIR", "/no/such/directory"), "").ok("secret");
 }
 
 #[test]

@@ -2,12 +2,13 @@
 //!
 //! The value goes to its standard input, because a variable holds neither large nor binary values.
 
+use std::env;
 use std::env::consts::EXE_EXTENSION;
 use std::ffi::{OsStr, OsString};
-use std::io::{self, Write};
+use std::fs::File;
+use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
-use std::{env, thread};
+use std::process::{Command, ExitStatus};
 
 use bytes::Bytes;
 use raft_kv_api::{Event, Revision, escape};
@@ -60,7 +61,7 @@ pub(super) async fn run(
         .env("RAFT_WATCH_TYPE", kind)
         .env("RAFT_WATCH_KEY", key_variable(key))
         .env("RAFT_WATCH_REVISION", revision.to_string());
-    let ended = spawn_blocking(move || run_with_input(command, value)).await;
+    let ended = spawn_blocking(move || run_with_input(command, &value)).await;
 
     let program = quote(program);
     let key = DisplayKey(key);
@@ -73,14 +74,19 @@ pub(super) async fn run(
     Err(Failure::new(Exit::Other, message))
 }
 
-fn run_with_input(mut command: Command, input: Bytes) -> io::Result<ExitStatus> {
-    let mut child = command.stdin(Stdio::piped()).spawn()?;
+fn run_with_input(mut command: Command, input: &[u8]) -> io::Result<ExitStatus> {
+    let file = input_file(input)
+        .map_err(|error| io::Error::other(format!("cannot store its input: {error}")))?;
+    command.stdin(file).status()
+}
 
-    // The program need not read its input. So the write may fail, or block after the program ended.
-    if let Some(mut stdin) = child.stdin.take() {
-        thread::Builder::new().spawn(move || stdin.write_all(&input))?;
-    }
-    child.wait()
+/// Creates a file with the whole input of a program. A pipe would close early if this process were
+/// killed, and the program would take the beginning of a value for all of it.
+fn input_file(input: &[u8]) -> io::Result<File> {
+    let mut file = system::anonymous_file()?;
+    file.write_all(input)?;
+    file.rewind()?;
+    Ok(file)
 }
 
 /// The key itself, or with `\xNN` for its bytes if no variable can hold it.

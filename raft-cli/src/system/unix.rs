@@ -70,6 +70,19 @@ pub(crate) fn create_file(path: &Path, mode: u32) -> io::Result<std::fs::File> {
         .open(path)
 }
 
+/// Creates a file without a name, which disappears when the last process closes it. On Linux, it is
+/// in memory, so it needs no writable directory and leaves no secret in a file system.
+pub(crate) fn anonymous_file() -> io::Result<std::fs::File> {
+    cfg_select! {
+        target_os = "linux" => {
+            use rustix::fs::{MemfdFlags, memfd_create};
+
+            Ok(memfd_create("raft-cli", MemfdFlags::CLOEXEC)?.into())
+        }
+        _ => tempfile::tempfile(),
+    }
+}
+
 /// Whether a path is another name for standard input.
 pub(crate) fn is_stdin(path: &Path) -> bool {
     let identity = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));

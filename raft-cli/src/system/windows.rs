@@ -61,6 +61,11 @@ pub(crate) fn create_file(path: &std::path::Path, _mode: u32) -> io::Result<std:
     std::fs::File::create_new(path)
 }
 
+/// The file has a name in the temporary directory, but no other process can open it by that name.
+pub(crate) fn anonymous_file() -> io::Result<std::fs::File> {
+    tempfile::tempfile()
+}
+
 /// Only the next write shows that a pipe has no reader.
 pub(crate) fn stdout_has_reader() -> bool {
     true
