@@ -79,6 +79,15 @@ fn position_query(name: &[u8], token: Token) -> Query {
     }
 }
 
+/// The put that gives a key a new mod revision, and keeps its position and its value.
+pub fn rewrite(key: &Bytes, lease: LeaseId) -> Put {
+    Put {
+        lease,
+        keep_value: true,
+        ..Put::new(key.clone(), Bytes::new())
+    }
+}
+
 /// A request to join a queue.
 #[derive(Clone, Debug)]
 pub struct Entry {
@@ -99,7 +108,7 @@ pub struct Entry {
 pub enum Entered {
     /// The key was created.
     Created(Position),
-    /// The key was in the queue already, and has not changed.
+    /// The key was in the queue already, and keeps its position and its value.
     Found {
         /// The position of the key.
         position: Position,
@@ -136,7 +145,22 @@ impl Entry {
         }
     }
 
-    /// Reads the reply to [`transaction`](Self::transaction). None if it is not such a reply.
+    /// Like [`transaction`](Self::transaction), but it also writes a key that exists already. That
+    /// key keeps its position and its value. Do not combine this with `only_if_free`.
+    pub fn rewriting_transaction(&self) -> Transaction {
+        let own = Query::new(KeyRange::Key(self.key.clone()));
+        let holder = Query {
+            keys_only: true,
+            ..holder_query(&self.name)
+        };
+        let rewrite = rewrite(&self.key, self.lease);
+        Transaction {
+            otherwise: vec![Step::Put(rewrite), Step::Get(own), Step::Get(holder)],
+            ..self.transaction()
+        }
+    }
+
+    /// Reads the reply to one of the entry's transactions. None if it is not such a reply.
     pub fn entered(&self, reply: &TransactionReply) -> Option<Entered> {
         match reply.steps.as_slice() {
             [StepReply::Put { .. }, StepReply::Got(found)] => {
@@ -145,7 +169,7 @@ impl Entry {
                 position.on_read(found, reply.revision);
                 Some(Entered::Created(position))
             }
-            [StepReply::Got(own), StepReply::Got(holder)] => {
+            [.., StepReply::Got(own), StepReply::Got(holder)] => {
                 let holder = holder.kvs.first()?.clone();
                 let Some(own) = own.kvs.first() else {
                     return Some(Entered::Taken { holder });
@@ -171,8 +195,9 @@ impl Entry {
 #[derive(Clone, Debug)]
 pub struct Position {
     name: Bytes,
-    /// The client's key, without its value.
+    /// The client's key as it entered the queue, without its value.
     own: KeyValue,
+    is_rewritten: bool,
     /// The revision of the last answer.
     seen: Revision,
     knowledge: Knowledge,
@@ -225,6 +250,7 @@ impl Position {
             name: name.clone(),
             seen: own.mod_revision,
             own,
+            is_rewritten: false,
             knowledge: Knowledge::Unknown,
         }
     }
@@ -265,6 +291,12 @@ impl Position {
         matches!(self.knowledge, Knowledge::Gone)
     }
 
+    /// Whether the client has seen a write of its key since it entered the queue. A client that
+    /// [is first](Self::is_first) has missed no write up to the revision [`seen`](Self::seen).
+    pub fn is_rewritten(&self) -> bool {
+        self.is_rewritten
+    }
+
     /// Decides whether the client holds the lock. `lease_remaining` is the time for which its lease
     /// certainly exists, by a clock that was read after the last answer.
     ///
@@ -291,6 +323,10 @@ impl Position {
     /// Passes the reply to [`query`](Self::query), with the revision in its header.
     pub fn on_read(&mut self, found: &QueryReply, seen: Revision) {
         self.seen = seen;
+        if let Some(kv) = found.kvs.first() {
+            self.note_write(kv);
+        }
+
         self.knowledge = match found.kvs.split_first() {
             Some((own, ahead)) if is_same(&self.own, own) => match (found.more, ahead.to_vec()) {
                 (false, ahead) => Knowledge::front(ahead),
@@ -326,6 +362,11 @@ impl Position {
     /// revision follow.
     pub fn on_events(&mut self, revision: Revision, events: &[Event], is_complete: bool) {
         self.seen = self.seen.max(revision);
+        for event in events {
+            if let Event::Put { kv, .. } = event {
+                self.note_write(kv);
+            }
+        }
         if events.iter().any(|event| displaces(event, &self.own)) {
             self.knowledge = Knowledge::Gone;
         }
@@ -347,6 +388,12 @@ impl Position {
                     ahead.retain_mut(|kv| stays_ahead(kv, event));
                 }
             }
+        }
+    }
+
+    fn note_write(&mut self, kv: &KeyValue) {
+        if kv.key == self.own.key && kv.mod_revision > self.own.mod_revision {
+            self.is_rewritten = true;
         }
     }
 
@@ -443,6 +490,28 @@ mod tests {
     fn keys_have_the_same_names_as_those_of_etcds_clients() {
         assert_eq!(key(b"demo", 0x2f), "demo/2f");
         assert_eq!(keys(b"demo"), KeyRange::Prefix("demo/".into()));
+    }
+
+    #[test]
+    fn events_and_reads_show_a_rewrite_of_the_own_key() {
+        let rewritten = |token| KeyValue {
+            mod_revision: 9,
+            ..kv(token)
+        };
+
+        let mut watching = position(&[5, 4], false);
+        watching.on_events(9, &[put(rewritten(4))], false);
+        assert!(!watching.is_rewritten());
+        watching.on_events(9, &[put(rewritten(5))], true);
+        assert!(watching.is_rewritten());
+
+        let mut reading = position(&[5, 4], false);
+        let queue = QueryReply {
+            kvs: vec![rewritten(5)],
+            ..QueryReply::default()
+        };
+        reading.on_read(&queue, 10);
+        assert!(reading.is_first() && reading.is_rewritten());
     }
 
     #[test]

@@ -141,6 +141,7 @@ statuses! {
     NO_LEADER = Unavailable "etcdserver: no leader";
     TIMED_OUT = Unavailable "etcdserver: request timed out";
     STOPPING = Unavailable "etcdserver: server stopped";
+    SHARED_KEY_DELETED = Unavailable "etcdserver: another call with this lease has left the queue; call again";
     CATCHING_UP = Unavailable "etcdserver: this node has not caught up yet; try again soon";
     LOGIN_UNCONFIRMED = Unavailable "etcdserver: no leader has confirmed the login; try again soon";
     REMOVED = Unavailable "etcdserver: this node was removed from the cluster; use another endpoint";

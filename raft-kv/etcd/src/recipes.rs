@@ -2,6 +2,32 @@
 //! with the keys of etcd's Go clients, so all of them exclude each other.
 //!
 //! As in etcd, two calls with the same name and lease share a key, so both hold the lock.
+//!
+//! # Cleanup
+//!
+//! A call that ends without the lock deletes its key. That deletion may arrive at any later time,
+//! when another call, at any node, has returned the same key as acquired. Three rules protect it:
+//!
+//! 1. Each call writes the key when it enters the queue, even if the key exists. Its cleanup
+//!    deletes the key only if that write is still the last one.
+//! 2. A call that finds the key already first in the queue never cleans up.
+//! 3. A call acquires only if, at some revision, the key was first and its last write was the
+//!    call's own. So a waiter that has seen another write rewrites the key once it is first.
+//!
+//! Proof: let call A return the key as acquired, by rule 3 at revision R. A does not clean up. Any
+//! other call B has entered either before A's write, or after R:
+//!
+//! - Before: B's cleanup has not deleted this key before A's write, because the key exists at R.
+//!   From that write on, the mod revision is higher than B's, so the cleanup fails (rule 1).
+//! - After: new keys join at the back, so the key stays first for as long as it exists, and B does
+//!   not clean up (rule 2). If the key was released, B's mod revision belongs to a new key.
+//!
+//! Only the order in the log matters, so delays do no harm. A call that does not learn the outcome
+//! of its entry does not clean up. Other writes, such as `Proclaim`, can only make a cleanup fail.
+//! A call that shares its key with no later call writes once, so a handoff needs no extra request.
+//!
+//! A waiter whose key is deleted fails, and does not create the key again. Its client may have gone
+//! unnoticed, and may have taken and released the lock through another call.
 
 use std::future::pending;
 use std::time::Duration;
@@ -19,7 +45,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::{
     ELECTION_NO_LEADER, ELECTION_NOT_LEADER, INVALID_TOKEN, KEY_NOT_PROVIDED, LEADER_NOT_PROVIDED,
-    NO_SUCH_LEASE, REMOVED, STOPPING, Status, TIMED_OUT, UNEXPECTED,
+    NO_SUCH_LEASE, REMOVED, SHARED_KEY_DELETED, STOPPING, Status, TIMED_OUT, UNEXPECTED,
 };
 use crate::keys::{at_least_0, key_value};
 use crate::lease::grant_lease;
@@ -43,6 +69,7 @@ struct QueuedKey {
     entered: Header,
     /// The value of the key at that time.
     value: Bytes,
+    /// Whether this call or another one may have returned the key as acquired.
     is_kept: bool,
 }
 
@@ -53,10 +80,16 @@ impl Drop for QueuedKey {
             return;
         }
 
+        let own = self.own();
+        let delete = Delete {
+            keys: KeyRange::Key(own.key.clone()),
+            want_previous: false,
+        };
+        let is_last_write = Condition::mod_revision(own.key.clone(), own.mod_revision);
+        let leaving = Operation::Delete(delete, vec![is_last_write]);
+
         let client = self.client.clone();
-        let leaving = self.contender.position().leave();
-        // If this fails, the key is deleted when its lease ends. A later attempt could delete the
-        // key after the client has called again, at another node, and holds the lock with it.
+        // If the cluster is unavailable for too long, the key is deleted when its lease expires.
         tokio::spawn(async move { write(&client, leaving).await.map(drop) });
     }
 }
@@ -64,6 +97,34 @@ impl Drop for QueuedKey {
 impl QueuedKey {
     fn own(&self) -> &KeyValue {
         self.contender.position().own()
+    }
+
+    /// Waits until this call may return the key as acquired.
+    async fn wait_for_turn(&mut self, renewals: watch::Receiver<Renewal>) -> Result<(), Status> {
+        self.reached(renewals.clone()).await?;
+        if self.contender.position().is_rewritten() {
+            self.rewrite().await?;
+            // The lease may have expired while the reply was on its way.
+            self.reached(renewals).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the key again, so that the cleanup of all calls that have entered fails (rule 3).
+    async fn rewrite(&self) -> Result<(), Status> {
+        let own = self.own();
+        let is_same_key = Condition::create_revision(own.key.clone(), own.create_revision);
+        let transaction = Transaction {
+            conditions: vec![is_same_key],
+            then: vec![Step::Put(lock_queue::rewrite(&own.key, own.lease))],
+            otherwise: Vec::new(),
+        };
+
+        let (_, reply) = execute(&self.client, transaction).await?;
+        if !reply.succeeded {
+            return Err(SHARED_KEY_DELETED);
+        }
+        Ok(())
     }
 
     /// Waits until all keys before this key are deleted.
@@ -76,6 +137,9 @@ impl QueuedKey {
                 // The lease may have ended with this key since, and the client may have granted
                 // it again with the same id. Then the renewal says nothing about the key.
                 Turn::Acquired => self.contender.forget(),
+                Turn::Lost if position.is_gone() && position.is_rewritten() => {
+                    return Err(SHARED_KEY_DELETED);
+                }
                 Turn::Lost if position.is_gone() => return Err(NO_SUCH_LEASE),
                 // If the lease may have ended, its next renewal tells.
                 Turn::Lost | Turn::Waiting => {}
@@ -132,8 +196,7 @@ async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<Ren
     }
 }
 
-/// Puts a client's key into a queue, or finds it there. If an earlier call with the same lease
-/// holds the lock, the key must stay.
+/// Puts a client's key into a queue, or rewrites it there (rule 1).
 async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<QueuedKey, Status> {
     let lease = match lease {
         // Without a lease, the key would block the lock for ever.
@@ -148,7 +211,7 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
         value,
         only_if_free: false,
     };
-    let (header, reply) = execute(&call.client, entry.transaction()).await?;
+    let (header, reply) = execute(&call.client, entry.rewriting_transaction()).await?;
     let (position, value) = match entry.entered(&reply) {
         Some(Entered::Created(position)) => (position, entry.value),
         Some(Entered::Found { position, value }) => (position, value),
@@ -158,6 +221,7 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
     // The client may wait for as long as it likes.
     let client = call.lasting().client;
     Ok(QueuedKey {
+        // Another call with the same lease may hold the lock (rule 2).
         is_kept: !reply.succeeded && position.is_first(),
         contender: Contender::new(client.clone(), position),
         client,
@@ -196,7 +260,7 @@ async fn acquire(
     tokio::select! {
         biased;
         () = keep_alive(&client, lease, renewed) => return Err(NO_SUCH_LEASE),
-        reached = queued.reached(renewals) => reached?,
+        turn = queued.wait_for_turn(renewals) => turn?,
         () = too_late => return Err(TIMED_OUT),
         _ = closing.changed() => return Err(STOPPING),
         true = call.is_removed_later() => return Err(REMOVED),

@@ -9,6 +9,7 @@ mod document;
 mod follower_reads;
 mod grpc;
 mod limits;
+mod lock_cleanup;
 #[cfg(feature = "tls")]
 mod login;
 mod operators;

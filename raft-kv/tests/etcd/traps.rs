@@ -474,10 +474,10 @@ async fn locks_exclude_clients_of_all_kinds() {
 async fn a_lock_outlives_a_second_request_for_it() {
     let (nodes, etcd) = alone().await;
     let client = nodes.client();
-    let key = block_in_place(|| {
+    let (key, revision) = block_in_place(|| {
         let lease = etcd.ok("lease/grant", json!({ "TTL": "60" }))["ID"].clone();
         let lock = json!({ "name": b64("demo"), "lease": lease });
-        let key = etcd.ok("lock/lock", lock.clone())["key"].clone();
+        let locked = etcd.ok("lock/lock", lock.clone());
         let body = lock.to_string();
         let host = "Host: localhost\r\nContent-Length";
         let request = format!(
@@ -489,11 +489,12 @@ async fn a_lock_outlives_a_second_request_for_it() {
             stream.write_all(request.as_bytes()).unwrap();
             std::thread::sleep(Duration::from_millis(2));
         }
-        key
+        (locked["key"].clone(), number(&locked["header"]["revision"]))
     });
     sleep(Duration::from_millis(200)).await;
     let held = client.get(BASE64_STANDARD.decode(key.as_str().unwrap()).unwrap());
-    assert_eq!(held.await.unwrap().kv.map(|kv| kv.version), Some(1));
+    let created = held.await.unwrap().kv.map(|kv| kv.create_revision);
+    assert_eq!(created, Some(revision));
 }
 
 /// Scripts stop the old leader when this request is answered.

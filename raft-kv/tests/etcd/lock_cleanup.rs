@@ -1,0 +1,221 @@
+//! What the lock and election services do with the key of a call that ends without the lock.
+
+use std::time::Duration;
+
+use raft_kv::client::{Client, Lock};
+use raft_kv_api::{KeyValue, LeaseId};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::block_in_place;
+use xtask_cluster::local::Forwarder;
+
+use super::client::{Etcd, b64};
+use crate::nodes::{Nodes, soon, steady, until};
+
+const LOCK: &str = "lock/lock";
+const CAMPAIGN: &str = "election/campaign";
+const NAME: &str = "job";
+const TTL: Duration = Duration::from_mins(10);
+
+/// A cluster in which all calls use the same lease, and so share a key.
+struct Cluster {
+    nodes: Nodes,
+    network: Forwarder,
+    client: Client,
+    leader: u64,
+    lease: LeaseId,
+}
+
+impl Cluster {
+    async fn start(count: u64) -> Self {
+        let network = Forwarder::new();
+        let mut nodes = Nodes::new(count);
+        for id in 1..=count {
+            let mut config = steady(nodes.config(id));
+            for (&to, address) in nodes.cluster.iter().filter(|(to, _)| **to != id) {
+                let link = network.open(id as u8, to as u8, address.parse().unwrap());
+                let route = link.unwrap().to_string();
+                config.node.dial_override.insert(to, route);
+            }
+            nodes.run(config).await;
+        }
+        for node in nodes.running.values() {
+            soon(node.ready()).await.unwrap();
+        }
+
+        let client = nodes.client();
+        Self {
+            lease: client.grant(TTL).await.unwrap().into_id(),
+            leader: nodes.leader(&client).await,
+            nodes,
+            network,
+            client,
+        }
+    }
+
+    fn follower(&self) -> u64 {
+        self.leader % 3 + 1
+    }
+
+    /// Takes the lock with another lease.
+    async fn other_holder(&self) -> Lock {
+        self.client.lock(NAME).ttl(TTL).await.unwrap()
+    }
+
+    async fn key(&self) -> Option<KeyValue> {
+        let key = format!("{NAME}/{:x}", self.lease);
+        self.client.get(key).await.unwrap().kv
+    }
+
+    async fn call(&self, node: u64, path: &str) -> OpenCall {
+        let body = json!({ "name": b64(NAME), "lease": self.lease.to_string() }).to_string();
+        let headers = "Host: localhost\r\nConnection: close\r\nContent-Length";
+        let length = body.len();
+        let request = format!("POST /v3/{path} HTTP/1.1\r\n{headers}: {length}\r\n\r\n{body}");
+
+        let address = &self.nodes.cluster[&node];
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        OpenCall(stream)
+    }
+
+    /// Starts a call, and waits until its node knows that it has entered the queue.
+    async fn enqueue(&self, node: u64, path: &str) -> OpenCall {
+        let before = self.key().await;
+        let call = self.call(node, path).await;
+        until(async || self.key().await != before).await;
+        self.flush(node);
+        call
+    }
+
+    /// Waits for the writes that a node has sent, by sending another one behind them.
+    fn flush(&self, node: u64) {
+        block_in_place(|| self.etcd(node).put("flush", ""));
+    }
+
+    fn etcd(&self, node: u64) -> Etcd {
+        let address = self.nodes.cluster[&node].clone();
+        Etcd { address }
+    }
+
+    fn isolate_follower(&self) {
+        self.network.isolate(self.follower() as u8);
+    }
+
+    /// Reconnects the follower, and waits for its delayed writes and for the cleanup after them.
+    fn deliver_delayed_writes(&self) {
+        self.network.heal();
+        self.flush(self.follower());
+        self.flush(self.follower());
+    }
+}
+
+/// A call of `Lock` or `Campaign` whose response has not been read.
+struct OpenCall(TcpStream);
+
+impl OpenCall {
+    async fn response(mut self) -> String {
+        let mut response = String::new();
+        soon(self.0.read_to_string(&mut response)).await.unwrap();
+        response
+    }
+
+    async fn assert_acquires(self) -> Value {
+        let response = self.response().await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        let body = response.lines().find(|line| line.starts_with('{'));
+        serde_json::from_str(body.unwrap()).unwrap()
+    }
+
+    async fn assert_fails(self, reason: &str) {
+        let response = self.response().await;
+        assert!(response.contains(reason), "{response}");
+    }
+
+    /// Closes the connection, and waits until the node has noticed that.
+    async fn abandon(mut self) {
+        self.0.shutdown().await.unwrap();
+        self.response().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delayed_cleanup_spares_the_key_of_a_retry() {
+    for path in [LOCK, CAMPAIGN] {
+        let cluster = Cluster::start(3).await;
+        let holder = cluster.other_holder().await;
+        let older = cluster.enqueue(cluster.follower(), path).await;
+
+        cluster.isolate_follower();
+        older.abandon().await;
+        holder.release().await.unwrap();
+        let retry = cluster.call(cluster.leader, path).await;
+        retry.assert_acquires().await;
+
+        cluster.deliver_delayed_writes();
+        assert!(cluster.key().await.is_some(), "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delayed_cleanup_spares_the_key_of_an_older_call() {
+    for path in [LOCK, CAMPAIGN] {
+        let cluster = Cluster::start(3).await;
+        let holder = cluster.other_holder().await;
+        let older = cluster.enqueue(cluster.leader, path).await;
+        let younger = cluster.enqueue(cluster.follower(), path).await;
+
+        cluster.isolate_follower();
+        younger.abandon().await;
+        holder.release().await.unwrap();
+        older.assert_acquires().await;
+
+        cluster.deliver_delayed_writes();
+        assert!(cluster.key().await.is_some(), "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn abandoned_campaigns_spare_the_key_and_the_value_of_a_leader() {
+    let cluster = Cluster::start(3).await;
+    cluster.flush(cluster.follower());
+    cluster.isolate_follower();
+    let delayed = cluster.call(cluster.follower(), CAMPAIGN).await;
+
+    let retry = cluster.call(cluster.leader, CAMPAIGN).await;
+    let won = retry.assert_acquires().await;
+    let proclamation = json!({ "leader": won["leader"], "value": b64("new") });
+    let etcd = cluster.etcd(cluster.leader);
+    block_in_place(|| etcd.ok("election/proclaim", proclamation));
+
+    delayed.abandon().await;
+    cluster.deliver_delayed_writes();
+    assert_eq!(cluster.key().await.unwrap().value, "new");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_keeps_its_position_and_acquires_without_another_write() {
+    let cluster = Cluster::start(1).await;
+    let holder = cluster.other_holder().await;
+    let older = cluster.enqueue(1, LOCK).await;
+    let retry = cluster.enqueue(1, LOCK).await;
+
+    older.abandon().await;
+    cluster.flush(1);
+    holder.release().await.unwrap();
+    retry.assert_acquires().await;
+    assert_eq!(cluster.key().await.unwrap().version, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_must_call_again_after_a_younger_call_has_left() {
+    let cluster = Cluster::start(1).await;
+    let _holder = cluster.other_holder().await;
+    let older = cluster.enqueue(1, LOCK).await;
+    let younger = cluster.enqueue(1, LOCK).await;
+
+    younger.abandon().await;
+    older.assert_fails("call again").await;
+    assert_eq!(cluster.key().await, None);
+}
