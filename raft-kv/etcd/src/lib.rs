@@ -163,6 +163,17 @@ pub struct FrontEnd {
     advisor: Advisor,
     readability: tokio::sync::watch::Receiver<Readability>,
     knows_leader: tokio::sync::watch::Receiver<bool>,
+    draining: tokio::sync::watch::Sender<bool>,
+}
+
+/// Tells a front end about the state of its node.
+pub struct NodeSignals {
+    /// Whether the node shows its own state.
+    pub readability: tokio::sync::watch::Receiver<Readability>,
+    /// Whether the node knows a leader.
+    pub knows_leader: tokio::sync::watch::Receiver<bool>,
+    /// Becomes true when a graceful stop begins. Each receiver delays the stop, for a limited time.
+    pub draining: tokio::sync::watch::Sender<bool>,
 }
 
 /// Ends when the node stops.
@@ -281,8 +292,7 @@ impl FrontEnd {
         defragment: Defragment,
         groups: Arc<Groups>,
         progress_interval: Duration,
-        readability: tokio::sync::watch::Receiver<Readability>,
-        knows_leader: tokio::sync::watch::Receiver<bool>,
+        signals: NodeSignals,
     ) -> Option<Self> {
         Some(Self {
             clients: Clients::new(login)?,
@@ -300,8 +310,9 @@ impl FrontEnd {
             progress_interval,
             started: Instant::now(),
             advisor: Advisor::default(),
-            readability,
-            knows_leader,
+            readability: signals.readability,
+            knows_leader: signals.knows_leader,
+            draining: signals.draining,
         })
     }
 

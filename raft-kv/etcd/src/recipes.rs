@@ -71,6 +71,8 @@ struct QueuedKey {
     value: Bytes,
     /// Whether this call or another one may have returned the key as acquired.
     is_kept: bool,
+    /// Delays a graceful stop of the node until the key is kept or deleted.
+    draining: watch::Receiver<bool>,
 }
 
 impl Drop for QueuedKey {
@@ -89,8 +91,12 @@ impl Drop for QueuedKey {
         let leaving = Operation::Delete(delete, vec![is_last_write]);
 
         let client = self.client.clone();
-        // If the cluster is unavailable for too long, the key is deleted when its lease expires.
-        tokio::spawn(async move { write(&client, leaving).await.map(drop) });
+        let draining = self.draining.clone();
+        tokio::spawn(async move {
+            // If the cluster is unavailable for too long, the key stays until its lease expires.
+            let _ = write(&client, leaving).await;
+            drop(draining);
+        });
     }
 }
 
@@ -198,6 +204,12 @@ async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<Ren
 
 /// Puts a client's key into a queue, or rewrites it there (rule 1).
 async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<QueuedKey, Status> {
+    // Subscribe first, so that a stop after the check waits for this call.
+    let draining = call.front_end.draining.subscribe();
+    if *draining.borrow() {
+        return Err(STOPPING);
+    }
+
     let lease = match lease {
         // Without a lease, the key would block the lock for ever.
         0 => grant_lease(&call, TTL, 0).await?.1,
@@ -227,6 +239,7 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
         client,
         entered: header,
         value,
+        draining,
     })
 }
 
@@ -250,6 +263,7 @@ async fn acquire(
     let client = queued.client.clone();
     let lease = queued.own().lease;
 
+    let mut draining = queued.draining.clone();
     let mut closing = call.connection.closing.clone();
     let too_late = async {
         match call.deadline {
@@ -262,6 +276,8 @@ async fn acquire(
         () = keep_alive(&client, lease, renewed) => return Err(NO_SUCH_LEASE),
         turn = queued.wait_for_turn(renewals) => turn?,
         () = too_late => return Err(TIMED_OUT),
+        _ = draining.changed() => return Err(STOPPING),
+        // A node that fails does not drain.
         _ = closing.changed() => return Err(STOPPING),
         true = call.is_removed_later() => return Err(REMOVED),
         () = call.token_ended() => return Err(INVALID_TOKEN),
@@ -488,6 +504,7 @@ mod tests {
             entered: Header::default(),
             value: Bytes::new(),
             is_kept: true,
+            draining: watch::channel(false).1,
         }
     }
 

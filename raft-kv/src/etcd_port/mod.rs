@@ -21,7 +21,7 @@ use raft_kv_api::{Advisor, Readability};
 use raft_kv_client::{Client, Options, raw};
 use raft_kv_etcd::{
     Arrivals, Batches, Body, ClientConnection, EtcdBudgets, FairIo, FrontEnd, GroupSlot, Groups,
-    Identity, Login, PasswordSalt,
+    Identity, Login, NodeSignals, PasswordSalt,
 };
 use raft_kv_service::KvService;
 use raft_net_tcp::Security;
@@ -70,6 +70,7 @@ pub(crate) struct Etcd {
     password_salt: Arc<PasswordSalt>,
     readability: watch::Receiver<Readability>,
     view: watch::Receiver<ClusterView>,
+    draining: watch::Sender<bool>,
     budgets: EtcdBudgets,
     /// Made for the first request, because it needs a runtime.
     front_end: OnceLock<Option<Arc<FrontEnd>>>,
@@ -103,6 +104,7 @@ impl Etcd {
             password_salt: Arc::new(password_salt),
             readability: port.clients.readability.clone(),
             view: port.clients.view.clone(),
+            draining: port.draining.clone(),
             budgets: EtcdBudgets::new(&port.clients.budgets),
             front_end: OnceLock::new(),
             connections: Arc::new(Groups::new(port.client_connections_max)),
@@ -119,7 +121,11 @@ impl Etcd {
             });
 
             let groups = self.connections.clone();
-            let readability = self.readability.clone();
+            let signals = NodeSignals {
+                readability: self.readability.clone(),
+                knows_leader: knows_leader(self.view.clone()),
+                draining: self.draining.clone(),
+            };
             let interval = self.progress_interval;
             FrontEnd::new(
                 self.node,
@@ -127,8 +133,7 @@ impl Etcd {
                 defragment,
                 groups,
                 interval,
-                readability,
-                knows_leader(self.view.clone()),
+                signals,
             )
             .map(|front_end| Arc::new(front_end.with_advisor(self.advisor)))
         };

@@ -95,6 +95,7 @@ impl Server {
             password_salt: Arc::new(|_| None),
             readability: watch::channel(Readability::Readable).1,
             view: watch::channel(ClusterView::default()).1,
+            draining: watch::Sender::new(false),
             budgets: EtcdBudgets::new(&raft_node_budget::Budgets::default()),
             front_end: OnceLock::new(),
             connections: Arc::new(Groups::new(NetworkConfig::default().client.connections_max)),

@@ -219,3 +219,27 @@ async fn a_waiter_must_call_again_after_a_younger_call_has_left() {
     older.assert_fails("call again").await;
     assert_eq!(cluster.key().await, None);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_graceful_stop_removes_the_keys_of_waiters() {
+    for path in [LOCK, CAMPAIGN] {
+        let mut cluster = Cluster::start(1).await;
+        let _holder = cluster.other_holder().await;
+        let waiter = cluster.enqueue(1, path).await;
+
+        cluster.nodes.again(1).await;
+        waiter.assert_fails("server stopped").await;
+        assert_eq!(cluster.key().await, None, "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_graceful_stop_ends_although_cleanup_is_impossible() {
+    let mut cluster = Cluster::start(3).await;
+    let _holder = cluster.other_holder().await;
+    let waiter = cluster.enqueue(cluster.follower(), LOCK).await;
+
+    cluster.isolate_follower();
+    soon(cluster.nodes.stop(cluster.follower())).await;
+    waiter.assert_fails("server stopped").await;
+}

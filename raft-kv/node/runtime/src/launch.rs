@@ -80,6 +80,8 @@ pub(crate) struct Running<S: Service> {
     pub clients: LocalClients<S>,
     pub files: WatchedFiles,
     pub applied: watch::Sender<Index>,
+    /// See [`HttpPort::draining`].
+    pub draining: watch::Sender<bool>,
     /// Ends with the node, after the last responses are sent.
     pub exit: JoinHandle<Exit>,
 }
@@ -271,6 +273,7 @@ impl<S: Service> Listening<S> {
         inbox: &Inbox<S>,
         liveness: &Arc<Liveness>,
         clients: &LocalClients<S>,
+        draining: &watch::Sender<bool>,
     ) -> Option<oneshot::Receiver<Infallible>> {
         let (serve, connections) = self.http.take()?;
         Some(serve(HttpPort {
@@ -285,6 +288,7 @@ impl<S: Service> Listening<S> {
             runtime: self.dialer.runtime.clone(),
             send: inbox.monitor(),
             clients: clients.clone(),
+            draining: draining.clone(),
         }))
     }
 
@@ -349,7 +353,8 @@ fn run<S: Service>(
     let local = LocalClients::new(
         config, local_addr, &clients, requests, security, routes, seen,
     );
-    let http_ended = listening.serve_http(config, &inbox, &liveness, &local);
+    let draining = watch::Sender::new(false);
+    let http_ended = listening.serve_http(config, &inbox, &liveness, &local, &draining);
     let (port, dialer) = listening.accept(http_ended, &inbox, &clients);
 
     let (peers, address_writer) = peers::<S>(config, &replica, dialer.clone(), &files);
@@ -385,6 +390,7 @@ fn run<S: Service>(
         clients: local,
         files,
         applied,
+        draining,
         exit: tokio::spawn(wait_for_end(node, closer)),
     })
 }

@@ -13,8 +13,8 @@ use tokio::sync::{RwLock, RwLockReadGuard, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// How long a node that stops waits for the open commands of its handles. That is enough for an
-/// election.
+/// How long a node that stops waits for the open commands of its handles, and for the cleanup of
+/// HTTP requests. That is enough for an election.
 const DRAIN_MAX: Duration = Duration::from_secs(3);
 
 /// What the loop of a node that stops is told, in this order.
@@ -40,10 +40,16 @@ impl Lifecycle {
         mut node: JoinHandle<Exit>,
         tell_loop: impl Fn(StopStep) + Send + 'static,
         client: Client<P>,
+        draining: watch::Sender<bool>,
     ) -> Self {
         let is_stopping = watch::Sender::new(false);
         let commands = Arc::new(RwLock::new(()));
-        let stopped = stop_loop(is_stopping.subscribe(), commands.clone(), tell_loop);
+        let stopped = stop_loop(
+            is_stopping.subscribe(),
+            commands.clone(),
+            draining,
+            tell_loop,
+        );
 
         let (ended, exit) = watch::channel(None);
         tokio::spawn(async move {
@@ -106,16 +112,20 @@ impl Lifecycle {
     }
 }
 
-/// Waits until the node is told to stop, and then for the open commands. Tells the loop of both.
+/// Waits until the node is told to stop, and then for the open commands and the receivers of
+/// `draining`. Tells the loop of both steps.
 async fn stop_loop(
     mut is_stopping: watch::Receiver<bool>,
     commands: Arc<RwLock<()>>,
+    draining: watch::Sender<bool>,
     tell_loop: impl Fn(StopStep),
 ) {
     // The channel closes with the last handle.
     let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
     tell_loop(StopStep::Drain);
+    draining.send_replace(true);
 
-    let _ = timeout(DRAIN_MAX, commands.write()).await;
+    let drained = async { tokio::join!(commands.write(), draining.closed()) };
+    let _ = timeout(DRAIN_MAX, drained).await;
     tell_loop(StopStep::ShutDown);
 }

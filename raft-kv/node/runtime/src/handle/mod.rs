@@ -82,6 +82,7 @@ impl<S: Service> Handle<S> {
             applied,
             inbox,
             liveness,
+            draining,
             exit,
             local_addr,
             clients,
@@ -96,7 +97,7 @@ impl<S: Service> Handle<S> {
         let local = inbox.local.clone();
         let tell_loop = move |step| drop(local.send(LocalEvent::Stop(step)));
         let node = Arc::new(Shared {
-            lifecycle: Lifecycle::supervise(exit, tell_loop, client.clone()),
+            lifecycle: Lifecycle::supervise(exit, tell_loop, client.clone(), draining),
             monitor: inbox.monitor(),
             liveness,
             local_addr,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use raft_net_tcp::Secured;
 use tokio::runtime;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::handshake::HandshakePolicy;
 use super::security::NodeSecurity;
@@ -39,4 +39,7 @@ pub struct HttpPort<S: Service> {
     pub send: SendRequest,
     /// Makes clients in this process.
     pub clients: LocalClients<S>,
+    /// Becomes true when a graceful stop begins. The node then keeps working until all receivers
+    /// are dropped, for a few seconds at most. A request subscribes if it has to clean up.
+    pub draining: watch::Sender<bool>,
 }
