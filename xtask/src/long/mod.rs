@@ -3,7 +3,7 @@
 //! The parts run one after the other. Each result is saved at once (`record.rs`), so the same
 //! command continues an interrupted run.
 
-mod baseline;
+pub(crate) mod baseline;
 mod builds;
 mod environments;
 mod record;

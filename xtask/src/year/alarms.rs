@@ -87,13 +87,6 @@ impl Metrics {
         Ok(values.iter().sum())
     }
 
-    /// A copy in which these series are 0.
-    pub(super) fn with_zeros(&self, series: &[&str]) -> Metrics {
-        let mut values = self.0.clone();
-        values.extend(series.iter().map(|name| ((*name).to_owned(), 0)));
-        Metrics(values)
-    }
-
     pub(super) fn ensure_zero(&self, name: &str) -> Result<()> {
         let value = self.sum(name)?;
         ensure!(value == 0, "{name} is {value}");

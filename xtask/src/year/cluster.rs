@@ -35,7 +35,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Dropping it kills the nodes.
 pub(crate) struct Cluster {
     /// Comes first, so that it stops before the nodes do.
-    pub(crate) monitor: Monitor,
+    pub(super) monitor: Monitor,
     pub(crate) local: LocalCluster,
     /// The server is for the next start of a node.
     pub(crate) binaries: Binaries,

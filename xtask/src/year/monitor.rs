@@ -46,7 +46,7 @@ pub(super) struct Target {
     pub(super) journal: Journal,
 }
 
-pub(crate) struct Monitor {
+pub(super) struct Monitor {
     shared: Arc<Shared>,
 }
 
@@ -62,7 +62,6 @@ struct State {
     targets: BTreeMap<u8, Target>,
     damage: BTreeMap<u8, Damage>,
     releases: Releases,
-    ignored: Vec<&'static str>,
     probe: Option<Probe>,
     /// Counts the changes of those fields. Metrics from before a change cannot be judged after it.
     changes: u64,
@@ -131,11 +130,6 @@ impl Monitor {
 
     pub(super) fn expect_releases(&self, releases: Releases) {
         self.change(|state| state.releases = releases);
-    }
-
-    /// Leaves it to the caller to judge this series of the metrics.
-    pub(crate) fn ignore(&self, series: &'static str) {
-        self.change(|state| state.ignored.push(series));
     }
 
     /// Fails unless, on average, the alarms of two nodes were checked in each interval.
@@ -250,7 +244,6 @@ impl State {
     fn check_alarms(&self, id: u8, metrics: &Metrics) -> Result<()> {
         let damage = self.damage.get(&id).unwrap_or(&Damage::None);
         metrics
-            .with_zeros(&self.ignored)
             .check_alarms(damage, self.releases)
             .with_context(|| format!("n{id} raises an alarm that no event explains"))
     }

@@ -15,8 +15,8 @@ use anyhow::{Context, Result, bail};
 use crate::checks::passes;
 use crate::{cargo, git};
 
-/// The commit of the previous release, 0.1.0. It is the default baseline.
-pub(super) const PREVIOUS_RELEASE: &str = "7e4c4556";
+/// The commit of the previous release, 0.2.0. It is the default baseline.
+pub(crate) const PREVIOUS_RELEASE: &str = "db467c97";
 
 /// Returns the short hash of the commit with this name.
 fn find(name: &str) -> Result<String> {
@@ -33,7 +33,7 @@ fn find(name: &str) -> Result<String> {
 
 /// Makes the commit with this name the baseline. If it is the baseline already, its files stay
 /// untouched, so that cargo does not compile them again.
-pub(super) fn export(name: &str) -> Result<()> {
+pub(crate) fn export(name: &str) -> Result<()> {
     let commit = find(name)?;
     if exported().as_ref() == Some(&commit) {
         return Ok(());
@@ -64,7 +64,7 @@ pub(super) fn export(name: &str) -> Result<()> {
 }
 
 /// A command of cargo for the baseline. It shares the dependencies in `target` with this source.
-fn cargo_command(arguments: &[&str], target: &Path) -> Command {
+pub(crate) fn cargo_command(arguments: &[&str], target: &Path) -> Command {
     let mut command = cargo::command(arguments);
     command
         .arg("--target-dir")
@@ -75,7 +75,8 @@ fn cargo_command(arguments: &[&str], target: &Path) -> Command {
     command
 }
 
-fn source() -> PathBuf {
+/// The directory with the exported files of the baseline.
+pub(crate) fn source() -> PathBuf {
     super::folder().join("baseline")
 }
 

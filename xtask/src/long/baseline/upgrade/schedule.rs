@@ -6,7 +6,6 @@ use self::Release::{New, Old};
 use super::load::Load;
 use super::transcript::{self, Session};
 use crate::cargo::Binaries;
-use crate::local::Client;
 use crate::year::cluster::Cluster;
 use crate::year::logs::SNAPSHOT_INSTALLED;
 use crate::year::store::protocol::number;
@@ -14,9 +13,6 @@ use crate::year::wait_until;
 
 /// The node that [`transcript::MEMBERS`] adds and removes.
 const JOINING: u8 = 4;
-
-/// [`Upgrade::check_snapshot_failures`] replaces the alarm on this metric.
-const SNAPSHOT_FAILURES: &str = r#"raft_kv_task_failures_total{task="snapshot"}"#;
 
 #[derive(Clone, Copy, Debug)]
 enum Release {
@@ -49,7 +45,6 @@ pub(super) fn run(
     old: &Binaries,
     new: &Binaries,
 ) -> Result<()> {
-    cluster.monitor.ignore(SNAPSHOT_FAILURES);
     let mut upgrade = Upgrade {
         cluster,
         load,
@@ -83,8 +78,7 @@ pub(super) fn run(
     // From here on, the files may have formats that only the new release knows.
     upgrade.wait_for_newest_version()?;
     upgrade.restart(1, Outage::Crash, New)?;
-    upgrade.operate(1, New, &[Old]).context("with new nodes")?;
-    upgrade.check_snapshot_failures()
+    upgrade.operate(1, New, &[Old]).context("with new nodes")
 }
 
 impl<'a> Upgrade<'a> {
@@ -159,12 +153,7 @@ impl<'a> Upgrade<'a> {
             session.run(transcript::ACCESS)?;
         }
 
-        if self.can_back_up(cli)? {
-            session.run(transcript::BACKUPS)?;
-        } else {
-            self.cluster
-                .announce("  no backup: raft-cli 0.1.0 cannot verify this format");
-        }
+        session.run(transcript::BACKUPS)?;
 
         self.cluster.local.insert(JOINING)?;
         self.cluster.start(JOINING)?;
@@ -172,32 +161,6 @@ impl<'a> Upgrade<'a> {
         session.run(transcript::MEMBERS)?;
         self.cluster.stop(JOINING)?;
         self.cluster.local.remove(JOINING)
-    }
-
-    /// Whether this raft-cli can back up the cluster. Release 0.1.0 rejects the backup of a store
-    /// whose cluster version is above 1, and any backup whose toolkit version is above 1.
-    fn can_back_up(&self, cli: Release) -> Result<bool> {
-        let client = Client::new(&self.old.client, self.cluster.local.endpoints());
-        if matches!(cli, New) || client.run(&["--version"])?.success()?.trim() != "raft-cli 0.1.0" {
-            return Ok(true);
-        }
-
-        let mut versions = self.status_field("toolkit_version")?;
-        if let Load::Store(_) = self.load {
-            versions.extend(self.status_field("cluster_version")?);
-        }
-        Ok(versions.iter().all(|version| *version == 1))
-    }
-
-    /// Fails if a node could not take a snapshot. Release 0.1.0 also reports a failure if it has
-    /// received a newer snapshot meanwhile. That is harmless, and only its log tells the two apart.
-    fn check_snapshot_failures(&self) -> Result<()> {
-        for id in 1..=JOINING {
-            for line in self.cluster.logged(id, "cannot take a snapshot")? {
-                ensure!(line.contains("comes too late"), "n{id} has logged: {line}");
-            }
-        }
-        Ok(())
     }
 
     /// Waits until the running nodes have replaced all present entries by a snapshot.
