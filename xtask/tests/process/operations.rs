@@ -14,12 +14,32 @@ use xtask_process::hermetic_command;
 
 use crate::harness::{WAIT_TIMEOUT, binaries, default_ports};
 
+/// Runs after a rehearsal has started. Jobs 1 to 3 are the original, and jobs 4 to 6 the copy.
+const ISOLATION_CHECKS: &str = r#"
+copy() { raft-cli --endpoints 127.0.0.1:7201 "$@"; }
+copy health --all --wait 30s
+test "$(copy member list | grep -o ':7...' | xargs)" = ':7201 :7202 :7203'
+raft-cli --endpoints 127.0.0.1:7101,127.0.0.1:7201 health 2>&1 | grep 'one cluster answers at'
+raft-cli cas colour red blue
+test "$(copy get colour)" = green
+kill -9 %5 %6
+wait %5 %6
+! copy --timeout 3s put colour black
+test "$(raft-cli get colour)" = blue
+raft-cli health --all --wait 30s
+"#;
+
+/// Returns the content of each block that is marked `sh`.
+fn blocks(text: &str) -> Vec<&str> {
+    text.split("```sh\n")
+        .skip(1)
+        .map(|rest| rest.split_once("```").expect("a block has an end").0)
+        .collect()
+}
+
 /// Joins all blocks of a page.
 fn script(page: &Path) -> String {
-    let text = fs::read_to_string(page).unwrap();
-    let blocks = text.split("```sh\n").skip(1);
-    let blocks = blocks.map(|rest| rest.split_once("```").expect("a block has an end").0);
-    blocks.collect()
+    blocks(&fs::read_to_string(page).unwrap()).concat()
 }
 
 /// Known fault F-O2.
@@ -44,6 +64,27 @@ fn the_commands_in_the_operations_guide_work() {
 
     let output = run(&script(&docs.join("users.md")));
     assert!(output.contains("\nred\n"), "{output}");
+}
+
+/// A client stays with the copy even when only the original has a quorum.
+#[test]
+fn a_rehearsal_from_a_backup_or_copied_disks_is_isolated_from_the_original() {
+    let _ports = default_ports();
+    let guide = workspace_root().join("docs/operations");
+    let start_original = script(&guide.join("README.md"));
+
+    let page = fs::read_to_string(guide.join("backups.md")).unwrap();
+    let section = page
+        .split("\n## ")
+        .find(|section| section.starts_with("Rehearse on a copy"))
+        .unwrap();
+    let [from_backup, from_disks, start_copy] = blocks(section)[..] else {
+        panic!("expected three blocks in: {section}");
+    };
+
+    for copy_data in [from_backup, from_disks] {
+        run(&[&start_original, copy_data, start_copy, ISOLATION_CHECKS].concat());
+    }
 }
 
 /// Runs each line of a script, stops its nodes, and returns its output.
