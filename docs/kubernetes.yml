@@ -72,7 +72,7 @@ spec:
     start: 1
   # By default, a pod starts only when the one before it is ready. No node is ready without a quorum.
   podManagementPolicy: Parallel
-  # A rollout must be slower than DNS caches, or clients know no current address.
+  # A rollout must be slower than DNS caches, or members and clients know no current address.
   minReadySeconds: 35
   selector:
     matchLabels:

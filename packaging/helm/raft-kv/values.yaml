@@ -61,12 +61,14 @@ tolerations: []
 podAnnotations: {}
 
 # The pause between the pods of a rollout. It must be longer than DNS caches a name. Otherwise, all
-# pods may get new addresses while clients still see the old ones.
+# pods may get new addresses while members and clients still see the old ones.
 minReadySeconds: 35
 
-# Whether the addresses of the members include the namespace. Then clients in other namespaces can
-# connect directly to the leader. Do not change this after the installation.
-qualifiedNames: true
+# Whether the member addresses include the namespace. If they do, clients in other namespaces connect
+# directly to the leader, but so do the clients in a copy of this namespace. By default, a new release
+# uses false, and an existing release keeps its addresses. To change them, see "Remove the namespace
+# from member addresses" in docs/operations/containers.md.
+qualifiedNames: null
 
 # The Service RELEASE-client, which balances connections over the ready nodes.
 service:

@@ -1,6 +1,14 @@
-{{/* The domain of the pods, which is that of the headless Service. */}}
+{{/*
+The domain of the pods, which is that of the headless Service. Without `qualifiedNames`, an existing
+release keeps its domain, because the membership on its volumes contains it.
+*/}}
 {{- define "raft-kv.domain" -}}
-{{ .Release.Name }}{{ if .Values.qualifiedNames }}.{{ .Release.Namespace }}.svc{{ end }}
+{{- $qualified := .Values.qualifiedNames }}
+{{- if kindIs "invalid" $qualified }}
+{{- $members := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-members" .Release.Name) }}
+{{- $qualified = dig "data" "RAFT_KV_CLUSTER" "" $members | contains ".svc:" }}
+{{- end }}
+{{- .Release.Name }}{{ if $qualified }}.{{ .Release.Namespace }}.svc{{ end }}
 {{- end }}
 
 {{/* All voters, as ID=HOST:PORT,... */}}
@@ -9,8 +17,9 @@
 {{- if lt $replicas 3 }}
 {{- fail "replicas must be at least 3, or the cluster survives no failure" }}
 {{- end }}
+{{- $domain := include "raft-kv.domain" . }}
 {{- range $id := untilStep 1 (add1 $replicas | int) 1 }}
-{{- if gt $id 1 }},{{ end }}{{ $id }}={{ $.Release.Name }}-{{ $id }}.{{ include "raft-kv.domain" $ }}:7101
+{{- if gt $id 1 }},{{ end }}{{ $id }}={{ $.Release.Name }}-{{ $id }}.{{ $domain }}:7101
 {{- end }}
 {{- end }}
 
