@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Runs a command beside a real Kubernetes of one machine, and then removes everything.
 #
-#   TOOLS=DIRECTORY IMAGE_ARCHIVE=FILE kubernetes.sh COMMAND...
+#   TOOLS=DIRECTORY IMAGE_ARCHIVE=FILE OLD_IMAGE_ARCHIVE=FILE kubernetes.sh COMMAND...
 #
-# TOOLS keeps the downloads. The command gets KUBECONFIG, kubectl and helm, and in IMAGE the name of
-# the imported image. Kubernetes runs in its own namespaces and cgroups. It has no link to the
-# network of this machine, and cannot change its sysctls, firewall or mounts.
+# TOOLS keeps the downloads. The command gets KUBECONFIG, kubectl and helm, in IMAGE and OLD_IMAGE the
+# names of the imported images, and in VOLUMES a directory with a subdirectory for each volume.
+# Kubernetes runs in its own namespaces and cgroups. It has no link to the network of this machine,
+# and cannot change its sysctls, firewall or mounts.
 set -euo pipefail
 
 readonly ADDRESS=10.88.0.1
@@ -185,6 +186,15 @@ END
   tar -c manifest.json config.json layer.tar | ctr -n k8s.io images import - > /dev/null
 )
 
+# Imports the archive $1 as the image $2. Until the version is raised, both archives use the same tag.
+import_image() {
+  ctr -n k8s.io images import "$1"
+  local imported
+  imported=$(ctr -n k8s.io images list --quiet | grep 'raft-kv:[0-9]')
+  ctr -n k8s.io images tag "$imported" "$2"
+  ctr -n k8s.io images remove "$imported"
+}
+
 start_kubernetes() {
   start etcd --data-dir etcd --unsafe-no-fsync
   start containerd --config containerd.toml
@@ -196,9 +206,9 @@ start_kubernetes() {
 
   await ctr version
   import_pause_image
-  ctr -n k8s.io images import "$IMAGE_ARCHIVE" > /dev/null
-  IMAGE=$(ctr -n k8s.io images list --quiet | grep raft-kv:)
-  export IMAGE
+  export IMAGE=docker.io/library/raft-kv:new OLD_IMAGE=docker.io/library/raft-kv:old
+  import_image "$IMAGE_ARCHIVE" $IMAGE > /dev/null
+  import_image "$OLD_IMAGE_ARCHIVE" $OLD_IMAGE > /dev/null
 
   await kubectl get --raw /readyz
   start kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --root-ca-file crt \
@@ -213,12 +223,13 @@ start_kubernetes() {
 
 # Each volume is a directory, and is used only once.
 create_volumes() {
-  for number in {1..30}; do
-    mkdir -p "volumes/$number"
+  export VOLUMES=$WORK/volumes
+  for number in {1..50}; do
+    mkdir -p "$VOLUMES/volume-$number"
     cat << END
 ---
 {apiVersion: v1, kind: PersistentVolume, metadata: {name: volume-$number},
- spec: {capacity: {storage: 10Gi}, accessModes: [ReadWriteOnce], local: {path: $WORK/volumes/$number},
+ spec: {capacity: {storage: 10Gi}, accessModes: [ReadWriteOnce], local: {path: $VOLUMES/volume-$number},
   nodeAffinity: {required: {nodeSelectorTerms:
    [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [node]}]}]}}}}
 END

@@ -1,25 +1,37 @@
 #!/usr/bin/env bash
 # Tests the Helm chart, with the commands of docs/operations/containers.md where it has some.
 #
-#   KUBECONFIG=FILE IMAGE=NAME:TAG PROGRAMS=DIRECTORY scenarios.sh
+#   KUBECONFIG=FILE IMAGE=NAME:TAG PROGRAMS=DIRECTORY scenarios.sh SUITE...
 #
-# It uses two new namespaces, and deletes them at its end. One has the cluster, and the other one a
+# The suites are `lifecycle`, `copy` and `upgrade`. The last one needs OLD_CHART and OLD_IMAGE, of the
+# previous release. Namespaces are copied only if kubernetes.sh has set VOLUMES.
+#
+# Each suite uses new namespaces, and deletes them at its end. One has the cluster, and another one a
 # client that writes all the time, each time with a new process.
 set -euo pipefail
+
+if [ $# -gt 1 ]; then
+  for suite in "$@"; do bash "$0" "$suite"; done
+  exit
+fi
 
 root=$(cd "$(dirname "$0")/../../.." && pwd)
 readonly GUIDE=$root/docs/operations/containers.md
 readonly SERVERS=raft-kv-test-$RANDOM
 readonly CLIENTS=$SERVERS-clients
+readonly COPY=$SERVERS-copy
 readonly SERVICE=raft-kv-client.$SERVERS.svc:7101
 export PATH=$PROGRAMS:$PATH
 unset "${!RAFT_@}"
 
 # The commands of the guide name no namespace.
-kubectl() { command kubectl --namespace $SERVERS "$@"; }
-helm() { command helm --namespace $SERVERS "$@"; }
+namespace=$SERVERS
+kubectl() { command kubectl --namespace $namespace "$@"; }
+helm() { command helm --namespace $namespace "$@"; }
+in_copy() { namespace=$COPY "$@"; }
 upgrade() { helm upgrade raft-kv packaging/helm/raft-kv --reuse-values "$@" > /dev/null; }
 client() { kubectl --namespace $CLIENTS exec client -- raft-cli --tls-dir /tls "$@"; }
+client_in_pod() { kubectl exec raft-kv-1 -- raft-cli --tls-dir /tls "$@"; }
 
 fail() {
   echo "error: $*" >&2
@@ -31,14 +43,16 @@ clean_up() {
   set +e
   jobs -p | xargs -r kill 2> /dev/null
   if [ $status != 0 ]; then
-    kubectl get pods,pvc,configmaps
-    for pod in $(kubectl get pods -o name); do
-      echo "── $pod"
-      kubectl logs "$pod" --tail 20
+    for namespace in $SERVERS $COPY; do
+      kubectl get pods,pvc,configmaps
+      for pod in $(kubectl get pods -o name); do
+        echo "── $namespace: $pod"
+        kubectl logs "$pod" --tail 20
+      done
     done
   fi
 
-  command kubectl delete namespace $SERVERS $CLIENTS --wait=false > /dev/null
+  command kubectl delete namespace $SERVERS $CLIENTS $COPY --ignore-not-found --wait=false > /dev/null
   rm -rf "$directory"
 }
 
@@ -50,7 +64,7 @@ await() {
   done
 }
 
-# Runs the first block of commands after a heading of the guide.
+# Runs the first block of commands after a heading of the guide, without the text $2.
 follow_guide() {
   local commands
   commands=$(awk -v heading="$1" '
@@ -59,7 +73,7 @@ follow_guide() {
     inside { print }
     found && /^```bash$/ { inside = 1 }' "$GUIDE")
   [ -n "$commands" ] || fail "the guide has no commands after $1"
-  eval "$commands"
+  eval "${commands/"${2-}"/}"
 }
 
 # Succeeds if there are $1 members, all of which vote and have a ready pod.
@@ -111,8 +125,14 @@ under_writes() {
   [ ! -s failed ] || fail "writes have failed: $(cat failed)"
 }
 
+# Prints the chart's values for the image $1. Five pods must fit on a small machine.
+values() {
+  echo "image.repository=${1%:*},image.tag=${1##*:},resources.requests.cpu=50m,resources.requests.memory=64Mi"
+}
+
+# Installs the chart $1 with the image $2.
 install() {
-  echo "── install"
+  echo "── install $2"
   kubectl create namespace $SERVERS > /dev/null
   kubectl create namespace $CLIENTS > /dev/null
   ln -s "$root/packaging" packaging
@@ -120,10 +140,7 @@ install() {
   # The guide is for the namespace `default`.
   eval "$(grep -e '^raft-cli certs ' -e '^kubectl create secret ' "$GUIDE" |
     sed "s/[.]default[.]/.$SERVERS./g")" > /dev/null
-  # Five pods must fit on a small machine.
-  helm install raft-kv packaging/helm/raft-kv --wait --timeout 10m \
-    --set "image.repository=${IMAGE%:*},image.tag=${IMAGE##*:}" \
-    --set resources.requests.cpu=50m,resources.requests.memory=64Mi > /dev/null
+  helm install raft-kv "$1" --wait --timeout 10m --set "$(values "$2")" > /dev/null
   ! kubectl get configmap raft-kv-bootstrap &> /dev/null || fail "empty nodes can still bootstrap"
 
   kubectl --namespace $CLIENTS create secret generic admin --from-file=certs/admin > /dev/null
@@ -183,11 +200,19 @@ create_claim() {
 END
 }
 
-back_up() {
+schedule_backups() {
   create_claim backups
   upgrade --set backup.claimName=backups
+}
+
+run_backup_job() {
   kubectl create job backup --from cronjob/raft-kv-backup > /dev/null
   kubectl wait job/backup --for condition=Complete --timeout 5m > /dev/null
+}
+
+back_up() {
+  schedule_backups
+  run_backup_job
 
   follow_guide "### Back up" > /dev/null
 }
@@ -205,17 +230,21 @@ check_no_write_is_accepted() {
   done
 }
 
+# Turns the volume of node 1 into a backup, and sets the variables that the guide's restore needs.
+stop_and_recover() {
+  follow_guide "### Stop the nodes" > /dev/null
+  follow_guide "### Recover after quorum loss" > /dev/null
+  BACKUP=recovered-1.snap
+  OLD=$(raft-cli -o json snapshot verify $BACKUP | grep -oP '"cluster":"\K[^"]+')
+}
+
 lose_quorum_and_recover() {
   echo "── lose two of three volumes, and recover"
   delete_volumes 2 3
   await logs 'disaster recovery.*raft-kv recover'
   check_no_write_is_accepted
 
-  follow_guide "### Stop the nodes" > /dev/null
-  follow_guide "### Recover after quorum loss" > /dev/null
-  BACKUP=recovered-1.snap
-  OLD=$(raft-cli -o json snapshot verify $BACKUP | grep -oP '"cluster":"\K[^"]+')
-
+  stop_and_recover
   create_claim data-raft-kv-other-1
   follow_guide "### Restore a backup" > /dev/null
   kubectl get pvc data-raft-kv-other-1 > /dev/null || fail "the restore deletes another release's volume"
@@ -232,23 +261,182 @@ lose_all_volumes() {
   check_no_write_is_accepted
 }
 
+# Prints the directory of the claim $1.
+volume_path() {
+  kubectl wait "pvc/$1" --for 'jsonpath={.status.phase}=Bound' --timeout 2m > /dev/null
+  echo "$VOLUMES/$(kubectl get pvc "$1" -o jsonpath='{.spec.volumeName}')"
+}
+
+# Copies objects, without the fields that Kubernetes has assigned to them.
+copy_objects() {
+  kubectl get "$@" -o yaml |
+    kubectl patch --local -f - -o json --type merge --patch '{"status": null,
+      "metadata": {"namespace": null, "uid": null, "resourceVersion": null}}' |
+    in_copy kubectl create -f - > /dev/null
+}
+
+# Copies the namespace as a backup tool does, with Helm's records, but does not start its pods yet.
+# No client may write meanwhile, because `cp` is not atomic.
+copy_namespace() {
+  kubectl create namespace $COPY > /dev/null
+  copy_objects secrets,cronjobs,poddisruptionbudgets
+  copy_objects configmap/raft-kv-members service/raft-kv
+  # This Service needs an IP address of its own.
+  kubectl get service raft-kv-client -o yaml |
+    sed -E '/^  (namespace:|uid:|resourceVersion:|clusterIPs?:|- [0-9])/d' |
+    in_copy kubectl create -f - > /dev/null
+
+  for claim in data-raft-kv-{1,2,3}; do
+    in_copy create_claim $claim
+    in_copy kubectl label pvc $claim app=raft-kv > /dev/null
+    cp -a "$(volume_path $claim)/." "$(in_copy volume_path $claim)"
+  done
+}
+
+check_copy_is_isolated() {
+  local key=isolated/$RANDOM
+  await in_copy client_in_pod --endpoints raft-kv-client:7101 health --all
+  in_copy client_in_pod --endpoints raft-kv-client:7101 put $key copy --if-absent > /dev/null
+  client --endpoints $SERVICE put $key original --if-absent > /dev/null ||
+    fail "a write to the copy has reached the original"
+  [ "$(client --endpoints raft-kv-client.$COPY.svc:7101 get $key)" = copy ] ||
+    fail "a client in a third namespace does not read from the copy"
+  await has_voters 3
+}
+
+start_copy() {
+  copy_objects statefulset/raft-kv
+  check_copy_is_isolated
+}
+
+run_jobs_in_copy() {
+  in_copy client_in_pod --endpoints raft-kv-client:7101 put only-in-copy x > /dev/null
+  in_copy create_claim backups
+  in_copy run_backup_job
+  grep -rq only-in-copy "$(in_copy volume_path backups)" || fail "the copy backs up the original"
+
+  in_copy upgrade --set replicas=4
+  in_copy client_in_pod --endpoints raft-kv-client:7101 member list | grep raft-kv-4 > /dev/null
+  has_voters 3 > /dev/null || fail "scaling the copy has changed the original"
+  in_copy upgrade --set replicas=3
+}
+
+give_copy_new_cluster_id() {
+  in_copy stop_and_recover
+  in_copy follow_guide "### Restore a backup" '--retire "$OLD"' > /dev/null
+  in_copy follow_guide "### Start the nodes again" > /dev/null
+  check_copy_is_isolated
+
+  # In the original's namespace, the member addresses of the copy resolve to the original's pods.
+  for id in 1 2 3; do
+    client_in_pod --endpoints raft-kv-$id.raft-kv.$COPY.svc:7101 get only-in-copy > /dev/null ||
+      fail "a client beside the original does not stay with the copy"
+  done
+}
+
+# These copies dial the original pods, also while one of those restarts.
+start_copy_with_qualified_names() {
+  copy_objects statefulset/raft-kv
+  for id in 1 2 3; do
+    await in_copy kubectl wait pod/raft-kv-$id --for 'jsonpath={.status.containerStatuses[0].started}=true'
+  done
+  delete_pod_of_leader
+
+  [ -z "$(in_copy kubectl get statefulset raft-kv -o jsonpath='{.status.readyReplicas}')" ] ||
+    fail "a copy takes part in the original cluster"
+  kubectl delete namespace $COPY > /dev/null
+}
+
+# Checks that both the membership and the settings of the pods have addresses in the domain $1.
+check_domain() {
+  local expected members settings
+  expected=$(echo raft-kv-{1,2,3}."$1":7101)
+  members=$(client --endpoints $SERVICE member list | grep -o 'raft-kv-[^ ]*:7101' | xargs)
+  settings=$(kubectl get configmap raft-kv-members -o jsonpath='{.data.RAFT_KV_CLUSTER}' |
+    grep -o 'raft-kv-[^,]*' | xargs)
+  [ "$members" = "$expected" ] || fail "the members are $members, and not $expected"
+  [ "$settings" = "$expected" ] || fail "the pods are set to $settings, and not $expected"
+}
+
+upgrade_without_reusing_values() {
+  helm upgrade raft-kv packaging/helm/raft-kv --set "$(values "$IMAGE")" > /dev/null
+}
+
+upgrade_from_old_chart() {
+  upgrade
+  check_domain raft-kv.$SERVERS.svc
+  roll_back
+
+  upgrade_without_reusing_values
+  kubectl rollout status statefulset raft-kv --timeout 10m > /dev/null
+  await has_voters 3
+  check_domain raft-kv.$SERVERS.svc
+}
+
+migrate_addresses() {
+  follow_guide "### Remove the namespace from member addresses" > /dev/null
+  ! helm rollback raft-kv &> /dev/null || fail "a rollback restores the old addresses"
+  check_domain raft-kv
+
+  upgrade_without_reusing_values
+  delete_pod_of_leader
+  check_domain raft-kv
+}
+
+can_copy_volumes() {
+  if [ -z "${VOLUMES-}" ]; then
+    echo "── no copy of the namespace: the volumes of this Kubernetes are out of reach"
+    return 1
+  fi
+}
+
+test_lifecycle() {
+  "$root/xtask/src/pods/manifest.sh" | diff - "$root/docs/kubernetes.yml" ||
+    fail "docs/kubernetes.yml is out of date; see xtask/src/pods/manifest.sh"
+
+  install packaging/helm/raft-kv "$IMAGE"
+  ! upgrade --set replicas=2 2> /dev/null || fail "the chart scales below three voters"
+  under_writes delete_pod_of_leader
+  under_writes lose_volume_and_roll_out
+  # The second time, nodes 4 and 5 find the volumes of removed members.
+  under_writes scale 5
+  under_writes scale 3
+  under_writes scale 5
+  under_writes roll_back
+  under_writes back_up
+  lose_quorum_and_recover
+  lose_all_volumes
+}
+
+test_copy() {
+  can_copy_volumes || exit 0
+  install packaging/helm/raft-kv "$IMAGE"
+  schedule_backups
+
+  copy_namespace
+  under_writes start_copy
+  under_writes run_jobs_in_copy
+  under_writes give_copy_new_cluster_id
+}
+
+test_upgrade() {
+  install "$OLD_CHART" "$OLD_IMAGE"
+  under_writes upgrade_from_old_chart
+  if can_copy_volumes; then
+    copy_namespace
+    under_writes start_copy_with_qualified_names
+  fi
+
+  under_writes migrate_addresses
+  if can_copy_volumes; then
+    copy_namespace
+    under_writes start_copy
+  fi
+}
+
 directory=$(mktemp -d)
 cd "$directory"
 trap clean_up EXIT
 
-"$root/xtask/src/pods/manifest.sh" | diff - "$root/docs/kubernetes.yml" ||
-  fail "docs/kubernetes.yml is out of date; see xtask/src/pods/manifest.sh"
-
-install
-! upgrade --set replicas=2 2> /dev/null || fail "the chart scales below three voters"
-under_writes delete_pod_of_leader
-under_writes lose_volume_and_roll_out
-# The second time, nodes 4 and 5 find the volumes of removed members.
-under_writes scale 5
-under_writes scale 3
-under_writes scale 5
-under_writes roll_back
-under_writes back_up
-lose_quorum_and_recover
-lose_all_volumes
-echo "Passed."
+"test_$1"
+echo "Passed: $1"
