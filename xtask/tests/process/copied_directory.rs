@@ -7,7 +7,7 @@ use xtask::writers::Writers;
 use xtask_fixtures::directory_copy::DirectoryCopy;
 
 use crate::harness::{
-    T, TestCluster, WAIT_TIMEOUT, binaries, election_arguments, started, wait_for_text,
+    T, TestCluster, WAIT_TIMEOUT, binaries, election_arguments, eventually, started, wait_for_text,
 };
 
 /// Both sides log this while the original is connected.
@@ -164,6 +164,13 @@ fn member_update_rejects_a_copy_while_its_original_runs() {
     copy.start(&cluster.bootstrap_list());
     copy.wait_for_log(REJECTED);
 
+    // The status has a row for the copy, which does not hide the original.
+    eventually("a row for each process", || {
+        let rows = copy.client().members()?;
+        anyhow::ensure!(rows.len() == 4, "{rows:?}");
+        Ok(())
+    });
+
     wait_for_text("still runs at its old address", || {
         let update = cluster
             .client()
@@ -187,4 +194,21 @@ fn an_old_copy_at_the_address_of_the_member_is_repaired() {
     cluster.kill(2);
     cluster.put("after", "3");
     assert_eq!(cluster.get("since"), "2");
+}
+
+#[test]
+fn a_forgotten_copy_does_not_stop_a_new_cluster_at_the_original_addresses() {
+    let mut cluster = started(3);
+    let mut copy = CopiedNode::of(&mut cluster, 3);
+    for id in cluster.ids() {
+        cluster.kill(id);
+        std::fs::remove_dir_all(cluster.data_dir(id)).unwrap();
+    }
+
+    copy.start(&cluster.bootstrap_list());
+    cluster.start(1).unwrap();
+    cluster.wait_for_log(1, IGNORED);
+    cluster.start(2).unwrap();
+    cluster.start(3).unwrap();
+    cluster.assert_works("beside the copy");
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raft_node_protocol::{
-    AppError, Header, LeaderHint, MemberStatus, Never, NodeStatus, Protocol, Reply,
+    AppError, Header, LeaderHint, MemberStatus, Never, NodeStatus, ProblemKind, Protocol, Reply,
 };
 use tokio::task::JoinSet;
 
@@ -297,7 +297,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 // A member that has answered at one address is not asked at another. Another node
                 // may have answered with its id.
                 let has_answered = |m: &&MemberStatus| {
-                    is_same(m, status) || known().any(|other| answers_for(other, m, status))
+                    answers_for(status, m, status)
+                        || known().any(|other| answers_for(other, m, status))
                 };
                 let others = started_members(status).filter(|m| !has_answered(m));
                 to_ask.extend(others.map(|member| member.address.clone()));
@@ -347,7 +348,12 @@ pub(super) fn is_same(member: &MemberStatus, node: &NodeStatus) -> bool {
 /// Whether `node` is the member that `naming` lists, and not its copy from before the cluster grew.
 fn answers_for(node: &NodeStatus, member: &MemberStatus, naming: &NodeStatus) -> bool {
     let may_be_copy = is_sole_voter(node) && !voter_ids(naming).eq([node.id]);
-    is_same(member, node) && !may_be_copy
+    is_same(member, node) && !may_be_copy && !is_duplicate(node)
+}
+
+/// Whether the members reject a node, because another process runs with its id.
+fn is_duplicate(node: &NodeStatus) -> bool {
+    node.problem(&ProblemKind::DuplicateProcess).is_some()
 }
 
 /// Creates one member for each node, also if it answered at two addresses or did not answer.
@@ -388,7 +394,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
     let mut silent = Vec::<Member<E>>::new();
     for (address, status) in &answers {
         if let Ok(impostor) = status
-            && is_impostor(impostor)
+            && (is_impostor(impostor) || is_duplicate(impostor))
         {
             members.push(Member {
                 address: address.clone(),

@@ -5,9 +5,10 @@
 //!
 //! The file is text. Its first line is the CRC-32C of the rest, as eight hexadecimal digits. Each
 //! further line is an entry of a field of [`SavedAddresses`]: `listed ID ADDRESS`,
-//! `replaced ID ADDRESS` or `resolved IP:PORT ADDRESS`. Lines with another first word are ignored.
+//! `replaced ID ADDRESS`, `adopted ID ADDRESS` or `resolved IP:PORT ADDRESS`. Lines with another
+//! first word are ignored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -23,6 +24,8 @@ pub struct SavedAddresses {
     pub listed: NodeAddresses,
     /// The addresses in the membership that a changed entry of `listed` replaces.
     pub replaced: NodeAddresses,
+    /// The addresses that the membership has given to members since the node's start.
+    pub adopted: BTreeSet<(NodeId, String)>,
     /// Where each address with a host name has last led.
     pub resolved: BTreeMap<String, SocketAddr>,
 }
@@ -67,6 +70,9 @@ impl SavedAddresses {
         for (NodeId(node), address) in &self.replaced {
             lines += &format!("replaced {node} {address}\n");
         }
+        for (NodeId(node), address) in &self.adopted {
+            lines += &format!("adopted {node} {address}\n");
+        }
         for (address, socket) in &self.resolved {
             lines += &format!("resolved {socket} {address}\n");
         }
@@ -92,6 +98,11 @@ impl SavedAddresses {
                         .replaced
                         .insert(NodeId(id.parse().ok()?), address.into());
                 }
+                ["adopted", id, address] => {
+                    saved
+                        .adopted
+                        .insert((NodeId(id.parse().ok()?), address.into()));
+                }
                 ["resolved", socket, address] => {
                     saved.resolved.insert(address.into(), socket.parse().ok()?);
                 }
@@ -110,13 +121,15 @@ fn checksum(lines: &str) -> String {
 mod tests {
     use super::*;
 
-    const GOLDEN: &str = "6da3be06\nlisted 2 new:1\nreplaced 2 old:1\nresolved 10.0.0.2:1 new:1\n";
+    const GOLDEN: &str =
+        "54a50c29\nlisted 2 new:1\nreplaced 2 old:1\nadopted 3 c:1\nresolved 10.0.0.2:1 new:1\n";
 
     #[test]
     fn encoding_matches_the_golden_bytes() {
         let saved = SavedAddresses {
             listed: [(NodeId(2), "new:1".into())].into(),
             replaced: [(NodeId(2), "old:1".into())].into(),
+            adopted: [(NodeId(3), "c:1".into())].into(),
             resolved: [("new:1".into(), ([10, 0, 0, 2], 1).into())].into(),
         };
         assert_eq!(saved.encode(), GOLDEN);

@@ -156,6 +156,9 @@ pub enum ProblemKind {
     QuorumWiped,
     /// The node listens on a loopback address by accident.
     ListensOnLoopback,
+    /// The members reject the node, because another process with its id runs at its member's
+    /// address.
+    DuplicateProcess,
 }
 
 impl ProblemKind {

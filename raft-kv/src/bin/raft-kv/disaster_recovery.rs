@@ -99,7 +99,7 @@ fn restored_text(
     }
     writeln!(
         out,
-        "log from index {} on; sessions of the old cluster have ended",
+        "log from index {} on; the new cluster has no client sessions",
         restored.first_index,
     )?;
     for cluster in &options.retire {

@@ -56,7 +56,7 @@ pub(crate) fn text(
     }
     writeln!(
         out,
-        "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster; if that replaces the old cluster, add --retire {}",
+        "written to {file}; next, run raft-kv restore {file} --data-dir DIR --id N --cluster …, for every node of the new cluster; if that replaces the old cluster, whose nodes must then halt, add --retire {}",
         recovered.backup.cluster
     )
 }
@@ -231,7 +231,7 @@ fn verdict(out: &mut dyn Write, recovered: &Recovered) -> io::Result<()> {
         }
         return writeln!(
             out,
-            "if these are the latest directories of the nodes and their files are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster"
+            "if these are the latest directories of nodes that no longer run, and their files are intact, you can simply start them instead; if their addresses have changed, with the new ones in --cluster"
         );
     }
 

@@ -32,6 +32,7 @@ use raft_core::{Envelope, MemberId, Message, NodeId, Raft};
 
 use super::LocalNode;
 use super::addresses::Addresses;
+use super::local_node::Phase;
 use crate::bootstrap::Formed;
 use crate::convert;
 
@@ -77,6 +78,13 @@ pub(crate) fn accepts_unverified_announcement(
     announced: &Formed,
     local: &LocalNode,
 ) -> bool {
+    // A forgotten copy must not end the bootstrap of a cluster that reuses the original addresses.
+    if let Phase::Forming(bootstrap) = &local.phase
+        && bootstrap.initial_members().contains_key(&from.node)
+    {
+        return announced.current.contains(local.me());
+    }
+
     let known = match local.known_membership() {
         Some(known) if known.contains(local.me()) => known,
         // A node that is being added knows no addresses, or only those of old memberships.

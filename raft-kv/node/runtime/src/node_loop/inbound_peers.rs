@@ -133,7 +133,7 @@ impl<S: Service> NodeLoop<S> {
 /// Says that a process at `address` claims to be a node that this one dials at `expected`.
 fn describe_unverified(node: NodeId, address: &str, expected: &str) -> Problem {
     let what = format!(
-        "ignoring a process at {address} that claims to be node {node}, because it does not answer at {expected}; if it is a copy, stop it"
+        "ignoring a process at {address} that claims to be node {node}, because this node does not find it at {expected}; if the process is a copy, stop it"
     );
     if address == expected {
         return Problem::other(format!("{what}; otherwise, check the network"));
@@ -152,6 +152,6 @@ fn describe_unverified(node: NodeId, address: &str, expected: &str) -> Problem {
         address: address.to_owned(),
     };
     kind.with_text(format!(
-        "{what}; if the member has moved there for good, change its address (without a quorum, in `cluster`)"
+        "{what}; if the member has moved there for good, update its address; without a quorum, first restart this node with that address in `cluster`"
     ))
 }

@@ -12,6 +12,7 @@ use super::problems::slow_member;
 use crate::clients::requests::{ClientRead, ClientWrite, StatusRequest};
 use crate::monitoring::status::{Inspection, status_of_node};
 use crate::monitoring::{LogTail, MonitorRequest, NodeMetrics, NodeState, PeerMetrics};
+use crate::port::handshake::is_duplicate_process;
 use crate::service::{ProtocolOf, Service, Viewer};
 
 /// A node warns that no member reaches it after this number of election timeouts in which it heard
@@ -336,6 +337,10 @@ impl<S: Service> NodeLoop<S> {
                 "this node was removed from the cluster; stop it",
             )];
         }
+        // This explains all other problems, whose advice would mislead.
+        if let Some(duplicate) = self.duplicate_process() {
+            return vec![duplicate];
+        }
 
         let known = |node| {
             let member = replica.raft()?.membership().member(node)?;
@@ -362,18 +367,7 @@ impl<S: Service> NodeLoop<S> {
         problems.extend(self.quorum_wiped());
         problems.extend(self.survey_wait());
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
-
-        let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
-        problems.extend(slow.map(|(node, why)| {
-            // A slow leader stays if transfers have not helped, or if its own has failed.
-            let leads = node == replica.identity().member.node;
-            let kind = if leads {
-                ProblemKind::SlowLeader
-            } else {
-                ProblemKind::Other
-            };
-            kind.with_text(slow_member(node, why))
-        }));
+        problems.extend(self.slow_members());
 
         let contradictions = self.problems.contradictions_at(replica.ticks());
         problems.extend(contradictions.map(Problem::other));
@@ -414,6 +408,35 @@ impl<S: Service> NodeLoop<S> {
         )))
     }
 
+    /// On the leader: describes the members that are much slower than a quorum.
+    fn slow_members(&self) -> impl Iterator<Item = Problem> {
+        let replica = &self.parts.replica;
+        let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
+        slow.map(|(node, why)| {
+            // A slow leader stays if transfers have not helped, or if its own has failed.
+            let leads = node == replica.identity().member.node;
+            let kind = if leads {
+                ProblemKind::SlowLeader
+            } else {
+                ProblemKind::Other
+            };
+            kind.with_text(slow_member(node, why))
+        })
+    }
+
+    /// Says if the members reject this node, because they have verified another process.
+    fn duplicate_process(&self) -> Option<Problem> {
+        if self.parts.replica.leader().is_some() {
+            return None;
+        }
+
+        let peer = self.parts.peers.refusing(is_duplicate_process).next()?;
+        let me = self.parts.replica.identity().member.node;
+        Some(ProblemKind::DuplicateProcess.with_text(format!(
+            "node {peer} reports that another process already runs as node {me}; if this one is a copy or has a wrong id, stop it"
+        )))
+    }
+
     /// Why the cluster that this node waits for may never be formed, if there is a sign of that.
     fn waits_in_vain(&self) -> Option<Problem> {
         if !self.parts.replica.is_forming() {
@@ -451,8 +474,7 @@ impl<S: Service> NodeLoop<S> {
         let address = convert::address(context)?;
 
         Some(ProblemKind::Unheard { node: me.node.0 }.with_text(format!(
-            "node {other} is connected, but no member can reach this node at {address}, its address in the membership; if node {node} also runs there, stop this one",
-            node = me.node
+            "node {other} is connected, but no member can reach this node at {address}, its address in the membership; if this node runs on a copy of a data directory, stop it"
         )))
     }
 }

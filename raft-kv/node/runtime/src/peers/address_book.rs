@@ -23,6 +23,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(crate) struct AddressBook {
     /// The setting `cluster`.
     listed: NodeAddresses,
+    /// The addresses in the membership when the node started.
+    at_start: NodeAddresses,
     saved: watch::Sender<SavedAddresses>,
 }
 
@@ -36,9 +38,14 @@ impl AddressBook {
         initial: &NodeAddresses,
     ) -> Self {
         let mut saved = previous.cloned().unwrap_or_default();
+        let adopted = std::mem::take(&mut saved.adopted);
         for (node, address) in &listed {
             let is_newer = match previous {
-                Some(previous) => previous.listed.get(node) != Some(address),
+                // The entry may have followed a change of the membership, and missed the next one.
+                Some(previous) => {
+                    previous.listed.get(node) != Some(address)
+                        && !adopted.contains(&(*node, address.clone()))
+                }
                 // An entry cannot be older than the member's first address.
                 None => current.get(node) == initial.get(node),
             };
@@ -55,6 +62,7 @@ impl AddressBook {
 
         Self {
             listed,
+            at_start: current.clone(),
             saved: watch::Sender::new(saved),
         }
     }
@@ -72,13 +80,22 @@ impl AddressBook {
         replacements
     }
 
-    /// Ends the replacements whose addresses the membership has given up for good. `committed` may
-    /// be an old membership that the node replays, so it counts only where `current` agrees.
+    /// Records the addresses that the membership has adopted, and ends their replacements.
+    /// `committed` may be an old membership that the node replays, so it counts only where
+    /// `current` agrees.
     pub(crate) fn on_committed(&self, committed: &NodeAddresses, current: &NodeAddresses) {
         self.change(|saved| {
             saved.replaced.retain(|node, replaced| {
                 current.get(node) == Some(replaced) || current.get(node) != committed.get(node)
             });
+
+            saved.adopted.retain(|(node, _)| current.contains_key(node));
+            for (node, address) in current {
+                if committed.get(node) == Some(address) && self.at_start.get(node) != Some(address)
+                {
+                    saved.adopted.insert((*node, address.clone()));
+                }
+            }
         });
     }
 
@@ -177,6 +194,18 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn an_entry_that_was_edited_between_two_member_updates_replaces_nothing() {
+        let book = start("a", "a", None);
+        book.on_committed(&at("b"), &at("b"));
+        book.on_committed(&at("c"), &at("c"));
+        assert!(
+            start("b", "c", Some(book))
+                .replacements(&at("c"))
+                .is_empty()
+        );
     }
 
     #[test]

@@ -48,6 +48,11 @@ pub(crate) fn is_cluster_without_node(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Application { code, .. } if *code == CLUSTER_WITHOUT_NODE)
 }
 
+/// Whether a refusal says that another process runs at the address of the refused node's member.
+pub(crate) fn is_duplicate_process(refusal: &Refusal) -> bool {
+    matches!(refusal, Refusal::Application { code, .. } if *code == NOT_AT_MEMBER_ADDRESS)
+}
+
 /// Whether a client may send requests now.
 pub type Admits = Box<dyn Fn(&Caller) -> bool + Send + Sync>;
 
@@ -313,10 +318,11 @@ impl Policy for SharedHandshakePolicy {
         }
 
         let node = remote.identity.node;
+        let address = convert::node_info(remote).address;
         Err(Refusal::Application {
             code: NOT_AT_MEMBER_ADDRESS,
             message: format!(
-                "another process already runs as node {node}, at that member's address; if the rejected process is a copy or has a wrong id, stop it"
+                "another process already runs as node {node}, at that member's address; if the one that listens on {address:?} is a copy or has a wrong id, stop it"
             ),
         })
     }
