@@ -150,7 +150,7 @@ install() {
  spec: {securityContext: {fsGroup: 65532}, terminationGracePeriodSeconds: 1,
   volumes: [{name: tls, secret: {secretName: admin, defaultMode: 0440}}],
   containers: [{name: client, image: "$IMAGE", command: [raft-cli, shell], stdin: true,
-   volumeMounts: [{name: tls, mountPath: /tls}]}]}}
+   resources: {requests: {cpu: 50m}}, volumeMounts: [{name: tls, mountPath: /tls}]}]}}
 END
   await has_voters 3
   : > acknowledged
@@ -267,12 +267,17 @@ volume_path() {
   echo "$VOLUMES/$(kubectl get pvc "$1" -o jsonpath='{.spec.volumeName}')"
 }
 
+# Helm 4 changes only fields that it manages.
+create_in_copy() {
+  in_copy kubectl apply --server-side --field-manager helm -f - > /dev/null
+}
+
 # Copies objects, without the fields that Kubernetes has assigned to them.
 copy_objects() {
   kubectl get "$@" -o yaml |
     kubectl patch --local -f - -o json --type merge --patch '{"status": null,
       "metadata": {"namespace": null, "uid": null, "resourceVersion": null}}' |
-    in_copy kubectl create -f - > /dev/null
+    create_in_copy
 }
 
 # Copies the namespace as a backup tool does, with Helm's records, but does not start its pods yet.
@@ -284,7 +289,7 @@ copy_namespace() {
   # This Service needs an IP address of its own.
   kubectl get service raft-kv-client -o yaml |
     sed -E '/^  (namespace:|uid:|resourceVersion:|clusterIPs?:|- [0-9])/d' |
-    in_copy kubectl create -f - > /dev/null
+    create_in_copy
 
   for claim in data-raft-kv-{1,2,3}; do
     in_copy create_claim $claim
@@ -344,7 +349,7 @@ start_copy_with_qualified_names() {
 
   [ -z "$(in_copy kubectl get statefulset raft-kv -o jsonpath='{.status.readyReplicas}')" ] ||
     fail "a copy takes part in the original cluster"
-  kubectl delete namespace $COPY > /dev/null
+  command kubectl delete namespace $COPY > /dev/null
 }
 
 # Checks that both the membership and the settings of the pods have addresses in the domain $1.
@@ -376,6 +381,7 @@ upgrade_from_old_chart() {
 migrate_addresses() {
   follow_guide "### Remove the namespace from member addresses" > /dev/null
   ! helm rollback raft-kv &> /dev/null || fail "a rollback restores the old addresses"
+  roll_back
   check_domain raft-kv
 
   upgrade_without_reusing_values
