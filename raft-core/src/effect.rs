@@ -184,6 +184,14 @@ pub enum Event {
         /// The leader, if the node knows one.
         leader: Option<NodeId>,
     },
+    /// This node has denied a vote or a pre-vote. A candidate repeats its request in each election
+    /// timeout, so log each reason only once.
+    VoteRejected {
+        /// The node that has asked.
+        candidate: MemberId,
+        /// The first rule that the request has failed.
+        reason: crate::VoteRejection,
+    },
     /// The leader has stepped down, because no quorum responded for an election timeout
     /// (`CheckQuorum`, thesis §6.2).
     #[doc(alias = "CheckQuorum")]

@@ -6,8 +6,9 @@
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
+use core::fmt;
 
-use crate::effect::{Effect, Outcome, ProposalId, ReadId};
+use crate::effect::{Effect, Event, Outcome, ProposalId, ReadId};
 use crate::entry::{Entry, Payload};
 use crate::membership_change::OpenChange;
 use crate::message::{Message, RequestId};
@@ -24,6 +25,49 @@ use crate::types::{Index, JobId, LogId, MemberId, Term};
 /// faulty peer needs 2^42 messages to get it there, and each waits for a disk write. A node that
 /// was away for more terms catches up with one step for each message.
 const TERM_JUMP_MAX: u64 = 1 << 20;
+
+/// Why a node denies a vote or a pre-vote. See [`Event::VoteRejected`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum VoteRejection {
+    /// This node has not received a membership yet.
+    NoMembership,
+    /// The candidate's term is older than this node's (paper §5.1).
+    StaleTerm,
+    /// The candidate's term is too far ahead to enter in one step.
+    TermTooFarAhead,
+    /// This node leads, or still hears from a leader (thesis §4.2.3).
+    LeaderAlive,
+    /// This node has just voted for another candidate, and gives it time to win.
+    ElectionInProgress,
+    /// This node has voted for another candidate in this term, or may have before its restart.
+    AlreadyVoted,
+    /// The candidate's log is less up-to-date than this node's (paper §5.4.1).
+    LogBehind,
+    /// The candidate lacks entries that this node has [lost](crate::HardState::claim).
+    BehindLostEntries,
+    /// This node has restarted, and waits for responses to its [survey](crate#rollbacks).
+    SurveyPending,
+    /// The candidate lacks entries that another voter has reported in the survey.
+    BehindSurvey,
+}
+
+impl fmt::Display for VoteRejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NoMembership => "this node has no membership yet",
+            Self::StaleTerm => "the candidate's term is outdated",
+            Self::TermTooFarAhead => "the candidate's term is too far ahead to enter at once",
+            Self::LeaderAlive => "this node still has a leader",
+            Self::ElectionInProgress => "this node has just voted for another candidate",
+            Self::AlreadyVoted => "this node has no vote left in this term",
+            Self::LogBehind => "the candidate's log is behind this node's",
+            Self::BehindLostEntries => "the candidate lacks entries that this node has lost",
+            Self::SurveyPending => "this node has restarted, and waits for the other voters",
+            Self::BehindSurvey => "the candidate lacks entries that another voter has",
+        })
+    }
+}
 
 impl Raft {
     // ---- campaigns ----
@@ -239,10 +283,77 @@ impl Raft {
     /// The election restriction (paper §5.4.1): whether a log that ends at `last` is at least as
     /// up-to-date as this one.
     pub(crate) fn is_up_to_date(&self, last: LogId) -> bool {
+        self.check_up_to_date(last).is_ok()
+    }
+
+    fn check_up_to_date(&self, last: LogId) -> Result<(), VoteRejection> {
+        let covers_log = last >= self.log.last();
+        if !covers_log {
+            return Err(VoteRejection::LogBehind);
+        }
+
         // This node may have helped to commit the entries that it has lost or forgotten.
-        last >= self.log.last()
-            && self.claim.is_none_or(|claim| last >= claim)
-            && self.survey.accepts(last)
+        let covers_claim = self.claim.is_none_or(|claim| last >= claim);
+        if !covers_claim {
+            return Err(VoteRejection::BehindLostEntries);
+        }
+
+        if self.survey.accepts(last) {
+            Ok(())
+        } else if self.survey.is_asking() {
+            Err(VoteRejection::SurveyPending)
+        } else {
+            Err(VoteRejection::BehindSurvey)
+        }
+    }
+
+    fn check_pre_vote(&self, from: MemberId, term: Term, last: LogId) -> Result<(), VoteRejection> {
+        if !self.may_vote() {
+            return Err(VoteRejection::NoMembership);
+        }
+        if term < self.term {
+            return Err(VoteRejection::StaleTerm);
+        }
+        // While this node hears a leader, the candidate has probably only lost its own connection.
+        if self.hears_leader_other_than(from) {
+            return Err(VoteRejection::LeaderAlive);
+        }
+        if self.waits_for_other_than(from) {
+            return Err(VoteRejection::ElectionInProgress);
+        }
+        self.check_up_to_date(last)
+    }
+
+    /// One vote per term, for the first candidate with an up-to-date log (paper §5.2, §5.4.1).
+    fn check_vote(&self, from: MemberId, term: Term, last: LogId) -> Result<(), VoteRejection> {
+        if !self.may_vote() {
+            return Err(VoteRejection::NoMembership);
+        }
+        if term < self.term {
+            return Err(VoteRejection::StaleTerm);
+        }
+        if term > self.term {
+            return Err(VoteRejection::TermTooFarAhead);
+        }
+        // A leader of this term already exists. A late candidate could not win.
+        if self.leader.is_some() {
+            return Err(VoteRejection::LeaderAlive);
+        }
+
+        let is_vote_free = match self.voted_for {
+            Some(vote) => vote == from,
+            // Before its restart, this node may have cast a vote that it has forgotten.
+            None => term > self.survey.term,
+        };
+        if !is_vote_free || matches!(self.role, Role::Candidate(_)) {
+            return Err(VoteRejection::AlreadyVoted);
+        }
+        self.check_up_to_date(last)
+    }
+
+    fn report_rejection(&mut self, candidate: MemberId, reason: VoteRejection) {
+        self.outbox
+            .push(Effect::Event(Event::VoteRejected { candidate, reason }));
     }
 
     /// A node that knows no membership does not vote. Every other node votes for any candidate,
@@ -262,12 +373,11 @@ impl Raft {
         id: RequestId,
         last: LogId,
     ) {
-        // While this node hears a leader, the candidate has probably only lost its own connection.
-        let granted = self.may_vote()
-            && term >= self.term
-            && !self.hears_leader_other_than(from)
-            && !self.waits_for_other_than(from)
-            && self.is_up_to_date(last);
+        let decision = self.check_pre_vote(from, term, last);
+        if let Err(reason) = decision {
+            self.report_rejection(from, reason);
+        }
+        let granted = decision.is_ok();
 
         self.send(from, Message::PreVoteResponse { id, granted }, None);
         self.repeat_pre_vote_request(from, last);
@@ -321,25 +431,16 @@ impl Raft {
             // Even a higher term must not depose a working leader, unless that leader asked for the
             // election (thesis §4.2.3, §3.10).
             if !transfer && self.hears_leader_other_than(from) {
-                return;
+                return self.report_rejection(from, VoteRejection::LeaderAlive);
             }
             self.become_follower(self.limit_term_jump(term), None);
         }
 
-        let is_vote_free = match self.voted_for {
-            Some(vote) => vote == from,
-            // Before its restart, this node may have cast a vote that it has forgotten.
-            None => term > self.survey.term,
-        };
-
-        // One vote per term, for the first candidate with an up-to-date log (paper §5.2, §5.4.1).
-        let granted = self.may_vote()
-            && term == self.term
-            // A leader of this term already exists. A late candidate could not win.
-            && self.leader.is_none()
-            && matches!(self.role, Role::Follower | Role::PreCandidate(_))
-            && is_vote_free
-            && self.is_up_to_date(last);
+        let decision = self.check_vote(from, term, last);
+        if let Err(reason) = decision {
+            self.report_rejection(from, reason);
+        }
+        let granted = decision.is_ok();
 
         // A repeated request gets the same answer, and needs no second write. It does not postpone
         // the next election either: the answers to this candidate may be lost each time.

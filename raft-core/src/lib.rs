@@ -306,6 +306,7 @@ pub use effect::{
     AbortReason, ApplyJob, Effect, Event, FetchId, FetchJob, Outcome, PersistJob, ProposalId,
     ProposalIds, ReadId,
 };
+pub use election::VoteRejection;
 pub use entries::{Entries, EntriesIntoIter};
 pub use entry::{Entry, Payload};
 pub use error::{

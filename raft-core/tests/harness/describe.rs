@@ -56,6 +56,9 @@ pub fn describe(id: u64, effect: &Effect) -> String {
             let leader = leader.map_or(String::new(), |leader| format!(", led by n{leader}"));
             format!("n{id} is {} in term {term}{leader}", role.as_str())
         }
+        Effect::Event(Event::VoteRejected { candidate, reason }) => {
+            format!("n{id} rejects n{}: {reason:?}", candidate.node)
+        }
         Effect::Forked(fork) => format!("n{id} stops: {fork}"),
         Effect::Event(event) => format!("n{id} reports {event:?}"),
     }

@@ -106,6 +106,7 @@ impl<S: Service> NodeLoop<S> {
             .update(self.parts.replica.identity(), None);
 
         log::notice(notice, self.parts.advisor);
+        self.rejected_votes.observe(notice);
         self.counts.notice(notice);
         self.damage.notice(notice);
         self.note_contradiction(notice);

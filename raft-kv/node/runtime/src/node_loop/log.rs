@@ -1,6 +1,8 @@
 //! Log messages about the decisions of the replica.
 
-use raft_core::{Event, MemberId, NodeId, RoleName};
+use std::collections::BTreeSet;
+
+use raft_core::{Event, MemberId, NodeId, RoleName, VoteRejection};
 use raft_node_protocol::Advisor;
 use raft_node_protocol::access::AUDIT;
 use raft_node_replica::Notice;
@@ -9,6 +11,31 @@ use raft_node_replica::unstarted::UNSTARTED;
 use tracing::{debug, info, warn};
 
 use super::problems::slow_member;
+
+/// Limits the memory of [`RejectedVotes`], because nodes that are no members can ask for votes too.
+const REJECTIONS_MAX: usize = 256;
+
+/// The rejections of candidates that were logged since this node last got a leader.
+#[derive(Debug, Default)]
+pub(super) struct RejectedVotes(BTreeSet<(NodeId, VoteRejection)>);
+
+impl RejectedVotes {
+    /// Logs why this node rejects a candidate, once for each candidate and reason.
+    pub(super) fn observe(&mut self, notice: &Notice) {
+        match notice {
+            Notice::Core(Event::RoleChanged {
+                leader: Some(_), ..
+            }) => self.0.clear(),
+            Notice::Core(Event::VoteRejected { candidate, reason }) => {
+                let node = candidate.node;
+                if self.0.len() < REJECTIONS_MAX && self.0.insert((node, *reason)) {
+                    info!("rejected the vote request of node {node}: {reason}");
+                }
+            }
+            _ => {}
+        }
+    }
+}
 
 /// Logs a notice.
 pub(super) fn notice(notice: &Notice, advisor: Advisor) {
@@ -100,8 +127,8 @@ fn core_event(event: &Event) {
         Event::MemberSlow { node, why } => warn!("{}", slow_member(*node, *why)),
         Event::MemberNoLongerSlow { node } => info!("node {node} no longer counts as slow"),
         Event::PeerReplaced { member, now } => lost(*member, *now),
-        // `Problems` logs these, but not each time.
-        Event::ProtocolViolation { .. } => {}
+        // `Problems` and `RejectedVotes` log these, but not each time.
+        Event::ProtocolViolation { .. } | Event::VoteRejected { .. } => {}
         Event::EntriesLost { member } => warn!(
             "node {} has lost entries to corruption or a rollback; sending them again",
             member.node

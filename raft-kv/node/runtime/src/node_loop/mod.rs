@@ -65,6 +65,7 @@ use health::Health;
 use inbound_peers::InboundPeers;
 use inbox::{InboxReceivers, LocalEvent, QueuedPeerEvent};
 use load::Load;
+use log::RejectedVotes;
 use problems::Problems;
 use publisher::Publisher;
 use watchdog::Watchdog;
@@ -129,6 +130,7 @@ pub(crate) struct NodeLoop<S: Service> {
     /// Whether the service has more to do than one round had time for.
     service_is_busy: bool,
     problems: Problems,
+    rejected_votes: RejectedVotes,
     failures: Failures,
     checks: Checks,
     damage: DamagedFiles,
@@ -166,6 +168,7 @@ impl<S: Service> NodeLoop<S> {
             started: Instant::now(),
             silent_ticks: 0,
             service_is_busy: false,
+            rejected_votes: RejectedVotes::default(),
             failures: Failures::default(),
             watchdog: Watchdog::default(),
             health: Health::default(),
