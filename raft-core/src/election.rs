@@ -263,6 +263,7 @@ impl Raft {
             Role::Leader(_) => true,
             _ => {
                 self.leader.is_some_and(|leader| leader != candidate)
+                    && !self.is_leader_disconnected
                     && self.now - self.leader_heard_at
                         < u64::from(self.config.election_timeout_ticks)
             }
@@ -388,7 +389,7 @@ impl Raft {
     /// this node has a better log.
     ///
     /// After a rollback, this may be the only log with all committed entries. The survey waits only
-    /// so long for its election, and a low priority or an old term could use up that time.
+    /// so long for its election, and a full disk or an old term could use up that time.
     fn campaign_soon_if_ahead_of(&mut self, voter: MemberId, last: LogId) {
         if matches!(self.role, Role::Follower)
             && last < self.log.last()
@@ -396,7 +397,7 @@ impl Raft {
             && !self.hears_leader_other_than(voter)
             && !self.has_just_voted
         {
-            self.on_leader_presumed_dead(0);
+            self.campaign_soon(0, Some(voter.node));
         }
     }
 

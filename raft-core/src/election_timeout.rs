@@ -1,19 +1,18 @@
 //! The election timeout (paper §5.2): when a node that hears no leader starts an election.
 
+use core::cmp::Reverse;
+
 use crate::raft::Raft;
 use crate::role::Role;
+use crate::types::NodeId;
 
-/// The most election timeouts that a voter adds because other voters have higher priorities.
-const PRIORITY_DELAYS_MAX: u32 = 3;
-
-/// The election timeouts that a voter adds while its disk has stalled. It comes after all
-/// priorities.
-const STALL_DELAYS: u32 = PRIORITY_DELAYS_MAX + 1;
+/// The election timeouts that a voter adds while its disk has stalled. It comes after the voters
+/// with other problems.
+const STALL_DELAYS: u32 = 4;
 
 impl Raft {
     /// Draws the time of the next election from [T, 2T), where T is the configured timeout (paper
-    /// §5.2). A lower priority, a full or stalled disk, and clients that cannot connect add
-    /// multiples of T.
+    /// §5.2). A node that could not serve all requests as the leader adds multiples of T.
     pub(crate) fn draw_election_timeout(&mut self) {
         let timeout = u64::from(self.config.election_timeout_ticks);
         self.election_at = self.now + timeout + self.draw_delay();
@@ -32,46 +31,81 @@ impl Raft {
 
     /// Draws from [0, T), and adds T for each reason to let other voters go first.
     pub(crate) fn draw_delay(&mut self) -> u64 {
-        self.added_timeouts() + u64::from(self.rng.below(self.config.election_timeout_ticks))
+        self.added_timeouts() + self.draw_by_priority(self.config.election_timeout_ticks)
     }
 
-    /// How many ticks this node waits longer than the preferred voters.
+    /// Draws from [0, `span`). Each priority has its own part of that range, and higher ones come
+    /// first. So priorities order the candidates without making the longest wait any longer.
+    fn draw_by_priority(&mut self, span: u32) -> u64 {
+        let random = u64::from(self.rng.below(span));
+        // Fast path: each message of a leader gets here, and usually there are no priorities.
+        let membership = self.membership();
+        if !membership.has_priorities() {
+            return random;
+        }
+
+        let own = membership.priority(self.me().node);
+        let priorities = || self.rivals().map(|node| membership.priority(node));
+        let higher = priorities().filter(|&other| other > own).count() as u64;
+        let equal = 1 + priorities().filter(|&other| other == own).count() as u64;
+        let all = 1 + priorities().count() as u64;
+        (higher * u64::from(span) + equal * random) / all
+    }
+
+    /// The other voters that may campaign when the leader fails.
+    fn rivals(&self) -> impl Iterator<Item = NodeId> {
+        let voters = self.membership().voters().iter().copied();
+        voters.filter(|&node| node != self.me().node && Some(node) != self.leader_node())
+    }
+
+    /// How many ticks this node waits longer than a healthy voter.
     pub(crate) fn added_timeouts(&self) -> u64 {
         u64::from(self.config.election_timeout_ticks) * u64::from(self.election_delays())
     }
 
-    /// How many timeouts this node waits longer than the preferred voters.
+    /// How many timeouts this node waits longer than a healthy voter.
     fn election_delays(&self) -> u32 {
-        // The delay is limited, because this voter may be the only one whose log is up to date.
-        let by_priority = self
-            .membership()
-            .outranked_by(self.me())
-            .min(PRIORITY_DELAYS_MAX);
-
         // As the leader, this node could not serve all requests. Another voter may.
         let by_stall = STALL_DELAYS * u32::from(self.is_driver_stalled());
-
-        by_priority + by_stall + u32::from(self.full) + u32::from(self.unusable)
+        by_stall + u32::from(self.full) + u32::from(self.unusable)
     }
 
     /// Starts an election soon, because the driver has lost its connection to the leader.
     ///
-    /// Until then, this node still refuses votes to others, because only its own connection may
-    /// have failed.
+    /// Until it hears the leader again, this node also grants pre-votes. Only a quorum that has lost
+    /// its connections can depose the leader in this way.
     pub(crate) fn on_leader_presumed_dead(&mut self, least_ticks: u32) {
+        if matches!(self.role, Role::Follower) && self.leader.is_some() {
+            self.is_leader_disconnected = true;
+        }
+        self.campaign_soon(least_ticks, None);
+    }
+
+    /// Shortens the election timeout to slightly more than `least_ticks`. This node does not let
+    /// the voter `behind` go first, whose log is older.
+    pub(crate) fn campaign_soon(&mut self, least_ticks: u32, behind: Option<NodeId>) {
         // A leader is not waiting for anyone, and a candidate's election is already running.
         if matches!(self.role, Role::Leader(_) | Role::Candidate(_)) {
             return;
         }
 
-        // All followers notice a dead leader at the same time. A random part of T/4 is enough to
-        // separate their elections. If they collide, the pre-vote of the last one wins, because the
-        // others no longer hear the leader by then.
         let quarter = (self.config.election_timeout_ticks / 4).max(1);
-        let wait = least_ticks
-            .saturating_add(quarter * self.election_delays())
-            .saturating_add(1 + self.rng.below(quarter));
-        self.election_at = self.election_at.min(self.now + u64::from(wait));
+        let turn = if self.leader.is_some() && self.is_leader_disconnected {
+            // All followers have noticed this at the same time. They campaign one heartbeat
+            // interval apart, in an order that they all know, so that the vote is not split.
+            let order = |node| (Reverse(self.membership().priority(node)), node);
+            let is_earlier =
+                |&node: &NodeId| order(node) < order(self.me().node) && Some(node) != behind;
+            self.rivals().filter(is_earlier).count() as u64 * u64::from(self.config.heartbeat_ticks)
+        } else {
+            self.draw_by_priority(quarter)
+        };
+
+        // An impaired voter must come after the next turn.
+        let delay = quarter.max(2 * self.config.heartbeat_ticks);
+        let impairment = u64::from(delay) * u64::from(self.election_delays());
+        let wait = u64::from(least_ticks) + 1 + turn + impairment;
+        self.election_at = self.election_at.min(self.now + wait);
     }
 
     /// No leader was heard for an election timeout.

@@ -471,27 +471,15 @@ impl Membership {
         }))
     }
 
-    /// The number of different priorities that are higher than this member's. Learners do not
-    /// count.
-    pub(crate) fn outranked_by(&self, id: MemberId) -> u32 {
-        // Fast path: each message of a leader needs this, and usually there are no priorities.
-        if self.0.priority_max == 0 {
-            return 0;
-        }
+    /// Whether any member has a [priority](Member::priority) above 0.
+    #[must_use]
+    pub fn has_priorities(&self) -> bool {
+        self.0.priority_max > 0
+    }
 
-        let own = self.member(id.node).map_or(0, |member| member.priority);
-        let mut higher: Vec<u8> = self
-            .voters()
-            .iter()
-            .filter_map(|&node| self.member(node))
-            .map(|member| member.priority)
-            .filter(|&priority| priority > own)
-            .collect();
-
-        higher.sort_unstable();
-        // Voters with the same priority wait equally long, so together they cause only one delay.
-        higher.dedup();
-        u32::try_from(higher.len()).unwrap_or(u32::MAX)
+    /// The priority of a node, or 0 if it is no member.
+    pub(crate) fn priority(&self, node: NodeId) -> u8 {
+        self.member(node).map_or(0, |member| member.priority)
     }
 
     /// The approximate size in bytes, for flow control.
@@ -517,51 +505,4 @@ fn priority_max(members: &SmallMap<NodeId, Member>) -> u8 {
     members
         .values()
         .fold(0, |max, member| max.max(member.priority))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use alloc::vec;
-
-    /// Voters with the same priority count once, and learners do not count.
-    #[test]
-    fn outranked_by_priorities() {
-        let id = |node| MemberId {
-            node: NodeId(node),
-            incarnation: Incarnation(node),
-        };
-        let member = |node, priority| {
-            let member = Member::new(Incarnation(node), Bytes::new());
-            (NodeId(node), Member { priority, ..member })
-        };
-        let of = |members: Vec<(NodeId, Member)>, voters| {
-            let voters = (1..=voters).map(NodeId).collect();
-            let parts = MembershipParts {
-                members,
-                voters,
-                ..MembershipParts::default()
-            };
-            Membership::from_parts(parts).unwrap()
-        };
-        assert_eq!(
-            of(vec![member(1, 0), member(2, 0)], 2).outranked_by(id(1)),
-            0
-        );
-        assert_eq!(
-            of(vec![member(1, 0), member(2, 1)], 2).outranked_by(id(1)),
-            1
-        );
-        let members = vec![
-            member(1, 0),
-            member(2, 1),
-            member(3, 1),
-            member(4, 2),
-            member(5, 9),
-        ];
-        let membership = of(members, 4);
-        for (node, higher) in [(1, 2), (2, 1), (3, 1), (4, 0), (5, 0)] {
-            assert_eq!(membership.outranked_by(id(node)), higher, "node {node}");
-        }
-    }
 }

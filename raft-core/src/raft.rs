@@ -61,6 +61,8 @@ pub struct Raft {
     pub(crate) now: u64,
     /// When this node last heard from the leader.
     pub(crate) leader_heard_at: u64,
+    /// Whether the driver has lost its connection to the leader since then.
+    pub(crate) is_leader_disconnected: bool,
     /// The leader's newest request in this term.
     pub(crate) leader_number: u64,
     /// When this node starts an election, unless it hears from a leader.
@@ -157,12 +159,13 @@ impl Raft {
     /// Shortens the election timeout, because the leader is presumably dead. Use this when the
     /// connection to the leader has ended, or when this process has just started.
     ///
-    /// The node starts an election after `least_ticks`, or up to a quarter of an election timeout
-    /// later. Choose `least_ticks` so that a live leader can reconnect and send a heartbeat first.
-    /// That cancels the election.
+    /// The followers start elections after `least_ticks`, one heartbeat interval apart, in the order
+    /// of their priorities and ids. A node without a leader adds a random time instead, of up to a
+    /// quarter of an election timeout. Choose `least_ticks` so that a live leader can reconnect and
+    /// send a heartbeat first. That cancels the election.
     ///
-    /// A wrong guess does little harm. The election starts with `PreVote` requests, which nodes
-    /// reject while they hear from the leader (thesis §9.6).
+    /// A wrong guess by a minority does little harm. The election starts with `PreVote` requests,
+    /// which the other nodes reject while they hear from the leader (thesis §9.6).
     pub fn leader_presumed_dead(&mut self, least_ticks: u32) {
         self.step(|raft| raft.on_leader_presumed_dead(least_ticks));
     }

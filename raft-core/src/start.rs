@@ -191,6 +191,7 @@ impl Raft {
             verified: Index::ZERO,
             now: 0,
             leader_heard_at: 0,
+            is_leader_disconnected: false,
             leader_number: 0,
             election_at: 0,
             apply: ApplyState::new(applied),

@@ -333,6 +333,7 @@ impl Raft {
         // The leader is alive. This also makes the node ignore candidates for a while (thesis
         // §4.2.3).
         self.leader_heard_at = self.now;
+        self.is_leader_disconnected = false;
         // An older `TimeoutNow` does not count any more. See `on_timeout_now`.
         self.leader_number = self.leader_number.max(id.number);
         self.draw_election_timeout();

@@ -244,7 +244,7 @@ impl Raft {
         self.survey.phase = phase;
         // The last phase may have held up an election, which should not wait for another timeout.
         if matches!(self.role, Role::PreCandidate(_)) {
-            self.on_leader_presumed_dead(0);
+            self.campaign_soon(0, None);
         }
     }
 }

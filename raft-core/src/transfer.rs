@@ -89,7 +89,7 @@ impl Raft {
     /// The core never transfers leadership because of a priority. A driver can do that, when a voter
     /// has been in this list for so long that it is unlikely to fail again.
     pub fn preferred_leaders(&self) -> impl Iterator<Item = NodeId> {
-        let priority = |node| self.membership().member(node).map_or(0, |it| it.priority);
+        let priority = |node| self.membership().priority(node);
         let own = priority(self.me().node);
 
         let voters = self.membership().voters().iter().copied();

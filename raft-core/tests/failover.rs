@@ -84,12 +84,12 @@ fn unequal_logs_cost_no_second_timeout() {
     }
 }
 
-/// Followers with equal logs may campaign at the same moment and split the votes.
+/// After a silence, followers with equal logs may campaign at the same moment and split the votes.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn a_split_vote_costs_no_second_timeout() {
     for nodes in [3, 5] {
-        assert!(longest(nodes, false, Notice::Disconnect) < TIMEOUT * 3 / 2);
+        assert!(longest(nodes, false, Notice::Disconnect) < TIMEOUT / 5);
         assert!(longest(nodes, false, Notice::Silence) < 3 * TIMEOUT);
     }
 }

@@ -808,7 +808,7 @@ fn disk_terms(cluster: &Cluster, id: u64) -> String {
 }
 
 fn campaign(cluster: &mut Cluster, id: u64) -> Res<()> {
-    // A node with a low priority waits up to three timeouts longer.
+    // A node that could not serve all requests waits several timeouts longer.
     let limit = 5 * cluster.config.election_timeout_ticks;
     for _ in 0..=limit {
         cluster.tick(id, 1);

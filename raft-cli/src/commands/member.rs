@@ -76,8 +76,8 @@ pub(crate) enum MemberCommand {
     /// Set the leader priority of a voter
     ///
     /// The leader transfers leadership to a voter with a higher priority once that voter has kept
-    /// up for ten election timeouts. Before it campaigns, a voter waits one extra election timeout
-    /// for each priority above its own, up to three. Any voter can still lead if it must.
+    /// up for ten election timeouts. When the leader fails, the voters with the highest priority
+    /// campaign first. Any voter can still lead if it must.
     /// `member pause` suspends these transfers.
     Priority {
         /// Node id
