@@ -181,3 +181,22 @@ fn a_preferred_voter_that_keeps_failing_gets_leadership_less_and_less_often() {
     world.run(2 * FIT + SOON);
     assert_eq!(world.leader(), Some(2));
 }
+
+#[test]
+fn leadership_does_not_move_to_a_preferred_voter_that_reaches_no_quorum() {
+    let mut world = cluster(5);
+    let leader = world.leader().unwrap();
+    let preferred = leader % 5 + 1;
+    for other in (1..=5).filter(|node| ![leader, preferred].contains(node)) {
+        world.cut.extend([(preferred, other), (other, preferred)]);
+    }
+    prefer(&mut world, preferred);
+
+    world.run(3 * FIT);
+    let is_transfer = |notice: &Notice| matches!(notice, Notice::ReturningLeadership { .. });
+    assert_eq!(count(&world, is_transfer), 0);
+
+    world.heal();
+    world.run(FIT + SOON);
+    assert_eq!(world.leader(), Some(preferred));
+}

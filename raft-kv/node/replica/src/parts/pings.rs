@@ -1,13 +1,15 @@
-//! Finds out which members each voter reaches, for the decisions in [`standby`](super::standby).
+//! Finds out which members each voter reaches, for the decisions in [`standby`](super::standby) and
+//! [`preferred_leader`](super::preferred_leader).
 //!
-//! In Raft, followers talk only to the leader. So while a cluster has a standby or readmits members,
-//! each voter pings the members concerned. An answer says how long each of them has been silent for its
-//! sender. The leader therefore knows what the other voters see, and a new leader does not have to
+//! In Raft, followers talk only to the leader. So while a cluster has a standby or priorities, or
+//! readmits members, each voter pings the members concerned. An answer says how long each of them
+//! has been silent for its sender.
+//! The leader therefore knows what the other voters see, and a new leader does not have to
 //! start counting again.
 
 use std::collections::BTreeMap;
 
-use raft_core::{Index, MemberId, Membership};
+use raft_core::{Index, MemberId, Membership, NodeId};
 
 use super::addresses::Addresses;
 use super::strangers::listens_to;
@@ -162,6 +164,33 @@ impl Pings {
         let contact = self.contacts.get(&member);
         let asked_at_ms = contact.and_then(|contact| contact.asked_at_ms);
         asked_at_ms.is_some_and(|at_ms| millis(local.ticks) - at_ms < silent_after_ms(local))
+    }
+
+    /// Whether a voter reports that too many voters are silent for it to win an election. A voter
+    /// of release 0.2.0 may report nothing.
+    pub(crate) fn lacks_quorum(
+        &self,
+        voter: NodeId,
+        membership: &Membership,
+        local: &LocalNode,
+    ) -> bool {
+        let Some((_, contact)) = self
+            .contacts
+            .iter()
+            .find(|(member, _)| member.node == voter)
+        else {
+            return false;
+        };
+
+        let is_silent = |other: NodeId| {
+            contact
+                .silences
+                .iter()
+                .any(|&(node, _, silent_ms)| node == other.0 && silent_ms >= silent_after_ms(local))
+        };
+        let voters = membership.voters();
+        let reached = voters.iter().filter(|&&other| !is_silent(other)).count();
+        reached <= voters.len() / 2
     }
 
     /// How long a member has been silent for this node, and for each other voter that answers.

@@ -1,6 +1,6 @@
 //! Returns leadership to a voter with a higher priority.
 //!
-//! Priorities only delay the elections of other voters, so one of those leads after an outage. It
+//! Priorities only order the candidates of an election, so another voter leads after an outage. It
 //! hands over when a preferred voter has been fit for a while. Each transfer doubles that time. So
 //! a voter that fails again and again interrupts the cluster less and less often.
 
@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use raft_core::NodeId;
 
 use super::LocalNode;
+use super::pings::Pings;
 
 /// For how many election timeouts a voter has to be fit before the first transfer.
 const FIT_TIMEOUTS: u64 = 10;
@@ -29,12 +30,23 @@ pub(crate) struct PreferredLeader {
 
 impl PreferredLeader {
     /// The voter that should take over now, if there is one. Call this regularly on every node.
-    pub(crate) fn due_transfer(&mut self, is_paused: bool, local: &LocalNode) -> Option<NodeId> {
+    pub(crate) fn due_transfer(
+        &mut self,
+        is_paused: bool,
+        pings: &Pings,
+        local: &LocalNode,
+    ) -> Option<NodeId> {
         let raft = local.raft()?;
         let now = local.ticks;
 
         let since = |node| (node, self.fit_since.get(&node).copied().unwrap_or(now));
-        self.fit_since = raft.preferred_leaders().map(since).collect();
+        // A voter that cannot win would only depose this leader.
+        let can_win = |node: &NodeId| !pings.lacks_quorum(*node, raft.membership(), local);
+        self.fit_since = raft
+            .preferred_leaders()
+            .filter(can_win)
+            .map(since)
+            .collect();
         // An operator may have moved the leadership away for maintenance.
         if is_paused {
             return None;

@@ -502,7 +502,7 @@ fn readmission(old: MemberId, new: MemberId, after_ms: u64, status: &Status) -> 
 }
 
 /// The members that this node pings: none, unless it is a voter, and the cluster has a standby or
-/// readmits members.
+/// priorities, or readmits members.
 pub(crate) fn to_ping(local: &LocalNode, membership: &Membership) -> Vec<MemberId> {
     let me = local.me();
     if !membership.is_voter(me) {
@@ -513,7 +513,7 @@ pub(crate) fn to_ping(local: &LocalNode, membership: &Membership) -> Vec<MemberI
     }
 
     let mut pinged: Vec<MemberId> = standbys(membership).collect();
-    if !pinged.is_empty() {
+    if !pinged.is_empty() || membership.has_priorities() {
         pinged.extend(voters(membership).filter(|voter| *voter != me));
     }
     pinged

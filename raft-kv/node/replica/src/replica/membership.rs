@@ -101,7 +101,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         // On followers too, so that a new leader does not count the time before its election.
         let is_paused = is_paused(&status.membership);
-        if let Some(to) = self.preferred_leader.due_transfer(is_paused, &self.local)
+        if let Some(to) = self
+            .preferred_leader
+            .due_transfer(is_paused, &self.pings, &self.local)
             && self.transfer_leadership(Some(to)).is_ok()
         {
             self.actions.notify(Notice::ReturningLeadership { to });
