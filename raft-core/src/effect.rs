@@ -199,6 +199,12 @@ pub enum Event {
         /// The term in which this node was the leader.
         term: Term,
     },
+    /// The leader has stepped down, because a quorum responded to its heartbeats, but did not receive
+    /// its entries. See [`Raft::bulk_connection_lost`](crate::Raft::bulk_connection_lost).
+    ReplicationStalled {
+        /// The term in which this node was the leader.
+        term: Term,
+    },
     /// The leader's disk holds up requests, and makes no progress.
     DiskStalled {
         /// The duration of the stall, in ticks.

@@ -6,8 +6,8 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::NodeId;
 
-/// The election timeouts that a voter adds while its disk has stalled. It comes after the voters
-/// with other problems.
+/// The election timeouts that a voter adds if its disk or its replication has stalled. It comes
+/// after the voters with other problems.
 const STALL_DELAYS: u32 = 4;
 
 impl Raft {
@@ -66,7 +66,8 @@ impl Raft {
     /// How many timeouts this node waits longer than a healthy voter.
     fn election_delays(&self) -> u32 {
         // As the leader, this node could not serve all requests. Another voter may.
-        let by_stall = STALL_DELAYS * u32::from(self.is_driver_stalled());
+        let has_stalled = self.is_driver_stalled() || self.has_failed_to_replicate();
+        let by_stall = STALL_DELAYS * u32::from(has_stalled);
         by_stall + u32::from(self.full) + u32::from(self.unusable)
     }
 

@@ -152,7 +152,7 @@ impl Raft {
             id,
             match_index,
             full: self.full,
-            unusable: self.unusable,
+            unusable: self.unusable || self.has_failed_to_replicate(),
             stalls: self.stalls(),
             delays: self.delays,
         };

@@ -280,6 +280,7 @@ mod read_index;
 mod recover;
 mod removed_members;
 mod replication;
+mod replication_stall;
 mod rng;
 mod role;
 #[cfg(feature = "serde")]

@@ -179,7 +179,8 @@ pub enum Message {
         match_index: Index,
         /// Whether the follower's disk has no space for commands.
         full: bool,
-        /// Whether clients cannot connect to the follower.
+        /// Whether the follower should not lead, because clients cannot connect to it, or because
+        /// it has recently been unable to replicate.
         unusable: bool,
         /// For how long the follower's disk has recently made no progress.
         stalls: Stalls,

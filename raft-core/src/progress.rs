@@ -8,6 +8,7 @@ use alloc::collections::VecDeque;
 use crate::config::Config;
 use crate::disk_stall::Stalls;
 use crate::queue::Dequeue;
+use crate::replication_stall::Interruptions;
 use crate::slow_members::Delays;
 use crate::types::{Index, LogId, MemberId};
 
@@ -71,6 +72,8 @@ pub(crate) struct Progress {
     pub(crate) probes_lost: u32,
     pub(crate) in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
+    /// Set if the connection for entries has broken since `match_index` last rose.
+    pub(crate) interruptions: Option<Interruptions>,
     /// When the peer last answered. Until it has, this is when the leader started to count it.
     pub(crate) heard_at: u64,
     /// Whether the peer has answered in this term.
@@ -81,7 +84,7 @@ pub(crate) struct Progress {
     pub(crate) sent_commit: Index,
     /// Whether the peer last reported a full disk.
     pub(crate) full: bool,
-    /// Whether clients cannot connect to the peer, according to its last heartbeat response. None
+    /// Whether the peer would be an unusable leader, according to its last heartbeat response. None
     /// before the first one.
     pub(crate) unusable: Option<bool>,
     /// The stalls of its disk in its last heartbeat response.
@@ -109,6 +112,7 @@ impl Progress {
             probes_lost: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
+            interruptions: None,
             heard_at: now,
             heard: false,
             round: 0,
@@ -215,7 +219,10 @@ impl Progress {
         }
 
         let advanced = index > self.match_index;
-        self.match_index = self.match_index.max(index);
+        if advanced {
+            self.match_index = index;
+            self.interruptions = None;
+        }
         // The peer still has everything that it has acknowledged before.
         if index == self.match_index {
             self.shown_at = newest;

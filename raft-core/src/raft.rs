@@ -19,6 +19,7 @@ use crate::membership_log::MembershipLog;
 use crate::message::{Envelope, RequestId};
 use crate::pending_writes::PendingWrites;
 use crate::read_index::ReadOrigin;
+use crate::replication_stall::StepDowns;
 use crate::rng::Rng;
 use crate::role::{Leadership, OpenProposal, Role, RoleName};
 use crate::slow_members::Delays;
@@ -72,6 +73,7 @@ pub struct Raft {
     /// Whether the disk has no space for commands.
     pub(crate) full: bool,
     pub(crate) disk_stall: DiskStall,
+    pub(crate) step_downs: StepDowns,
     /// Whether clients cannot connect to this node.
     pub(crate) unusable: bool,
     /// How long this node waits for its machine.

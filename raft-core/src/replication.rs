@@ -17,7 +17,7 @@ use crate::types::{Index, LogId, MemberId, NodeId};
 
 impl Raft {
     pub(crate) fn on_leader_tick(&mut self) {
-        if self.step_down_if_stalled() {
+        if self.step_down_if_stalled() || self.step_down_if_unable_to_replicate() {
             return;
         }
 

@@ -17,6 +17,7 @@ use crate::membership::{Membership, MembershipError};
 use crate::membership_log::MembershipLog;
 use crate::pending_writes::{PendingWrites, SnapshotRecord};
 use crate::raft::{Raft, ReportedRole};
+use crate::replication_stall::StepDowns;
 use crate::rng::Rng;
 use crate::role::{Role, RoleName};
 use crate::slow_members::Delays;
@@ -190,6 +191,7 @@ impl Raft {
             leader: None,
             verified: Index::ZERO,
             now: 0,
+            step_downs: StepDowns::default(),
             leader_heard_at: 0,
             is_leader_disconnected: false,
             leader_number: 0,

@@ -23,6 +23,7 @@ mod partial_partitions;
 mod properties;
 mod random;
 mod recover;
+mod replication_stalls;
 mod slow_leaders;
 mod slow_links;
 mod tables;

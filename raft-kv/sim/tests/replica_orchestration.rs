@@ -66,7 +66,7 @@ fn pause(world: &mut World, ticks: u32) {
 
 fn prefer(world: &mut World, node: u64) {
     let step = ChangeStep::Priority(world.replica(node).identity().member, 1);
-    let leader = world.replica_mut(1);
+    let leader = world.replica_mut(world.leader().unwrap());
     let at = leader.status().unwrap().membership_at;
     let change = MembershipChange::of(step);
     leader.change_membership(change, at).unwrap();
@@ -184,8 +184,11 @@ fn a_preferred_voter_that_keeps_failing_gets_leadership_less_and_less_often() {
 
 #[test]
 fn leadership_does_not_move_to_a_preferred_voter_that_reaches_no_quorum() {
-    let mut world = cluster(5);
-    let leader = world.leader().unwrap();
+    // Without readmissions, only the priority makes the voters ping each other.
+    let mut world = World::new(5);
+    world.start_all();
+    let leader = world.elect();
+    world.run(SOON);
     let preferred = leader % 5 + 1;
     for other in (1..=5).filter(|node| ![leader, preferred].contains(node)) {
         world.cut.extend([(preferred, other), (other, preferred)]);

@@ -89,6 +89,10 @@ impl<E: AppError> Overview<E> {
                 "only {reached} of {voters} voters answer, and a quorum is needed"
             ));
         }
+        let stall = self
+            .leader()
+            .and_then(|leader| leader.problem(&ProblemKind::ReplicationStalled));
+        failures.extend(stall.map(Problem::to_string));
         failures.extend(self.full_disks());
         failures.extend(self.alarms());
         failures.extend(self.different_data().map(|problem| problem.to_string()));
@@ -757,6 +761,14 @@ mod tests {
         leader.problems = vec![advisor.advise(leader.state_warning().unwrap())];
         let summary = overview.health().summary();
         assert!(summary.contains("raise --state-max"), "{summary}");
+    }
+
+    #[test]
+    fn a_cluster_whose_leader_cannot_replicate_does_not_work() {
+        let mut overview = healthy();
+        status(&mut overview, 1).problems =
+            vec![ProblemKind::ReplicationStalled.with_text("stalled")];
+        assert_eq!(overview.health().failures, ["stalled"]);
     }
 
     #[test]

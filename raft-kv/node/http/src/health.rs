@@ -282,6 +282,14 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
     if !is_serializable && state.node.problem(&ProblemKind::DifferentData).is_some() {
         return Err(refer_to_status(site, "replica divergence"));
     }
+    if !is_serializable
+        && state
+            .node
+            .problem(&ProblemKind::ReplicationStalled)
+            .is_some()
+    {
+        return Err(refer_to_status(site, "replication has stalled"));
+    }
 
     // Catching up depends on other nodes, and after a restart it would begin again.
     if is_serializable && state.readability == Readability::CatchingUp {

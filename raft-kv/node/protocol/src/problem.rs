@@ -159,6 +159,8 @@ pub enum ProblemKind {
     /// The members reject the node, because another process with its id runs at its member's
     /// address.
     DuplicateProcess,
+    /// The leader's heartbeats arrive, but its entries reach no quorum, so no write succeeds.
+    ReplicationStalled,
 }
 
 impl ProblemKind {

@@ -136,6 +136,9 @@ impl<A: App> World<A> {
             return;
         };
 
+        if channel.bulk && peer.open {
+            process.replica.bulk_connection_lost(channel.to);
+        }
         peer.link = None;
         peer.open = false;
         peer.queued.clear();

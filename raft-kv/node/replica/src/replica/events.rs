@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use raft_core::{
-    Boot, Entry, Envelope, FetchId, Index, JobId, LogId, MemberId, Membership, Message,
+    Boot, Entry, Envelope, FetchId, Index, JobId, LogId, MemberId, Membership, Message, NodeId,
 };
 use raft_log::writer::SnapshotMark;
 use raft_log::{FinishedSnapshot, LogFile};
@@ -479,6 +479,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         if let Some(commit) = leaders_commit {
             self.progress
                 .note_leaders_commit(from.node, commit, &self.local);
+        }
+    }
+
+    /// This node's connection for bulk data to a peer has ended. See
+    /// [`raft_core::Raft::bulk_connection_lost`].
+    pub fn bulk_connection_lost(&mut self, peer: NodeId) {
+        if let Some(core) = self.local.raft_mut() {
+            core.bulk_connection_lost(peer);
         }
     }
 

@@ -112,6 +112,10 @@ fn core_event(event: &Event) {
         Event::QuorumLost { term } => {
             warn!(%term, "lost the quorum; stepping down as leader");
         }
+        Event::ReplicationStalled { term } => warn!(
+            %term,
+            "heartbeats arrive, but entries reach no quorum; stepping down as leader. Check the network, especially the MTU"
+        ),
         Event::DiskStalled {
             ticks,
             stepped_down,

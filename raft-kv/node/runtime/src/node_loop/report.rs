@@ -60,7 +60,11 @@ impl<S: Service> NodeLoop<S> {
 
         let wait = self.parts.processor.wait();
         self.parts.replica.set_processor_wait(wait);
+
         self.poll_inbound_peers();
+        for peer in self.parts.peers.take_lost_bulk_connections() {
+            self.parts.replica.bulk_connection_lost(peer);
+        }
         for node in self.parts.peers.connected_without_cluster() {
             let replica = &mut self.parts.replica;
             replica.on_node_without_cluster(node.member, node.boot, node.release);
@@ -365,6 +369,7 @@ impl<S: Service> NodeLoop<S> {
         }
         problems.extend(self.unverified_processes());
         problems.extend(self.quorum_wiped());
+        problems.extend(self.replication_stall());
         problems.extend(self.survey_wait());
         problems.extend(self.waits_in_vain().or_else(|| self.unheard()));
         problems.extend(self.slow_members());
@@ -389,6 +394,16 @@ impl<S: Service> NodeLoop<S> {
             }
         }
         problems
+    }
+
+    /// Says if this node leads, but its entries reach no quorum.
+    fn replication_stall(&self) -> Option<Problem> {
+        if !self.parts.replica.raft()?.is_replication_stalled() {
+            return None;
+        }
+        Some(ProblemKind::ReplicationStalled.with_text(
+            "the leader's heartbeats arrive, but its entries reach no quorum; check its network, especially the MTU",
+        ))
     }
 
     /// Names the voters that this node waits for after its start, if there are any.

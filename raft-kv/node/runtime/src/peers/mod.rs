@@ -103,6 +103,8 @@ pub(crate) struct Peers {
     /// The last connections that [`connected_without_cluster`](Self::connected_without_cluster) has
     /// seen.
     seen: BTreeMap<NodeId, Arc<PeerInfo>>,
+    /// How many connections for bulk data had ended at the last check.
+    lost_bulk: BTreeMap<NodeId, u64>,
 }
 
 /// Metrics of the traffic to a node.
@@ -140,6 +142,7 @@ impl Peers {
             unstarted: BTreeSet::new(),
             closed: BTreeMap::new(),
             seen: BTreeMap::new(),
+            lost_bulk: BTreeMap::new(),
         }
     }
 
@@ -295,6 +298,23 @@ impl Peers {
             Some(status.connected.as_ref()?.address.clone())
         });
         addresses.collect()
+    }
+
+    /// The peers whose connection for bulk data has ended since the last call.
+    pub(crate) fn take_lost_bulk_connections(&mut self) -> Vec<NodeId> {
+        self.lost_bulk
+            .retain(|node, _| self.peers.contains_key(node));
+
+        let mut nodes = Vec::new();
+        for (&node, peer) in &self.peers {
+            let status = peer.bulk_status();
+            let status = status.borrow();
+            let lost = status.connections - u64::from(status.connected.is_some());
+            if self.lost_bulk.insert(node, lost).unwrap_or(0) < lost {
+                nodes.push(node);
+            }
+        }
+        nodes
     }
 
     /// Nodes that have connected since the last call and belong to no cluster. Each connection

@@ -1,0 +1,119 @@
+//! The leader's heartbeats arrive, but its entries do not.
+
+use raft_core::{Config, Event, Message, NodeId};
+
+use crate::harness::Cluster;
+
+/// The default election timeout, in ticks.
+const TIMEOUT: u64 = 100;
+
+/// A cluster of three, and its leader, which has just proposed a command.
+fn cluster_with_pending_entry(seed: u64) -> (Cluster, u64) {
+    let mut cluster = Cluster::founded(Config::new(seed), 3).without_trace();
+    let leader = cluster.run_until_leader();
+    cluster.run(20);
+    cluster.propose(leader, &["large"]).unwrap();
+    (cluster, leader)
+}
+
+/// Runs for two election timeouts, in which no entries arrive on the `stalled` links.
+fn run_without_entries(cluster: &mut Cluster, stalled: &[(u64, u64)]) {
+    for _ in 0..2 * TIMEOUT {
+        while let Some(envelope) = cluster.net.pop_front() {
+            let link = (envelope.from.member.node.0, envelope.to.node.0);
+            let is_append = matches!(envelope.message, Message::AppendRequest { .. });
+            if !(is_append && stalled.contains(&link)) {
+                cluster.deliver(envelope);
+            }
+        }
+        for id in cluster.ids() {
+            if cluster.is_up(id) {
+                cluster.tick(id, 1);
+            }
+        }
+    }
+}
+
+/// Lets the connections on the `stalled` links time out this many times.
+fn time_out(cluster: &mut Cluster, stalled: &[(u64, u64)], times: u32) {
+    for _ in 0..times {
+        run_without_entries(cluster, stalled);
+        for &(from, to) in stalled {
+            cluster.raft(from).bulk_connection_lost(NodeId(to));
+        }
+    }
+}
+
+fn links_from(node: u64) -> [(u64, u64); 2] {
+    [(node, node % 3 + 1), (node, (node + 1) % 3 + 1)]
+}
+
+fn step_downs(cluster: &Cluster) -> usize {
+    let events = cluster.nodes.values().flat_map(|node| &node.events);
+    events
+        .filter(|event| matches!(event, Event::ReplicationStalled { .. }))
+        .count()
+}
+
+#[test]
+fn another_voter_replaces_a_leader_whose_entries_do_not_arrive() {
+    for seed in 0..10 {
+        let (mut cluster, old) = cluster_with_pending_entry(seed);
+        time_out(&mut cluster, &links_from(old), 2);
+        assert!(cluster.raft(old).is_replication_stalled());
+
+        time_out(&mut cluster, &links_from(old), 2);
+        assert_ne!(cluster.leader().unwrap(), old, "seed {seed}");
+        assert_eq!(step_downs(&cluster), 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_slow_link_deposes_no_leader_even_after_one_reset() {
+    let (mut cluster, leader) = cluster_with_pending_entry(1);
+    time_out(&mut cluster, &links_from(leader), 1);
+    for _ in 0..5 {
+        run_without_entries(&mut cluster, &links_from(leader));
+    }
+    assert_eq!(step_downs(&cluster), 0);
+}
+
+#[test]
+fn an_acknowledgement_ends_the_stall() {
+    let (mut cluster, leader) = cluster_with_pending_entry(1);
+    for _ in 0..3 {
+        time_out(&mut cluster, &links_from(leader), 1);
+        run_without_entries(&mut cluster, &[]);
+        cluster.propose(leader, &["next"]).unwrap();
+        assert!(!cluster.raft(leader).is_replication_stalled());
+    }
+}
+
+#[test]
+fn one_stalled_follower_deposes_no_leader() {
+    let (mut cluster, leader) = cluster_with_pending_entry(1);
+    time_out(&mut cluster, &links_from(leader)[..1], 4);
+    cluster.propose(leader, &["next"]).unwrap();
+    cluster.tick(leader, 1);
+    assert_eq!(step_downs(&cluster), 0);
+}
+
+#[test]
+fn a_stalled_leader_stays_if_the_others_are_no_quorum() {
+    let (mut cluster, leader) = cluster_with_pending_entry(1);
+    cluster.crash(leader % 3 + 1, 0);
+    time_out(&mut cluster, &links_from(leader), 4);
+    assert!(cluster.raft(leader).is_replication_stalled());
+    assert_eq!(step_downs(&cluster), 0);
+}
+
+#[test]
+fn step_downs_back_off_if_all_voters_share_the_fault() {
+    let (mut cluster, _) = cluster_with_pending_entry(1);
+    let all_links = [1, 2, 3].map(links_from).concat();
+    time_out(&mut cluster, &all_links, 50);
+    let early = step_downs(&cluster);
+    time_out(&mut cluster, &all_links, 50);
+    let late = step_downs(&cluster) - early;
+    assert!(late > 0 && late < early * 2 / 3, "{early}, then {late}");
+}
