@@ -1,6 +1,6 @@
 //! Leases. Only requests keep them alive.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::poll_immediate;
@@ -31,8 +31,11 @@ use crate::{Call, Replies, Requests, lock};
 const TTL_MIN: i64 = 2;
 /// A round starts at once when it has this number of renewals.
 const ROUND_RENEWALS: usize = 64;
-/// The time between two rounds of renewals, and the longest that a renewal waits for its round.
-const ROUND_INTERVAL: Duration = Duration::from_millis(15);
+/// How much each concurrent renewal adds to the time between two rounds. If renewals arrive faster
+/// than this, the rounds grow. Otherwise they shrink.
+const INTERVAL_PER_RENEWAL: Duration = Duration::from_millis(1);
+/// The longest that a renewal waits for its round.
+const INTERVAL_MAX: Duration = Duration::from_millis(15);
 /// The memory of a key in an answer, in addition to its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -124,11 +127,16 @@ pub(crate) async fn keep_alive(
 /// Decides when the renewals of all streams of a node go to the leader. Those that go together
 /// share the round of heartbeats that confirms its leadership.
 ///
+/// The time between two rounds grows with the number of concurrent renewals. Their rate would not
+/// show a crowd, because one client that waits for each response can renew just as often.
+///
 /// A renewal is only delayed. So its round still begins after its request.
 #[derive(Default)]
 pub(crate) struct RenewalRounds {
     newest: Mutex<Round>,
     is_full: Notify,
+    /// Each renewal in progress holds a clone.
+    in_progress: Arc<()>,
 }
 
 #[derive(Default)]
@@ -139,19 +147,29 @@ struct Round {
 }
 
 impl RenewalRounds {
-    /// Waits until the round of a renewal starts.
-    async fn wait(&self) {
+    /// Waits until the round of a renewal starts. The renewal counts as in progress until the
+    /// result is dropped.
+    async fn wait(&self) -> Arc<()> {
+        let others = Arc::strong_count(&self.in_progress) - 1;
+        let in_progress = self.in_progress.clone();
+
         let is_full = self.is_full.notified();
-        if let Some(start) = self.join(Instant::now()) {
+        if let Some(start) = self.join(Instant::now(), others) {
             let _ = timeout_at(start, is_full).await;
         }
+        in_progress
     }
 
-    /// Returns when the round of a renewal that arrives now starts. None if it starts at once.
-    fn join(&self, now: Instant) -> Option<Instant> {
+    /// Returns when the round of a renewal starts that arrives now, while `others` are in progress.
+    /// None if it starts at once.
+    fn join(&self, now: Instant, others: usize) -> Option<Instant> {
         let mut newest = lock(&self.newest);
         if newest.start.is_none_or(|start| start <= now) {
-            let earliest = newest.start.map_or(now, |started| started + ROUND_INTERVAL);
+            // The last round counts too, because it may have ended before this renewal arrived.
+            let concurrent = others.max(newest.renewals.saturating_sub(1));
+            let factor = u32::try_from(concurrent).unwrap_or(u32::MAX);
+            let interval = INTERVAL_MAX.min(INTERVAL_PER_RENEWAL * factor);
+            let earliest = newest.start.map_or(now, |started| started + interval);
             *newest = Round {
                 start: Some(earliest.max(now)),
                 renewals: 0,
@@ -170,7 +188,7 @@ impl RenewalRounds {
 /// Renews a lease. A time to live of 0 says that it is gone, so this needs an answer of the store.
 async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let lease = id.cast_unsigned();
-    call.front_end.renewal_rounds.wait().await;
+    let _in_progress = call.front_end.renewal_rounds.wait().await;
 
     let (header, ttl) = match lease_request(&call.client, LeaseRequest::KeepAlive { lease }).await {
         Ok((header, LeaseReply::KeptAlive { ttl_ms })) => (header, ttl_ms / 1000),
@@ -263,28 +281,46 @@ pub(crate) async fn leases(
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_lone_renewal_does_not_wait_and_frequent_ones_share_a_round() {
+    #[tokio::test(start_paused = true)]
+    async fn only_concurrent_renewals_wait() {
         let rounds = RenewalRounds::default();
-        let first = Instant::now();
-        let second = first + ROUND_INTERVAL;
-        let third = second + ROUND_INTERVAL;
-        let moment = Duration::from_millis(1);
+        for _ in 0..1000 {
+            assert!(poll_immediate(rounds.wait()).await.is_some());
+        }
 
-        assert_eq!(rounds.join(first), None);
-        assert_eq!(rounds.join(first + moment), Some(second));
-        assert_eq!(rounds.join(second - moment), Some(second));
-        assert_eq!(rounds.join(second + moment), Some(third));
-        assert_eq!(rounds.join(third + ROUND_INTERVAL), None);
+        let _in_progress = rounds.wait().await;
+        assert!(poll_immediate(rounds.wait()).await.is_none());
+    }
+
+    #[test]
+    fn a_crowd_shares_rounds_until_it_leaves() {
+        const ROUND_TRIP: Duration = Duration::from_micros(600);
+        let rounds = RenewalRounds::default();
+        let mut now = Instant::now();
+        let mut starts: Vec<Instant> = Vec::new();
+
+        for _ in 0..2000 {
+            now += Duration::from_micros(500);
+            let ended = starts.partition_point(|&start| start + ROUND_TRIP <= now);
+            let start = rounds.join(now, starts.len() - ended).unwrap_or(now);
+            assert!(start <= now + INTERVAL_MAX);
+            starts.push(start);
+        }
+        starts.dedup();
+        assert!(starts.len() < 80, "{} rounds in a second", starts.len());
+
+        now += 2 * INTERVAL_MAX;
+        assert_eq!(rounds.join(now, 0), None);
+        assert_eq!(rounds.join(now + ROUND_TRIP, 0), None);
     }
 
     #[test]
     fn a_full_round_starts_at_once() {
         let rounds = RenewalRounds::default();
         let now = Instant::now();
-        rounds.join(now);
+        rounds.join(now, 0);
 
-        let waiting = std::iter::from_fn(|| rounds.join(now));
+        let waiting = std::iter::from_fn(|| rounds.join(now, 1));
 
         assert_eq!(waiting.count(), ROUND_RENEWALS - 1);
     }
