@@ -555,7 +555,9 @@ impl Call {
                 ends,
                 ..self.clone()
             };
-            Source::Stale.read(&call, Query::new(NO_KEYS)).await
+            // On an overloaded node, a repeated read would only wait in the same queue again.
+            let local = call.client.timeout(Duration::MAX);
+            Box::pin(Source::read_stale(&call, &local, Query::new(NO_KEYS))).await
         };
 
         let mut header = loop {

@@ -12,8 +12,8 @@ use raft_kv_api::{
     Header, KEY_BYTES_MAX, KeyRange, KeyValue, Query, QueryReply, Readability, RequestError,
     RevisionError, SortBy, VALUE_BYTES_MAX,
 };
-use raft_kv_client::ReadError;
 use raft_kv_client::raw::{Readable, read, read_first};
+use raft_kv_client::{Client, ReadError};
 use tokio::sync::{SemaphorePermit, mpsc};
 use tokio::time::Instant;
 
@@ -73,12 +73,15 @@ impl Source {
             Self::Linearizable => read(&call.client, query, false).await,
             // In boxes, so that they do not enlarge the future of every read.
             Self::ThisNode => Box::pin(read_first(&call.client, query, true)).await,
-            Self::Stale => Box::pin(Self::read_stale(call, query)).await,
+            Self::Stale => Box::pin(Self::read_stale(call, &call.client, query)).await,
         }
     }
 
-    async fn read_stale<R: Readable>(
+    /// Reads from [`Source::Stale`]. `local` has the time limit for this node, after which any node
+    /// is asked.
+    pub(crate) async fn read_stale<R: Readable>(
         call: &Call,
+        local: &Client,
         query: R,
     ) -> Result<(Header, R::Reply), ReadError> {
         // Another follower may be behind what this node had shown before its start.
@@ -92,7 +95,7 @@ impl Source {
         // The leader may have answered a write that this node applies a moment later. The client
         // expects to read it.
         let soon = call.client.until(call.ends.min(Instant::now() + APPLY_MAX));
-        for (client, has_seen) in [(&soon, true), (&call.client, false)] {
+        for (client, has_seen) in [(&soon, true), (local, false)] {
             match read_first(client, query.clone(), has_seen).await {
                 // This node may not know yet what the sender may read.
                 Err(ReadError::Unavailable(_)) => {}

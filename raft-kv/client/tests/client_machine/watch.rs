@@ -443,6 +443,63 @@ fn a_watch_leaves_a_silent_node_even_if_it_leads() {
     );
 }
 
+fn is_unwatch_request(request: &Request) -> bool {
+    matches!(request, Request::App(KvRequest::Unwatch { .. }))
+}
+
+/// The status request waits behind the requests for the watches.
+#[test]
+fn watches_stay_on_a_node_that_accepts_them_slowly() {
+    let mut script = Script::new(&["a:1", "b:1"]);
+    for _ in 0..40 {
+        script.watch(1);
+    }
+    let a = script.up("a:1");
+    script.up("b:1");
+
+    for _ in 0..40 {
+        script.advance(1000);
+        let (id, _) = script.begun(a);
+        script.answer(a, id, watch_reply(WatchReply::Started));
+    }
+    assert!(script.take(a, is_unwatch_request).is_none());
+    assert_eq!(script.messages.len(), 40);
+}
+
+#[test]
+fn time_in_the_queue_of_a_node_does_not_count_as_silence_of_a_watch() {
+    let mut script = Script::new(&["a:1"]);
+    script.watch(1);
+    script.watch(1);
+    let a = script.up("a:1");
+    let (active, _) = script.begun(a);
+    let (queued, _) = script.begun(a);
+
+    for second in 1..60 {
+        script.advance(1000);
+        script.answer(a, active, changes(vec![change(second, 0..1)], false));
+        if second == 40 {
+            script.answer(a, queued, watch_reply(WatchReply::Started));
+        }
+    }
+    assert!(script.take(a, is_unwatch_request).is_none());
+}
+
+#[test]
+fn a_watch_leaves_an_unresponsive_node_only_for_another_node() {
+    let mut script = Script::new(&["a:1", "b:1"]);
+    script.watch(1);
+    let a = script.up("a:1");
+    script.begun(a);
+
+    script.advance(20_000);
+    assert!(script.take(a, is_unwatch_request).is_none());
+
+    let b = script.up("b:1");
+    script.advance(2100);
+    script.begun(b);
+}
+
 #[test]
 fn an_ended_watch_is_ended_at_the_node_and_receives_nothing() {
     let mut script = Script::new(&["a:1", "b:1"]);

@@ -83,8 +83,8 @@ pub struct Config {
     pub stream_bytes_max: usize,
     /// If an endpoint with streams sends nothing for this time, the client asks for its status. If
     /// it does not answer or knows no leader for three times as long, the streams move to another
-    /// endpoint. A shorter time causes more such requests. A longer time delays the detection.
-    /// Default 2 s.
+    /// endpoint. They stay while the node still responds to earlier requests. A shorter time causes
+    /// more such requests. A longer time delays the detection. Default 2 s.
     pub stream_check: Duration,
     /// A stream that receives nothing for this time moves to another endpoint, because its node
     /// cannot serve it. A node reports the progress of all idle streams of a connection in one

@@ -58,6 +58,11 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) in_flight: usize,
     /// The time of the last request or response.
     pub(super) used_at: Time,
+    /// The id of the newest request that the node has responded to. Ids rise, so it shows how far
+    /// the node has worked through its queue.
+    pub(super) served_id: u64,
+    /// When `served_id` last rose.
+    pub(super) served_at: Time,
     /// The number of streams on this endpoint.
     pub(super) streams: usize,
     /// When the endpoint last showed that it is connected to the rest of the cluster. Only valid
@@ -94,6 +99,8 @@ impl<E: AppError> Endpoint<E> {
             probe: None,
             in_flight: 0,
             used_at: Time::ZERO,
+            served_id: 0,
+            served_at: Time::ZERO,
             streams: 0,
             proved_at: Time::ZERO,
             wanted_applied: 0,
@@ -111,6 +118,12 @@ impl<E: AppError> Endpoint<E> {
             Link::Up(connection) => Some(connection),
             Link::Down | Link::Connecting(_) => None,
         }
+    }
+
+    /// Whether the request to start a stream still waits in the node's queue.
+    pub(super) fn is_stream_queued(&self, request_id: u64) -> bool {
+        // A node of 0.1.0 does not say that it has accepted a stream.
+        self.protocol >= ProtocolVersion::V3 && request_id > self.served_id
     }
 
     fn is_unused(&self) -> bool {

@@ -29,6 +29,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let index = self.endpoints.by_connection(connection);
         if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
             endpoint.silent_since = None;
+            if request_id > endpoint.served_id {
+                endpoint.served_id = request_id;
+                endpoint.served_at = now;
+            }
         }
 
         let Some(&attempt) = self.attempts.get(&request_id) else {

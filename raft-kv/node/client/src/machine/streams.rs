@@ -7,6 +7,9 @@
 //! changes, or by knowing the leader and having applied what this client has already seen.
 //! Otherwise its streams move to another endpoint, even if the connection works.
 //!
+//! A node that is only slow keeps its streams. Starting them again would add to the queue that
+//! delays its responses.
+//!
 //! At most [`Config::stream_bytes_max`] wait for the caller, or 16 times as much within a large
 //! batch.
 
@@ -306,7 +309,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.drop_attempt(request_id);
                 self.move_stream(now, key, attempt.endpoint);
             }
-            (Ok(_), Some(StreamReply::Started)) => self.on_stream_accepted(key),
+            (Ok(_), Some(StreamReply::Started)) => self.on_stream_accepted(now, key),
             (Ok(Reply::App(reply)), Some(kind)) => {
                 self.applied_max = self.applied_max.max(response.header.applied);
                 // A node that is cut off has no new changes.
@@ -343,9 +346,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         open.refusals >= refusals_max
     }
 
-    fn on_stream_accepted(&mut self, key: StreamKey) {
-        let open = self.streams.all.get_mut(&key);
-        if let Some(message) = open.and_then(|open| open.cursor.accepted()) {
+    fn on_stream_accepted(&mut self, now: Time, key: StreamKey) {
+        let Some(open) = self.streams.all.get_mut(&key) else {
+            return;
+        };
+
+        open.heard_at = now;
+        if let Some(message) = open.cursor.accepted() {
             self.deliver(key, message);
         }
     }
@@ -478,9 +485,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
             endpoint.check_at = now + every;
             if now >= endpoint.proved_at + every * CHECKS_MAX {
-                endpoint.proved_at = now;
-                // All of them, however recently they received something.
-                self.move_streams(now, index, Time::ZERO);
+                self.on_failed_checks(now, index);
                 continue;
             }
 
@@ -492,21 +497,61 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
 
             // A node that works may still lack the history that a stream needs.
-            self.move_streams(now, index, self.config.stream_silence);
+            let silence = self.config.stream_silence;
+            self.move_streams(now, index, |endpoint, request_id, heard_at| {
+                now >= heard_at + silence && !endpoint.is_stream_queued(request_id)
+            });
         }
     }
 
-    /// Moves the streams that have received nothing from this endpoint for the given time.
-    fn move_streams(&mut self, now: Time, index: EndpointIndex, silence: Time) {
-        let silent = |open: &OpenStream<_>| now >= open.heard_at + silence;
-        let here = |id: u64| self.attempts.get(&id).is_some_and(|a| a.endpoint == index);
-        let moved: Vec<(StreamKey, u64)> = self
-            .streams
-            .all
-            .iter()
-            .filter(|(_, open)| silent(open))
-            .filter_map(|(&key, open)| Some((key, open.attempt.filter(|&id| here(id))?)))
-            .collect();
+    /// Moves all streams of an endpoint that has failed its checks, unless that would only repeat
+    /// the work of a slow node.
+    fn on_failed_checks(&mut self, now: Time, index: EndpointIndex) {
+        let Some(endpoint) = self.endpoints.get(index) else {
+            return;
+        };
+
+        if endpoint.probe.is_some() {
+            // The node is working on the requests before the status request.
+            if now < endpoint.served_at + self.config.stream_check * CHECKS_MAX {
+                return;
+            }
+            // The streams would return to the same queue, so connect to other nodes first.
+            if let Some(connection) = endpoint.connection()
+                && self.is_only_contact(connection)
+            {
+                self.run_round(now);
+                return;
+            }
+        }
+
+        if let Some(endpoint) = self.endpoints.get_mut(index) {
+            endpoint.proved_at = now;
+        }
+        self.move_streams(now, index, |_, _, _| true);
+    }
+
+    /// Moves streams away from an endpoint. `must_move` gets the request id of each, and the time
+    /// when it last received something.
+    fn move_streams(
+        &mut self,
+        now: Time,
+        index: EndpointIndex,
+        must_move: impl Fn(&Endpoint<P::Error>, u64, Time) -> bool,
+    ) {
+        let Some(endpoint) = self.endpoints.get(index) else {
+            return;
+        };
+
+        let mut moved = Vec::new();
+        for (&key, open) in &self.streams.all {
+            if let Some(id) = open.attempt
+                && must_move(endpoint, id, open.heard_at)
+                && self.attempts.get(&id).is_some_and(|a| a.endpoint == index)
+            {
+                moved.push((key, id));
+            }
+        }
 
         for (key, id) in moved {
             self.end_attempt(id);
