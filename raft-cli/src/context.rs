@@ -27,7 +27,7 @@ use crate::values::{duration, prefix_option};
 
 /// The nodes of `cargo xtask cluster`.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
-/// How long a member may take to answer a question about its status. With TLS that needs four round
+/// How long to wait for the status of a member that seems to be down. With TLS it needs four round
 /// trips, and the default settings of a node allow 300 ms for each.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long an attempt to connect may take. This is less than [`STATUS_TIMEOUT`], so that `status`
@@ -237,7 +237,7 @@ impl Context {
         self.client.until(self.deadline.max(soon))
     }
 
-    /// How long a member may take to answer a question about its status.
+    /// How long to wait for the status of a member that seems to be down.
     pub(crate) fn status_timeout(&self) -> Duration {
         STATUS_TIMEOUT * distance(&self.global)
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::common::{SHORT_TIMEOUT, World, alone, command, run, wait_until};
+use crate::common::{SHORT_TIMEOUT, World, alone, command, in_parallel, run, wait_until};
 
 #[test]
 #[ignore = "slow; use cargo xtask test"]
@@ -136,6 +136,28 @@ fn health_works_with_a_silent_member() {
         .cli(&["--timeout", "5s", "health", "--wait", "1ms"])
         .ok(&healthy);
     world.cli(&["--timeout", "900ms", "health"]).ok(&healthy);
+}
+
+/// The first request gets no response in time, as with a slow name server.
+#[test]
+#[ignore = "slow; use cargo xtask test"]
+fn a_long_timeout_lets_commands_wait_for_a_slow_leader() {
+    let cases = [(1, "health"), (3, "health"), (1, "status")];
+    in_parallel(cases, |(nodes, name)| {
+        let world = World::new(nodes);
+        world.cluster.silence(1, true);
+        let waiting = world
+            .command(&[name])
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+
+        wait_until("it has asked", || world.cluster.requests(1) > 0);
+        world.cluster.silence(1, false);
+
+        let output = waiting.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(0), "{name}, {nodes} nodes");
+    });
 }
 
 #[test]

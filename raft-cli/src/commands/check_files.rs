@@ -47,7 +47,7 @@ enum NotChecked {
 }
 
 pub(super) async fn check_files(context: &mut Context, args: &FileArgs) -> Outcome {
-    let overview = overview(context, context.status_timeout()).await;
+    let overview = overview(context).await;
     if overview.members.iter().all(|member| member.status.is_err()) {
         return Err(no_answer(&overview));
     }

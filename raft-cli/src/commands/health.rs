@@ -12,7 +12,7 @@ use raft_node_client::Health;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::status::{SPLIT_BRAIN_HINT, no_answer, overview};
+use super::status::{SPLIT_BRAIN_HINT, no_answer, overview_until};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
 use crate::values::duration;
@@ -93,9 +93,10 @@ pub(super) async fn health(context: &mut Context, args: &HealthArgs) -> Outcome 
 
 /// Checks the cluster once. `committed` is given with `--all`.
 async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report {
-    // A member that does not answer uses up this time limit. Leave half of the time for the read.
+    // A member that does not answer may use up the time limit. Leave some time for the read.
     let left = context.deadline.saturating_duration_since(Instant::now());
-    let overview = overview(context, context.status_timeout().min(left / 2)).await;
+    let read_time = context.status_timeout().min(left / 2);
+    let overview = overview_until(context, context.deadline - read_time).await;
     let mut health = overview.health();
     let hint = match health.voters {
         0 if overview.forming().next().is_some() => FORMING_HINT.into(),

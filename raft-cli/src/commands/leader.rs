@@ -47,7 +47,7 @@ async fn transfer(context: &mut Context, to: Option<u64>) -> Outcome {
     let to = context.client().transfer_leadership(to).await?;
 
     loop {
-        let overview = overview(context, context.status_timeout()).await;
+        let overview = overview(context).await;
         let leader = overview.leader().map(|leader| leader.id);
         if leader == Some(to) {
             return print(context, &overview);
@@ -88,7 +88,7 @@ fn print(context: &mut Context, overview: &Overview) -> Outcome {
 pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failure> {
     let mut earlier = None;
     loop {
-        let overview = overview(context, context.status_timeout()).await;
+        let overview = overview(context).await;
         if overview.leader().is_some() {
             return Ok(overview);
         }

@@ -315,7 +315,7 @@ async fn wait_for_start(
 
     let until = context.deadline.min(Instant::now() + START_MAX);
     loop {
-        let overview = overview(context, context.status_timeout()).await;
+        let overview = overview(context).await;
         if let Some(leader) = overview.leader() {
             members = member_infos(&leader.members);
         }
@@ -346,7 +346,7 @@ async fn wait_for_promotion(
 
     while !votes(&members) && Instant::now() + RETRY_INTERVAL < context.deadline {
         sleep(RETRY_INTERVAL).await;
-        let overview = overview(context, context.status_timeout()).await;
+        let overview = overview(context).await;
         if let Some(leader) = overview.leader() {
             members = member_infos(&leader.members);
             // Only these two can know why the member does not catch up.

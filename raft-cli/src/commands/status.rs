@@ -58,11 +58,14 @@ pub(crate) struct StatusArgs {
 pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome {
     loop {
         let started = Instant::now();
-        // Each refresh has the full time.
-        if args.watch {
+        let overview = if args.watch {
+            // Each refresh has its own time limit. The next one asks a slow node again.
             context.restart_deadline();
-        }
-        let overview = overview(context, context.status_timeout()).await;
+            let deadline = context.deadline.min(started + context.status_timeout());
+            overview_until(context, deadline).await
+        } else {
+            overview(context).await
+        };
 
         let output = &mut context.output;
         if output.is_json() {
@@ -97,10 +100,16 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
     }
 }
 
-/// Asks all members for their status. Takes at most `timeout`, and ends by the command's deadline.
-pub(super) async fn overview(context: &Context, timeout: Duration) -> Overview {
-    let deadline = context.deadline.min(Instant::now() + timeout);
-    raw::overview(&context.client().until(deadline)).await
+/// Asks all members for their status. Waits until the command's deadline, but not for members that
+/// seem to be down.
+pub(super) async fn overview(context: &Context) -> Overview {
+    overview_until(context, context.deadline).await
+}
+
+/// Like [`overview`], with an earlier deadline.
+pub(super) async fn overview_until(context: &Context, deadline: Instant) -> Overview {
+    let client = context.client().until(deadline);
+    raw::overview_of_live_nodes(&client, context.status_timeout()).await
 }
 
 /// The advice that suits the program of these nodes.

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use raft_kv_api::{Admin, AdminReply, Header, Kv, KvError, NodeStatus};
 use raft_net_tcp::Transport;
@@ -70,6 +71,11 @@ pub fn poll_watch(
 /// Like [`Client::overview`], with all that the nodes have sent.
 pub async fn overview(client: &Client) -> Overview {
     client.inner.overview().await
+}
+
+/// Like [`overview`], but waits only for `timeout` if the missing nodes seem to be down.
+pub async fn overview_of_live_nodes(client: &Client, timeout: Duration) -> Overview {
+    client.inner.overview_of_live_nodes(timeout).await
 }
 
 /// Like [`Client::status`], with all that the node has sent.

@@ -177,7 +177,7 @@ async fn check_closing(context: &Context, known: &AccessReply, next: &Access) ->
     }
 
     // When access closes, connections without TLS end.
-    for member in overview(context, context.status_timeout()).await.members {
+    for member in overview(context).await.members {
         // It can be started with TLS.
         if member.is_unstarted() {
             continue;

@@ -157,7 +157,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 }
             }
 
-            if !has_answer && round_started.elapsed() >= status_timeout {
+            // All nodes may need more time, or only the leader that the others have named.
+            if (!has_answer || hint.is_some()) && round_started.elapsed() >= status_timeout {
                 status_timeout *= 2;
             }
 

@@ -13,7 +13,7 @@ use super::machine::Extension;
 use super::status::{is_same, started_members};
 use super::{AdminError, Cause, Client, Overview};
 
-/// How long the members may take to answer one request: five round trips of 300 ms.
+/// How long to wait for a member that seems to be down: five round trips of 300 ms.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long the members may take at first to hash their states. A follower that received a snapshot
 /// instead of the entry has no hash, so another entry is needed then. The time doubles with each.
@@ -132,8 +132,9 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 
     async fn overview_before(&self, deadline: Instant) -> Overview<P::Error> {
-        let deadline = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
-        self.until(deadline).overview().await
+        self.until(deadline)
+            .overview_of_live_nodes(RESPONSE_TIMEOUT)
+            .await
     }
 
     async fn compare_new_hashes(

@@ -1,11 +1,13 @@
 //! The status of the cluster, from the answers of all nodes.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use raft_node_protocol::{
     AppError, Header, LeaderHint, MemberStatus, Never, NodeStatus, ProblemKind, Protocol, Reply,
 };
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::Client;
 use super::connector::BALANCER_ATTEMPTS;
@@ -137,6 +139,34 @@ impl<E: AppError> Overview<E> {
         self.members.iter().filter_map(|m| m.status.as_ref().ok())
     }
 
+    /// Whether more time may complete this overview: no node has responded, or one is missing that
+    /// the others consider alive.
+    fn lacks_live_node(&self) -> bool {
+        let is_missing = |member: &Member<E>| {
+            matches!(
+                member.status,
+                Err(EndpointState::Connecting
+                    | EndpointState::Silent
+                    | EndpointState::Unreachable(_)
+                    | EndpointState::Lost(_))
+            )
+        };
+        let is_alive = |member: &Member<E>| match self.leader() {
+            Some(leader) => member.seen.as_ref().is_some_and(|seen| leader.hears(seen)),
+            None => self
+                .answered()
+                .filter_map(|status| status.leader.as_ref())
+                .any(|leader| member.id == Some(leader.node)),
+        };
+
+        if self.members.iter().all(is_missing) {
+            return true;
+        }
+        self.members
+            .iter()
+            .any(|member| is_missing(member) && is_alive(member))
+    }
+
     /// Whether the cluster runs the key-value store, and not the state machine of another program.
     pub fn is_store(&self) -> bool {
         self.answered().any(|status| status.store.is_some())
@@ -243,6 +273,34 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             }
         }
         overview
+    }
+
+    /// Like [`overview`](Self::overview), but waits only for `timeout` if the missing nodes seem to
+    /// be down. If no node responds in time, or one is missing that the others consider alive, it
+    /// asks again with growing timeouts, until the client's deadline.
+    pub async fn overview_of_live_nodes(&self, timeout: Duration) -> Overview<P::Error> {
+        let deadline = self.deadline();
+        let started = Instant::now();
+        let mut asked_at = started;
+        let mut overview = self.until(deadline.min(started + timeout)).overview().await;
+
+        loop {
+            let now = Instant::now();
+            // More time does not help after a quick failure, such as a refused connection. An
+            // attempt to connect has a timeout of its own, which may be somewhat shorter.
+            let was_slow = now >= asked_at + timeout / 2;
+            if now >= deadline || !was_slow || !overview.lacks_live_node() {
+                return overview;
+            }
+
+            asked_at = now;
+            let longer = timeout.max(now - started);
+            let again = self.until(deadline.min(now + longer)).overview().await;
+            // An attempt that the deadline has interrupted may say less about the members.
+            if Instant::now() < deadline || again.answered().count() > overview.answered().count() {
+                overview = again;
+            }
+        }
     }
 
     /// Like [`overview`](Self::overview), for a node that need not ask itself. It gives its address
