@@ -353,7 +353,16 @@ fn a_log_level_for_raft_kv_covers_the_crates_of_the_node() {
     let home = tempfile::tempdir().unwrap();
     let mut command = command();
     command.args(alone(&home.path().join("n1"), port()));
-    command.env("RUST_LOG", "raft_kv=info");
+    command.env("RUST_LOG", "off,raft_kv=info");
+    Node::spawn(&mut command).says("node started");
+}
+
+#[test]
+fn a_log_level_for_one_module_keeps_the_default_for_the_others() {
+    let home = tempfile::tempdir().unwrap();
+    let mut command = command();
+    command.args(alone(&home.path().join("n1"), port()));
+    command.env("RUST_LOG", "raft_log=debug");
     Node::spawn(&mut command).says("node started");
 }
 

@@ -9,7 +9,7 @@ use raft_kv_api::access::AUDIT;
 use raft_node_replica::bootstrap::BootstrapError;
 use tokio::sync::oneshot;
 use tracing::level_filters::LevelFilter;
-use tracing::{info, warn};
+use tracing::{Level, info, warn};
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -219,18 +219,26 @@ fn with_node_crates(levels: &str) -> String {
     all.join(",")
 }
 
+/// Applies the levels of RUST_LOG on top of the default ones.
+fn log_filter(levels: &str) -> Result<Targets, ParseError> {
+    // Each client can cause warnings of the HTTP/2 library, as many as it likes.
+    let levels = format!("h2=error,{}", with_node_crates(levels.trim_matches(',')));
+    let mut filter: Targets = levels.trim_end_matches(',').parse()?;
+
+    // Audit records have a file of their own, so the default level does not cover them.
+    if !filter.would_enable(AUDIT, &Level::INFO) {
+        filter = filter.with_target(AUDIT, LevelFilter::OFF);
+    }
+    if filter.default_level().is_none() {
+        filter = filter.with_default(LevelFilter::INFO);
+    }
+    Ok(filter)
+}
+
 fn start_log(settings: &Settings) -> Result<(), Failure> {
     let levels = std::env::var("RUST_LOG").unwrap_or_default();
-    let levels = match levels.trim_matches(',') {
-        // Audit records have a file of their own.
-        "" => &format!("info,{AUDIT}=off"),
-        levels => levels,
-    };
-    let levels = with_node_crates(levels);
-    // Each client can cause warnings of the HTTP/2 library, as many as it likes.
-    let filter: Targets = format!("h2=error,{levels}")
-        .parse()
-        .map_err(|error: ParseError| Failure::new(EXIT_USAGE, format!("RUST_LOG: {error}")))?;
+    let filter = log_filter(&levels)
+        .map_err(|error| Failure::new(EXIT_USAGE, format!("RUST_LOG: {error}")))?;
 
     stderr::queue_lines()
         .map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))?;
