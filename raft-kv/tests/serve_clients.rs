@@ -157,6 +157,28 @@ async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
     nodes.stop_all().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_notify_their_clients_of_a_new_leader() {
+    let (mut nodes, client) = Nodes::working(3).await;
+    let mut links = Vec::new();
+    for (&id, address) in &nodes.cluster {
+        let mut link = connect(address, 1 << 20).await;
+        // Every client first receives the addresses of the members.
+        let first = response(&mut link, wire::NOT_ASKED).await;
+        links.push((id, link, first.header.term));
+    }
+
+    let leader = nodes.leader(&client).await;
+    nodes.stop(leader).await;
+
+    for (id, mut link, term) in links {
+        if id != leader {
+            while response(&mut link, wire::NOT_ASKED).await.header.term <= term {}
+        }
+    }
+    nodes.stop_all().await;
+}
+
 /// So clients can continue their watches on another node at once, without waiting for the
 /// connection to close.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

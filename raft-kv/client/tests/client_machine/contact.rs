@@ -247,3 +247,26 @@ fn the_address_of_a_redirection_stays_until_a_node_sends_the_members() {
     script.down(c);
     assert_eq!(script.known(), ["a:1", "d:4"]);
 }
+
+#[test]
+fn an_announcement_ends_the_backoff_of_a_client_that_waits_for_a_leader() {
+    let mut script = Script::new(&["a:1"]);
+    script.put(5000);
+    let a = script.up("a:1");
+    script.say(a, NodeRole::Candidate, 2, None);
+    assert!(script.sent.is_empty());
+
+    for _ in 0..2 {
+        script.announce(a, CLUSTER, 5, &["a:1".to_owned()]);
+    }
+    assert_eq!(script.sent.len(), 1, "one status request at a time");
+    script.say(a, NodeRole::Leader, 2, None);
+    script.register(a, 7);
+}
+
+#[test]
+fn an_idle_client_sends_nothing_after_an_announcement() {
+    let (mut script, a) = Script::led(&["a:1"]);
+    script.announce(a, CLUSTER, 5, &["a:1".to_owned()]);
+    assert!(script.sent.is_empty());
+}

@@ -47,8 +47,8 @@ pub enum Reply<P: Protocol> {
     /// The reply to [`Request::Backup`](crate::Request::Backup).
     Backup(BackupChunk),
     /// The addresses of the members. A node sends them without a request when a client connects,
-    /// and again when a new membership is committed. The request id is
-    /// [`NOT_ASKED`](crate::wire::NOT_ASKED).
+    /// and again when a new membership is committed or the node learns of a leader. The request id
+    /// is [`NOT_ASKED`](crate::wire::NOT_ASKED).
     Addresses(MemberAddresses),
     /// A reply to [`Request::App`](crate::Request::App).
     App(P::Reply),

@@ -97,6 +97,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.disconnect(now, index, connection, EndpointState::OtherCluster);
         } else if let Ok(Reply::Addresses(members)) = &response.body {
             self.endpoints.set_members(members);
+            // A node also sends them when it learns of a leader. If a status request is open, its
+            // response follows this message, and so is new enough.
+            if self.is_seeking(now) {
+                self.probe(now, index);
+            }
         }
         self.advance(now);
     }

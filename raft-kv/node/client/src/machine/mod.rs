@@ -12,7 +12,8 @@
 //!
 //! - Every request ends exactly once, at its deadline at the latest.
 //! - While the leader is unknown, requests wait and the machine asks all endpoints for it, at
-//!   increasing intervals. It never tries writes on nodes that do not lead.
+//!   increasing intervals. It also asks a node at once when that signals a new leader. It never
+//!   tries writes on nodes that do not lead.
 //! - A node that the client cannot reach is reached through another node, which forwards the
 //!   connection.
 //! - A linearizable read may go to a follower first. After any failure, it goes to the leader.

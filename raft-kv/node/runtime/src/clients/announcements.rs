@@ -1,5 +1,8 @@
 //! Sends the addresses of the members to all clients. A client needs them to find another node if
 //! its own is removed.
+//!
+//! The node repeats them when it learns of a leader. Clients that wait for a leader then ask for
+//! the status at once. All other clients, also those of older releases, ignore the repetition.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -50,6 +53,16 @@ impl<S: Service> Clients<S> {
 
         // For clients that connect later.
         announcements.members = Some(members);
+    }
+
+    /// Wakes the clients that wait for a leader, by sending the addresses again.
+    pub(super) fn announce_leader(&self) {
+        let announcements = self.announcements();
+        if let Some(members) = &announcements.members {
+            for subscriber in announcements.subscribers.values() {
+                self.tell(subscriber, members);
+            }
+        }
     }
 
     /// Sends the addresses if the client may learn them, as in the status.

@@ -225,14 +225,20 @@ impl<S: Service> Clients<S> {
         let has_no_users = S::Rules::HAS_USERS && !self.was_closed && polled.access.version == 0;
         let needs_no_leader = has_no_users && readability == Readability::Readable;
         let view = replica.view();
-        *self.observed() = Observed {
+        let observed = Observed {
             header: header::<S>(&view, replica.backend()),
             versions: replica.format_versions(),
             leads: polled.leads,
             hears_leader: view.hears_leader,
             has_caught_up: needs_no_leader || self.has_caught_up.load(Ordering::Relaxed),
         };
+        let before = std::mem::replace(&mut *self.observed(), observed);
         self.observe_rules(polled.rules, polled.access);
+
+        let knew_leader = before.hears_leader && before.header.term == observed.header.term;
+        if observed.hears_leader && !knew_leader {
+            self.announce_leader();
+        }
     }
 
     /// Whether only known users may do anything. Then connections need TLS. None if the node does
