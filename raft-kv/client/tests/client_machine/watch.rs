@@ -501,6 +501,18 @@ fn a_watch_leaves_an_unresponsive_node_only_for_another_node() {
 }
 
 #[test]
+fn a_stall_of_the_client_does_not_restart_its_watches() {
+    let mut script = Script::new(&["a:1"]);
+    script.watch(1);
+    let a = script.up("a:1");
+
+    script.now += ms(10_000);
+    script.advance(0);
+
+    assert!(script.take(a, is_unwatch_request).is_none());
+}
+
+#[test]
 fn an_ended_watch_is_ended_at_the_node_and_receives_nothing() {
     let mut script = Script::new(&["a:1", "b:1"]);
     let key = script.watch(1);

@@ -282,18 +282,22 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let deadline = self.deadline();
         let started = Instant::now();
         let mut asked_at = started;
+        let mut was_slow = false;
         let mut overview = self.until(deadline.min(started + timeout)).overview().await;
 
         loop {
             let now = Instant::now();
-            // More time does not help after a quick failure, such as a refused connection. An
-            // attempt to connect has a timeout of its own, which may be somewhat shorter.
-            let was_slow = now >= asked_at + timeout / 2;
-            if now >= deadline || !was_slow || !overview.lacks_live_node() {
+            // More time does not help after a quick failure, such as a refused connection. But
+            // connecting has a timeout of its own: it may be somewhat shorter than `timeout`, or
+            // outlast one attempt and end the next one early.
+            let is_slow = now >= asked_at + timeout / 2;
+            let needs_time = (is_slow || was_slow) && overview.lacks_live_node();
+            if now >= deadline || !needs_time {
                 return overview;
             }
 
             asked_at = now;
+            was_slow = is_slow;
             let longer = timeout.max(now - started);
             let again = self.until(deadline.min(now + longer)).overview().await;
             // An attempt that the deadline has interrupted may say less about the members.

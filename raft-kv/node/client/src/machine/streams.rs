@@ -483,6 +483,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 continue;
             }
 
+            // If this process was stalled, it has not asked the node, so that time does not count.
+            let stalled = now - endpoint.check_at;
+            endpoint.proved_at = now.min(endpoint.proved_at + stalled);
+
             endpoint.check_at = now + every;
             if now >= endpoint.proved_at + every * CHECKS_MAX {
                 self.on_failed_checks(now, index);
