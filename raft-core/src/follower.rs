@@ -152,7 +152,7 @@ impl Raft {
             id,
             match_index,
             full: self.full,
-            unusable: self.unusable || self.has_failed_to_replicate(),
+            unusable: self.unusable,
             stalls: self.stalls(),
             delays: self.delays,
         };

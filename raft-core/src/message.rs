@@ -179,8 +179,7 @@ pub enum Message {
         match_index: Index,
         /// Whether the follower's disk has no space for commands.
         full: bool,
-        /// Whether the follower should not lead, because clients cannot connect to it, or because
-        /// it has recently been unable to replicate.
+        /// Whether clients cannot connect to the follower.
         unusable: bool,
         /// For how long the follower's disk has recently made no progress.
         stalls: Stalls,

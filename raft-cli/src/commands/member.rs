@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::leader::wait_for_leader;
-use super::status::{in_words, overview, replacements};
+use super::status::{in_words, overview, overview_until, replacements};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{add, note, printable, table};
@@ -315,7 +315,8 @@ async fn wait_for_start(
 
     let until = context.deadline.min(Instant::now() + START_MAX);
     loop {
-        let overview = overview(context).await;
+        let deadline = context.deadline.min(until + context.status_timeout());
+        let overview = overview_until(context, deadline).await;
         if let Some(leader) = overview.leader() {
             members = member_infos(&leader.members);
         }

@@ -64,7 +64,7 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
             let deadline = context.deadline.min(started + context.status_timeout());
             overview_until(context, deadline).await
         } else {
-            overview(context).await
+            overview_until(context, context.deadline).await
         };
 
         let output = &mut context.output;
@@ -100,13 +100,17 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
     }
 }
 
-/// Asks all members for their status. Waits until the command's deadline, but not for members that
-/// seem to be down.
+/// Asks all members for their status, as one step of a command. A slow member gets half of the
+/// remaining time.
 pub(super) async fn overview(context: &Context) -> Overview {
-    overview_until(context, context.deadline).await
+    let now = Instant::now();
+    let left = context.deadline.saturating_duration_since(now);
+    let timeout = context.status_timeout().max(left / 2);
+    overview_until(context, now + timeout.min(left)).await
 }
 
-/// Like [`overview`], with an earlier deadline.
+/// Asks all members for their status. Waits until the deadline, but not for members that seem to be
+/// down.
 pub(super) async fn overview_until(context: &Context, deadline: Instant) -> Overview {
     let client = context.client().until(deadline);
     raw::overview_of_live_nodes(&client, context.status_timeout()).await

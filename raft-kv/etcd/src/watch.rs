@@ -13,6 +13,7 @@
 //! `watch_progress` decides when a request for progress is answered.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{Header, KeyRange, KvError, Query, RequestError, Revision};
@@ -208,8 +209,11 @@ async fn count_patiently(call: &Call, keys: KeyRange) -> Result<Header, Status> 
         count_only: true,
         ..Query::new(keys)
     };
+
+    // On an overloaded node, a read that is repeated after a timeout only lengthens the queue.
+    let client = call.client.timeout(Duration::MAX);
     loop {
-        match read(&call.client, count.clone(), false).await {
+        match read(&client, count.clone(), false).await {
             Err(ReadError::Unavailable(_)) => sleep(RETRY_PAUSE).await,
             answered => return Ok(answered?.0),
         }

@@ -160,6 +160,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             // All nodes may need more time, or only the leader that the others have named.
             if (!has_answer || hint.is_some()) && round_started.elapsed() >= status_timeout {
                 status_timeout *= 2;
+                // That leader may have been replaced meanwhile.
+                hint = None;
             }
 
             // Waiting does not help a user whom all nodes refuse.

@@ -132,7 +132,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 
     async fn overview_before(&self, deadline: Instant) -> Overview<P::Error> {
-        self.until(deadline)
+        // A slow member must leave time for the comparison of the others.
+        let left = deadline.saturating_duration_since(Instant::now());
+        let timeout = RESPONSE_TIMEOUT.max(left / 2);
+        self.until(deadline.min(Instant::now() + timeout))
             .overview_of_live_nodes(RESPONSE_TIMEOUT)
             .await
     }
