@@ -31,7 +31,8 @@ pub struct Stalls {
     /// The longest stall of a write to the log.
     pub log_ticks: u32,
     /// The longest stall of a disk operation other than a write to the log. See
-    /// [`Raft::set_disk_wait`].
+    /// [`Raft::set_disk_wait`]. It is at least 1 after a recent [`Event::ReplicationStalled`], so
+    /// that leaders of all versions prefer other targets for a transfer.
     pub driver_ticks: u32,
 }
 
@@ -136,9 +137,10 @@ impl Raft {
         let longest = |recent: RecentStall, wait| {
             u32::try_from(self.stall_of(wait).max(recent.ticks)).unwrap_or(u32::MAX)
         };
+        let driver_ticks = longest(self.disk_stall.recent_driver, self.disk_stall.driver_wait);
         Stalls {
             log_ticks: longest(self.disk_stall.recent_log, self.log_wait()),
-            driver_ticks: longest(self.disk_stall.recent_driver, self.disk_stall.driver_wait),
+            driver_ticks: driver_ticks.max(self.may_fail_to_replicate().into()),
         }
     }
 

@@ -255,8 +255,8 @@ impl Raft {
     // ---- voting ----
 
     /// Whether this node has heard from a leader other than `candidate` within the shortest
-    /// election timeout. Then it ignores the candidate, which has only lost its own connection
-    /// (thesis §4.2.3).
+    /// election timeout, and is still connected to it. Then it ignores the candidate, which has only
+    /// lost its own connection (thesis §4.2.3).
     fn hears_leader_other_than(&self, candidate: MemberId) -> bool {
         match self.role {
             // A leader without a majority steps down by itself, so until then it counts as alive.
@@ -383,6 +383,23 @@ impl Raft {
         self.send(from, Message::PreVoteResponse { id, granted }, None);
         self.repeat_pre_vote_request(from, last);
         self.campaign_soon_if_ahead_of(from, last);
+        if granted {
+            self.yield_to_earlier_candidate(from);
+        }
+    }
+
+    /// Gives up the first campaign after a disconnect, if it overlaps with that of a `rival` whose
+    /// turn came first. With a long round trip, the two would otherwise split the vote.
+    fn yield_to_earlier_candidate(&mut self, rival: MemberId) {
+        if self.is_leader_disconnected
+            && matches!(self.role, Role::PreCandidate(_))
+            && self.membership().is_voter(rival)
+            && self.campaigns_after(rival.node)
+        {
+            // Only once, because the rival may be unable to win.
+            self.is_leader_disconnected = false;
+            self.become_follower(self.term, None);
+        }
     }
 
     /// Shortens the election timeout, if a voter whose log ends at `last` looks for a leader, and
@@ -542,6 +559,7 @@ impl Raft {
         let last = self.log.last().index;
         let me = self.me();
         self.leader = Some(me);
+        self.is_leader_disconnected = false;
         // A majority takes this node for a member.
         self.removal_reports.clear();
 

@@ -66,7 +66,7 @@ impl Raft {
     /// How many timeouts this node waits longer than a healthy voter.
     fn election_delays(&self) -> u32 {
         // As the leader, this node could not serve all requests. Another voter may.
-        let has_stalled = self.is_driver_stalled() || self.has_failed_to_replicate();
+        let has_stalled = self.is_driver_stalled() || self.has_just_failed_to_replicate();
         let by_stall = STALL_DELAYS * u32::from(has_stalled);
         by_stall + u32::from(self.full) + u32::from(self.unusable)
     }
@@ -94,9 +94,7 @@ impl Raft {
         let turn = if self.leader.is_some() && self.is_leader_disconnected {
             // All followers have noticed this at the same time. They campaign one heartbeat
             // interval apart, in an order that they all know, so that the vote is not split.
-            let order = |node| (Reverse(self.membership().priority(node)), node);
-            let is_earlier =
-                |&node: &NodeId| order(node) < order(self.me().node) && Some(node) != behind;
+            let is_earlier = |&node: &NodeId| self.campaigns_after(node) && Some(node) != behind;
             self.rivals().filter(is_earlier).count() as u64 * u64::from(self.config.heartbeat_ticks)
         } else {
             self.draw_by_priority(quarter)
@@ -107,6 +105,12 @@ impl Raft {
         let impairment = u64::from(delay) * u64::from(self.election_delays());
         let wait = u64::from(least_ticks) + 1 + turn + impairment;
         self.election_at = self.election_at.min(self.now + wait);
+    }
+
+    /// Whether `rival` comes before this node in the order of candidates after a disconnect.
+    pub(crate) fn campaigns_after(&self, rival: NodeId) -> bool {
+        let order = |node| (Reverse(self.membership().priority(node)), node);
+        order(rival) < order(self.me().node)
     }
 
     /// No leader was heard for an election timeout.

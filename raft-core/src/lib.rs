@@ -29,6 +29,8 @@
 //! | [`set_unusable`] | clients cannot connect to this node, or can again |
 //! | [`set_disk_wait`] | a disk operation other than a write to the log holds up requests (optional) |
 //! | [`set_delays`] | the fsync latency and CPU wait time of this node (optional) |
+//! | [`Raft::leader_presumed_dead`], [`Raft::leader_unreachable`] | the leader's connection has closed, or cannot be reopened (optional) |
+//! | [`Raft::bulk_connection_lost`] | a separate connection for entries has failed (optional) |
 //!
 //! After each input, or preferably after each batch of inputs, call [`next_effect`] until it
 //! returns `None`. Each [`Effect`] is a task for the driver. For some effects, the driver must

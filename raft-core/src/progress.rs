@@ -84,7 +84,7 @@ pub(crate) struct Progress {
     pub(crate) sent_commit: Index,
     /// Whether the peer last reported a full disk.
     pub(crate) full: bool,
-    /// Whether the peer would be an unusable leader, according to its last heartbeat response. None
+    /// Whether clients cannot connect to the peer, according to its last heartbeat response. None
     /// before the first one.
     pub(crate) unusable: Option<bool>,
     /// The stalls of its disk in its last heartbeat response.

@@ -172,6 +172,15 @@ impl Raft {
         self.step(|raft| raft.on_leader_presumed_dead(least_ticks));
     }
 
+    /// Ends the wait of [`leader_presumed_dead`](Self::leader_presumed_dead), because the driver's
+    /// attempt to reconnect to the leader has failed too. This does nothing if the node has heard
+    /// from the leader since.
+    pub fn leader_unreachable(&mut self) {
+        if self.leader.is_some() && self.is_leader_disconnected {
+            self.step(|raft| raft.campaign_soon(0, None));
+        }
+    }
+
     /// Handles an envelope from another node.
     ///
     /// # Errors

@@ -14,10 +14,13 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::NodeId;
 
-/// For how many election timeouts a node remembers that it had to step down.
-const MEMORY_TIMEOUTS: u64 = 300;
+/// For how many election timeouts after a step-down a node lets the others campaign first.
+const ELECTION_DELAY_TIMEOUTS: u64 = 10;
 
-/// The most times that the wait before a step-down doubles.
+/// For how many election timeouts after its first step-down a node is a bad target for a transfer.
+const UNFIT_TIMEOUTS: u64 = 300;
+
+/// The most times that the wait before a step-down, and the time as a bad target, double.
 const DOUBLINGS_MAX: u32 = 5;
 
 /// When the connection for a peer's entries broke, since the peer last acknowledged a new entry.
@@ -31,12 +34,13 @@ pub(crate) struct Interruptions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct StepDowns {
     count: u32,
-    forget_at: u64,
+    last_at: u64,
 }
 
 impl Raft {
     /// Reports that the connection for [bulk](crate::Message::is_bulk) messages to a peer has
-    /// broken or timed out. A driver with only one connection to each peer need not call this.
+    /// broken, timed out or failed to open. A driver with only one connection to each peer need
+    /// not call this.
     ///
     /// If that keeps happening and no quorum receives the leader's entries, the leader steps down
     /// with [`Event::ReplicationStalled`]. It stays if the other voters could not elect a successor.
@@ -78,7 +82,7 @@ impl Raft {
 
         self.step_downs = StepDowns {
             count: count.saturating_add(1),
-            forget_at: self.now + MEMORY_TIMEOUTS * timeout,
+            last_at: self.now,
         };
         self.outbox
             .push(Effect::Event(Event::ReplicationStalled { term: self.term }));
@@ -86,18 +90,34 @@ impl Raft {
         true
     }
 
-    /// Whether this node should leave leadership to others. It has the longest log, and sends no
-    /// large packets as a follower, so nothing else would keep it from leading again.
-    pub(crate) fn has_failed_to_replicate(&self) -> bool {
-        self.recent_step_downs() > 0
+    /// Whether this node should let the others campaign first. It has the longest log, so it would
+    /// otherwise be elected again.
+    pub(crate) fn has_just_failed_to_replicate(&self) -> bool {
+        self.has_stepped_down_within(ELECTION_DELAY_TIMEOUTS)
     }
 
+    /// Whether leadership should not return to this node yet. As a follower, it sends no large
+    /// packets, and so seems healthy.
+    pub(crate) fn may_fail_to_replicate(&self) -> bool {
+        self.has_stepped_down_within(self.unfit_timeouts())
+    }
+
+    /// The count outlasts the time as a bad target, so that the next failure doubles that time.
     fn recent_step_downs(&self) -> u32 {
-        if self.now < self.step_downs.forget_at {
+        if self.has_stepped_down_within(4 * self.unfit_timeouts()) {
             self.step_downs.count
         } else {
             0
         }
+    }
+
+    fn unfit_timeouts(&self) -> u64 {
+        UNFIT_TIMEOUTS << self.step_downs.count.saturating_sub(1).min(DOUBLINGS_MAX)
+    }
+
+    fn has_stepped_down_within(&self, timeouts: u64) -> bool {
+        let ticks = timeouts * u64::from(self.config.election_timeout_ticks);
+        self.step_downs.count > 0 && self.now - self.step_downs.last_at < ticks
     }
 
     /// Whether entries are pending, and each quorum of responding voters needs a stalled peer.

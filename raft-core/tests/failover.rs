@@ -166,3 +166,28 @@ fn elections_end_although_disks_are_slow() {
     );
     assert!(timeouts(50) <= 10 && timeouts(90) <= 20);
 }
+
+#[test]
+fn the_first_election_after_a_crash_succeeds_at_any_round_trip_time() {
+    for delay in [1, 5, 10, 15] {
+        let mut network = SlowNetwork::new(Cluster::founded(Config::new(1), 3), delay);
+        network.elect();
+        network.steps(TIMEOUT);
+        let leader = network.leader();
+        let term = network.cluster.raft(leader).term();
+        network.cluster.crash(leader, 0);
+        network.steps(delay + 1);
+
+        let noticed_at = network.now;
+        for follower in (1..=3).filter(|&id| id != leader) {
+            network.cluster.raft(follower).leader_presumed_dead(30);
+            network.cluster.raft(follower).leader_unreachable();
+        }
+        network.elect();
+
+        // One round trip for the pre-votes, and one for the votes.
+        assert_eq!(network.now - noticed_at, 1 + 4 * delay);
+        let successor = network.leader();
+        assert_eq!(network.cluster.raft(successor).term().0, term.0 + 1);
+    }
+}

@@ -1,8 +1,8 @@
 //! The leader's heartbeats arrive, but its entries do not.
 
-use raft_core::{Config, Event, Message, NodeId};
+use raft_core::{ChangeStep, Config, Event, MembershipChange, Message, NodeId};
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, member};
 
 /// The default election timeout, in ticks.
 const TIMEOUT: u64 = 100;
@@ -116,4 +116,18 @@ fn step_downs_back_off_if_all_voters_share_the_fault() {
     time_out(&mut cluster, &all_links, 50);
     let late = step_downs(&cluster) - early;
     assert!(late > 0 && late < early * 2 / 3, "{early}, then {late}");
+}
+
+#[test]
+fn a_priority_does_not_return_leadership_to_a_node_that_could_not_replicate() {
+    let (mut cluster, old) = cluster_with_pending_entry(1);
+    time_out(&mut cluster, &links_from(old), 4);
+
+    let leader = cluster.leader().unwrap();
+    let change = MembershipChange::of(ChangeStep::Priority(member(old), 1));
+    let at = cluster.raft(leader).status().membership_at;
+    cluster.raft(leader).change_membership(change, at).unwrap();
+    cluster.run(100);
+    assert!(cluster.raft(leader).membership().has_priorities());
+    assert_eq!(cluster.raft(leader).preferred_leaders().count(), 0);
 }

@@ -223,7 +223,9 @@ impl Raft {
         let silent = self.now.saturating_sub(self.leader_heard_at);
         !matches!(self.role, Role::Leader(_))
             && (self.has_just_voted
-                || self.leader.is_some() && silent < u64::from(self.config.election_timeout_ticks))
+                || self.leader.is_some()
+                    && !self.is_leader_disconnected
+                    && silent < u64::from(self.config.election_timeout_ticks))
     }
 
     /// Lets this node behave as if it had heard nobody for an election timeout.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_core::LogId;
-use raft_node_replica::{Fatal, Freshness, NotApplied, WriteFailure};
+use raft_node_replica::{Fatal, Freshness, NotApplied, PeerEvent, WriteFailure};
 
 use crate::replica_harness::{Answer, ELECTION_TICKS, WRITES_MAX, World};
 
@@ -278,12 +278,12 @@ fn an_election_starts_at_once_when_the_connections_of_the_leader_close() {
         let others: Vec<u64> = others.collect();
         for node in &others {
             world.replica_mut(*node).peer_left(left);
+            PeerEvent::Unreachable { peer: left.node }.pass_to(world.replica_mut(*node));
         }
         world.run(ELECTION_TICKS * 2 / 3);
         at_once += u32::from(world.leader().is_some());
     }
-    // With these short timeouts, candidates often compete.
-    assert!(at_once >= 5, "{at_once} of 20");
+    assert_eq!(at_once, 20);
 }
 
 /// A single broken connection does not depose a leader.

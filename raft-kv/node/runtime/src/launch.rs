@@ -357,7 +357,7 @@ fn run<S: Service>(
     let http_ended = listening.serve_http(config, &inbox, &liveness, &local, &draining);
     let (port, dialer) = listening.accept(http_ended, &inbox, &clients);
 
-    let (peers, address_writer) = peers::<S>(config, &replica, dialer.clone(), &files);
+    let (peers, address_writer) = peers(config, &replica, dialer.clone(), &files, &inbox);
     let parts = Parts {
         advisor: config.advisor,
         notices: retirement::send_notices(&predecessors, config, &dialer, &port.security),
@@ -586,6 +586,7 @@ fn peers<S: Service>(
     replica: &ReplicaOf<S>,
     dialer: Dialer,
     files: &WatchedFiles,
+    inbox: &Inbox<S>,
 ) -> (Peers, JoinHandle<()>) {
     let saved = read_saved(&config.data_dir);
     let current = replica.member_addresses();
@@ -606,10 +607,9 @@ fn peers<S: Service>(
     let Identity { member, boot, .. } = replica.identity();
     let seed = member.incarnation.0 ^ boot.0;
     let readmits = config.readmit_after.is_some();
-    (
-        Peers::new(member.node, dialer, book, seed, readmits),
-        writer,
-    )
+    let events = inbox.peers.clone();
+    let peers = Peers::new(member.node, dialer, book, seed, readmits, events);
+    (peers, writer)
 }
 
 /// Why a node cannot start.

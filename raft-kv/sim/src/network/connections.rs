@@ -301,7 +301,7 @@ impl<A: App> World<A> {
         }
     }
 
-    fn queue_peer_event(&mut self, host: usize, event: PeerEvent) {
+    pub(super) fn queue_peer_event(&mut self, host: usize, event: PeerEvent) {
         if let Some(process) = &mut self.hosts[host].process {
             process.inbox.heard.push(event);
             self.schedule_round(host);

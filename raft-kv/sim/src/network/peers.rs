@@ -4,6 +4,7 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use raft_net_tcp::{Connection, Role};
+use raft_node_replica::PeerEvent;
 use raft_node_replica::bootstrap::NodeAddresses;
 
 use crate::app::App;
@@ -136,9 +137,7 @@ impl<A: App> World<A> {
             return;
         };
 
-        if channel.bulk && peer.open {
-            process.replica.bulk_connection_lost(channel.to);
-        }
+        let was_open = peer.open;
         peer.link = None;
         peer.open = false;
         peer.queued.clear();
@@ -155,6 +154,19 @@ impl<A: App> World<A> {
                 channel,
             },
         );
+
+        // A real node dials the connection for bulk data only while the main one is open.
+        let main = Channel {
+            bulk: false,
+            ..channel
+        };
+        let is_main_open = process.peers.get(&main).is_some_and(|main| main.open);
+        let peer = channel.to;
+        if channel.bulk && (was_open || is_main_open) {
+            self.queue_peer_event(host, PeerEvent::BulkConnectionLost { peer });
+        } else if !channel.bulk && !was_open {
+            self.queue_peer_event(host, PeerEvent::Unreachable { peer });
+        }
     }
 
     pub(crate) fn peer_open(&mut self, host: usize, link: LinkId) {

@@ -18,7 +18,7 @@ use crate::parts::{Outbox, strangers};
 use crate::wire::{FetchRequestId, PeerMessage, PingMessage};
 use crate::{Backend, Exit, Fatal, Notice, convert};
 
-/// An event from a connection of another node. `from` is the node that its handshake named.
+/// An event from a connection with another node. `from` is the node that its handshake named.
 ///
 /// A process is *verified* when it has answered at the address of its member. Until then, it may
 /// run on a copy of the member's data directory. See `docs/addresses.md`.
@@ -46,6 +46,10 @@ pub enum PeerEvent {
     },
     /// The connection from a verified process has ended.
     Disconnected { from: MemberId },
+    /// This node's attempt to connect to a peer has failed.
+    Unreachable { peer: NodeId },
+    /// This node's connection for bulk data to a peer has ended, or could not be opened.
+    BulkConnectionLost { peer: NodeId },
 }
 
 /// An event from the threads that use the disk.
@@ -328,6 +332,8 @@ impl PeerEvent {
             }
             Self::Message { from, message } => replica.receive_message(from, message),
             Self::Disconnected { from } => replica.peer_left(from),
+            Self::Unreachable { peer } => replica.peer_unreachable(peer),
+            Self::BulkConnectionLost { peer } => replica.bulk_connection_lost(peer),
         }
     }
 }
@@ -482,9 +488,15 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// This node's connection for bulk data to a peer has ended. See
-    /// [`raft_core::Raft::bulk_connection_lost`].
-    pub fn bulk_connection_lost(&mut self, peer: NodeId) {
+    fn peer_unreachable(&mut self, peer: NodeId) {
+        if let Some(core) = self.local.raft_mut()
+            && core.leader() == Some(peer)
+        {
+            core.leader_unreachable();
+        }
+    }
+
+    fn bulk_connection_lost(&mut self, peer: NodeId) {
         if let Some(core) = self.local.raft_mut() {
             core.bulk_connection_lost(peer);
         }
@@ -492,8 +504,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// The connection from another node has ended, which usually means that its process has ended.
     pub fn peer_left(&mut self, from: MemberId) {
-        // A leader that is still there connects and is heard again within a heartbeat.
-        let soon = self.local.config.core.heartbeat_ticks;
+        // A live leader needs a few round trips to connect again. If its process has ended,
+        // `peer_unreachable` cuts this wait short.
+        let soon = 3 * self.local.config.core.heartbeat_ticks;
         if let Some(core) = self.local.raft_mut()
             && core.leader() == Some(from.node)
             && core.membership().contains(from)

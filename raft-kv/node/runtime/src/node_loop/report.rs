@@ -62,9 +62,6 @@ impl<S: Service> NodeLoop<S> {
         self.parts.replica.set_processor_wait(wait);
 
         self.poll_inbound_peers();
-        for peer in self.parts.peers.take_lost_bulk_connections() {
-            self.parts.replica.bulk_connection_lost(peer);
-        }
         for node in self.parts.peers.connected_without_cluster() {
             let replica = &mut self.parts.replica;
             replica.on_node_without_cluster(node.member, node.boot, node.release);

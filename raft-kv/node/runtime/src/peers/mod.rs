@@ -19,14 +19,15 @@ use raft_net_tcp::{
 use raft_node_protocol::release::{ProtocolVersion, Release};
 use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::bootstrap::NodeAddresses;
-use raft_node_replica::{PeerMessage, convert};
+use raft_node_replica::{PeerEvent, PeerMessage, convert};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tracing::trace;
 
 use self::address_book::AddressBook;
 use self::routes::{Destination, Routes};
 use self::verification::Process;
+use crate::node_loop::inbox::QueuedPeerEvent;
 use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 
 /// More failures of the connection for bulk data are a problem of their own. Fewer may be from an
@@ -103,8 +104,8 @@ pub(crate) struct Peers {
     /// The last connections that [`connected_without_cluster`](Self::connected_without_cluster) has
     /// seen.
     seen: BTreeMap<NodeId, Arc<PeerInfo>>,
-    /// How many connections for bulk data had ended at the last check.
-    lost_bulk: BTreeMap<NodeId, u64>,
+    /// The queue of the node loop, for failures of the connections.
+    events: mpsc::Sender<QueuedPeerEvent>,
 }
 
 /// Metrics of the traffic to a node.
@@ -129,6 +130,7 @@ impl Peers {
         address_book: AddressBook,
         seed: u64,
         readmits: bool,
+        events: mpsc::Sender<QueuedPeerEvent>,
     ) -> Self {
         Self {
             me,
@@ -142,7 +144,7 @@ impl Peers {
             unstarted: BTreeSet::new(),
             closed: BTreeMap::new(),
             seen: BTreeMap::new(),
-            lost_bulk: BTreeMap::new(),
+            events,
         }
     }
 
@@ -253,6 +255,12 @@ impl Peers {
         // Any node may become the leader, and then sends appends at once.
         peer.open_bulk();
         tokio::spawn(record_answers(peer.status(), self.dialer.handshake.clone()));
+        tokio::spawn(report_failures(
+            node,
+            peer.status(),
+            peer.bulk_status(),
+            self.events.clone(),
+        ));
         Ok(peer)
     }
 
@@ -298,23 +306,6 @@ impl Peers {
             Some(status.connected.as_ref()?.address.clone())
         });
         addresses.collect()
-    }
-
-    /// The peers whose connection for bulk data has ended since the last call.
-    pub(crate) fn take_lost_bulk_connections(&mut self) -> Vec<NodeId> {
-        self.lost_bulk
-            .retain(|node, _| self.peers.contains_key(node));
-
-        let mut nodes = Vec::new();
-        for (&node, peer) in &self.peers {
-            let status = peer.bulk_status();
-            let status = status.borrow();
-            let lost = status.connections - u64::from(status.connected.is_some());
-            if self.lost_bulk.insert(node, lost).unwrap_or(0) < lost {
-                nodes.push(node);
-            }
-        }
-        nodes
     }
 
     /// Nodes that have connected since the last call and belong to no cluster. Each connection
@@ -506,6 +497,41 @@ async fn record_answers(mut status: watch::Receiver<PeerStatus>, policy: Arc<Han
         if let Some(answer) = &status.last_connected {
             policy.verified().record(&answer.hello);
         }
+    }
+}
+
+/// Tells the node loop when a connection to a peer fails, until the peer is dropped.
+async fn report_failures(
+    peer: NodeId,
+    mut main: watch::Receiver<PeerStatus>,
+    mut bulk: watch::Receiver<PeerStatus>,
+    events: mpsc::Sender<QueuedPeerEvent>,
+) {
+    loop {
+        let event = tokio::select! {
+            Ok(()) = main.changed() => {
+                let status = main.borrow();
+                // The end of a connection alone says nothing about the peer's process.
+                let attempt_failed = matches!(status.last_error, Some(PeerError::Connect(_)));
+                if status.connected.is_some() || !attempt_failed {
+                    continue;
+                }
+                PeerEvent::Unreachable { peer }
+            }
+            Ok(()) = bulk.changed() => {
+                if bulk.borrow().connected.is_some() {
+                    continue;
+                }
+                PeerEvent::BulkConnectionLost { peer }
+            }
+            else => return,
+        };
+
+        // If the queue is full, the next failure reports the same.
+        let _ = events.try_send(QueuedPeerEvent {
+            event,
+            _permit: None,
+        });
     }
 }
 
