@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::NodeId;
+use raft_node_machine::wire::MEMBERS_MAX;
 use raft_node_protocol::{Problem, ProblemKind};
 use raft_node_replica::PeerEvent;
 use tracing::warn;
@@ -49,7 +50,7 @@ impl<S: Service> NodeLoop<S> {
             PeerEvent::Connected {
                 from,
                 address: Some(address),
-            } if self.parts.peers.address(from.node).is_some() => {
+            } => {
                 self.parts.peers.restore_resolved_name(from.node, address);
 
                 let earlier = inbound.unverified.get(&from.node);
@@ -59,7 +60,10 @@ impl<S: Service> NodeLoop<S> {
                     last_heard: now,
                     is_reported: earlier.is_some_and(|earlier| earlier.is_reported),
                 };
-                inbound.unverified.insert(from.node, process);
+                // A node that joins does not know its peers yet, so any node id is tracked.
+                if earlier.is_some() || inbound.unverified.len() < MEMBERS_MAX {
+                    inbound.unverified.insert(from.node, process);
+                }
             }
             PeerEvent::Unverified { from, .. } => {
                 if let Some(process) = inbound.unverified.get_mut(&from.node) {
