@@ -1,6 +1,6 @@
 //! The leader's heartbeats arrive, but its entries do not.
 
-use raft_core::{ChangeStep, Config, Event, MembershipChange, Message, NodeId};
+use raft_core::{ChangeStep, Config, Event, Message, NodeId};
 
 use crate::harness::{Cluster, member};
 
@@ -124,9 +124,8 @@ fn a_priority_does_not_return_leadership_to_a_node_that_could_not_replicate() {
     time_out(&mut cluster, &links_from(old), 4);
 
     let leader = cluster.leader().unwrap();
-    let change = MembershipChange::of(ChangeStep::Priority(member(old), 1));
-    let at = cluster.raft(leader).status().membership_at;
-    cluster.raft(leader).change_membership(change, at).unwrap();
+    let prefer_old = ChangeStep::Priority(member(old), 1);
+    cluster.change(leader, vec![prefer_old], None).unwrap();
     cluster.run(100);
     assert!(cluster.raft(leader).membership().has_priorities());
     assert_eq!(cluster.raft(leader).preferred_leaders().count(), 0);

@@ -537,10 +537,12 @@ async fn closing_ends_connections_without_tls() {
     let nodes = Nodes::start(tls::migrating).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     let plain = nodes.client(None);
-    soon(plain.put("/secret", "1")).await.unwrap();
+    let written = soon(plain.put("/secret", "1")).await.unwrap();
     let address = &nodes.cluster[&1];
+    // The id of a connected member would be rejected in any case.
     let identity = ProcessIdentity {
-        node: 2,
+        cluster: written.header.cluster,
+        node: 9,
         ..ProcessIdentity::default()
     };
     let claims = move || Local::new(raft_kv_api::wire::PROTOCOL, identity);

@@ -198,13 +198,11 @@ fn the_time_in_which_voters_were_suspended_does_not_count() {
 #[test]
 fn a_restarted_voter_confirms_only_what_it_has_seen() {
     let mut world = cluster(3, 1);
-    // The restart causes an election, which the other voter has to win.
-    let leader = world.replica(1).identity().member;
-    change(&mut world, vec![ChangeStep::Priority(leader, 1)]);
-
     world.crash(3);
     world.run(T / 2);
     restart(&mut world, &[2]);
+    // The restart causes an election. With the longer log, the other voter wins it.
+    world.write(1, 1);
     stays(&mut world, T - ELECTION_TICKS, "no majority");
     becomes(&mut world, SOON, &[1, 2, 4]);
 }

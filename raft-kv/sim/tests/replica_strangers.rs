@@ -11,7 +11,7 @@ use raft_node_replica::wire::{
     BlockId, FetchMessage, FetchRequest, FetchRequestId, SnapshotMessage, SnapshotProgress,
 };
 use raft_node_replica::{
-    Action, FormedDisk, MemoryBackend, Origin, PeerEvent, PeerMessage, ReplicaConfig, Start,
+    Action, FormedDisk, MemoryBackend, Notice, Origin, PeerEvent, PeerMessage, ReplicaConfig, Start,
 };
 
 use crate::replica_harness::{ELECTION_TICKS, TestReplica, World, initial_members};
@@ -234,6 +234,7 @@ fn assert_ignores(replica: &mut TestReplica, from: MemberId) {
                 to,
                 message: PeerMessage::Bootstrap(_),
             } => assert_eq!(to, from.node),
+            Action::Notice(Notice::Core(Event::VoteRejected { .. })) => {}
             other => panic!("{other:?}"),
         }
     }
