@@ -201,8 +201,9 @@ fn count(dir: &str) -> usize {
 
 fn bytes_in(dir: &Path) -> u64 {
     let files = std::fs::read_dir(dir).unwrap();
+    // A running node may rename a file meanwhile.
     files
-        .map(|file| file.unwrap().metadata().unwrap().len())
+        .filter_map(|file| Some(file.unwrap().metadata().ok()?.len()))
         .sum()
 }
 

@@ -29,6 +29,7 @@ impl CopiedNode {
     fn of(cluster: &mut TestCluster, id: u8) -> Self {
         let port = free_port().unwrap();
         let dir = cluster.path(&format!("copy-{port}"));
+        wait_until_caught_up(cluster, id);
         cluster.stop(id);
         DirectoryCopy::take(&cluster.data_dir(id)).write_to(&dir);
         start_and_catch_up(cluster, id);
@@ -74,7 +75,11 @@ impl CopiedNode {
 
 fn start_and_catch_up(cluster: &mut TestCluster, id: u8) {
     cluster.start(id).unwrap();
-    cluster.wait_for_row(id, "it to be back", |row| row["lag"] == 0);
+    wait_until_caught_up(cluster, id);
+}
+
+fn wait_until_caught_up(cluster: &TestCluster, id: u8) {
+    cluster.wait_for_row(id, "it to catch up", |row| row["lag"] == 0);
 }
 
 /// Isolates, kills and restarts each original under load, and checks that nothing is lost.
@@ -182,6 +187,7 @@ fn member_update_rejects_a_copy_while_its_original_runs() {
 #[test]
 fn an_old_copy_at_the_address_of_the_member_is_repaired() {
     let mut cluster = started(3);
+    wait_until_caught_up(&cluster, 3);
     cluster.stop(3);
     let old = DirectoryCopy::take(&cluster.data_dir(3));
     start_and_catch_up(&mut cluster, 3);

@@ -21,6 +21,11 @@ async fn a_command_that_blocks_all_nodes_delays_nothing_else() {
     let mut cluster = cluster.started().await;
     let leader = cluster.leader().await;
     let before = cluster.status(leader).await;
+    // The followers are ready only when they have reached each other too.
+    #[cfg(feature = "http")]
+    for node in 0..3 {
+        soon(async { while cluster.get(node, "/readyz").await.0 != 200 {} }).await;
+    }
 
     let gates: Vec<_> = cluster.faults.iter().map(|it| it.close_gate()).collect();
     let mut commands = Vec::new();
