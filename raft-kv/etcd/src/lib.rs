@@ -58,7 +58,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Version};
 use raft_kv_api::access::Caller;
 use raft_kv_api::{Advisor, Header, KeyRange, Query, Readability, Revision};
-use raft_kv_client::raw::{NO_KEYS, lasting, read};
+use raft_kv_client::raw::{NO_KEYS, lasting, read, read_first};
 use raft_kv_client::{Client, ReadError};
 use raft_net_tcp::Security;
 use raft_node_budget::{Account, Permit, STRANGERS};
@@ -543,6 +543,19 @@ impl Call {
             ..Query::new(keys)
         };
         Ok(read(&self.client, count, false).await?.0)
+    }
+
+    /// A revision that the store has reached, as far as this node knows without waiting.
+    async fn known_revision(&self) -> Revision {
+        let sent = self.front_end.revision.load(Ordering::Relaxed);
+        if self.readability() != Readability::Readable {
+            return sent;
+        }
+
+        match read_first(&self.client, Query::new(NO_KEYS), false).await {
+            Ok((header, _)) => header.revision.max(sent),
+            Err(_) => sent,
+        }
     }
 
     /// The state of this node, with at least the highest revision that it has sent. It waits for no

@@ -28,14 +28,21 @@
 //!
 //! A waiter whose key is deleted fails, and does not create the key again. Its client may have gone
 //! unnoticed, and may have taken and released the lock through another call.
+//!
+//! # Release
+//!
+//! The deletion of an `Unlock` or `Resign` may be delayed too, until its client has given up and has
+//! acquired the lock again. That later call has written the key (rule 1). So a deletion spares a key
+//! that was written after the call arrived, and is repeated only while the client still waits.
 
 use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_api::{
-    CommandReply, Condition, Delete, Header, KeyRange, KeyValue, KvError, LeaseId, LeaseReply,
-    LeaseRequest, Operation, Put, RequestError, Revision, Step, Transaction, TransactionReply,
+    CommandReply, Condition, Delete, Field, Header, KeyRange, KeyValue, KvError, LeaseId,
+    LeaseReply, LeaseRequest, Operation, Put, Relation, RequestError, Revision, Step, StepReply,
+    Transaction, TransactionReply,
 };
 use raft_kv_client::raw::lock_queue::{self, Entered, Entry, Turn};
 use raft_kv_client::raw::{Contender, lease_request, less_margin, read, write};
@@ -120,13 +127,9 @@ impl QueuedKey {
     async fn rewrite(&self) -> Result<(), Status> {
         let own = self.own();
         let is_same_key = Condition::create_revision(own.key.clone(), own.create_revision);
-        let transaction = Transaction {
-            conditions: vec![is_same_key],
-            then: vec![Step::Put(lock_queue::rewrite(&own.key, own.lease))],
-            otherwise: Vec::new(),
-        };
+        let put = Step::Put(lock_queue::rewrite(&own.key, own.lease));
 
-        let (_, reply) = execute(&self.client, transaction).await?;
+        let (_, reply) = execute(&self.client, only_if(vec![is_same_key], put)).await?;
         if !reply.succeeded {
             return Err(SHARED_KEY_DELETED);
         }
@@ -317,10 +320,41 @@ pub(crate) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockR
         return Err(KEY_NOT_PROVIDED);
     }
 
-    let keys = KeyRange::Key(request.key);
-    let deleted = call.client.delete(keys).await?;
-    let header = call.header(&deleted.header, deleted.revision);
-    Ok(UnlockResponse { header })
+    let header = release(&call, &request.key, Vec::new()).await?;
+    Ok(UnlockResponse {
+        header: call.header(&header, header.revision),
+    })
+}
+
+/// Deletes a key if the conditions hold, but never a write that comes after the end of the call.
+async fn release(call: &Call, key: &Bytes, conditions: Vec<Condition>) -> Result<Header, Status> {
+    let mut known = call.known_revision().await;
+    loop {
+        let is_known = Condition::new(key.clone(), Relation::Less, Field::ModRevision(known + 1));
+        let delete = Step::Delete(Delete {
+            keys: KeyRange::Key(key.clone()),
+            want_previous: false,
+        });
+        let deletion = Step::Transaction(only_if(vec![is_known], delete));
+
+        let (header, reply) = execute(&call.client, only_if(conditions.clone(), deletion)).await?;
+        let revision = reply.revision;
+        match reply.steps.first() {
+            // This node was behind the one that had returned the lock.
+            Some(StepReply::Transaction {
+                succeeded: false, ..
+            }) => known = revision,
+            _ => return Ok(Header { revision, ..header }),
+        }
+    }
+}
+
+fn only_if(conditions: Vec<Condition>, step: Step) -> Transaction {
+    Transaction {
+        conditions,
+        then: vec![step],
+        otherwise: Vec::new(),
+    }
 }
 
 pub(crate) async fn campaign(
@@ -341,9 +375,7 @@ pub(crate) async fn campaign(
 
     // A client that campaigns again with the same lease may have another value now.
     if queued.value != value {
-        header = change(&call, &leader, Some(value))
-            .await?
-            .ok_or(ELECTION_NOT_LEADER)?;
+        header = set_value(&call, &leader, value).await?;
     }
 
     queued.is_kept = true;
@@ -353,43 +385,37 @@ pub(crate) async fn campaign(
     })
 }
 
-/// Changes or deletes the key of a leader. None if it does not lead any more.
-async fn change(
-    call: &Call,
-    leader: &LeaderKey,
-    value: Option<Bytes>,
-) -> Result<Option<Header>, Status> {
+/// The conditions that hold while `leader` still has its key.
+fn still_leads(leader: &LeaderKey) -> Result<Vec<Condition>, Status> {
     let key = leader.key.clone();
     if key.is_empty() {
         return Err(KEY_NOT_PROVIDED);
     }
 
-    let step = match value {
-        Some(value) => Step::Put(Put {
-            // Without its lease, the key would remain after the leader has died.
-            keep_lease: true,
-            ..Put::new(key.clone(), value)
-        }),
-        None => Step::Delete(Delete {
-            keys: KeyRange::Key(key.clone()),
-            want_previous: false,
-        }),
-    };
-
     // The create revision tells this leader's key from a later one with the same name.
-    let transaction = Transaction {
-        conditions: vec![
-            Condition::create_revision(key.clone(), at_least_0(leader.rev)),
-            // A missing key has the create revision 0, which the client may have sent.
-            Condition::exists(key),
-        ],
-        then: vec![step],
-        otherwise: Vec::new(),
-    };
+    Ok(vec![
+        Condition::create_revision(key.clone(), at_least_0(leader.rev)),
+        // A missing key has the create revision 0, which the client may have sent.
+        Condition::exists(key),
+    ])
+}
 
-    let (header, reply) = execute(&call.client, transaction).await?;
-    let revision = reply.revision;
-    Ok(reply.succeeded.then_some(Header { revision, ..header }))
+/// Changes the value of a leader's key.
+async fn set_value(call: &Call, leader: &LeaderKey, value: Bytes) -> Result<Header, Status> {
+    let put = Step::Put(Put {
+        // Without its lease, the key would remain after the leader has died.
+        keep_lease: true,
+        ..Put::new(leader.key.clone(), value)
+    });
+
+    let (header, reply) = execute(&call.client, only_if(still_leads(leader)?, put)).await?;
+    if !reply.succeeded {
+        return Err(ELECTION_NOT_LEADER);
+    }
+    Ok(Header {
+        revision: reply.revision,
+        ..header
+    })
 }
 
 pub(crate) async fn proclaim(
@@ -397,8 +423,7 @@ pub(crate) async fn proclaim(
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Status> {
     let leader = request.leader.ok_or(LEADER_NOT_PROVIDED)?;
-    let changed = change(&call, &leader, Some(request.value)).await?;
-    let header = changed.ok_or(ELECTION_NOT_LEADER)?;
+    let header = set_value(&call, &leader, request.value).await?;
     Ok(ProclaimResponse {
         header: call.header(&header, header.revision),
     })
@@ -406,11 +431,8 @@ pub(crate) async fn proclaim(
 
 pub(crate) async fn resign(call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or(LEADER_NOT_PROVIDED)?;
-    let header = match change(&call, &leader, None).await? {
-        Some(header) => header,
-        // As in etcd, this is no error.
-        None => call.now().await?,
-    };
+    // As in etcd, it is no error if the client does not lead any more.
+    let header = release(&call, &leader.key, still_leads(&leader)?).await?;
     Ok(ResignResponse {
         header: call.header(&header, header.revision),
     })

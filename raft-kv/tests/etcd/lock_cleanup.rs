@@ -15,6 +15,8 @@ use crate::nodes::{Nodes, soon, steady, until};
 
 const LOCK: &str = "lock/lock";
 const CAMPAIGN: &str = "election/campaign";
+const UNLOCK: &str = "lock/unlock";
+const RESIGN: &str = "election/resign";
 const NAME: &str = "job";
 const TTL: Duration = Duration::from_mins(10);
 
@@ -69,7 +71,12 @@ impl Cluster {
     }
 
     async fn call(&self, node: u64, path: &str) -> OpenCall {
-        let body = json!({ "name": b64(NAME), "lease": self.lease.to_string() }).to_string();
+        let body = json!({ "name": b64(NAME), "lease": self.lease.to_string() });
+        self.call_with(node, path, &body).await
+    }
+
+    async fn call_with(&self, node: u64, path: &str, body: &Value) -> OpenCall {
+        let body = body.to_string();
         let headers = "Host: localhost\r\nConnection: close\r\nContent-Length";
         let length = body.len();
         let request = format!("POST /v3/{path} HTTP/1.1\r\n{headers}: {length}\r\n\r\n{body}");
@@ -111,7 +118,7 @@ impl Cluster {
     }
 }
 
-/// A call of `Lock` or `Campaign` whose response has not been read.
+/// A call whose response has not been read.
 struct OpenCall(TcpStream);
 
 impl OpenCall {
@@ -173,6 +180,44 @@ async fn delayed_cleanup_spares_the_key_of_an_older_call() {
 
         cluster.deliver_delayed_writes();
         assert!(cluster.key().await.is_some(), "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_release_spares_the_key_of_a_later_call() {
+    for (path, release) in [(LOCK, UNLOCK), (CAMPAIGN, RESIGN)] {
+        let cluster = Cluster::start(3).await;
+        let first = cluster.call(cluster.follower(), path).await;
+        let held = first.assert_acquires().await;
+
+        cluster.isolate_follower();
+        let delayed = cluster.call_with(cluster.follower(), release, &held).await;
+        // The call does not show when it has sent its deletion.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        delayed.abandon().await;
+        let again = cluster.call(cluster.leader, path).await;
+        again.assert_acquires().await;
+
+        cluster.deliver_delayed_writes();
+        assert!(cluster.key().await.is_some(), "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_behind_still_releases_a_lock() {
+    for (path, release) in [(LOCK, UNLOCK), (CAMPAIGN, RESIGN)] {
+        let cluster = Cluster::start(3).await;
+        cluster.flush(cluster.follower());
+        cluster.isolate_follower();
+        let call = cluster.call(cluster.leader, path).await;
+        let held = call.assert_acquires().await;
+
+        let releasing = cluster.call_with(cluster.follower(), release, &held).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        cluster.network.heal();
+        let response = releasing.response().await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert_eq!(cluster.key().await, None, "{path}");
     }
 }
 
