@@ -34,8 +34,9 @@ const ROUND_RENEWALS: usize = 64;
 /// How much each concurrent renewal adds to the time between two rounds. If renewals arrive faster
 /// than this, the rounds grow. Otherwise they shrink.
 const INTERVAL_PER_RENEWAL: Duration = Duration::from_millis(1);
-/// The longest that a renewal waits for its round.
-const INTERVAL_MAX: Duration = Duration::from_millis(15);
+/// The longest that a renewal waits for its round. It limits a client that renews its leases one
+/// after the other, beside other clients.
+const INTERVAL_MAX: Duration = Duration::from_millis(4);
 /// The memory of a key in an answer, in addition to its bytes.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -307,7 +308,7 @@ mod tests {
             starts.push(start);
         }
         starts.dedup();
-        assert!(starts.len() < 80, "{} rounds in a second", starts.len());
+        assert!(starts.len() < 270, "{} rounds in a second", starts.len());
 
         now += 2 * INTERVAL_MAX;
         assert_eq!(rounds.join(now, 0), None);
