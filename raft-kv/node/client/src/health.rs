@@ -93,6 +93,7 @@ impl<E: AppError> Overview<E> {
             .leader()
             .and_then(|leader| leader.problem(&ProblemKind::ReplicationStalled));
         failures.extend(stall.map(Problem::to_string));
+        failures.extend(self.hanging_disks(voters, reached));
         failures.extend(self.full_disks());
         failures.extend(self.alarms());
         failures.extend(self.different_data().map(|problem| problem.to_string()));
@@ -169,6 +170,29 @@ impl<E: AppError> Overview<E> {
             ..reported.cloned().unwrap_or_default()
         };
         Some(full.to_string())
+    }
+
+    /// Says that writes wait, if the `reached` voters are a quorum only with those whose disks hang.
+    /// Such voters still confirm reads.
+    fn hanging_disks(&self, voters: usize, reached: usize) -> Option<String> {
+        let members = &self.best_informed()?.members;
+        let hangs = |id: u64| {
+            self.answered()
+                .any(|status| status.id == id && status.problem(&ProblemKind::DiskHangs).is_some())
+        };
+        let hanging: Vec<String> = members
+            .iter()
+            .filter(|member| member.voter && hangs(member.id))
+            .map(|member| format!("node {}", member.id))
+            .collect();
+
+        if hanging.is_empty() || reached.saturating_sub(hanging.len()) > voters / 2 {
+            return None;
+        }
+        Some(format!(
+            "no quorum can store writes: the disk hangs on {}",
+            hanging.join(" and ")
+        ))
     }
 
     /// Says that writes are refused, if the disk of the leader or of a majority is full.
@@ -706,6 +730,17 @@ mod tests {
             vec![ProblemKind::CertificatesUnused.with_text("tls.key is old")];
         let what = "node 3: tls.key is old";
         assert_eq!(problems(&overview)[0].0, what);
+    }
+
+    #[test]
+    fn hanging_disks_fail_the_cluster_only_if_a_quorum_needs_them() {
+        let mut overview = healthy();
+        status(&mut overview, 3).problems = vec![ProblemKind::DiskHangs.with_text("")];
+        assert!(overview.health().works());
+
+        status(&mut overview, 2).problems = vec![ProblemKind::DiskHangs.with_text("")];
+        let failure = "no quorum can store writes: the disk hangs on node 2 and node 3";
+        assert_eq!(overview.health().failures, [failure]);
     }
 
     #[test]
