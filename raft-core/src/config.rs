@@ -21,8 +21,9 @@ pub struct Config {
     /// the most up-to-date log to be elected. The default is `None`, which means five election
     /// timeouts.
     ///
-    /// While a voter is down, each restart takes this much longer. 0 turns the survey off, so that
-    /// a single rolled-back disk can lose committed entries.
+    /// While a voter is down, each restart takes this much longer, unless the driver
+    /// [reports its silence](crate::Raft::report_silences). 0 turns the survey off, so that a single
+    /// rolled-back disk can lose committed entries.
     pub survey_timeout_ticks: Option<u32>,
     /// The seed for election timeouts and request numbers. It is combined with the node's identity,
     /// so all nodes and all groups may use the same one. Outside of tests, draw it at random for

@@ -219,7 +219,9 @@ pub enum TransferError {
     UnknownNode(NodeId),
     /// The target does not vote, or is about to lose its vote.
     NotAVoter(NodeId),
-    /// No other voter has answered within an election timeout.
+    /// The target [reaches no quorum](crate::Raft::report_silences), so it could not win.
+    LacksQuorum(NodeId),
+    /// No other voter has answered within an election timeout, and reaches a quorum.
     NoTarget,
     /// A transfer to another node is in progress.
     UnderWay {
@@ -439,7 +441,8 @@ impl fmt::Display for TransferError {
             Self::LeadsAlready => f.write_str("this node is already the leader"),
             Self::UnknownNode(node) => write!(f, "node {node} is not a member"),
             Self::NotAVoter(node) => write!(f, "node {node} has no vote, or is losing it"),
-            Self::NoTarget => f.write_str("no other voter answers"),
+            Self::LacksQuorum(node) => write!(f, "node {node} reaches no quorum of the voters"),
+            Self::NoTarget => f.write_str("no other voter answers and reaches a quorum"),
             Self::UnderWay { to } => write!(f, "a transfer to {to} is in progress"),
         }
     }

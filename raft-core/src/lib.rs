@@ -146,7 +146,8 @@
 //! corrupted and trimmed. So [`Raft::recover`] begins with a *survey*: the node asks all other
 //! voters for their terms and logs, before it votes or follows a leader. If one node has forgotten
 //! entries but knows the current membership, and the others answer within
-//! [`Config::survey_timeout_ticks`], nothing committed is lost. The driver has nothing to do.
+//! [`Config::survey_timeout_ticks`], nothing committed is lost. The driver has nothing to do. It may
+//! call [`Raft::report_silences`], so that a voter which has long been dead delays restarts less.
 //!
 //! If these conditions do not hold, nodes can commit different entries at the same index. This is
 //! split brain, which the API calls a *fork*. A node with proof of a fork stops with

@@ -87,6 +87,8 @@ pub(crate) struct Progress {
     /// Whether clients cannot connect to the peer, according to its last heartbeat response. None
     /// before the first one.
     pub(crate) unusable: Option<bool>,
+    /// Whether the peer last reported that too many voters are silent for it to win an election.
+    pub(crate) lacks_quorum: bool,
     /// The stalls of its disk in its last heartbeat response.
     pub(crate) stalls: Stalls,
     /// The delays in its last heartbeat response.
@@ -119,6 +121,7 @@ impl Progress {
             sent_commit: Index::ZERO,
             full: false,
             unusable: None,
+            lacks_quorum: false,
             stalls: Stalls::default(),
             delays: Delays::default(),
             fetching: false,

@@ -181,6 +181,22 @@ impl Raft {
         }
     }
 
+    /// Reports for how many ticks the voter `reporter` has had no response from other voters,
+    /// although it has asked them regularly. In Raft, followers do not talk to each other, so only a
+    /// driver with its own pings can know this. Calling it is optional, and has two effects:
+    ///
+    /// - The [survey](crate#rollbacks) gives up on a voter as soon as all responding voters report
+    ///   that it has been silent for the survey timeout. The node still waits for at least an
+    ///   election timeout.
+    /// - A leader does not transfer leadership to a voter that has reached no quorum for an election
+    ///   timeout, until its next report.
+    pub fn report_silences(&mut self, reporter: MemberId, silences: &[(MemberId, u64)]) {
+        if self.membership().is_voter(reporter) {
+            self.record_survey_silences(reporter.node, silences);
+            self.record_reach(reporter.node, silences);
+        }
+    }
+
     /// Handles an envelope from another node.
     ///
     /// # Errors

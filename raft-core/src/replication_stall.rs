@@ -69,10 +69,16 @@ impl Raft {
     /// Steps down if replication has stalled, and the others can do without this node. Returns
     /// whether it did.
     pub(crate) fn step_down_if_unable_to_replicate(&mut self) -> bool {
-        // All voters may share the fault. Then each step-down only interrupts the reads too.
-        let timeout = u64::from(self.config.election_timeout_ticks);
+        // If this node leads again although it is unfit, all voters may share the fault. Then each
+        // step-down only interrupts the reads too. Otherwise, waiting longer would prolong the outage.
         let count = self.recent_step_downs();
-        let limit = (timeout * 3 / 2) << count.min(DOUBLINGS_MAX);
+        let doublings = if self.has_stepped_down_within(UNFIT_TIMEOUTS) {
+            count.min(DOUBLINGS_MAX)
+        } else {
+            0
+        };
+        let timeout = u64::from(self.config.election_timeout_ticks);
+        let limit = (timeout * 3 / 2) << doublings;
 
         let has_stalled =
             self.is_commit_blocked(|broken| broken.last_at - broken.first_at >= limit);
@@ -143,7 +149,7 @@ impl Raft {
             .filter(|peer| self.now - peer.heard_at < timeout)
     }
 
-    fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         quorum::tally(self.membership(), |node| Some(counts(node))) == Tally::Won
     }
 }

@@ -48,7 +48,7 @@ impl Raft {
         if let SenderKind::OtherIncarnation(member) = sender {
             self.report_replaced(member, envelope.from.member);
         }
-        self.start_survey_timeout();
+        self.record_survey_contact(envelope.from.member);
         self.dispatch(envelope, sender);
         Ok(())
     }

@@ -11,9 +11,12 @@
 //! the best of their logs, and had voted in the latest of their terms. Both waits are limited by
 //! [`Config::survey_timeout_ticks`](crate::Config::survey_timeout_ticks). The idea is that of the
 //! recovery protocol in Liskov and Cowling, *Viewstamped Replication Revisited*, §4.3.
+//!
+//! A voter that has long been dead would delay each restart by that timeout. So the driver may
+//! [report](Raft::report_silences) how long the responding voters have missed it already.
 
 use alloc::boxed::Box;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use crate::effect::{Effect, Event};
@@ -57,8 +60,18 @@ pub(crate) struct Round {
     pub(crate) answered: BTreeSet<NodeId>,
     /// When to repeat the requests.
     pub(crate) repeat_at: u64,
-    /// When to give up on silent voters. None until any node is heard, as the network may start late.
-    pub(crate) until: Option<u64>,
+    pub(crate) silence: Silence,
+}
+
+/// How long the voters that do not answer have been silent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Silence {
+    /// When this node first heard any node. Silence before that may be a network that starts late.
+    since: Option<u64>,
+    /// The voters that this node has heard since its start.
+    heard: BTreeSet<MemberId>,
+    /// For each responder: the voters that it has last reported as silent for the survey timeout.
+    overdue: BTreeMap<NodeId, Vec<MemberId>>,
 }
 
 impl Survey {
@@ -111,7 +124,7 @@ impl Raft {
             is_last: false,
             answered: BTreeSet::new(),
             repeat_at: self.now,
-            until: None,
+            silence: Silence::default(),
         });
         self.send_survey_requests();
     }
@@ -133,11 +146,55 @@ impl Raft {
 
     /// A message has arrived, so the network works, and silence counts from now on.
     #[inline]
-    pub(crate) fn start_survey_timeout(&mut self) {
+    pub(crate) fn record_survey_contact(&mut self, from: MemberId) {
         if let Phase::Asking(round) = &mut self.survey.phase {
-            let until = self.now + self.config.survey_ticks();
-            round.until.get_or_insert(until);
+            round.silence.since.get_or_insert(self.now);
+            if self.memberships.current().is_voter(from) {
+                round.silence.heard.insert(from);
+            }
         }
+    }
+
+    /// Records which voters `responder` has missed for the whole survey timeout.
+    pub(crate) fn record_survey_silences(
+        &mut self,
+        responder: NodeId,
+        silences: &[(MemberId, u64)],
+    ) {
+        if let Phase::Asking(round) = &mut self.survey.phase {
+            let overdue = silences
+                .iter()
+                .filter(|&&(_, ticks)| ticks >= self.config.survey_ticks())
+                .map(|&(voter, _)| voter);
+            round.silence.overdue.insert(responder, overdue.collect());
+        }
+    }
+
+    /// Whether to give up on the voters that have not answered.
+    fn has_round_timed_out(&self, round: &Round) -> bool {
+        let Some(since) = round.silence.since else {
+            return false;
+        };
+        let waited = self.now - since;
+        if waited >= self.config.survey_ticks() {
+            return true;
+        }
+
+        // A voter that is cut off from the responders may still reach this node.
+        if waited < u64::from(self.config.election_timeout_ticks) || round.answered.is_empty() {
+            return false;
+        }
+
+        // A responder that has reported nothing counts as having just heard the voter.
+        let has_missed = |responder: &NodeId, voter: &MemberId| {
+            let overdue = round.silence.overdue.get(responder);
+            overdue.is_some_and(|overdue| overdue.contains(voter))
+        };
+        self.awaited_voters().iter().all(|voter| {
+            let mut responders = round.answered.iter();
+            !round.silence.heard.contains(voter)
+                && responders.all(|responder| has_missed(responder, voter))
+        })
     }
 
     pub(crate) fn on_survey_request(&mut self, from: MemberId, id: RequestId) {
@@ -210,9 +267,7 @@ impl Raft {
     pub(crate) fn on_survey_tick(&mut self) {
         match self.survey.phase {
             Phase::Over => {}
-            Phase::Asking(Round {
-                until: Some(until), ..
-            }) if self.now >= until => {
+            Phase::Asking(ref round) if self.has_round_timed_out(round) => {
                 for member in self.awaited_voters() {
                     self.outbox
                         .push(Effect::Event(Event::VoterSilent { member }));

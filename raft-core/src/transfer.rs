@@ -44,10 +44,10 @@ pub(crate) struct Transfer {
 impl Raft {
     /// Transfers leadership to `to`, or to the best voter if `to` is none. Returns the target.
     ///
-    /// The best voter has answered recently, is open to clients, has free disk space, has all
-    /// committed entries, has had no stall of its disk, has not failed to take over, has the
-    /// highest priority, is not [slow](Raft::set_delays), has the fastest disk, and has the longest
-    /// log, in this order.
+    /// The best voter has answered recently, [reaches a quorum](Raft::report_silences), is open to
+    /// clients, has free disk space, has all committed entries, has had no stall of its disk, has
+    /// not failed to take over, has the highest priority, is not [slow](Raft::set_delays), has the
+    /// fastest disk, and has the longest log, in this order.
     ///
     /// The leader rejects proposals and membership changes until the target takes over, for at most
     /// an election timeout. It still serves reads. If the transfer fails,
@@ -124,8 +124,30 @@ impl Raft {
             return Err(TransferError::NotAVoter(node));
         }
 
+        if let Role::Leader(leadership) = &self.role
+            && leadership
+                .peers
+                .get(&node)
+                .is_some_and(|peer| peer.lacks_quorum)
+        {
+            return Err(TransferError::LacksQuorum(node));
+        }
+
         let incarnation = member.incarnation;
         Ok(MemberId { node, incarnation })
+    }
+
+    /// Records whether too many voters are silent for `peer` to win an election.
+    pub(crate) fn record_reach(&mut self, peer: NodeId, silences: &[(MemberId, u64)]) {
+        let timeout = u64::from(self.config.election_timeout_ticks);
+        let is_silent = |node: NodeId| {
+            silences
+                .iter()
+                .any(|&(voter, ticks)| voter.node == node && ticks >= timeout)
+        };
+
+        let lacks_quorum = !self.is_quorum(|node| !is_silent(node));
+        self.with_peer(peer, |peer| peer.lacks_quorum = lacks_quorum);
     }
 
     fn best_transfer_target(&self) -> Option<MemberId> {
@@ -147,6 +169,8 @@ impl Raft {
         peers
             // A silent target would only cost the time until the transfer is given up.
             .filter(|peer| peer.heard && self.now - peer.heard_at < timeout && condition(peer))
+            // A target that cannot win would only depose this leader.
+            .filter(|peer| !peer.lacks_quorum)
             .max_by_key(|peer| {
                 let member = self.membership().member(peer.member.node);
                 (

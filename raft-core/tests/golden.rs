@@ -18,6 +18,7 @@
 //! | `pause N [TICKS]` | the same in one step, as after a pause of the process (default: 1000) |
 //! | `run TICKS` | let time pass on all nodes, and deliver all messages after each tick |
 //! | `leader-dead N [TICKS]` | tell N that its leader is presumed dead; N starts an election after TICKS or slightly later |
+//! | `silence N from=M of="K,…" ticks=TICKS` | tell N that M has not heard these voters for this long |
 //! | `broadcast-commit N` | let leader N send its commit index now, if a follower does not know it |
 //! | `propose N VALUE…`, `read N` | propose commands, or request a linearizable read |
 //! | `deliver [from=N] [to=M]` | deliver the messages that are in flight now |
@@ -122,6 +123,7 @@ impl goldenscript::Runner for Script {
     fn run(&mut self, command: &Command, _: &goldenscript::Context) -> Res<String> {
         let mut output = match command.name.as_str() {
             "cluster" | "bootstrap" => self.create(command)?,
+            "silence" => self.report_silences(command)?,
             "tick" | "pause" | "campaign" | "elect" | "leader-dead" | "broadcast-commit" => {
                 self.time(command)?
             }
@@ -238,6 +240,22 @@ impl Script {
         });
         args.reject_next()?;
         self.cluster().checker.allows_forks = allows_forks;
+        Ok(String::new())
+    }
+
+    fn report_silences(&mut self, command: &Command) -> Res<String> {
+        let mut args = command.consume_args();
+        let id = node_arg(&mut args)?;
+        let reporter = parse(args.take_key("from").ok_or("`from` is missing")?)?;
+        let ticks = parse(args.take_key("ticks").ok_or("`ticks` is missing")?)?;
+        let mut silences = Vec::new();
+        for voter in args.take_key("of").ok_or("`of` is missing")?.split(',') {
+            silences.push((crate::harness::member(parse(voter)?), ticks));
+        }
+        args.reject_next()?;
+
+        let raft = self.cluster().raft(id);
+        raft.report_silences(crate::harness::member(reporter), &silences);
         Ok(String::new())
     }
 

@@ -130,3 +130,19 @@ fn a_priority_does_not_return_leadership_to_a_node_that_could_not_replicate() {
     assert!(cluster.raft(leader).membership().has_priorities());
     assert_eq!(cluster.raft(leader).preferred_leaders().count(), 0);
 }
+
+#[test]
+fn a_later_step_down_of_the_same_node_is_as_fast_as_the_first() {
+    let (mut cluster, old) = cluster_with_pending_entry(1);
+    time_out(&mut cluster, &links_from(old), 4);
+    cluster.run(300 * TIMEOUT as u32);
+
+    let leader = cluster.leader().unwrap();
+    let transfer = cluster.raft(leader).transfer_leadership(Some(NodeId(old)));
+    transfer.unwrap();
+    cluster.run(20);
+    cluster.propose(old, &["large"]).unwrap();
+    time_out(&mut cluster, &links_from(old), 2);
+    cluster.tick(old, 1);
+    assert_eq!(step_downs(&cluster), 2);
+}

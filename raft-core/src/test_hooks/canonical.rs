@@ -18,7 +18,7 @@ use crate::raft::Raft;
 use crate::read_index::{Moved, ReadOrigin, Reads};
 use crate::rng::Rng;
 use crate::role::{Campaign, Leadership, Role};
-use crate::survey::Phase;
+use crate::survey::{Phase, Silence};
 use crate::types::{Index, JobId, LogId, MemberId, NodeId, Term};
 
 /// The current time in every canonical state. It is large enough to subtract every age from it.
@@ -345,7 +345,7 @@ impl Raft {
         match &mut survey.phase {
             Phase::Asking(round) => {
                 round.repeat_at = NOW;
-                round.until = None;
+                round.silence = Silence::default();
             }
             Phase::CatchingUp { since } => *since = NOW,
             Phase::Over => survey.best = LogId::ZERO,

@@ -79,6 +79,8 @@ marks! {
     ForgettingProved,
     /// A node went on without a voter or its log, after the timeout of its survey.
     SurveyTimedOut,
+    /// A leader stepped down, because its entries reached no quorum.
+    ReplicationStalled,
     /// A node refused a restarted peer, whose earlier process still seemed to be connected.
     SecondProcessRefused,
     /// A node received everything that it had lost to damage.

@@ -102,6 +102,9 @@ pub(crate) enum Heal {
         host: usize,
         epoch: u64,
     },
+    Entries {
+        host: usize,
+    },
     Disk {
         host: usize,
     },

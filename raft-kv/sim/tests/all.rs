@@ -28,6 +28,7 @@ mod replica_readability;
 mod replica_requests;
 mod replica_standby;
 mod replica_strangers;
+mod replica_survey;
 mod replica_upgrade;
 mod restore;
 mod sim;

@@ -203,3 +203,17 @@ fn leadership_does_not_move_to_a_preferred_voter_that_reaches_no_quorum() {
     world.run(FIT + SOON);
     assert_eq!(world.leader(), Some(preferred));
 }
+
+#[test]
+fn a_stopping_leader_passes_over_a_preferred_voter_that_reaches_no_quorum() {
+    let mut world = cluster(5);
+    for other in 3..=5 {
+        world.cut.extend([(2, other), (other, 2)]);
+    }
+    world.run(SOON);
+    prefer(&mut world, 2);
+    world.run(SOON);
+
+    let target = world.replica_mut(1).transfer_leadership(None).unwrap();
+    assert_ne!(target, NodeId(2));
+}

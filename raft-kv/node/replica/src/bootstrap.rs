@@ -85,8 +85,8 @@ pub enum BootstrapError {
     /// The data directory was restored for a new cluster, but a cluster already runs at one of the
     /// addresses in the list of initial members.
     #[error(
-        "this data directory was restored for a new cluster, but cluster {cluster} already runs at the address of an initial member. If that is \
-         the old cluster, stop all its nodes first, or use other addresses. If it is the new cluster, start node {node} in an empty \
+        "this data directory was restored for a new cluster, but cluster {cluster} already runs at the address of an initial member, or connects \
+         to this node. If that is the old cluster, stop all its nodes and their copies first, or use other addresses. If it is the new cluster, start node {node} in an empty \
          directory so that it joins, and add it"
     )]
     AnotherRuns {

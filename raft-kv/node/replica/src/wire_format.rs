@@ -96,13 +96,14 @@
 //!
 //! # Ping message
 //!
-//! While a cluster has a standby, each voter pings the other voters and the standbys, in frames of
-//! kind 5. A message is the version, 1, and one of these in packed form. All numbers are `u64`:
+//! Each voter pings the other voters and the standbys, in frames of kind 5. Up to release 0.2.0, it
+//! did so only for standbys and readmissions. A message is the version, 1, and one of these in packed
+//! form. All numbers are `u64`:
 //!
 //! | variant | | fields |
 //! |---|---|---|
 //! | 0 | ping | the sender's boot number, milliseconds since that boot |
-//! | 1 | response | both numbers of the ping; list of at most 64 members that the sender pings: node, incarnation, milliseconds since its last response |
+//! | 1 | response | both numbers of the ping; list of at most 64 members that the sender pings: node, incarnation, milliseconds since its last response, less one interval between pings |
 //!
 //! # Hash report
 //!

@@ -110,7 +110,7 @@ fn a_restored_node_reports_a_running_cluster_at_its_addresses() {
     let said = restored.to_string();
     for word in [
         "restored for a new cluster",
-        "stop all its nodes first",
+        "stop all its nodes and their copies first",
         "start node 1 in an empty directory",
     ] {
         assert!(said.contains(word), "{said}");

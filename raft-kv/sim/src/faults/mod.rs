@@ -80,11 +80,14 @@ pub enum Fault {
     /// A node forgets without knowing it: it restarts from an old copy of its disk, or its last
     /// write is corrupted. This happens to one node at a time, and it keeps the current membership.
     Rollback,
+    /// The connections that carry a node's entries lose all data after their handshake, as with a
+    /// wrong MTU. Its heartbeats and votes still arrive.
+    StalledEntries,
 }
 
 impl Fault {
     /// All classes.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::Loss,
         Self::Duplicate,
         Self::Reorder,
@@ -110,6 +113,7 @@ impl Fault {
         Self::SlowProcess,
         Self::Standby,
         Self::Rollback,
+        Self::StalledEntries,
     ];
 
     /// Returns the name for the command line.
@@ -141,6 +145,7 @@ impl Fault {
             Self::SlowProcess => "slow-process",
             Self::Standby => "standby",
             Self::Rollback => "rollback",
+            Self::StalledEntries => "stalled-entries",
         }
     }
 }

@@ -46,6 +46,7 @@ fn mean(fault: Fault) -> Option<Duration> {
         Fault::Stop => ms(6000),
         Fault::Standby => ms(7000),
         Fault::Rollback => ms(4000),
+        Fault::StalledEntries => ms(20_000),
     })
 }
 
@@ -141,6 +142,7 @@ impl<A: App> World<A> {
             Fault::Stop if running => self.tell_to_stop(host),
             Fault::Standby => self.provoke_replacement(host, amount),
             Fault::Rollback => self.plan_rollback(host, time, rng),
+            Fault::StalledEntries => self.stall_entries(host, amount, time),
             _ => {}
         }
 
@@ -192,6 +194,9 @@ impl<A: App> World<A> {
                 if self.hosts[host].epoch == epoch && self.hosts[host].paused {
                     self.resume(host);
                 }
+            }
+            Heal::Entries { host } => {
+                self.net.stalled_entries.remove(&Endpoint::Host(host));
             }
             Heal::Files { host, epoch } => self.check_files(host, epoch),
             Heal::Process { host } => self.hosts[host].wakes_late = Duration::ZERO,
@@ -314,6 +319,21 @@ impl<A: App> World<A> {
         link.to_acceptor.black_hole |= !amount.is_multiple_of(3);
         link.to_dialer.black_hole |= amount % 3 != 1;
         self.record_fault("a connection loses all data");
+    }
+
+    /// Stalls the entries of the leader, or else of `host`. It often lasts until the leader notices.
+    fn stall_entries(&mut self, host: usize, amount: u64, time: Duration) {
+        let all: Vec<usize> = (0..self.hosts.len()).collect();
+        let host = match self.leader(&all) {
+            Some(leader) if amount < 750 => leader,
+            _ => host,
+        };
+        let time = time + self.setup.tuning.election_timeout * 4;
+
+        self.record_fault(format!("node {}: its entries stall for {time:?}", host + 1));
+        self.net.stalled_entries.insert(Endpoint::Host(host));
+        self.events
+            .schedule_in(time, Event::Heal(Heal::Entries { host }));
     }
 
     fn garble(&mut self, amount: u64) {
@@ -455,6 +475,7 @@ impl<A: App> World<A> {
         self.duplicate = 0;
         self.reorder = 0;
         self.net.cut.clear();
+        self.net.stalled_entries.clear();
 
         let now = self.now();
         for host in 0..self.hosts.len() {

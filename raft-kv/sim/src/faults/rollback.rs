@@ -16,8 +16,10 @@ use fastrand::Rng;
 use raft_core::{LogId, MemberId, Membership};
 use raft_log_sim::SimDisk;
 
+use super::Fault;
 use super::damage::Data;
 use super::last_write::{LastWrite, verified_log};
+use super::standby::host_of;
 use crate::app::App;
 use crate::coverage::Mark;
 use crate::event_queue::Time;
@@ -278,12 +280,40 @@ impl<A: App> World<A> {
         }
     }
 
-    /// A node gives up on a voter or on the best log (I33).
-    pub(crate) fn on_survey_timeout(&mut self, host: usize) -> Checked {
-        let waited = self.since_start(host);
+    /// Returns whether a node that has responded to `host` had no answer from `voter`, from a survey
+    /// timeout ago until `host` started.
+    fn was_missed_before_start(&self, host: usize, voter: MemberId) -> bool {
+        // The nodes measure this with their own clocks.
+        if self.setup.faults.has(Fault::Clock) {
+            return true;
+        }
+
         let timeout = self.setup.tuning.election_timeout * SURVEY_TIMEOUTS;
+        let started_at = self.now().saturating_sub(self.since_start(host));
+        let before_start = self.now().saturating_sub(timeout)..started_at;
+        let answers = &self.replacements.answers;
+        let has_heard = |responder: usize| {
+            answers.iter().any(|&(at, to, from)| {
+                before_start.contains(&at) && to == responder && from == voter
+            })
+        };
+
+        answers
+            .iter()
+            .any(|&(at, to, from)| at >= started_at && to == host && !has_heard(host_of(from)))
+    }
+
+    /// A node gives up on a silent voter, or else on the best log (I33).
+    pub(crate) fn on_survey_timeout(&mut self, host: usize, silent: Option<MemberId>) -> Checked {
+        let waited = self.since_start(host);
+        let election_timeout = self.setup.tuning.election_timeout;
+        let least = if silent.is_some_and(|voter| self.was_missed_before_start(host, voter)) {
+            election_timeout
+        } else {
+            election_timeout * SURVEY_TIMEOUTS
+        };
         hold(
-            waited >= timeout,
+            waited >= least,
             "I33 a survey waits for its timeout",
             || format!("node {} gives up after {waited:?}", host + 1),
         )?;

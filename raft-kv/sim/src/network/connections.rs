@@ -81,7 +81,13 @@ impl<A: App> World<A> {
             return;
         };
 
+        let is_stalled = link.role == Role::PeerBulk
+            && from_side == Side::Dialer
+            && link.dialer.remote.is_some()
+            && self.net.stalled_entries.contains(&link.dialer.endpoint);
         let pipe = link.pipe(from_side);
+        // The connection does not recover, because TCP never skips lost bytes.
+        pipe.black_hole |= is_stalled;
         // The sender notices nothing.
         if pipe.black_hole {
             return;

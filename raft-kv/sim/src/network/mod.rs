@@ -181,6 +181,8 @@ pub(crate) struct Net {
     last: u64,
     /// Pairs of sender and receiver between which no packet arrives.
     pub(crate) cut: BTreeSet<(Endpoint, Endpoint)>,
+    /// The nodes whose connections for bulk data lose all data after the handshake.
+    pub(crate) stalled_entries: BTreeSet<Endpoint>,
 }
 
 impl Net {

@@ -54,8 +54,14 @@ impl<A: App> World<A> {
                 self.hit(Mark::ForgettingProved);
                 return self.checks.on_loss_reported(host, member);
             }
-            Notice::Core(CoreEvent::VoterSilent { .. } | CoreEvent::BestLogAbandoned { .. }) => {
-                return self.on_survey_timeout(host);
+            Notice::Core(CoreEvent::VoterSilent { member }) => {
+                return self.on_survey_timeout(host, Some(*member));
+            }
+            Notice::Core(CoreEvent::BestLogAbandoned { .. }) => {
+                return self.on_survey_timeout(host, None);
+            }
+            Notice::Core(CoreEvent::ReplicationStalled { .. }) => {
+                self.hit(Mark::ReplicationStalled);
             }
             Notice::Core(CoreEvent::Removed { .. }) => self.hit(Mark::Removed),
             Notice::Core(CoreEvent::MembershipCommitted { .. }) => self.settled(host),

@@ -286,7 +286,7 @@ impl<A: App> World<A> {
                 from,
                 message: PeerMessage::Ping(PingMessage::Pong { .. }),
             } => {
-                // I26 uses these answers to check that a replaced voter was really silent.
+                // I26 and I33 use these answers to check that a voter was really silent.
                 let answer = (self.events.now(), host, *from);
                 self.replacements.answers.push(answer);
                 None

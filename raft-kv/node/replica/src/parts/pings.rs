@@ -1,20 +1,20 @@
-//! Finds out which members each voter reaches, for the decisions in [`standby`](super::standby) and
-//! [`preferred_leader`](super::preferred_leader).
+//! Finds out which members each voter reaches, for the decisions in [`standby`](super::standby),
+//! for leadership transfers, and for the survey after a restart.
 //!
-//! In Raft, followers talk only to the leader. So while a cluster has a standby or priorities, or
-//! readmits members, each voter pings the members concerned. An answer says how long each of them
-//! has been silent for its sender.
-//! The leader therefore knows what the other voters see, and a new leader does not have to
-//! start counting again.
+//! In Raft, followers talk only to the leader. So each voter pings the other voters, and the
+//! learners that may replace one. An answer says how long each of them has been silent for its
+//! sender. The leader therefore knows what the other voters see, and neither a new leader nor a
+//! restarted node has to start counting again.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use raft_core::{Index, MemberId, Membership, NodeId};
+use raft_core::{Incarnation, Index, MemberId, Membership, NodeId};
 
 use super::addresses::Addresses;
 use super::strangers::listens_to;
 use super::{LocalNode, Outbox};
-use crate::ticks::millis;
+use crate::ticks::{millis, ticks_in};
 use crate::wire::{PeerMessage, PingMessage};
 
 /// What this node knows from pings.
@@ -60,7 +60,7 @@ impl Pings {
 
         let is_due = self.awake_ms >= self.next_at_ms;
         if is_due {
-            self.next_at_ms = self.awake_ms + silent_after_ms(local) / 4;
+            self.next_at_ms = self.awake_ms + ping_interval_ms(local);
         }
         is_due
     }
@@ -148,7 +148,9 @@ impl Pings {
         }
 
         let silences = self.contacts.iter().map(|(member, contact)| {
-            let silent_ms = self.awake_ms - contact.answered_at_ms;
+            // The member was not expected to answer again before the next ping.
+            let expected_at_ms = contact.answered_at_ms + ping_interval_ms(local);
+            let silent_ms = self.awake_ms.saturating_sub(expected_at_ms);
             (member.node.0, member.incarnation.0, silent_ms)
         });
         let message = PingMessage::Pong {
@@ -159,38 +161,31 @@ impl Pings {
         out.send(from.node, PeerMessage::Ping(message));
     }
 
+    /// Tells the core how long the other members have been silent for `reporter`.
+    pub(crate) fn report_silences(&self, reporter: MemberId, local: &mut LocalNode) {
+        let Some(contact) = self.contacts.get(&reporter) else {
+            return;
+        };
+
+        let mut silences = Vec::new();
+        for &(node, incarnation, silent_ms) in &contact.silences {
+            let member = MemberId {
+                node: NodeId(node),
+                incarnation: Incarnation(incarnation),
+            };
+            silences.push((member, ticks_in(Duration::from_millis(silent_ms))));
+        }
+
+        if let Some(core) = local.raft_mut() {
+            core.report_silences(reporter, &silences);
+        }
+    }
+
     /// Whether a member has answered a recent ping.
     pub(crate) fn answers(&self, member: MemberId, local: &LocalNode) -> bool {
         let contact = self.contacts.get(&member);
         let asked_at_ms = contact.and_then(|contact| contact.asked_at_ms);
         asked_at_ms.is_some_and(|at_ms| millis(local.ticks) - at_ms < silent_after_ms(local))
-    }
-
-    /// Whether a voter reports that too many voters are silent for it to win an election. A voter
-    /// of release 0.2.0 may report nothing.
-    pub(crate) fn lacks_quorum(
-        &self,
-        voter: NodeId,
-        membership: &Membership,
-        local: &LocalNode,
-    ) -> bool {
-        let Some((_, contact)) = self
-            .contacts
-            .iter()
-            .find(|(member, _)| member.node == voter)
-        else {
-            return false;
-        };
-
-        let is_silent = |other: NodeId| {
-            contact
-                .silences
-                .iter()
-                .any(|&(node, _, silent_ms)| node == other.0 && silent_ms >= silent_after_ms(local))
-        };
-        let voters = membership.voters();
-        let reached = voters.iter().filter(|&&other| !is_silent(other)).count();
-        reached <= voters.len() / 2
     }
 
     /// How long a member has been silent for this node, and for each other voter that answers.
@@ -216,6 +211,10 @@ impl Pings {
 /// A member counts as silent after this time, in which it was sent four pings.
 pub(crate) fn silent_after_ms(local: &LocalNode) -> u64 {
     2 * millis(local.timeouts(1))
+}
+
+fn ping_interval_ms(local: &LocalNode) -> u64 {
+    silent_after_ms(local) / 4
 }
 
 #[cfg(test)]

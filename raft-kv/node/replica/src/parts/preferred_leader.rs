@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use raft_core::NodeId;
 
 use super::LocalNode;
-use super::pings::Pings;
 
 /// For how many election timeouts a voter has to be fit before the first transfer.
 const FIT_TIMEOUTS: u64 = 10;
@@ -30,23 +29,12 @@ pub(crate) struct PreferredLeader {
 
 impl PreferredLeader {
     /// The voter that should take over now, if there is one. Call this regularly on every node.
-    pub(crate) fn due_transfer(
-        &mut self,
-        is_paused: bool,
-        pings: &Pings,
-        local: &LocalNode,
-    ) -> Option<NodeId> {
+    pub(crate) fn due_transfer(&mut self, is_paused: bool, local: &LocalNode) -> Option<NodeId> {
         let raft = local.raft()?;
         let now = local.ticks;
 
         let since = |node| (node, self.fit_since.get(&node).copied().unwrap_or(now));
-        // A voter that cannot win would only depose this leader.
-        let can_win = |node: &NodeId| !pings.lacks_quorum(*node, raft.membership(), local);
-        self.fit_since = raft
-            .preferred_leaders()
-            .filter(can_win)
-            .map(since)
-            .collect();
+        self.fit_since = raft.preferred_leaders().map(since).collect();
         // An operator may have moved the leadership away for maintenance.
         if is_paused {
             return None;

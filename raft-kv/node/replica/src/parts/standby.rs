@@ -18,8 +18,7 @@
 //! *readmits* a voter whose node has returned with a new data directory. One change removes the old
 //! incarnation, and adds the new one as a learner, which is promoted when it has caught up. The
 //! conditions are the same, except that the nodes may run different releases. A rolling upgrade
-//! waits for that very node, so it would never end. Only voters with this setting ping each other,
-//! so a majority needs it.
+//! waits for that very node, so it would never end.
 //!
 //! The pause and the wait after a replacement are a [`Countdown`] in the membership. The leader
 //! records what is left of them after each *T*. So a new leader never shortens them, and extends
@@ -307,7 +306,6 @@ impl Standbys {
         out: &mut impl Outbox,
     ) -> Option<Change> {
         let membership = &situation.status.membership;
-        // Voters are also pinged for readmissions.
         standbys(membership).next()?;
 
         for voter in voters(membership).filter(|voter| situation.is_dead(*voter)) {
@@ -501,22 +499,21 @@ fn readmission(old: MemberId, new: MemberId, after_ms: u64, status: &Status) -> 
     Change { steps, notice }
 }
 
-/// The members that this node pings: none, unless it is a voter, and the cluster has a standby or
-/// priorities, or readmits members.
-pub(crate) fn to_ping(local: &LocalNode, membership: &Membership) -> Vec<MemberId> {
+/// The members that this node pings, if it is a voter: the other voters and the standbys, or all
+/// members if it readmits members.
+pub(crate) fn to_ping(local: &LocalNode, status: &Status) -> Vec<MemberId> {
     let me = local.me();
-    if !membership.is_voter(me) {
+    let membership = &status.membership;
+    // A removed node may know of its removal, although its log does not show it.
+    if status.member_role.is_none() || !membership.is_voter(me) {
         return Vec::new();
     }
     if local.config.readmit_after_ticks.is_some() {
         return started_members(membership).filter(|it| *it != me).collect();
     }
 
-    let mut pinged: Vec<MemberId> = standbys(membership).collect();
-    if !pinged.is_empty() || membership.has_priorities() {
-        pinged.extend(voters(membership).filter(|voter| *voter != me));
-    }
-    pinged
+    let other_voters = voters(membership).filter(|voter| *voter != me);
+    standbys(membership).chain(other_voters).collect()
 }
 
 /// The standbys of a membership.
@@ -599,7 +596,7 @@ mod tests {
 
     use super::*;
     use crate::parts::addresses::Addresses;
-    use crate::parts::testing::{Actions, Cluster, TIMEOUT, member, node, notices};
+    use crate::parts::testing::{Actions, Cluster, TIMEOUT, member, notices};
     use crate::wire::PingMessage;
 
     /// A leader, with the voters 1 to 3 and the standby 4. Node 3 is dead.
@@ -645,7 +642,7 @@ mod tests {
         /// misses node 3 too.
         fn run(&mut self, timeouts: u32, is_confirmed: bool) -> Option<Notice> {
             let upgrade = Upgrade::new(Release::default());
-            let pinged = to_ping(&self.local, &self.status.membership);
+            let pinged = to_ping(&self.local, &self.status);
 
             for _ in 0..timeouts * TIMEOUT {
                 self.local.ticks += 1;
@@ -730,10 +727,5 @@ mod tests {
             .match_index = Index::ZERO;
 
         assert_eq!(leader.run(30, true), None);
-    }
-
-    #[test]
-    fn no_node_pings_without_a_standby() {
-        assert_eq!(to_ping(&node(1), &node(1).status().unwrap().membership), []);
     }
 }

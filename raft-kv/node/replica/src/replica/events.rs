@@ -436,6 +436,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Passes a ping or its answer.
     pub fn receive_ping(&mut self, from: MemberId, message: PingMessage) {
+        let is_answer = matches!(message, PingMessage::Pong { .. });
         self.pings.receive(
             from,
             message,
@@ -443,6 +444,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             &self.local,
             &mut self.actions,
         );
+
+        if is_answer {
+            self.pings.report_silences(from, &mut self.local);
+        }
     }
 
     /// A message of another node's core. It is ignored until the cluster is formed.
@@ -504,9 +509,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// The connection from another node has ended, which usually means that its process has ended.
     pub fn peer_left(&mut self, from: MemberId) {
-        // A live leader needs a few round trips to connect again. If its process has ended,
-        // `peer_unreachable` cuts this wait short.
-        let soon = 3 * self.local.config.core.heartbeat_ticks;
+        // A live leader needs a few round trips to connect again, and then sends its next heartbeat.
+        // If its process has ended, `peer_unreachable` cuts this wait short.
+        let config = &self.local.config.core;
+        let soon = config.election_timeout_ticks / 2 + config.heartbeat_ticks;
         if let Some(core) = self.local.raft_mut()
             && core.leader() == Some(from.node)
             && core.membership().contains(from)

@@ -85,9 +85,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         };
         core.transfer_leadership(to).map_err(|error| match error {
             TransferError::NotLeader { .. } => not_leader,
-            TransferError::NoTarget | TransferError::UnderWay { .. } => {
-                NotApplied::NotNow(error.to_string().into())
-            }
+            TransferError::NoTarget
+            | TransferError::LacksQuorum(_)
+            | TransferError::UnderWay { .. } => NotApplied::NotNow(error.to_string().into()),
             error => NotApplied::Refused(error.to_string()),
         })
     }
@@ -101,15 +101,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         // On followers too, so that a new leader does not count the time before its election.
         let is_paused = is_paused(&status.membership);
-        if let Some(to) = self
-            .preferred_leader
-            .due_transfer(is_paused, &self.pings, &self.local)
+        if let Some(to) = self.preferred_leader.due_transfer(is_paused, &self.local)
             && self.transfer_leadership(Some(to)).is_ok()
         {
             self.actions.notify(Notice::ReturningLeadership { to });
         }
 
-        let pinged = to_ping(&self.local, &status.membership);
+        let pinged = to_ping(&self.local, &status);
         self.pings
             .send(&pinged, status.last.index, &self.local, &mut self.actions);
         if status.role != RoleName::Leader {

@@ -511,9 +511,8 @@ async fn report_failures(
         let event = tokio::select! {
             Ok(()) = main.changed() => {
                 let status = main.borrow();
-                // The end of a connection alone says nothing about the peer's process.
-                let attempt_failed = matches!(status.last_error, Some(PeerError::Connect(_)));
-                if status.connected.is_some() || !attempt_failed {
+                let is_gone = status.last_error.as_ref().is_some_and(shows_dead_process);
+                if status.connected.is_some() || !is_gone {
                     continue;
                 }
                 PeerEvent::Unreachable { peer }
@@ -532,6 +531,22 @@ async fn report_failures(
             event,
             _permit: None,
         });
+    }
+}
+
+/// Whether an error suggests that no process runs at a peer's address.
+fn shows_dead_process(error: &PeerError) -> bool {
+    // The end of a connection alone says nothing about the process.
+    let PeerError::Connect(error) = error else {
+        return false;
+    };
+    match error {
+        ConnectError::Resolve { .. } => false,
+        // A proxy accepts the connection, and closes it if its target is down.
+        ConnectError::Handshake { reason, .. } => {
+            !matches!(reason, CloseReason::Refused(_) | CloseReason::Remote(_))
+        }
+        _ => true,
     }
 }
 
