@@ -99,6 +99,12 @@ impl Server {
         self.0.control().is_live()
     }
 
+    /// Whether the node has restarted, and still waits for the other voters to respond to its
+    /// survey. Until then, it does not count towards a quorum.
+    pub async fn awaits_voters(&self) -> bool {
+        self.0.control().awaits_voters().await
+    }
+
     /// The state of the node in a few words, such as `follows node 2`. None if it has stopped.
     pub async fn summary(&self) -> Option<String> {
         self.0.control().summary().await

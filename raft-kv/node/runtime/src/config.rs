@@ -66,8 +66,9 @@ pub struct NodeConfig {
     pub heartbeat: Duration,
     /// How long a restarted node waits for the other voters to respond before it votes or follows a
     /// leader. The node queries them (the survey) to detect whether a rollback of its disk has lost
-    /// writes. A multiple of 10 ms, up to an hour. Zero disables this protection. The default,
-    /// `None`, means five election timeouts.
+    /// writes. The time counts from when the responding voters last heard a missing one. A multiple
+    /// of 10 ms, up to an hour. Zero disables this protection. The default, `None`, means five
+    /// election timeouts.
     pub survey_timeout: Option<Duration>,
     /// The timeout of a request through the node's handle, including all retries. The handle's
     /// `timeout` method overrides it. Default 10 s; a leader election takes 1 to 2 s.
@@ -300,6 +301,13 @@ impl NodeConfig {
     /// Whether connections can prove who is at the other side.
     pub(crate) fn authenticates(&self) -> bool {
         self.tls_dir.is_some() || self.transport.is_some()
+    }
+
+    /// The [survey timeout](Self::survey_timeout), or its default.
+    #[must_use]
+    pub fn effective_survey_timeout(&self) -> Duration {
+        self.survey_timeout
+            .unwrap_or(self.election_timeout.saturating_mul(5))
     }
 
     /// The settings of the core. `seed` is for its random election timeouts.

@@ -11,7 +11,7 @@ use raft_node_client::{
     NodeInfo, node_info, with_ids,
 };
 use raft_node_disk::WatchedFiles;
-use raft_node_protocol::{AppError, FileCheck, Never, Opaque, Protocol, RequestError};
+use raft_node_protocol::{AppError, FileCheck, Never, Opaque, ProblemKind, Protocol, RequestError};
 use raft_node_replica::{Divergence, Exit};
 use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
@@ -157,6 +157,15 @@ impl<P: Protocol> NodeControl<P> {
         self.exit().is_none() && self.node.liveness.is_live()
     }
 
+    /// Returns whether the node has restarted, and still waits for the other voters to respond to
+    /// its survey. Until then, it does not count towards a quorum.
+    pub async fn awaits_voters(&self) -> bool {
+        let (answer, state) = oneshot::channel();
+        (self.node.monitor)(MonitorRequest::State(answer));
+        let awaits = |state: NodeState| state.node.problem(&ProblemKind::AwaitsVoters).is_some();
+        state.await.is_ok_and(awaits)
+    }
+
     /// Describes the node in a few words, such as `follows node 2`. Returns `None` if it has
     /// stopped.
     pub async fn summary(&self) -> Option<String> {
@@ -235,6 +244,8 @@ impl<P: Protocol> NodeControl<P> {
 
     /// Changes the address of a member, like `etcdctl member update`. The member must already
     /// respond at the new address. Returns all members.
+    ///
+    /// Call this on another node, because the others do not listen to a node that has moved.
     ///
     /// # Errors
     /// See [`NodeError`].

@@ -248,7 +248,8 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = Time(defaults().node.heartbeat))]
     pub(crate) heartbeat: Time,
     /// How long a restarted node waits for unreachable voters, which may have writes that its disk
-    /// lost in a rollback; 0s disables this protection [default: 5 times --election-timeout]
+    /// lost in a rollback. The time counts from when the other voters last heard them; 0s disables
+    /// this protection [default: 5 times --election-timeout]
     #[arg(long, value_name = "TIME", env = "RAFT_KV_SURVEY_TIMEOUT")]
     pub(crate) survey_timeout: Option<Time>,
     /// How long a voter must be unreachable before a standby replaces it. The next replacement

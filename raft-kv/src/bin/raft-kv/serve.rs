@@ -72,6 +72,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     tokio::pin!(stdin_ended);
 
     let data_dir = settings.server.node.data_dir.clone();
+    let survey_timeout = settings.server.node.effective_survey_timeout();
     let server = Server::start(settings.server)
         .await
         .map_err(|error| not_started(&error, &settings.given))?;
@@ -81,12 +82,9 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     }
 
     let supervisor = Arc::new(Supervisor::from_environment());
-    // The log is replayed and the port is open. Do not wait for a leader: systemd may start the
-    // next node only after this one is ready.
-    supervisor.notify("READY=1");
     let informed = supervisor.clone();
     let node = server.clone();
-    let informer = tokio::spawn(async move { informed.inform(&node).await });
+    let informer = tokio::spawn(async move { informed.inform(&node, survey_timeout).await });
 
     let mut stopping = false;
     let mut signalled = false;

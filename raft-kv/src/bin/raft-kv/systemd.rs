@@ -4,13 +4,15 @@ use std::time::Duration;
 use std::{env, io};
 
 use raft_kv::Server;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::warn;
 
 use crate::system::NotifySocket;
 
 /// How often to check the node's status.
 const STATUS_EVERY: Duration = Duration::from_millis(500);
+/// How often to check whether the survey after a restart has ended.
+const SURVEY_EVERY: Duration = Duration::from_millis(20);
 
 /// The supervisor of this process, usually systemd. None if the process was started without one.
 pub(crate) struct Supervisor(Option<NotifySocket>);
@@ -39,12 +41,22 @@ impl Supervisor {
         }
     }
 
-    /// Reports each change of the node's status, and resets the watchdog while the node's loop
-    /// works.
-    pub(crate) async fn inform(&self, node: &Server) {
+    /// Reports when the node is ready, and each change of its status. Resets the watchdog while the
+    /// node's loop works.
+    pub(crate) async fn inform(&self, node: &Server, survey_timeout: Duration) {
         if self.0.is_none() {
             return;
         }
+
+        // A rolling restart stops the next node now, so this one must count towards a quorum. But
+        // do not wait for other nodes for ever: they may be started only after this one is ready.
+        let survey = async {
+            while node.awaits_voters().await {
+                sleep(SURVEY_EVERY).await;
+            }
+        };
+        let _ = timeout(survey_timeout, survey).await;
+        self.notify("READY=1");
 
         let report = async {
             let mut reported = String::new();
