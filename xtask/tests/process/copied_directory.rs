@@ -7,7 +7,8 @@ use xtask::writers::Writers;
 use xtask_fixtures::directory_copy::DirectoryCopy;
 
 use crate::harness::{
-    T, TestCluster, WAIT_TIMEOUT, binaries, election_arguments, eventually, started, wait_for_text,
+    T, TestCluster, WAIT_TIMEOUT, binaries, election_arguments, eventually, started,
+    started_without_proxies, wait_for_text,
 };
 
 /// Both sides log this while the original is connected.
@@ -141,6 +142,31 @@ fn copies_with_a_history_of_their_own_do_not_halt_the_originals() {
 
     assert_survives_faults(&mut cluster);
     assert_eq!(cluster.get("owner"), "original");
+}
+
+/// In the other tests, `--dial-override` decides which addresses the originals dial.
+#[test]
+fn the_originals_do_not_follow_the_addresses_of_copies() {
+    let mut cluster = started_without_proxies(3);
+    let mut copies = [1, 2, 3].map(|id| CopiedNode::of(&mut cluster, id));
+    // Each copy announces its own address to the originals of the other two.
+    for copy in &mut copies {
+        let members = cluster.bootstrap_list();
+        copy.start(&members.replace(&cluster.endpoint(copy.id), &copy.address));
+        copy.wait_for_log(REJECTED);
+    }
+
+    let writers = Writers::start(&cluster.client(), "load-", 2).unwrap();
+    for id in cluster.ids() {
+        cluster.kill(id);
+        cluster.wait_for_log(id % 3 + 1, &format!("{IGNORED} {id}"));
+        writers.wait_acknowledged(20, WAIT_TIMEOUT).unwrap();
+        start_and_catch_up(&mut cluster, id);
+    }
+
+    writers.check(&cluster.client()).unwrap();
+    cluster.assert_equal();
+    cluster.all_well().unwrap();
 }
 
 #[test]

@@ -90,6 +90,18 @@ pub(crate) fn prepared_with(
 
 /// Prepares a cluster with the default settings, apart from these arguments.
 pub(crate) fn prepared_with_arguments(nodes: u8, serve_arguments: Vec<String>) -> TestCluster {
+    prepare(nodes, serve_arguments, true)
+}
+
+/// Like [`started`], but the nodes dial each other's own addresses. They cannot be isolated.
+pub(crate) fn started_without_proxies(nodes: u8) -> TestCluster {
+    let mut cluster = prepare(nodes, election_arguments(T), false);
+    cluster.start_all().unwrap();
+    cluster.wait_ready(WAIT_TIMEOUT).unwrap();
+    cluster
+}
+
+fn prepare(nodes: u8, serve_arguments: Vec<String>, forwarded: bool) -> TestCluster {
     let folder = tempfile::tempdir().unwrap();
     let cluster = LocalCluster::new(Settings {
         binaries: binaries(),
@@ -98,7 +110,7 @@ pub(crate) fn prepared_with_arguments(nodes: u8, serve_arguments: Vec<String>) -
         // Leave room for nodes that are added.
         ports: free_ports(usize::from(nodes).max(5)).unwrap(),
         serve_arguments,
-        forwarded: true,
+        forwarded,
         echo: Echo::Off,
     });
     TestCluster {

@@ -34,6 +34,7 @@ mod observe;
 mod operations;
 mod package;
 mod partition;
+mod pauses;
 mod quick_start;
 mod revert;
 mod status_page;

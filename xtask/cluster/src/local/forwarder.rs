@@ -10,6 +10,9 @@
 //!
 //! - **Break** connections: both ends are closed at once.
 //!
+//! - **Lose the large packets** of a node, as with a wrong MTU: a connection stalls for good when
+//!   the node sends much at once.
+//!
 //! - **Throttle** a node: all its connections together receive data at a certain rate.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +34,9 @@ const BUFFER_BYTES: usize = 64 * 1024;
 /// How much data a connection to a slow node may send at a time. So the others wait only for a
 /// moment.
 const SLOW_BUFFER_BYTES: usize = 8 * 1024;
+
+/// The most data that fits into a packet, on a link that loses large packets.
+const PACKET_BYTES_MAX: usize = 1400;
 
 /// How many chunks of data a delayed connection may hold. With fewer, it would limit the rate.
 const DELAYED_CHUNKS_MAX: usize = 1024;
@@ -121,6 +127,11 @@ impl Forwarder {
         });
     }
 
+    /// Lets each connection stall on which the node sends more than a packet at once.
+    pub fn lose_large_packets(&self, node: u8) {
+        self.gate.lock().losing_large_packets.insert(node);
+    }
+
     /// Closes all current connections of a node. New ones can be made at once.
     pub fn break_connections(&self, node: u8) {
         let connections = std::mem::take(&mut self.gate.lock().connections);
@@ -180,6 +191,7 @@ struct Gate {
 #[derive(Default)]
 struct GateState {
     isolated: BTreeSet<u8>,
+    losing_large_packets: BTreeSet<u8>,
     /// Limits in bytes a second, by receiver.
     rates: BTreeMap<u8, u32>,
     /// When a slow node can receive the next data.
@@ -351,6 +363,14 @@ fn copy(mut source: &TcpStream, sink: Arc<TcpStream>, gate: &Gate, from: u8, to:
                 if delayed.is_none() {
                     let _ = sink.shutdown(Shutdown::Write);
                 }
+                return;
+            }
+            Ok(length)
+                if length > PACKET_BYTES_MAX
+                    && gate.lock().losing_large_packets.contains(&from) =>
+            {
+                // TCP delivers nothing after a lost packet, not even the end of the connection.
+                let _ = io::copy(&mut source, &mut io::sink());
                 return;
             }
             Ok(length) => {
