@@ -3,10 +3,13 @@
 use std::fmt::{self, Display, Formatter};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net as unix;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use raft_kv_client::{Client, Options, raw};
+use tokio::net::UnixDatagram;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use xtask_cluster::cargo::Binaries;
@@ -184,21 +187,54 @@ impl Cluster<'_> {
         node: usize,
         delay: Duration,
     ) -> Result<()> {
-        let applied = self.applied(node).await?;
-        self.kill(node)?;
         // With -D, the server is the child of this process, and strace ends with it.
         let strace = format!(
             "strace -D -f -qq --seccomp-bpf -o /dev/null -e signal=none -e trace=fdatasync \
              -e inject=fdatasync:delay_enter={}",
             delay.as_micros()
         );
-        self.start_under(node, &strace)?;
+        self.restart_under(node, &strace).await
+    }
+
+    /// Restarts a node with another group id, which needs root. Waits until it has caught up.
+    pub(crate) async fn restart_in_group(&mut self, node: usize, group: u32) -> Result<()> {
+        let setpriv = format!("setpriv --regid {group} --clear-groups --pdeathsig keep");
+        let restarted = self.restart_under(node, &setpriv).await;
+        restarted.context("cannot run a node in another group, which needs root")
+    }
+
+    /// Restarts a node as systemd does: stops it with SIGTERM, and waits until it reports `READY=1`.
+    pub(crate) async fn restart_gracefully(&mut self, node: usize) -> Result<()> {
+        let process = self.local.node(id(node))?;
+        process.ask_to_stop()?;
+        process.wait(READY_WITHIN)?;
+
+        let name = format!("raft-kv-bench-{}", std::process::id());
+        let socket = unix::UnixDatagram::bind_addr(&unix::SocketAddr::from_abstract_name(&name)?)?;
+        socket.set_nonblocking(true)?;
+        let supervisor = UnixDatagram::from_std(socket)?;
+        self.start_under(node, &format!("env NOTIFY_SOCKET=@{name}"))?;
+
+        let mut message = [0; 256];
+        while !message.starts_with(b"READY=1") {
+            let received = timeout(READY_WITHIN, supervisor.recv(&mut message)).await;
+            received.context("a restarted node does not become ready")??;
+        }
+        Ok(())
+    }
+
+    /// Kills a node, starts it as the argument of another command, and waits until it has caught up.
+    async fn restart_under(&mut self, node: usize, wrapper: &str) -> Result<()> {
+        let applied = self.applied(node).await?;
+        self.kill(node)?;
+        self.start_under(node, wrapper)?;
+
         let begun = Instant::now();
         while !self.applied(node).await.is_ok_and(|now| now >= applied) {
             self.leader_within(READY_WITHIN).await?;
             ensure!(
                 begun.elapsed() < READY_WITHIN,
-                "the slow node does not catch up"
+                "a restarted node does not catch up"
             );
             sleep(Duration::from_millis(20)).await;
         }
@@ -296,8 +332,31 @@ impl Cluster<'_> {
         Ok(self.endpoint(leader))
     }
 
-    fn endpoint(&self, node: usize) -> String {
+    pub(crate) fn endpoint(&self, node: usize) -> String {
         self.local.endpoint(id(node))
+    }
+
+    /// The port on which a node accepts the other nodes.
+    pub(crate) fn peer_port(&self, node: usize) -> u16 {
+        let address = match self.peer_ports.get(node) {
+            Some(port) => port.listen,
+            None => self.endpoint(node).parse().expect("it has an IP address"),
+        };
+        address.port()
+    }
+
+    pub(crate) fn side(&self) -> Side {
+        self.side
+    }
+
+    /// Sets the election priority of a node. Does nothing for etcd, which has no priorities.
+    pub(crate) fn set_priority(&self, node: usize, priority: u8) -> Result<()> {
+        if self.side != Side::Etcd {
+            let node = id(node).to_string();
+            let arguments = ["member", "priority", &node, &priority.to_string()];
+            self.local.client().run(&arguments)?.success()?;
+        }
+        Ok(())
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
@@ -452,12 +511,21 @@ impl Cluster<'_> {
 
     /// Suspends all processes until [`resume`](Cluster::resume).
     pub(crate) fn pause(&mut self) -> Result<()> {
-        (0..self.len()).try_for_each(|node| self.local.node(id(node))?.pause())
+        (0..self.len()).try_for_each(|node| self.pause_node(node))
+    }
+
+    /// Suspends a node (SIGSTOP).
+    pub(crate) fn pause_node(&mut self, node: usize) -> Result<()> {
+        self.local.node(id(node))?.pause()
+    }
+
+    pub(crate) fn resume_node(&mut self, node: usize) -> Result<()> {
+        self.local.node(id(node))?.resume()
     }
 
     /// Resumes all processes, and waits until the leader has acknowledged a write.
     pub(crate) async fn resume(&mut self) -> Result<()> {
-        (0..self.len()).try_for_each(|node| self.local.node(id(node))?.resume())?;
+        (0..self.len()).try_for_each(|node| self.resume_node(node))?;
         let begun = Instant::now();
         loop {
             let leader = self.leader_within(READY_WITHIN).await?;

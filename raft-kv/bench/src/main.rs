@@ -9,6 +9,7 @@ mod clients;
 mod cluster;
 mod coordination;
 mod deletion;
+mod disk_writes;
 mod failover;
 #[path = "../../../raft-cli/src/commands/bench/load/mod.rs"]
 mod load;
@@ -61,9 +62,14 @@ async fn measure(run: &Run, part: Part, table: &mut Table) -> Result<()> {
             Part::Transfer => transfer::measure(run, table).await?,
             Part::SlowNode => slow_node::measure(run, turn, table).await?,
             Part::Coordination => coordination::measure(run, turn, table).await?,
+            Part::DiskWrites => disk_writes::measure(run, turn, table).await?,
             Part::Deletion => deletion::measure(run, turn, table).await?,
         }
         eprintln!("{part:?}: turn {} of {} is done", turn + 1, run.turns);
+    }
+
+    if part == Part::Failover {
+        clients::write_chart(run, "pauses.svg", clients::charts::pauses(table))?;
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ use clap::{Parser, ValueEnum, value_parser};
 
 use crate::clients::{self, Load};
 use crate::cluster::Side;
+use crate::failover::Fault;
 use crate::load::Op;
 use crate::programs::{Programs, Tool, printed};
 use crate::zookeeper;
@@ -63,8 +64,12 @@ pub(crate) struct Run {
     /// Size of each value in bytes
     #[arg(long, help_heading = OTHERS, default_value_t = 256)]
     pub(crate) value_size: usize,
-    /// Number of times that the leader is killed in each turn
-    #[arg(long, help_heading = OTHERS, default_value_t = 7)]
+    /// Faults of the part "failover", separated by commas; large-packets and cut-off-preferred need
+    /// root and iptables
+    #[arg(long, help_heading = OTHERS, value_delimiter = ',', value_enum, default_value = Fault::DEFAULT)]
+    pub(crate) faults: Vec<Fault>,
+    /// Number of times that the leader is killed or frozen in each turn
+    #[arg(long, help_heading = OTHERS, default_value_t = 4)]
     pub(crate) kills: u32,
 
     #[command(flatten)]
@@ -75,7 +80,7 @@ pub(crate) struct Run {
 enum Against {
     /// etcd, with its default settings; for locks, ZooKeeper too
     Etcd,
-    /// raft-kv with TLS; not for the parts "clients", "distance" and "locks"
+    /// raft-kv with TLS; not for the parts "clients", "distance", "locks" and "failover"
     Tls,
     /// Nothing, except for --before
     None,
@@ -92,7 +97,7 @@ pub(crate) enum Part {
     Locks,
     /// Each operation with each number of clients
     Load,
-    /// The longest time without an acknowledged write around a SIGKILL of the leader
+    /// The longest time without an acknowledged write during each fault
     Failover,
     /// A restart of all nodes after SIGKILL, until the first linearizable read
     Restart,
@@ -104,6 +109,8 @@ pub(crate) enum Part {
     Coordination,
     /// The puts of one client while another one deletes all keys with one request
     Deletion,
+    /// The bytes that reach the disk of one node for each byte that a client puts
+    DiskWrites,
     /// 3, 5 and 7 nodes
     Nodes,
     /// From 10,000 to 1,000,000 keys
@@ -203,9 +210,10 @@ impl Run {
             self.time >= Duration::from_millis(1),
             "--seconds must be at least 0.001"
         );
+        let uses_etcd_api = self.uses_go_client() || self.only.contains(&Part::Failover);
         ensure!(
-            self.against != Against::Tls || !self.uses_go_client(),
-            "the parts \"clients\", \"distance\" and \"locks\" do not use TLS\n\
+            self.against != Against::Tls || !uses_etcd_api,
+            "the parts \"clients\", \"distance\", \"locks\" and \"failover\" do not use TLS\n\
              hint: choose other parts, such as `--only load`"
         );
 

@@ -1,7 +1,7 @@
 //! Makes single gRPC calls to etcd's API, for the status of a node and for the parts other than
 //! "clients". That one uses etcd's Go client.
 //!
-//! It stays with one node, and neither reconnects nor retries. So a measurement shows the cluster's
+//! It stays with one node, and does not retry. So a measurement shows the cluster's
 //! delays, and not those of a client's back-off.
 
 use std::time::Duration;
@@ -56,6 +56,15 @@ impl Etcd {
             endpoint,
             timeout,
         })
+    }
+
+    /// Tries once to open a new connection, if the node has closed this one.
+    pub(crate) async fn reconnect_if_closed(&mut self) {
+        if self.sender.clone().ready().await.is_err()
+            && let Ok(fresh) = Etcd::connect(self.endpoint.clone(), self.timeout).await
+        {
+            *self = fresh;
+        }
     }
 
     pub(crate) async fn status(&self) -> Result<StatusResponse> {

@@ -1,11 +1,12 @@
-//! Chooses the medians for the charts of `docs/performance.md`. There is no chart unless the table
-//! has all of them.
+//! Chooses the medians for the charts of `docs/performance.md`. There is no chart of the loads
+//! unless the table has all of them.
 
 use super::generators::{P99, RATE, SERVER_TIME};
 use super::locks::{Contention, DISTANT, NEAR, ROUND_TRIPS};
 use super::svg::{Bars, Better, Chart, Row};
 use super::{Load, ROUND_TRIPS_MS};
 use crate::cluster::Side;
+use crate::failover::{ETCD_API, Fault, OWN_PROTOCOL};
 use crate::table::Table;
 
 /// Puts and gets per second, through both protocols.
@@ -92,6 +93,44 @@ pub(super) fn distance(table: &Table) -> Option<Chart> {
             )?,
         ],
         note: "A proxy delays the data between the nodes. etcd's Go client reaches each node without a delay.",
+    })
+}
+
+/// The longest pause in writes during each fault that was measured.
+pub(crate) fn pauses(table: &Table) -> Option<Chart> {
+    let row = |fault: Fault| {
+        let label = fault.title();
+        let bars = Bars {
+            own_protocol: Some(table.median(&label, Side::RaftKv, OWN_PROTOCOL)?),
+            etcd_api: table.median(&label, Side::RaftKv, ETCD_API)?,
+            etcd: table.median(&label, Side::Etcd, ETCD_API)?,
+            zookeeper: None,
+            better: Better::Lower,
+        };
+        Some(Row {
+            label,
+            cells: vec![bars],
+        })
+    };
+
+    // The other faults are about the number of pauses.
+    let faults = [
+        Fault::Kill,
+        Fault::Freeze,
+        Fault::FreezePreferred,
+        Fault::Restart,
+        Fault::RollingRestart,
+        Fault::LargePackets,
+    ];
+    let rows: Vec<Row> = faults.into_iter().filter_map(row).collect();
+    if rows.is_empty() {
+        return None;
+    }
+    Some(Chart {
+        title: "Pauses under faults: lower is better",
+        columns: vec!["longest time without an acknowledged write, ms".into()],
+        rows,
+        note: "Default timeouts, and three nodes unless noted. etcd has no priorities.",
     })
 }
 

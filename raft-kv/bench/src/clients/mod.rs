@@ -5,7 +5,7 @@
 //! changes. The other clusters are idle meanwhile. They are not suspended, because that would move
 //! their background work from one load into the next.
 
-mod charts;
+pub(crate) mod charts;
 mod generators;
 mod loads;
 pub(crate) mod locks;
@@ -119,7 +119,7 @@ fn generate(run: &Run, cluster: &Cluster<'_>, load: Load) -> Result<Sample> {
     }
 }
 
-fn write_chart(run: &Run, name: &str, chart: Option<Chart>) -> Result<()> {
+pub(crate) fn write_chart(run: &Run, name: &str, chart: Option<Chart>) -> Result<()> {
     if run.has_distance() {
         eprintln!("There is no {name}. It would not show --round-trip.");
         return Ok(());

@@ -20,7 +20,7 @@ const STYLE: &str = "\
     line { stroke: #2e343b } .behind { fill: #ffa066 }
   }";
 
-pub(super) struct Chart {
+pub(crate) struct Chart {
     pub(super) title: &'static str,
     pub(super) columns: Vec<String>,
     pub(super) rows: Vec<Row>,
@@ -90,7 +90,7 @@ impl Chart {
 <text y='34' font-weight='650' font-size='16'>{title}</text>
 {body}<g transform='translate(0 {y})'>
 <text class='soft' y='22'>{note}</text>
-<text class='soft' y='39'>Three nodes and the clients share one machine with {cores} cores. A majority syncs each write.</text>
+<text class='soft' y='39'>All nodes and the clients share one machine with {cores} cores. A majority syncs each write.</text>
 <text class='soft' y='56'>Each group of bars has its own scale. In parentheses: raft-kv ÷ etcd, in bold if etcd is ahead.</text>
 </g>
 </g>
