@@ -109,7 +109,7 @@ pub(crate) enum MemberCommand {
         id: u64,
         /// New address at which the other members reach the node, HOST:PORT
         address: String,
-        /// Change the address even if the member does not respond there
+        /// Change the address even if the member does not respond there, or still runs at the old one
         #[arg(long)]
         force: bool,
     },

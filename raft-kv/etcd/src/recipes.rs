@@ -32,8 +32,9 @@
 //! # Release
 //!
 //! The deletion of an `Unlock` or `Resign` may be delayed too, until its client has given up and has
-//! acquired the lock again. That later call has written the key (rule 1). So a deletion spares a key
-//! that was written after the call arrived, and is repeated only while the client still waits.
+//! acquired the lock again. That later call has written the key (rule 1). So each attempt spares
+//! writes after the revision that its node knew. If it meets one, another attempt follows, but only
+//! while the call lasts.
 
 use std::future::pending;
 use std::time::Duration;
@@ -340,7 +341,7 @@ async fn release(call: &Call, key: &Bytes, conditions: Vec<Condition>) -> Result
         let (header, reply) = execute(&call.client, only_if(conditions.clone(), deletion)).await?;
         let revision = reply.revision;
         match reply.steps.first() {
-            // This node was behind the one that had returned the lock.
+            // This node was behind, or the key was written again meanwhile.
             Some(StepReply::Transaction {
                 succeeded: false, ..
             }) => known = revision,

@@ -172,8 +172,8 @@ impl<E: AppError> Overview<E> {
         Some(full.to_string())
     }
 
-    /// Says that writes wait, if the `reached` voters are a quorum only with those whose disks hang.
-    /// Such voters still confirm reads.
+    /// Says if the `reached` voters are a quorum only with those whose disks hang. Such voters still
+    /// confirm reads, so a read would not show that writes may wait.
     fn hanging_disks(&self, voters: usize, reached: usize) -> Option<String> {
         let members = &self.best_informed()?.members;
         let hangs = |id: u64| {
@@ -190,7 +190,7 @@ impl<E: AppError> Overview<E> {
             return None;
         }
         Some(format!(
-            "no quorum can store writes: the disk hangs on {}",
+            "writes may wait: the disk hangs on {}",
             hanging.join(" and ")
         ))
     }
@@ -739,7 +739,7 @@ mod tests {
         assert!(overview.health().works());
 
         status(&mut overview, 2).problems = vec![ProblemKind::DiskHangs.with_text("")];
-        let failure = "no quorum can store writes: the disk hangs on node 2 and node 3";
+        let failure = "writes may wait: the disk hangs on node 2 and node 3";
         assert_eq!(overview.health().failures, [failure]);
     }
 

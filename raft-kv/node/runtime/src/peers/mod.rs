@@ -511,7 +511,7 @@ async fn report_failures(
         let event = tokio::select! {
             Ok(()) = main.changed() => {
                 let status = main.borrow();
-                let is_gone = status.last_error.as_ref().is_some_and(shows_dead_process);
+                let is_gone = status.last_error.as_ref().is_some_and(suggests_peer_is_down);
                 if status.connected.is_some() || !is_gone {
                     continue;
                 }
@@ -534,8 +534,8 @@ async fn report_failures(
     }
 }
 
-/// Whether an error suggests that no process runs at a peer's address.
-fn shows_dead_process(error: &PeerError) -> bool {
+/// Whether an attempt to connect has found no process, or one that did not respond in time.
+fn suggests_peer_is_down(error: &PeerError) -> bool {
     // The end of a connection alone says nothing about the process.
     let PeerError::Connect(error) = error else {
         return false;
