@@ -157,6 +157,35 @@ async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
     nodes.stop_all().await;
 }
 
+/// Otherwise, their requests would wait until the whole shutdown has ended.
+#[cfg(feature = "etcd")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs alone; use cargo xtask test"]
+async fn a_stopping_node_disconnects_its_clients_before_it_waits_for_http_requests() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let (nodes, _client) = Nodes::working(1).await;
+    let address = &nodes.cluster[&1];
+    let mut link = connect(address, 1 << 20).await;
+
+    // The node waits for the body of this request.
+    let mut http = tokio::net::TcpStream::connect(address).await.unwrap();
+    let head = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n\
+                Content-Length: 1\r\n\r\n";
+    http.write_all(head.as_bytes()).await.unwrap();
+    let mut interim = [0; "HTTP/1.1 100 Continue\r\n\r\n".len()];
+    soon(http.read_exact(&mut interim)).await.unwrap();
+
+    nodes.running[&1].stop();
+    while soon(link.receiver.recv()).await.is_ok() {}
+
+    http.write_all(b"?").await.unwrap();
+    let mut response = String::new();
+    soon(http.read_to_string(&mut response)).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
+    assert_eq!(soon(nodes.running[&1].ended()).await, Exit::Stopped);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_notify_their_clients_of_a_new_leader() {
     let (mut nodes, client) = Nodes::working(3).await;

@@ -381,7 +381,7 @@ fn run<S: Service>(
         publisher,
     };
 
-    let node = tokio::spawn(NodeLoop::new(parts, config.check_interval).run());
+    let node = tokio::spawn(NodeLoop::new(parts, config.check_interval).run(closer));
     Ok(Running {
         inbox,
         liveness,
@@ -391,23 +391,17 @@ fn run<S: Service>(
         files,
         applied,
         draining,
-        exit: tokio::spawn(wait_for_end(node, closer)),
+        exit: tokio::spawn(wait_for_end(node)),
     })
 }
 
-/// Waits until the node loop has ended, and then until the last responses are sent.
-async fn wait_for_end(node: JoinHandle<Exit>, closer: Closer) -> Exit {
-    let exit = node
-        .await
+/// Waits until the node loop has ended.
+async fn wait_for_end(node: JoinHandle<Exit>) -> Exit {
+    node.await
         .unwrap_or_else(|error| match error.try_into_panic() {
             Ok(panic) => Exit::Panicked(panic_message(&*panic)),
             Err(_) => Exit::RuntimeEnded,
-        });
-
-    if exit == Exit::Stopped {
-        closer.close().await;
-    }
-    exit
+        })
 }
 
 /// Tells the replica if it knew of its removal before this start. Returns the file that says so.

@@ -16,8 +16,8 @@ use crate::service::Service;
 use crate::threads::DiskThreads;
 
 /// How long a node may take to stop after an election timeout, in which it transfers leadership.
-/// The last answers to clients take up to 0.3 s more, which makes 5 s. If the log is not closed by
-/// then, the disk does not respond.
+/// That leaves the process 0.3 s to end within 5 s. If the log is not closed by then, the disk does
+/// not respond.
 pub(super) const CLOSE_MAX: Duration = Duration::from_millis(4700);
 
 /// How long a node that has failed waits for its threads, which may hang in a broken disk.

@@ -43,9 +43,9 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, sleep_until};
 
-use crate::clients::Clients;
 use crate::clients::requests::{ChangeOutcome, ClientRead, ClientWrite, LoopRequest};
 use crate::clients::response::header;
+use crate::clients::{Clients, Closer};
 use crate::lifecycle::StopStep;
 use crate::monitoring::{Liveness, StateSize};
 use crate::peers::Peers;
@@ -184,7 +184,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     /// Runs until the node is told to stop, or cannot go on.
-    pub(crate) async fn run(mut self) -> Exit {
+    pub(crate) async fn run(mut self, connections: Closer) -> Exit {
         // There are actions before any event: connect to the other nodes, apply the log.
         let mut result = self.carry_out_all();
         while result.is_ok() && !self.parts.replica.can_stop(self.started.elapsed()) {
@@ -204,8 +204,10 @@ impl<S: Service> NodeLoop<S> {
         // No new connections. Those that are open still send their last responses.
         self.parts.port.stop_accepting();
         match result {
-            Ok(()) => self.close().await,
+            // Clients must not wait for the rest of the shutdown before they try another node.
+            Ok(()) => tokio::join!(connections.close(), self.close()).1,
             Err(failed) => {
+                drop(connections);
                 self.release_after_failure(&failed).await;
                 failed
             }
