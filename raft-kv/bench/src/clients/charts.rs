@@ -130,7 +130,7 @@ pub(crate) fn pauses(table: &Table) -> Option<Chart> {
         title: "Pauses under faults: lower is better",
         columns: vec!["longest time without an acknowledged write, ms".into()],
         rows,
-        note: "Default timeouts, and three nodes unless noted. etcd has no priorities.",
+        note: "Default timeouts, and three nodes unless noted. etcd has no priorities. A measurement ends after 30 s.",
     })
 }
 

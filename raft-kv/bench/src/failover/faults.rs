@@ -6,7 +6,6 @@ use anyhow::Result;
 use clap::ValueEnum;
 use tokio::time::sleep;
 
-use super::GIVE_UP;
 use super::firewall::{Firewall, group_of};
 use crate::cluster::Cluster;
 
@@ -79,7 +78,7 @@ impl Fault {
             }
         }
 
-        let leader = cluster.leader_within(GIVE_UP).await?;
+        let leader = cluster.leader_within(60 * ELECTION_TIMEOUT).await?;
         let followers: Vec<usize> = (0..cluster.len()).filter(|node| *node != leader).collect();
         let mut spared = followers.clone();
 

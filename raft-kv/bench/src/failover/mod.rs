@@ -6,7 +6,7 @@ mod writers;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use tokio::time::sleep;
 
 pub(crate) use self::faults::Fault;
@@ -26,7 +26,8 @@ const KEYS: u32 = 1000;
 const BEFORE: Duration = Duration::from_millis(500);
 /// The time without a pause that ends a measurement. It shows whether there is a second pause.
 const AFTER: Duration = Duration::from_secs(1);
-const GIVE_UP: Duration = Duration::from_secs(60);
+/// A measurement ends this long after the fault, even if writes have not resumed.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Measures one turn.
 pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
@@ -58,12 +59,8 @@ async fn measure_fault(run: &Run, fault: Fault, side: Side, table: &mut Table) -
     fault.inject(&mut cluster, &mut scene).await?;
 
     let injected = Instant::now();
-    while injected.elapsed() < AFTER || !writers.have_been_steady_for(AFTER) {
-        ensure!(
-            injected.elapsed() < GIVE_UP,
-            "{side} acknowledges no writes for {GIVE_UP:?} after: {}",
-            fault.title()
-        );
+    sleep(AFTER).await;
+    while !writers.have_been_steady_for(AFTER) && injected.elapsed() < PAUSE_MAX {
         sleep(Duration::from_millis(20)).await;
     }
 

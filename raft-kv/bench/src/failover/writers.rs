@@ -143,6 +143,11 @@ impl Writers {
 
     /// Stops the clients, and returns what they have seen.
     pub(super) async fn finish(mut self) -> Result<Sample> {
+        // A pause that has not ended counts until now.
+        for group in self.groups() {
+            group.pauses().record_acknowledgement(Instant::now());
+        }
+
         let mut sample = Vec::new();
         if let Some(group) = &self.own_protocol {
             sample.push((OWN_PROTOCOL, group.longest_ms()));
