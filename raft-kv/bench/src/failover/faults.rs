@@ -27,7 +27,7 @@ pub(crate) enum Fault {
     Restart,
     /// A rolling restart, and one of five is dead
     RollingRestart,
-    /// The leader's large packets vanish
+    /// Large packets vanish, from the leader
     LargePackets,
     /// The preferred voter of five, which reaches only the leader
     CutOffPreferred,
