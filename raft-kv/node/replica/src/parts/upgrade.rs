@@ -134,10 +134,9 @@ impl Upgrade {
     }
 
     /// Whether the log may contain an entry that raises the version and is not applied yet. Only
-    /// for a leader.
-    pub(crate) fn is_raising(&self, in_force: FormatVersions, local: &LocalNode) -> bool {
-        !in_force.covers(self.own.supported())
-            && (self.raising.is_some() || local.applied_term != local.term())
+    /// for a leader. An earlier leader may have raised it beyond what this release supports.
+    pub(crate) fn is_raising(&self, local: &LocalNode) -> bool {
+        self.raising.is_some() || local.applied_term != local.term()
     }
 
     /// Why a version in force is lower than this node supports, in words. None if it is not, or if
@@ -279,9 +278,9 @@ impl Upgrade {
 
         // Without a new member, no node can lack the version.
         let first = added.next()?;
-        if self.is_raising(in_force, local) {
+        if self.is_raising(local) {
             return Some(NotApplied::NotNow(
-                "a version upgrade is in progress; try again".into(),
+                "a version upgrade may be in progress; try again".into(),
             ));
         }
 
@@ -391,7 +390,7 @@ fn named(release: &Release) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{MemberRole, NodeId};
+    use raft_core::{MemberRole, NodeId, Term};
 
     use super::*;
     use crate::parts::testing::{Actions, Cluster, Probe, TIMEOUT, member, notices};
@@ -421,7 +420,7 @@ mod tests {
         let mut out = Actions::new();
 
         upgrade.raise_version(&Probe::backend(), local);
-        assert!(upgrade.is_raising(versions(1), local));
+        assert!(upgrade.is_raising(local));
 
         upgrade.note_version(versions(1), versions(2), &mut out);
         assert_eq!(
@@ -535,6 +534,22 @@ mod tests {
 
         local.ticks += local.timeouts(CATCH_UP_TIMEOUTS);
         assert!(upgrade.take_compaction(false, local).is_some());
+    }
+
+    /// The leader may have appended the next version itself, before it was downgraded.
+    #[test]
+    fn an_old_leader_adds_no_node_before_it_has_applied_the_entries_of_earlier_terms() {
+        let mut cluster = Cluster::new();
+        let local = cluster.leader();
+        let mut upgrade = Upgrade::new(release(1));
+        upgrade.hear_release(member(4), Boot(1), release(1), local);
+        let change =
+            MembershipChange::of(ChangeStep::add(member(4), "n4".into(), MemberRole::Learner));
+        assert_eq!(upgrade.reason_not_to_add(&change, versions(1), local), None);
+
+        local.applied_term = Term::ZERO;
+        let reason = upgrade.reason_not_to_add(&change, versions(1), local);
+        assert!(matches!(reason, Some(NotApplied::NotNow(_))), "{reason:?}");
     }
 
     #[test]

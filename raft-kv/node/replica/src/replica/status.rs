@@ -165,7 +165,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// for a leader.
     #[must_use]
     pub fn is_raising(&self) -> bool {
-        self.upgrade.is_raising(self.format_versions(), &self.local)
+        self.upgrade.is_raising(&self.local)
     }
 
     /// Why a version in force is lower than this node supports, in words. None if it is not, or if
